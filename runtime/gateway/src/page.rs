@@ -106,6 +106,7 @@ mod tests {
 
     fn event(offset: u64, data: &str) -> EventInfo {
         EventInfo {
+            partition: 0,
             offset,
             id: format!("e-{offset}"),
             kind: "a.v1".to_owned(),

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderName, header};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tidings_types::name::{BadName, GroupName, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::offset::EventPosition;
 
 use crate::error_codes;
 use crate::page::Format;
@@ -63,12 +63,12 @@ fn bad_name(what: &str, error: &BadName) -> Problem {
     Problem::new(error_codes::BAD_PATH, format!("{what} {error}"))
 }
 
-pub(crate) fn offset(text: &str) -> Result<Offset, Problem> {
-    text.parse().map(Offset::new).map_err(|_| {
+pub(crate) fn position(text: &str) -> Result<EventPosition, Problem> {
+    text.parse().map_err(|_| {
         let shown: String = text.chars().take(40).collect();
         Problem::new(
             error_codes::BAD_PATH,
-            format!("offset {shown:?} is not a non-negative integer"),
+            format!("offset {shown:?} is not a non-negative integer or PARTITION:OFFSET"),
         )
     })
 }
@@ -183,9 +183,10 @@ mod tests {
             assert_eq!(topic(bad.to_owned()).unwrap_err().status(), 400, "{bad}");
             assert_eq!(group(bad.to_owned()).unwrap_err().status(), 400, "{bad}");
         }
-        assert_eq!(offset("17"), Ok(Offset::new(17)));
-        for bad in ["", "-1", "1.5", "18446744073709551616", "x"] {
-            assert_eq!(offset(bad).unwrap_err().status(), 400, "{bad}");
+        assert_eq!(position("17"), Ok(EventPosition::new(0, 17)));
+        assert_eq!(position("3:17"), Ok(EventPosition::new(3, 17)));
+        for bad in ["", "-1", "1.5", "18446744073709551616", "x", "3:", ":3", "1:2:3"] {
+            assert_eq!(position(bad).unwrap_err().status(), 400, "{bad}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { openDiscard, openRedrive, run } from './dialogs.js';
-import { command, count, eventLink, number, parseJson, position, quote, since, summary } from './format.js';
+import { command, count, eventLink, number, offsetOf, parseJson, position, quote, since, summary } from './format.js';
 import { get, request, update } from './store.js';
 
 const REASONS = { fatal: 'fatal error', attempts_exhausted: 'all attempts failed', undecodable: 'cannot be decoded', skipped: 'skipped by an operator', process_died: 'its handler ended the process' };
@@ -19,7 +19,7 @@ export function deadLettersPage(group, topic, offset) {
       'An event becomes a dead letter when all attempts failed, or when its handler returned a fatal error. It is stored with its payload and the error until you redrive or discard it.'));
   }
   const classes = [...Map.groupBy(letters, (letter) => JSON.stringify([letter.group, letter.reason, letter.message])).values()];
-  const named = letters.find((letter) => letter.group === group && letter.topic === topic && letter.event.offset === Number(offset));
+  const named = letters.find((letter) => letter.group === group && letter.topic === topic && offsetOf(letter.event) === offset);
   if (topic) draft.isDone = false;
   const chosen = named ?? (innerWidth > 900 && !topic && !draft.isDone ? classes[0][0] : null);
   return h('div', { key: 'dead letters' },
@@ -35,23 +35,23 @@ function classView(list, chosen) {
   return h('section.entry', { key: JSON.stringify([group, reason, message]) },
     h('header', h('b', message || REASONS[reason]), h('button.button', { onclick: () => openRedrive(group, where) }, list.length > 1 ? `Redrive all ${list.length}` : 'Redrive')),
     h('p.soft', `${group}: ${REASONS[reason] ?? reason}`),
-    h('ul.links', list.slice(0, SHOWN).map((letter) => h('li', { key: position(letter.topic, letter.event.offset) },
-      h('a', { href: linkTo(letter), 'aria-current': letter === chosen ? 'true' : null }, h('span.code', position(letter.topic, letter.event.offset)), h('span.soft.cut', summary(letter.event.data)), h('span.soft', since(letter.dead_at)))))),
+    h('ul.links', list.slice(0, SHOWN).map((letter) => h('li', { key: position(letter.topic, offsetOf(letter.event)) },
+      h('a', { href: linkTo(letter), 'aria-current': letter === chosen ? 'true' : null }, h('span.code', position(letter.topic, offsetOf(letter.event))), h('span.soft.cut', summary(letter.event.data)), h('span.soft', since(letter.dead_at)))))),
     list.length > SHOWN ? h('span.soft', `and ${number(list.length - SHOWN)} more`) : null);
 }
 
-const linkTo = ({ group, topic, event }) => `#/dead/${group}/${topic}/${event.offset}`;
+const linkTo = ({ group, topic, event }) => `#/dead/${group}/${topic}/${offsetOf(event)}`;
 
 function letterView(letter) {
   const { group, topic, event, message, attempts, original, reason } = letter;
-  const path = `/v1/groups/${group}/dead/${topic}/${event.offset}`;
+  const path = `/v1/groups/${group}/dead/${topic}/${offsetOf(event)}`;
   const stored = event.data === null ? event.data_base64 : JSON.stringify(event.data, null, 2);
   if (draft.path !== path) Object.assign(draft, { path, text: stored });
   const isJson = event.data !== null;
   const { data, error } = isJson ? parseJson(draft.text) : {};
   const isEdited = isJson && draft.text !== stored;
-  const one = { events: [{ topic, offset: event.offset }] };
-  const where = position(topic, event.offset);
+  const one = { events: [{ topic, partition: event.partition, offset: event.offset }] };
+  const where = position(topic, offsetOf(event));
   const failsAgain = !isEdited && !original && ['fatal', 'undecodable'].includes(reason);
   const redrive = () => run(async () => {
     if (isEdited) await request('PUT', path, { data });

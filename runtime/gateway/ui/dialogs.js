@@ -1,7 +1,7 @@
 // Commands and their dialogs. Each dialog shows the command that does the same.
 
 import { h } from './dom.js';
-import { command, count, eventLink, parseJson, position, quote } from './format.js';
+import { command, count, eventLink, offsetOf, parseJson, position, quote } from './format.js';
 import { refresh, request, state, topicNamed, update } from './store.js';
 
 /** The open dialog as a function that describes it, and the last message. */
@@ -101,7 +101,7 @@ export function openReplace(node) {
   });
 }
 
-const flagsOf = ({ where, events }) => (where ? `--reason ${where.reason} --error ${quote(where.error)}` : events.map((event) => position(event.topic, event.offset)).join(' '));
+const flagsOf = ({ where, events }) => (where ? `--reason ${where.reason} --error ${quote(where.error)}` : events.map((event) => position(event.topic, offsetOf(event))).join(' '));
 
 /** Asks the node first how many dead letters a command would change. */
 async function countAndConfirm(path, selection, describe) {
@@ -163,7 +163,7 @@ export async function openPublish(name = state.tick.topics.toSorted((a, b) => b.
     location.hash = eventLink(stored);
     return stored;
   };
-  const onsubmit = onSubmit(() => run(publish, (stored) => `Stored as ${position(stored.topic, stored.offset)}.`));
+  const onsubmit = onSubmit(() => run(publish, (stored) => `Stored as ${position(stored.topic, offsetOf(stored))}.`));
   openDialog(() => {
     const { data, error } = parseJson(form.text);
     const key = form.key ? ` --key ${quote(form.key)}` : '';

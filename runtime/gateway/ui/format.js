@@ -4,6 +4,8 @@ export const number = (n) => Math.round(n).toLocaleString('en-US');
 export const count = (n, one, many = `${one}s`) => `${number(n)} ${Math.round(n) === 1 ? one : many}`;
 export const rate = (n) => (n > 0 && n < 9.95 ? `${n.toFixed(1)}/s` : `${short(n)}/s`);
 export const sum = (list, of) => list.reduce((total, item) => total + of(item), 0);
+/** The offset of an event, after its partition unless that is 0. */
+export const offsetOf = ({ partition, offset }) => (partition ? `${partition}:${offset}` : `${offset}`);
 export const position = (topic, offset) => `${topic}@${offset}`;
 
 /** At most four digits: 1,234 · 12k · 1.2M. */

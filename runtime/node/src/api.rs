@@ -119,10 +119,10 @@ pub struct HandlerMsInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionInfo {
     pub topic: String,
-    /// The first unsettled offset.
-    pub ack_floor: u64,
-    /// The topic's next offset.
-    pub end: u64,
+    /// The first unsettled offset. `null` if another broker stores the topic: each partition has its own.
+    pub ack_floor: Option<u64>,
+    /// The topic's next offset. `null` if another broker stores the topic.
+    pub end: Option<u64>,
     /// Number of unsettled events.
     pub lag: u64,
     /// Failed events with another attempt to come.
@@ -145,6 +145,11 @@ pub struct SeekInfo {
     pub discards_dead_letters: u64,
     /// Only computed; nothing was changed.
     pub dry_run: bool,
+}
+
+/// Responses omit partition 0.
+pub const fn is_zero(partition: &u32) -> bool {
+    *partition == 0
 }
 
 /// Formats a wall or cluster time as RFC 3339.

@@ -3,6 +3,8 @@
 //! No interface uses a raw `u64` for a position, so that two kinds cannot be confused.
 
 use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +109,10 @@ impl HashSlot {
         (0..=u8::MAX).map(Self)
     }
 }
+
 /// Where an event is stored. The log has one partition, 0; other brokers can have several.
+///
+/// As text, it is `PARTITION:OFFSET`, or only the offset in partition 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EventPosition {
     pub partition: u32,
@@ -115,8 +120,36 @@ pub struct EventPosition {
 }
 
 impl EventPosition {
+    pub const fn new(partition: u32, offset: u64) -> Self {
+        Self { partition, offset: Offset::new(offset) }
+    }
+
     /// One number for both, which grows with the offset. In the log, it is the offset.
     pub const fn number(self) -> u64 {
         (self.partition as u64) << 40 | self.offset.get()
+    }
+}
+
+impl From<Offset> for EventPosition {
+    fn from(offset: Offset) -> Self {
+        Self { partition: 0, offset }
+    }
+}
+
+impl fmt::Display for EventPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.partition {
+            0 => write!(f, "{}", self.offset),
+            partition => write!(f, "{partition}:{}", self.offset),
+        }
+    }
+}
+
+impl FromStr for EventPosition {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        let (partition, offset) = text.split_once(':').unwrap_or(("0", text));
+        Ok(Self::new(partition.parse()?, offset.parse()?))
     }
 }

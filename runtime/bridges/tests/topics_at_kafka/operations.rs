@@ -1,11 +1,13 @@
 //! Dead letters and the commands of operators work as they do for topics in the log.
 
+use std::collections::BTreeMap;
 use std::env;
 use std::process::{self, Command, Stdio};
 
-use tidings_node::handle::{DeadLetterSelection, SeekTo};
+use tidings_node::handle::{DeadLetterSelection, RetrySelection, SeekTo};
 use tidings_types::limits::EVENT_DEATHS_MAX;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::EventPosition;
 
 use super::*;
 
@@ -40,7 +42,7 @@ impl<const REPLAYS: bool> Handle<Placed> for Payments<REPLAYS> {
         let error = Err::<(), _>(std::fmt::Error);
         match id.as_str() {
             "kill" => process::exit(KILLED),
-            "wait" => error.retry_in(60.mins())?,
+            id if id.starts_with("wait") => error.retry_in(60.mins())?,
             "fail once" if !std::mem::replace(&mut self.has_failed, true) => error.fatal()?,
             _ => cx.emit(PaymentEnded { id }),
         }
@@ -140,7 +142,7 @@ async fn a_skipped_event_reaches_the_broker_and_can_be_redriven() {
 
     let history = node.delivery_history(&id, false).await.unwrap();
     assert_eq!((&*history.topic, &*history.groups[0].state), ("orders", "dead"));
-    assert_eq!(history.event.headers.last(), Some(&("brokerposition".into(), "0:0".into())));
+    assert_eq!(history.event.position(), EventPosition::new(0, 0));
 
     node.restart_service(&group()).await.unwrap();
     assert_eq!(node.redrive(&group(), DeadLetterSelection::All).await, Ok(1));
@@ -158,6 +160,59 @@ async fn a_restarted_service_replays_its_events() {
     wait_for_bridge(&running, "broker.orders.shop", |it| it.lag == Some(0)).await;
     running.handle().restart_service(&group()).await.unwrap();
     assert_eq!(next_call(&mut calls).await, id);
+    running.stop().await;
+}
+
+/// The local copy has offsets of its own, which mean nothing at the broker or in other processes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operators_name_events_by_their_position_at_the_broker() {
+    let (cluster, dir) = (cluster(3), TempDir::new().unwrap());
+    let (running, mut calls) =
+        start_payments::<false>(config(&dir, &cluster.bootstrap_servers())).await;
+    let (node, group, orders) = (running.handle(), group(), topic("orders"));
+    let mut ids = BTreeMap::new();
+    for n in 0..8 {
+        let stored =
+            running.publisher().publish(&Placed { id: format!("wait {n}") }).await.unwrap();
+        ids.insert(
+            EventPosition::new(stored.partition, stored.offset.get()),
+            next_call(&mut calls).await,
+        );
+    }
+    let (&last, last_id) = ids.last_key_value().unwrap();
+    assert_ne!(last.partition, 0);
+    let all_retrying = async {
+        loop {
+            match node.retrying(&group, usize::MAX).await.unwrap() {
+                (events, n_events) if n_events == ids.len() => return events,
+                _ => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    for event in timeout(LIMIT, all_retrying).await.unwrap() {
+        assert!(ids.contains_key(&EventPosition::new(event.partition, event.offset)), "{event:?}");
+    }
+    let named = vec![(orders.clone(), last)];
+    assert_eq!(node.retry_now(&group, RetrySelection::These(named.clone())).await, Ok(1));
+    assert_eq!(next_call(&mut calls).await, *last_id);
+
+    assert!(node.skip(&group, &orders, EventPosition::new(0, 7), "a local offset").await.is_err());
+    for (&position, id) in &ids {
+        assert_eq!(node.skip(&group, &orders, position, "stuck").await.unwrap().event.id, *id);
+    }
+    let mut after = None;
+    for &position in ids.keys() {
+        let page = node.find_dead_letters(Some(&group), Default::default(), after, 1).await;
+        assert_eq!(page.unwrap().0[0].event.position(), position);
+        after = Some((orders.clone(), position));
+    }
+    assert_eq!(node.delivery_history(last_id, false).await.unwrap().event.position(), last);
+    assert_eq!(
+        node.edit(&group, &orders, last, br#"{"id":"a"}"#).await.unwrap().event.position(),
+        last
+    );
+    assert_eq!(node.redrive(&group, DeadLetterSelection::These(named)).await, Ok(1));
+    assert_eq!(next_call(&mut calls).await, *last_id);
     running.stop().await;
 }
 

@@ -114,18 +114,16 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 }
             }
         }
-        Command::Show { group, event: EventRef { topic, offset } } => {
-            let (group, topic) = (segment(&group), segment(&topic));
-            let path = format!("/v1/groups/{group}/dead/{topic}/{offset}");
+        Command::Show { group, event } => {
+            let path = path_of(&group, &event);
             let dead_letter: DeadLetterInfo = server.get(&path).await?;
             output.one(&dead_letter, show)?;
             let event_ref = place_of(&dead_letter);
             output.next(&[&format!("tidings dead redrive {} {event_ref}", dead_letter.group)]);
         }
         Command::Edit { group, event, payload, base64 } => {
-            let EventRef { topic, offset } = &event;
             let body = edit_body(&payload, base64)?;
-            let path = format!("/v1/groups/{}/dead/{}/{offset}", segment(&group), segment(topic));
+            let path = path_of(&group, &event);
             let dead_letter: DeadLetterInfo = server.put(&path, JSON, body).await?;
             output.one(&dead_letter, show)?;
             output.next(&[&format!("tidings dead redrive {group} {event}")]);
@@ -170,6 +168,10 @@ fn cells(dead_letter: &DeadLetterInfo) -> Vec<String> {
         dead_letter.dead_at.clone(),
         dead_letter.message.chars().take(MESSAGE_CHARS_SHOWN).collect(),
     ]
+}
+
+fn path_of(group: &str, event: &EventRef) -> String {
+    format!("/v1/groups/{}/dead/{}/{}", segment(group), segment(&event.topic), event.position())
 }
 
 fn show(dead_letter: &DeadLetterInfo) -> String {

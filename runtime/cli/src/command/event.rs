@@ -8,6 +8,7 @@ use crate::output::{count, count_noun};
 use tidings::api::{
     AttemptInfo, DeliveryHistoryInfo, EventInfo, GroupDeliveryInfo, RelatedEventInfo,
 };
+use tidings_types::offset::EventPosition;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -29,7 +30,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         (history, _) => history?,
     };
     output.one(&history, show)?;
-    let place = format!("{}@{}", history.topic, history.event.offset);
+    let place = format!("{}@{}", history.topic, history.event.position());
     let emitted = history.groups.iter().flat_map(|group| &group.emitted).next();
     let dead = history.groups.iter().find(|group| group.state == "dead");
     match dead {
@@ -83,8 +84,9 @@ fn show(history: &DeliveryHistoryInfo) -> String {
 }
 
 fn related(event: &RelatedEventInfo) -> String {
-    let RelatedEventInfo { topic, offset, id, kind, .. } = event;
-    format!("{topic} @{offset} {kind} {id}")
+    let RelatedEventInfo { topic, id, kind, .. } = event;
+    let position = EventPosition::new(event.partition, event.offset);
+    format!("{topic} @{position} {kind} {id}")
 }
 
 fn status_line(history: &GroupDeliveryInfo) -> String {

@@ -182,9 +182,10 @@ async fn skip(
     reason: &str,
 ) -> Result<(), CliError> {
     let path = format!("/v1/groups/{}/skip", segment(group));
-    let EventRef { topic, offset } = event;
-    let body = json!({ "topic": topic, "offset": offset, "reason": reason }).to_string();
-    let dead_letter: DeadLetterInfo = client.post(&path, JSON, body).await?;
+    let EventRef { topic, partition, offset } = event;
+    let body =
+        json!({ "topic": topic, "partition": partition, "offset": offset, "reason": reason });
+    let dead_letter: DeadLetterInfo = client.post(&path, JSON, body.to_string()).await?;
     output.one(&dead_letter, |_| {
         format!("{event} is a dead letter of {group} now; later events of its key go on")
     })?;
@@ -202,7 +203,7 @@ async fn list_retrying(client: &NodeClient, output: &Output, group: &str) -> Res
     match events.first() {
         None => output.hint("no events are being retried"),
         Some(event) => {
-            let event_ref = EventRef { topic: event.topic.clone(), offset: event.offset };
+            let event_ref = EventRef::new(&event.topic, event.partition, event.offset);
             output.next(&[
                 &format!("tidings group retry {group} {event_ref}"),
                 &format!("tidings group retry {group} --all"),
@@ -260,13 +261,14 @@ fn cells(group: &GroupInfo) -> Vec<String> {
 }
 
 fn retrying(event: &RetryingEventInfo) -> Vec<String> {
-    let event_ref = EventRef { topic: event.topic.clone(), offset: event.offset };
+    let event_ref = EventRef::new(&event.topic, event.partition, event.offset);
     let next = event.next_attempt_at.clone().unwrap_or_else(|| "paused".to_owned());
     vec![event_ref.to_string(), event.failed_attempts.to_string(), next, event.message.clone()]
 }
 
 fn subscription(subscription: &SubscriptionInfo) -> Vec<String> {
-    let [floor, end] = [subscription.ack_floor, subscription.end].map(|offset| offset.to_string());
+    let [floor, end] = [subscription.ack_floor, subscription.end]
+        .map(|offset| offset.map_or_else(|| "at the broker".to_owned(), |it| it.to_string()));
     vec![
         subscription.topic.clone(),
         floor,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use tidings::api::{ChildInfo, RestartInfo, ServiceInfo};
 use tidings_config::quantity::show_duration;
+use tidings_types::offset::EventPosition;
 
 use crate::client::{JSON, segment};
 use crate::context::Context;
@@ -83,7 +84,7 @@ fn of_child(child: &ChildInfo) -> String {
         parts.push(format!(
             "at {} @{} {} attempt {} for {}{behind}",
             running.topic,
-            running.offset,
+            EventPosition::new(running.partition, running.offset),
             running.id,
             running.attempt,
             shown(running.running_ms)
@@ -133,6 +134,7 @@ mod tests {
     fn tree_tells_what_each_child_does() {
         let running = RunningInfo {
             topic: "users".to_owned(),
+            partition: 0,
             offset: 7,
             id: "e-7".to_owned(),
             kind: "user.signed_up.v1".to_owned(),

@@ -8,13 +8,13 @@ use serde_json::value::RawValue;
 use tidings_node::api::{DeadLetterInfo, DiscardInfo, RedriveInfo};
 use tidings_node::handle::{DeadLetterFilter, DeadLetterSelection};
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::offset::EventPosition;
 
 use crate::api::{Api, ApiResult, ok};
 use crate::error_codes;
 use crate::limits::{DEAD_LETTERS_MAX, PAGE_BYTES_MAX};
 use crate::page::append;
-use crate::params::{PathParams, QueryParams, group, offset, topic};
+use crate::params::{PathParams, QueryParams, group, position, topic};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
@@ -84,10 +84,10 @@ async fn list_page(api: &Api, name: Option<GroupName>, query: DeadLetterQuery) -
     ok(&bounded(&dead_letters, more))
 }
 
-fn parse_after(text: &str) -> Result<(TopicName, Offset), Problem> {
+fn parse_after(text: &str) -> Result<(TopicName, EventPosition), Problem> {
     let bad = || Problem::new(error_codes::BAD_QUERY, "`after` must be TOPIC@OFFSET");
     let (name, at) = text.split_once('@').ok_or_else(bad)?;
-    Ok((topic(name.to_owned())?, offset(at)?))
+    Ok((topic(name.to_owned())?, position(at)?))
 }
 
 /// One page of dead letters, and the number of matching ones that are not on it.
@@ -115,7 +115,7 @@ pub(crate) async fn show(
     State(api): State<Api>,
     PathParams((name, of, at)): PathParams<(String, String, String)>,
 ) -> ApiResult {
-    let (name, of, at) = (group(name)?, topic(of)?, offset(&at)?);
+    let (name, of, at) = (group(name)?, topic(of)?, position(&at)?);
     ok(&api.handle().dead_letter(&name, &of, at).await?)
 }
 
@@ -139,7 +139,7 @@ pub(crate) async fn edit(
     PathParams((name, of, at)): PathParams<(String, String, String)>,
     request: Request,
 ) -> ApiResult {
-    let (name, of, at) = (group(name)?, topic(of)?, offset(&at)?);
+    let (name, of, at) = (group(name)?, topic(of)?, position(&at)?);
     let payload = payload(api.read_json(request).await?)?;
     ok(&api.handle().edit(&name, &of, at, &payload).await?)
 }
@@ -159,11 +159,16 @@ fn payload(edit: Edit) -> Result<Vec<u8>, Problem> {
 #[serde(deny_unknown_fields)]
 pub(crate) struct EventRef {
     topic: TopicName,
+    #[serde(default)]
+    partition: u32,
     offset: u64,
 }
 
-pub(crate) fn event_positions(events: Vec<EventRef>) -> Vec<(TopicName, Offset)> {
-    events.into_iter().map(|event| (event.topic, Offset::new(event.offset))).collect()
+pub(crate) fn event_positions(events: Vec<EventRef>) -> Vec<(TopicName, EventPosition)> {
+    events
+        .into_iter()
+        .map(|event| (event.topic, EventPosition::new(event.partition, event.offset)))
+        .collect()
 }
 
 /// Selects dead letters by conditions.

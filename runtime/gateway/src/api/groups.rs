@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tidings_node::api::{RetryInfo, RetryingEventInfo};
 use tidings_node::handle::{RetrySelection, SeekTo};
 use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{EventPosition, Offset};
 
 use crate::api::dead_letters::{EventRef, event_positions, wrong_shape};
 use crate::api::{Api, ApiResult, ok};
@@ -105,6 +105,8 @@ fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
 #[serde(deny_unknown_fields)]
 struct SkipRequest {
     topic: TopicName,
+    #[serde(default)]
+    partition: u32,
     offset: u64,
     reason: String,
 }
@@ -116,8 +118,8 @@ pub(crate) async fn skip(
     request: Request,
 ) -> ApiResult {
     let name = group(name)?;
-    let SkipRequest { topic, offset, reason } = api.read_json(request).await?;
-    ok(&api.handle().skip(&name, &topic, Offset::new(offset), &reason).await?)
+    let SkipRequest { topic, partition, offset, reason } = api.read_json(request).await?;
+    ok(&api.handle().skip(&name, &topic, EventPosition::new(partition, offset), &reason).await?)
 }
 
 #[derive(Serialize)]

@@ -11,6 +11,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use serde::Serialize;
 use tidings_delivery::error::PublishError;
+use tidings_node::api::is_zero;
 use tidings_node::api::time_text;
 use tidings_node::error::FindError;
 use tidings_node::publish::RawPublisher;
@@ -47,12 +48,6 @@ struct PublishedAll<'a> {
     partition: u32,
     first_offset: u64,
     count: usize,
-}
-
-/// Topics in the log have only this partition.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants a reference")]
-const fn is_zero(partition: &u32) -> bool {
-    *partition == 0
 }
 
 #[derive(Serialize)]

@@ -8,12 +8,15 @@ use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::{EventPosition, Offset};
 
-use crate::api::time_text;
-use crate::broker_topics::CopiedFrom;
+use crate::api::{is_zero, time_text};
+use crate::broker_topics::{CopiedFrom, position_of};
 
 /// An event, as it is read from a topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct EventInfo {
+    /// 0 unless another broker stores the topic.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub partition: u32,
     pub offset: u64,
     pub id: String,
     /// The event's type.
@@ -33,9 +36,6 @@ pub struct EventInfo {
 }
 
 impl EventInfo {
-    /// Header with `PARTITION:OFFSET` if a broker stores the event. `offset` is then that of the local copy.
-    pub const BROKER_POSITION: &str = "brokerposition";
-
     /// Converts a stored event.
     pub fn new(offset: Offset, event: &Event) -> Self {
         let payload = event.payload();
@@ -43,16 +43,10 @@ impl EventInfo {
         let data = json.and_then(|json| RawValue::from_string(json).ok());
         let data_base64 = data.is_none().then(|| STANDARD.encode(payload));
         let headers = headers::parse(event.headers()).unwrap_or_default();
-        let show = |(name, value): (&str, &str)| match CopiedFrom::is_header(name)
-            .then(|| CopiedFrom::of(event))
-            .flatten()
-        {
-            Some(CopiedFrom { position: EventPosition { partition, offset }, .. }) => {
-                (Self::BROKER_POSITION.to_owned(), format!("{partition}:{offset}"))
-            }
-            None => (name.to_owned(), value.to_owned()),
-        };
+        let headers = headers.into_iter().filter(|(name, _)| !CopiedFrom::is_header(name));
+        let EventPosition { partition, offset } = position_of(offset, event);
         Self {
+            partition,
             offset: offset.get(),
             id: event.id().to_owned(),
             kind: event.kind().to_owned(),
@@ -61,8 +55,13 @@ impl EventInfo {
             time: time_text(event.time_ms),
             data,
             data_base64,
-            headers: headers.into_iter().map(show).collect(),
+            headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         }
+    }
+
+    /// Partition and offset together.
+    pub const fn position(&self) -> EventPosition {
+        EventPosition::new(self.partition, self.offset)
     }
 }
 
@@ -120,6 +119,9 @@ pub struct DeadLetterInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetryingEventInfo {
     pub topic: String,
+    /// 0 unless another broker stores the topic.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub partition: u32,
     pub offset: u64,
     pub failed_attempts: u32,
     /// Earliest time of the next attempt, in cluster time, RFC 3339; `null` while it is paused.
@@ -173,6 +175,9 @@ pub struct DeliveryHistoryInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelatedEventInfo {
     pub topic: String,
+    /// 0 unless another broker stores the topic.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub partition: u32,
     pub offset: u64,
     pub id: String,
     /// The event's type.

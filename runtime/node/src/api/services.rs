@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::is_zero;
+
 /// A service on one node: a supervisor and its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -51,6 +53,9 @@ pub struct ChildInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningInfo {
     pub topic: String,
+    /// 0 unless another broker stores the topic.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub partition: u32,
     pub offset: u64,
     pub id: String,
     /// The event's type.

@@ -11,15 +11,64 @@ use tidings_state::GroupView;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, DeadLetter, Suspect};
-use tidings_types::offset::EventPosition;
+use tidings_types::layout::records::Event;
+use tidings_types::offset::{EventPosition, Offset};
 
 use crate::broker_dead_letter::dead_letter;
-use crate::broker_topics::CopiedFrom;
-use crate::error::{CallError, CommandError};
+use crate::broker_topics::{CopiedFrom, position_of};
+use crate::error::{CallError, CommandError, FindError};
 use crate::handle::NodeHandle;
 use crate::handle::dead_letter_filter::only_event;
+use crate::handle::delivery_history::SEARCH_MAX;
 
 impl NodeHandle {
+    pub(super) fn is_copy(&self, topic: TopicId) -> bool {
+        self.shared.topics.name(topic).is_some_and(|name| name.copied().is_some())
+    }
+
+    /// The position that users see for an unsettled event of a group.
+    pub(super) async fn position_at(
+        &self,
+        group: GroupId,
+        topic: TopicId,
+        offset: Offset,
+    ) -> Result<EventPosition, FindError> {
+        if !self.is_copy(topic) {
+            return Ok(offset.into());
+        }
+        // The log may no longer have a redriven event.
+        let redriven =
+            self.inspect(move |core| core.state().redriven(group, topic, offset).cloned());
+        let event = match redriven.await? {
+            Some(records) => only_event(records),
+            None => self.event_at(topic, offset).await?,
+        };
+        Ok(event.map_or(offset.into(), |event| position_of(offset, &event)))
+    }
+
+    /// The reverse of [`Self::position_at`]. Of several copies, it prefers a retrying one, then the newest.
+    pub(super) async fn offset_at(
+        &self,
+        group: GroupId,
+        topic: TopicId,
+        position: EventPosition,
+    ) -> Result<Option<Offset>, FindError> {
+        if !self.is_copy(topic) {
+            return Ok((position.partition == 0).then_some(position.offset));
+        }
+        if let Some((_, offset)) = self.retrying_at(group, [(topic, position)].into()).await?.pop()
+        {
+            return Ok(Some(offset));
+        }
+        let Some(span) = self.spans().await?.into_iter().find(|span| span.topic == topic) else {
+            return Ok(None);
+        };
+        let matches =
+            |event: &Event| CopiedFrom::of(event).is_some_and(|it| it.position == position);
+        let page = self.search_back(span, matches, 1, self.shared.clock.now() + SEARCH_MAX).await?;
+        Ok(page.events.first().map(|(offset, _)| *offset))
+    }
+
     /// Settles what the last process has left in the copies of a group: it is copied again.
     pub(crate) async fn skip_copies(&self, group: GroupId) -> Result<(), CommandError> {
         self.remember_suspects(group).await?;
@@ -78,6 +127,7 @@ impl NodeHandle {
             let Some(old) = suspect_of(from) else { continue };
             events.extend((0..old.n_deaths).map(|n_deaths| Suspect { offset, n_deaths, ..old }));
         }
+        // The copies are stored already, so no other error would be true.
         self.run(Command::ReportDeath { events }).await.map_err(|_| PublishError::Unknown)?;
         Ok(stored)
     }
@@ -100,7 +150,12 @@ impl NodeHandle {
         let event = dead_letter(&self.publisher, &delivery, copied, 0).and_then(only_event);
         let event = event.ok_or(CommandError::NotProposed)?;
         let published = self.publisher.publish(target, &event.as_new()).await;
-        published.map_err(|_| CommandError::NotProposed)?;
+        published.map_err(|error| match error {
+            PublishError::Unknown => CommandError::Unknown,
+            PublishError::Refused(refused) => refused.into(),
+            PublishError::Stopping => CallError::Stopped.into(),
+            _ => CommandError::NotProposed,
+        })?;
         self.shared.sources.iter().for_each(|source| source.dead_lettered(copied));
         Ok(())
     }

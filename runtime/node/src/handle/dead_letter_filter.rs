@@ -1,12 +1,13 @@
-//! Selects dead letters: all, some by offset, or those that match a filter.
+//! Selects dead letters: all, some by position, or those that match a filter.
 
 use bytes::Bytes;
 use tidings_state::{DeadLetterView, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
+use tidings_types::offset::EventPosition;
 
+use crate::broker_topics::position_of;
 use crate::handle::topic_of;
 
 /// Selects dead letters of one group.
@@ -15,7 +16,7 @@ pub enum DeadLetterSelection {
     /// All dead letters of the group.
     All,
     /// The dead letters of these events.
-    These(Vec<(TopicName, Offset)>),
+    These(Vec<(TopicName, EventPosition)>),
     /// The dead letters that match a filter.
     Where(DeadLetterFilter),
 }
@@ -63,6 +64,18 @@ impl DeadLetterFilter {
     }
 }
 
+/// The topic and position by which users name a dead letter. An event at a broker can be a dead letter twice,
+/// if it was read twice.
+pub(super) fn locate(
+    state: &StateMachine,
+    dead_letter: &DeadLetterView,
+) -> (TopicId, EventPosition) {
+    let &DeadLetterView { topic, offset, .. } = dead_letter;
+    let copy = state.topic(topic).filter(|topic| topic.name.copied().is_some());
+    let event = copy.and_then(|_| only_event(dead_letter.records.clone()));
+    (topic, event.map_or(offset.into(), |event| position_of(offset, &event)))
+}
+
 /// Decodes the single event of a dead letter.
 pub(super) fn only_event(records: Bytes) -> Option<Event> {
     Records::parse(records).ok()?.events().next()?.ok()
@@ -71,6 +84,7 @@ pub(super) fn only_event(records: Bytes) -> Option<Event> {
 #[cfg(test)]
 mod tests {
     use tidings_types::layout::command::DeadReason;
+    use tidings_types::offset::Offset;
 
     use super::*;
 

@@ -11,11 +11,13 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
 use tidings_types::layout::records::single_event;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{EventPosition, Offset, SlotEpoch};
 
 use crate::api::{DeadLetterInfo, EventInfo, time_text};
 use crate::error::{CallError, CommandError, EditError, FindError};
-use crate::handle::dead_letter_filter::{DeadLetterFilter, DeadLetterSelection, only_event};
+use crate::handle::dead_letter_filter::{
+    DeadLetterFilter, DeadLetterSelection, locate, only_event,
+};
 use crate::handle::{NodeHandle, topic_of};
 
 /// A page of dead letters, and the number of further ones.
@@ -43,7 +45,7 @@ impl NodeHandle {
         &self,
         group: Option<&GroupName>,
         filter: DeadLetterFilter,
-        behind: Option<(TopicName, Offset)>,
+        behind: Option<(TopicName, EventPosition)>,
         n_max: usize,
     ) -> Result<DeadLetterPage, FindError> {
         let groups = match group {
@@ -52,13 +54,16 @@ impl NodeHandle {
         };
         let query = move |core: &tidings_replica::Replica| {
             let state = core.state();
-            let behind = behind.and_then(|(topic, at)| state.topic_id(&topic).map(|id| (id, at)));
-            let is_behind = |dead_letter: &&DeadLetterView| {
-                behind.is_none_or(|behind| behind < (dead_letter.topic, dead_letter.offset))
-            };
             let (mut found, mut n_more) = (Vec::new(), 0);
             for group in groups {
-                for dead_letter in filter.of(state, group.id).filter(is_behind) {
+                let behind = behind.as_ref().and_then(|(topic, position)| {
+                    Some((topic_of(state, group.id, topic)?, *position))
+                });
+                let matching = filter.of(state, group.id).map(|it| (locate(state, it), it));
+                let mut matching: Vec<_> = matching.filter(|(at, _)| behind < Some(*at)).collect();
+                // In a copy, partitions are interleaved.
+                matching.sort_by_key(|(at, _)| *at);
+                for (_, dead_letter) in matching {
                     if found.len() < n_max {
                         let original =
                             state.original(group.id, dead_letter.topic, dead_letter.offset);
@@ -85,12 +90,12 @@ impl NodeHandle {
         &self,
         group: &GroupName,
         topic: &TopicName,
-        offset: Offset,
+        position: EventPosition,
     ) -> Result<DeadLetterInfo, FindError> {
-        let (view, dead_letter, original) = self.find_dead_letter(group, topic, offset).await?;
-        let tried = self.recent_attempts(view.id, dead_letter.topic, offset);
+        let (view, dead_letter, original) = self.find_dead_letter(group, topic, position).await?;
+        let tried = self.recent_attempts(view.id, dead_letter.topic, dead_letter.offset);
         let info = self.dead_letter_info(&view.name, dead_letter, original);
-        let info = info.ok_or_else(|| no_dead_letter(group, topic, offset))?;
+        let info = info.ok_or_else(|| no_dead_letter(group, topic, position))?;
         Ok(DeadLetterInfo { attempt_history: tried, ..info })
     }
 
@@ -99,7 +104,7 @@ impl NodeHandle {
         &self,
         group: &GroupName,
         topic: &TopicName,
-        offset: Offset,
+        position: EventPosition,
     ) -> Result<(GroupView, DeadLetterView, Option<Bytes>), FindError> {
         let view = self.find_group(group).await?;
         let (id, topic_name) = (view.id, topic.clone());
@@ -108,11 +113,12 @@ impl NodeHandle {
             let state = core.state();
             let topic = topic_of(state, id, &topic_name)?;
             let mut dead_letters = state.dead_letters(id);
-            let dead_letter = dead_letters.find(|it| (it.topic, it.offset) == (topic, offset))?;
-            Some((dead_letter.clone(), state.original(id, topic, offset).cloned()))
+            let dead_letter = dead_letters.find(|it| locate(state, it) == (topic, position))?;
+            Some((dead_letter.clone(), state.original(id, topic, dead_letter.offset).cloned()))
         };
         let found = self.inspect(query).await?;
-        let (dead_letter, original) = found.ok_or_else(|| no_dead_letter(group, topic, offset))?;
+        let (dead_letter, original) =
+            found.ok_or_else(|| no_dead_letter(group, topic, position))?;
         Ok((view, dead_letter, original))
     }
 
@@ -125,13 +131,13 @@ impl NodeHandle {
         &self,
         group: &GroupName,
         topic: &TopicName,
-        offset: Offset,
+        position: EventPosition,
         payload: &[u8],
     ) -> Result<DeadLetterInfo, EditError> {
-        let (view, dead_letter, original) = self.find_dead_letter(group, topic, offset).await?;
-        let id = dead_letter.topic;
+        let (view, dead_letter, original) = self.find_dead_letter(group, topic, position).await?;
+        let (id, offset) = (dead_letter.topic, dead_letter.offset);
         let event = only_event(dead_letter.records.clone());
-        let event = event.ok_or_else(|| no_dead_letter(group, topic, offset))?;
+        let event = event.ok_or_else(|| no_dead_letter(group, topic, position))?;
         let event = NewEvent { payload, ..event.as_new() };
         event.check()?;
         let edited = single_event(id, &event);
@@ -147,7 +153,7 @@ impl NodeHandle {
             DeadLetterView { records: edited, ..dead_letter },
             original,
         );
-        let info = info.ok_or_else(|| no_dead_letter(group, topic, offset))?;
+        let info = info.ok_or_else(|| no_dead_letter(group, topic, position))?;
         Ok(DeadLetterInfo { attempt_history: tried, ..info })
     }
 
@@ -160,25 +166,27 @@ impl NodeHandle {
         &self,
         group: &GroupName,
         topic: &TopicName,
-        offset: Offset,
+        position: EventPosition,
         reason: &str,
     ) -> Result<DeadLetterInfo, FindError> {
         let view = self.find_group(group).await?;
         let (id, topic_name) = (view.id, topic.clone());
+        let no_event =
+            || FindError::NotFound { what: format!("event {topic}@{position} of group {group}") };
+        let topic_id = self.inspect(move |core| topic_of(core.state(), id, &topic_name)).await?;
+        let topic_id = topic_id.ok_or_else(no_event)?;
+        let offset = self.offset_at(id, topic_id, position).await?.ok_or_else(no_event)?;
         let query = move |core: &tidings_replica::Replica| {
             let state = core.state();
-            let topic = topic_of(state, id, &topic_name)?;
             // `None` if the event was settled before.
-            let attempts = match state.event_state(id, topic, offset) {
+            let attempts = match state.event_state(id, topic_id, offset) {
                 EventState::Unknown => return None,
                 EventState::Waiting { attempts, .. } => Some(attempts),
                 EventState::Acked | EventState::Dead | EventState::Redriven => None,
             };
-            Some((topic, attempts, state.redriven(id, topic, offset).cloned()))
+            Some((attempts, state.redriven(id, topic_id, offset).cloned()))
         };
-        let no_event =
-            || FindError::NotFound { what: format!("event {topic}@{offset} of group {group}") };
-        let (topic_id, attempts, redriven) = self.inspect(query).await?.ok_or_else(no_event)?;
+        let (attempts, redriven) = self.inspect(query).await?.ok_or_else(no_event)?;
         let records = match redriven {
             Some(records) => records,
             None => {
@@ -201,7 +209,7 @@ impl NodeHandle {
         }
         let wall_ms = self.wall_ms();
         self.run(Command::AddDeadLetter { dead_letter, wall_ms, is_forced: true }).await?;
-        self.dead_letter(group, topic, offset).await
+        self.dead_letter(group, topic, position).await
     }
 
     /// Counts the selected dead letters.
@@ -214,15 +222,7 @@ impl NodeHandle {
         selection: DeadLetterSelection,
     ) -> Result<u32, FindError> {
         let group = self.find_group(group).await?.id;
-        let selected: BTreeSet<_> = self.dead(group, selection).await?.into_iter().collect();
-        let count = move |core: &tidings_replica::Replica| {
-            let state = core.state();
-            let is_dead = |&&(topic, offset): &&(TopicId, Offset)| {
-                state.event_state(group, topic, offset) == EventState::Dead
-            };
-            selected.iter().filter(is_dead).count()
-        };
-        let n_selected = self.inspect(count).await?;
+        let n_selected = self.dead(group, selection).await?.len();
         Ok(u32::try_from(n_selected).unwrap_or(u32::MAX))
     }
 
@@ -265,13 +265,19 @@ impl NodeHandle {
         group: GroupId,
         selection: DeadLetterSelection,
     ) -> Result<Vec<(TopicId, Offset)>, CallError> {
-        let filter = match selection {
-            DeadLetterSelection::These(events) => return self.with_topic_ids(group, events).await,
-            DeadLetterSelection::All => DeadLetterFilter::default(),
-            DeadLetterSelection::Where(filter) => filter,
+        let (filter, named) = match selection {
+            DeadLetterSelection::These(events) => {
+                (DeadLetterFilter::default(), Some(self.with_topic_ids(group, events).await?))
+            }
+            DeadLetterSelection::All => (DeadLetterFilter::default(), None),
+            DeadLetterSelection::Where(filter) => (filter, None),
         };
         let matching = move |core: &tidings_replica::Replica| {
-            let selection = filter.of(core.state(), group);
+            let state = core.state();
+            let is_named = |dead_letter: &&DeadLetterView| {
+                named.as_ref().is_none_or(|named| named.contains(&locate(state, dead_letter)))
+            };
+            let selection = filter.of(state, group).filter(is_named);
             selection.map(|dead_letter| (dead_letter.topic, dead_letter.offset)).collect()
         };
         self.inspect(matching).await
@@ -282,11 +288,11 @@ impl NodeHandle {
     pub(super) async fn with_topic_ids(
         &self,
         group: GroupId,
-        events: Vec<(TopicName, Offset)>,
-    ) -> Result<Vec<(TopicId, Offset)>, CallError> {
+        events: Vec<(TopicName, EventPosition)>,
+    ) -> Result<BTreeSet<(TopicId, EventPosition)>, CallError> {
         let query = move |core: &tidings_replica::Replica| {
-            let with_id = |(name, offset): (TopicName, Offset)| {
-                Some((topic_of(core.state(), group, &name)?, offset))
+            let with_id = |(name, position): (TopicName, EventPosition)| {
+                Some((topic_of(core.state(), group, &name)?, position))
             };
             events.into_iter().filter_map(with_id).collect()
         };
@@ -315,6 +321,6 @@ impl NodeHandle {
     }
 }
 
-fn no_dead_letter(group: &GroupName, topic: &TopicName, offset: Offset) -> FindError {
-    FindError::NotFound { what: format!("dead letter {topic}@{offset} of group {group}") }
+fn no_dead_letter(group: &GroupName, topic: &TopicName, position: EventPosition) -> FindError {
+    FindError::NotFound { what: format!("dead letter {topic}@{position} of group {group}") }
 }

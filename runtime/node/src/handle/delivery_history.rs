@@ -13,7 +13,7 @@ use tidings_types::event::id_time_ms;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Suspect;
 use tidings_types::layout::records::Event;
-use tidings_types::name::service_of;
+use tidings_types::name::{TopicName, service_of};
 use tidings_types::offset::Offset;
 use tracing::warn;
 
@@ -28,9 +28,9 @@ const TIME_SLACK_MS: u64 = 60_000;
 /// The same for nearly all events, which are then found sooner.
 const TIME_SLACK_USUAL_MS: u64 = 500;
 /// Time limit of the search for an id without a timestamp.
-const SEARCH_MAX: Duration = Duration::from_secs(3);
+pub(super) const SEARCH_MAX: Duration = Duration::from_secs(3);
 /// Time limit of the search in one copy of a broker's topic.
-const COPY_SEARCH_MAX: Duration = Duration::from_millis(200);
+const COPY_SEARCH_MAX: Duration = Duration::from_millis(500);
 /// Suspects that are logged after the death of a process.
 const SUSPECTS_LOGGED_MAX: usize = 100;
 
@@ -74,12 +74,9 @@ impl NodeHandle {
         let mut groups =
             if copies.is_empty() { self.group_deliveries(&found).await? } else { Vec::new() };
         for copy in copies {
-            // The offset in the result is needed to name the first dead letter.
-            let has_dead_letter = groups.iter().any(|group| group.state == "dead");
             groups.extend(self.group_deliveries(&copy).await?);
-            if !has_dead_letter {
-                found = copy;
-            }
+            // Only a copy knows the position at the broker.
+            found = copy;
         }
         let mut caused_by = None;
         if with_related {
@@ -97,9 +94,15 @@ impl NodeHandle {
 
     /// If a broker stores the event: the newest local copy of each group that has one.
     async fn find_copies(&self, found: &FoundEvent) -> Result<Vec<FoundEvent>, FindError> {
+        // A dead letter on its way to the broker has the id of its event.
+        let spans = self.spans().await?;
+        let found_in = self.shared.topics.name(found.topic);
+        let mut names = spans.iter().filter_map(|span| self.shared.topics.name(span.topic));
+        let origin = names.find(|name| name.dead_letter_topic() == found_in).or(found_in);
+        let topic = origin.as_ref().map_or("", TopicName::shown);
         let mut copies = Vec::new();
-        for span in self.spans().await? {
-            if self.shared.topics.name(span.topic).is_none_or(|name| name.copied().is_none()) {
+        for span in spans {
+            if !self.is_copy(span.topic) || self.topic_text(span.topic) != topic {
                 continue;
             }
             let deadline = self.shared.clock.now() + COPY_SEARCH_MAX;

@@ -184,10 +184,11 @@ impl NodeHandle {
     }
 
     fn subscription_info(&self, subscription: &SubscriptionView) -> SubscriptionInfo {
+        let is_embedded = !self.is_copy(subscription.topic);
         SubscriptionInfo {
             topic: self.topic_text(subscription.topic),
-            ack_floor: subscription.floor.get(),
-            end: subscription.end.get(),
+            ack_floor: is_embedded.then_some(subscription.floor.get()),
+            end: is_embedded.then_some(subscription.end.get()),
             lag: subscription.lag,
             retrying: subscription.n_failed as u64,
         }

@@ -13,6 +13,7 @@ use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
 use crate::api::{GroupDeliveryInfo, RelatedEventInfo, time_text};
+use crate::broker_topics::position_of;
 use crate::error::FindError;
 use crate::handle::NodeHandle;
 use crate::handle::delivery_history::{FoundEvent, Span};
@@ -119,9 +120,11 @@ impl NodeHandle {
         event: &Event,
         group: &str,
     ) -> RelatedEventInfo {
+        let position = position_of(offset, event);
         RelatedEventInfo {
             topic: self.topic_text(topic),
-            offset: offset.get(),
+            partition: position.partition,
+            offset: position.offset.get(),
             id: event.id().to_owned(),
             kind: event.kind().to_owned(),
             time: time_text(event.time_ms),

@@ -1,13 +1,16 @@
 //! Retrying events: list them, and retry them now.
 
+use std::collections::BTreeSet;
+
 use tidings_state::RetryingEventView;
 use tidings_types::effect::{CommandReply, NEVER_MS};
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{EventPosition, Offset};
 
 use crate::api::RetryingEventInfo;
-use crate::error::{CommandError, FindError};
+use crate::error::{CallError, CommandError, FindError};
 use crate::handle::{NodeHandle, first_and_count};
 
 /// Selects retrying events of one group.
@@ -16,7 +19,7 @@ pub enum RetrySelection {
     /// All retrying events, including those of paused keys.
     All,
     /// These events.
-    These(Vec<(TopicName, Offset)>),
+    These(Vec<(TopicName, EventPosition)>),
 }
 
 impl NodeHandle {
@@ -35,7 +38,12 @@ impl NodeHandle {
             first_and_count(core.state().failing(group), max)
         };
         let (failing, n_all) = self.inspect(query).await?;
-        Ok((failing.into_iter().map(|view| self.retrying_event_info(view)).collect(), n_all))
+        let mut events = Vec::with_capacity(failing.len());
+        for view in failing {
+            let position = self.position_at(group, view.topic, view.offset).await?;
+            events.push(self.retrying_event_info(view, position));
+        }
+        Ok((events, n_all))
     }
 
     /// Retries events now, including those of paused keys. Each gets one more attempt. Returns
@@ -50,14 +58,10 @@ impl NodeHandle {
     ) -> Result<u32, FindError> {
         let group = self.find_group(group).await?.id;
         let events = match which {
-            RetrySelection::These(events) => self.with_topic_ids(group, events).await?,
-            RetrySelection::All => {
-                let failing = move |core: &tidings_replica::Replica| {
-                    let failing = core.state().failing(group);
-                    failing.map(|view| (view.topic, view.offset)).collect()
-                };
-                self.inspect(failing).await?
+            RetrySelection::These(events) => {
+                self.retrying_at(group, self.with_topic_ids(group, events).await?).await?
             }
+            RetrySelection::All => self.retrying_offsets(group).await?,
         };
         match self.run(Command::RetryNow { group, events }).await? {
             CommandReply::Retried(n_events) => Ok(n_events),
@@ -65,11 +69,36 @@ impl NodeHandle {
         }
     }
 
-    fn retrying_event_info(&self, view: RetryingEventView) -> RetryingEventInfo {
+    async fn retrying_offsets(&self, group: GroupId) -> Result<Vec<(TopicId, Offset)>, CallError> {
+        let offset_of = |view: RetryingEventView| (view.topic, view.offset);
+        self.inspect(move |core| core.state().failing(group).map(offset_of).collect()).await
+    }
+
+    /// The log offsets of the retrying events at these positions.
+    pub(super) async fn retrying_at(
+        &self,
+        group: GroupId,
+        positions: BTreeSet<(TopicId, EventPosition)>,
+    ) -> Result<Vec<(TopicId, Offset)>, FindError> {
+        let mut found = Vec::new();
+        for (topic, offset) in self.retrying_offsets(group).await? {
+            if positions.contains(&(topic, self.position_at(group, topic, offset).await?)) {
+                found.push((topic, offset));
+            }
+        }
+        Ok(found)
+    }
+
+    fn retrying_event_info(
+        &self,
+        view: RetryingEventView,
+        position: EventPosition,
+    ) -> RetryingEventInfo {
         let is_paused = view.retry_at_ms == NEVER_MS;
         RetryingEventInfo {
             topic: self.topic_text(view.topic),
-            offset: view.offset.get(),
+            partition: position.partition,
+            offset: position.offset.get(),
             failed_attempts: view.attempts,
             next_attempt_at: (!is_paused).then(|| self.time_text_of(view.retry_at_ms)),
             message: view.message,

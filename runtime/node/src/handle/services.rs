@@ -10,6 +10,7 @@ use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 
 use crate::api::{CheckInfo, ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
+use crate::broker_topics::position_of;
 use crate::error::FindError;
 use crate::handle::NodeHandle;
 use crate::peer_message::PeerRequest;
@@ -116,13 +117,17 @@ impl NodeHandle {
             last_reason: child.last_reason.clone(),
             in_flight: inbox
                 .map_or(0, |inbox| inbox.with_batches(|batches| batches.n_held()) as u64),
-            running: running.map(|running| RunningInfo {
-                topic: self.topic_text(running.delivery.topic),
-                offset: running.delivery.offset.get(),
-                id: running.delivery.event.id().to_owned(),
-                kind: running.delivery.event.kind().to_owned(),
-                attempt: running.delivery.attempt,
-                running_ms: millis(now.saturating_sub(running.since)),
+            running: running.map(|running| {
+                let position = position_of(running.delivery.offset, &running.delivery.event);
+                RunningInfo {
+                    topic: self.topic_text(running.delivery.topic),
+                    partition: position.partition,
+                    offset: position.offset.get(),
+                    id: running.delivery.event.id().to_owned(),
+                    kind: running.delivery.event.kind().to_owned(),
+                    attempt: running.delivery.attempt,
+                    running_ms: millis(now.saturating_sub(running.since)),
+                }
             }),
             blocked_ms: inbox.and_then(|inbox| inbox.blocked_for(now)).map(millis),
         }

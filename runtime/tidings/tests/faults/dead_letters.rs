@@ -56,7 +56,7 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
     let first = Offset::new(0);
 
     for (topic, at, bytes) in [("doses", 7, 9), ("nothing", 0, 9), ("doses", 0, EVENT_BYTES_MAX)] {
-        let (topic, at) = (TopicName::new(topic).unwrap(), Offset::new(at));
+        let (topic, at) = (TopicName::new(topic).unwrap(), Offset::new(at).into());
         match node.handle().edit(&group, &topic, at, &vec![b' '; bytes]).await {
             Err(EditError::Find(FindError::NotFound { what })) => {
                 assert_eq!(what, format!("dead letter {topic}@{at} of group strict"));
@@ -65,22 +65,23 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
             other => panic!("{other:?}"),
         }
     }
-    let shown = node.handle().dead_letter(&group, &doses, first).await.unwrap();
+    let shown = node.handle().dead_letter(&group, &doses, first.into()).await.unwrap();
     assert!(shown.original.is_none());
     assert_eq!(shown.attempt_history.len(), 1, "{shown:?}");
 
-    let edited = node.handle().edit(&group, &doses, first, &payload("ann", 150)).await.unwrap();
+    let edited =
+        node.handle().edit(&group, &doses, first.into(), &payload("ann", 150)).await.unwrap();
     assert_eq!(edited.event.data.as_ref().unwrap().get(), r#"{"who":"ann","number":150}"#);
     let node = TestNode::builder().service(strict(&journal)).start_on(node.crash().await).await;
     let redriven = node.handle().redrive(&group, DeadLetterSelection::All).await;
     assert_eq!(redriven, Ok(1));
     node.wait_until_settled("strict").await;
-    let again = node.handle().dead_letter(&group, &doses, first).await.unwrap();
+    let again = node.handle().dead_letter(&group, &doses, first.into()).await.unwrap();
     assert_eq!((again.message.as_str(), again.event.id), ("too large", edited.event.id));
     let original = again.original.unwrap();
     assert_eq!(original.data.unwrap().get(), r#"{"who":"ann","number":250}"#);
 
-    node.handle().edit(&group, &doses, first, &payload("ann", 3)).await.unwrap();
+    node.handle().edit(&group, &doses, first.into(), &payload("ann", 3)).await.unwrap();
     assert_eq!(node.handle().redrive(&group, DeadLetterSelection::All).await, Ok(1));
     node.wait_until_settled("strict").await;
     assert!(node.dead_letters().await.is_empty());
@@ -109,7 +110,7 @@ async fn dead_letters_are_found_by_filters() {
         assert_eq!(n_more, 5 - found.len() - dead_letters.len());
         found.extend(dead_letters.iter().map(|dead_letter| dead_letter.event.offset));
         let Some(last) = dead_letters.last().filter(|_| n_more > 0) else { break };
-        behind = Some((TopicName::new("doses").unwrap(), Offset::new(last.event.offset)));
+        behind = Some((TopicName::new("doses").unwrap(), last.event.position()));
     }
     assert_eq!(found, [1, 3, 5, 7, 9]);
 

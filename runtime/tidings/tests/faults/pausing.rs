@@ -70,7 +70,8 @@ async fn paused_key_stays_blocked_until_an_operator_retries_it() {
     assert_eq!((n_all, paused.offset, paused.failed_attempts), (1, 0, 3));
     assert_eq!((&paused.next_attempt_at, paused.message.as_str()), (&None, "thirteen"));
 
-    let these = RetrySelection::These(vec![(TopicName::new("doses").unwrap(), Offset::new(0))]);
+    let these =
+        RetrySelection::These(vec![(TopicName::new("doses").unwrap(), Offset::new(0).into())]);
     assert_eq!(node.handle().retry_now(&name, these).await, Ok(1));
     sleep(40.mins()).await;
     assert_eq!(journal.attempts("ann", 13), [1, 2, 3, 4], "one more attempt, then paused again");
@@ -131,7 +132,7 @@ async fn operator_can_retry_early_and_discard_dead_letters() {
 
     assert_eq!(node.dead_letters().await.len(), 2);
     let doses = TopicName::new("doses").unwrap();
-    let dead_letters = [1, 1, 0, 77].map(|offset| (doses.clone(), Offset::new(offset)));
+    let dead_letters = [1, 1, 0, 77].map(|offset| (doses.clone(), Offset::new(offset).into()));
     let discarded =
         node.handle().discard(&name, DeadLetterSelection::These(dead_letters.to_vec())).await;
     assert_eq!(discarded, Ok(1), "one of them exists and is listed twice");

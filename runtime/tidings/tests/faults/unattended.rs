@@ -49,7 +49,7 @@ async fn skipped_event_is_a_dead_letter_and_unblocks_its_key() {
     let (group, topic) = (GroupName::new("stuck").unwrap(), TopicName::new("doses").unwrap());
     let skip = async |offset| {
         let offset = Offset::new(offset);
-        node.handle().skip(&group, &topic, offset, "customer has left").await
+        node.handle().skip(&group, &topic, offset.into(), "customer has left").await
     };
     let dead_letter = skip(1).await.unwrap();
     assert_eq!(

@@ -75,8 +75,11 @@ impl Inspector {
             for subscription in &group.subscriptions {
                 let place = names.group(&group.name).zip(names.topic(&subscription.topic));
                 let Some(place) = place else { continue };
-                self.tell_floor(place, subscription.ack_floor, incarnation);
-                let n_settled = subscription.end.saturating_sub(subscription.lag);
+                let Some((floor, end)) = subscription.ack_floor.zip(subscription.end) else {
+                    continue;
+                };
+                self.tell_floor(place, floor, incarnation);
+                let n_settled = end.saturating_sub(subscription.lag);
                 self.journal.settled(place.0, place.1, n_settled);
             }
         }

@@ -23,7 +23,7 @@ pub(super) struct DeadLetterList {
 }
 
 pub(super) fn place_of(dead_letter: &DeadLetterInfo) -> EventRef {
-    EventRef { topic: dead_letter.topic.clone(), offset: dead_letter.event.offset }
+    EventRef::new(&dead_letter.topic, dead_letter.event.partition, dead_letter.event.offset)
 }
 
 /// Calls `take` with each selected dead letter of a group.
