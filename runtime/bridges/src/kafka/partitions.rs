@@ -32,6 +32,9 @@ const SUSPENDED_MAX: Duration = Duration::from_secs(3);
 
 /// Unsettled events of a partition. More are not read.
 const OPEN_EVENTS_MAX: usize = 10_000;
+/// How long polling stops for lack of room before the partitions are paused. Rebalances wait meanwhile.
+const FULL_MAX: Duration = Duration::from_millis(300);
+const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long the group coordinator may take to answer a new member. After that, a new client joins: a
 /// coordinator that lost a member at the wrong moment can wait for it for ever.
 const JOIN_MAX: Duration = Duration::from_secs(10);
@@ -87,6 +90,8 @@ struct Poller<'a> {
     batches: mpsc::Sender<Batch>,
     /// Read, and not yet taken by the task that stores them.
     buffer: Buffer,
+    /// Since when there is no room for more events.
+    full_since: Option<Instant>,
     is_paused: bool,
     /// Partitions that another process should get, and since when.
     leaving: Option<(TopicPartitionList, Instant)>,
@@ -110,6 +115,7 @@ impl<'a> Poller<'a> {
             feed,
             batches,
             buffer: Buffer::default(),
+            full_since: None,
             is_paused: false,
             leaving: None,
             is_ending: false,
@@ -142,13 +148,12 @@ impl<'a> Poller<'a> {
                 break;
             }
             self.store_positions();
-            self.poll()?;
+            self.poll_if_room()?;
             if !self.buffer.is_empty()
                 && let Ok(place) = self.batches.try_reserve()
             {
                 place.send(self.buffer.take());
             }
-            self.slow_down()?;
         }
         Ok(())
     }
@@ -319,23 +324,35 @@ impl<'a> Poller<'a> {
         Ok(())
     }
 
-    /// Reads no more while events queue up here. Rarely: the client drops what it has read ahead.
-    fn slow_down(&mut self) -> Result<(), BrokerError> {
+    /// Reads no more while events queue up here. It waits for a moment before it pauses the partitions,
+    /// because the client then drops what it has prefetched, and takes up to a second to resume.
+    fn poll_if_room(&mut self) -> Result<(), BrokerError> {
         let open_max = if self.is_paused { OPEN_EVENTS_MAX / 2 } else { OPEN_EVENTS_MAX };
         let is_full = {
             let partitions = self.feed.partitions();
             let mut owned = partitions.owned();
             self.buffer.is_full() || owned.any(|it| open_max <= partitions.n_open(it))
         };
-        if is_full == self.is_paused {
+        self.full_since = is_full.then(|| self.full_since.unwrap_or(self.polled));
+        if self.full_since.is_some_and(|since| since.elapsed() < FULL_MAX) {
+            #[expect(clippy::disallowed_methods, reason = "the poller has a thread of its own")]
+            thread::sleep(FULL_CHECK_INTERVAL);
+            return Ok(());
+        }
+        self.set_paused(is_full)?;
+        self.poll()
+    }
+
+    fn set_paused(&mut self, is_paused: bool) -> Result<(), BrokerError> {
+        if is_paused == self.is_paused {
             return Ok(());
         }
         let owned = self.consumer.assignment().map_err(unreachable)?;
-        let changed = match is_full {
+        let changed = match is_paused {
             true => self.consumer.pause(&owned),
             false => self.consumer.resume(&owned),
         };
-        self.is_paused = is_full;
+        self.is_paused = is_paused;
         changed.map_err(unreachable)
     }
 

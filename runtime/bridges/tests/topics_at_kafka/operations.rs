@@ -216,6 +216,31 @@ async fn operators_name_events_by_their_position_at_the_broker() {
     running.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
+    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let (running, mut calls) =
+        start_payments::<false>(config(&dir, &cluster.bootstrap_servers())).await;
+    let (node, publisher) = (running.handle(), running.publisher());
+    let events = vec![Placed { id: "a".to_owned() }; 1_000];
+    publisher.publish(&events[0]).await.unwrap();
+    next_call(&mut calls).await;
+    node.pause(&group()).await.unwrap();
+    let mut published = Vec::new();
+    for _ in 0..18 {
+        published.extend(publisher.publish_all(&events).await.unwrap());
+    }
+    let is_full = |it: &BridgeInfo| 10_000 <= it.copied && it.lag.is_some();
+    let bridge = wait_for_bridge(&running, "broker.orders.shop", is_full).await;
+    assert!(bridge.copied < 18_000, "{bridge:?}");
+
+    node.resume(&group()).await.unwrap();
+    for event in published {
+        assert_eq!(next_call(&mut calls).await, event.id.as_str());
+    }
+    running.stop().await;
+}
+
 /// A seek on the copy would commit events that no handler has got.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_local_copy_cannot_be_reached_by_its_name() {
