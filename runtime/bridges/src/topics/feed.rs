@@ -28,8 +28,12 @@ use crate::topics::partitions::Partitions;
 
 /// How often the broker is told what is handled.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The same with a backlog: reading stops at a limit until settled events are committed.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(60);
 /// The same while another process waits.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
+/// This many uncommitted events are a backlog.
+const BACKLOG_EVENTS: usize = 5_000;
 /// How often it says that it waits for another bridge.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long another process waits at most.
@@ -179,6 +183,18 @@ impl<P: PartitionReader> Feed<P> {
         self.partitions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn commit_interval(&self) -> Duration {
+        let partitions = self.partitions();
+        let n_open: usize = partitions.owned().map(|it| partitions.n_open(it)).sum();
+        if partitions.is_leaving() {
+            HAND_OVER_INTERVAL
+        } else if BACKLOG_EVENTS <= n_open {
+            BACKLOG_INTERVAL
+        } else {
+            COMMIT_INTERVAL
+        }
+    }
+
     /// Finds out what the group has settled, and when the broker has what came of it.
     async fn follow_group(&self, env: &ServiceEnv) -> Failure {
         let group = group_on(&self.group, self.is_everywhere, env.node);
@@ -186,7 +202,7 @@ impl<P: PartitionReader> Feed<P> {
         subscriptions.extend(self.emitted.iter().cloned());
         loop {
             let began = Instant::now();
-            while began.elapsed() < COMMIT_INTERVAL && !self.partitions().is_leaving() {
+            while began.elapsed() < self.commit_interval() {
                 sleep(HAND_OVER_INTERVAL).await;
             }
             let refused = self.partitions().take_refused();

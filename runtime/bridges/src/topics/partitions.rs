@@ -268,7 +268,6 @@ impl<R> Partitions<R> {
     }
 
     /// Number of events without a result.
-    #[cfg(any(feature = "kafka", test))]
     pub(crate) fn n_open(&self, partition: u32) -> usize {
         self.owned.get(&partition).map_or(0, |owned| owned.open.len())
     }
