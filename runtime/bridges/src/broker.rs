@@ -84,16 +84,19 @@ impl Bridge {
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// An attempt that lasted this long has worked, so the next delay is short again.
+const STABLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Pauses between attempts, each twice as long as the one before.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     delay: Duration,
+    retried_at: Option<Instant>,
 }
 
 impl Backoff {
     pub(crate) const fn new() -> Self {
-        Self { delay: RETRY_DELAY_MIN }
+        Self { delay: RETRY_DELAY_MIN, retried_at: None }
     }
 
     /// Whether the last attempt failed.
@@ -102,8 +105,15 @@ impl Backoff {
     }
 
     pub(crate) async fn wait(&mut self) {
-        sleep(self.delay).await;
-        self.delay = (self.delay * 2).min(RETRY_DELAY_MAX);
+        sleep(self.next_delay(Instant::now())).await;
+    }
+
+    fn next_delay(&mut self, now: Instant) -> Duration {
+        let was_stable = self.retried_at.is_some_and(|at| at + STABLE_AFTER <= now);
+        let delay = if was_stable { RETRY_DELAY_MIN } else { self.delay };
+        self.delay = (delay * 2).min(RETRY_DELAY_MAX);
+        self.retried_at = Some(now + delay);
+        delay
     }
 }
 
@@ -248,4 +258,16 @@ pub(crate) async fn send_by_key<W: Writer>(
     }
     sent.sort_unstable_by_key(|(idx, _)| *idx);
     sent.into_iter().map(|(_, sent)| sent).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn back_off_starts_over_after_a_stable_connection() {
+        let (mut backoff, began) = (Backoff::new(), Instant::now());
+        let delay_at = |secs| backoff.next_delay(began + Duration::from_secs(secs)).as_millis();
+        assert_eq!([0, 1, 2, 60, 61].map(delay_at), [100, 200, 400, 100, 200]);
+    }
 }
