@@ -256,8 +256,13 @@ pub(crate) async fn send_by_key<W: Writer>(
             }
         }
     }
-    sent.sort_unstable_by_key(|(idx, _)| *idx);
-    sent.into_iter().map(|(_, sent)| sent).collect()
+    in_batch_order(sent)
+}
+
+/// Restores the order that the messages had before [`by_key`].
+pub(crate) fn in_batch_order<T>(mut results: Vec<(usize, T)>) -> Vec<T> {
+    results.sort_unstable_by_key(|(idx, _)| *idx);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use super::{
     HEADERS, HEX, KEY_ENCODING, PRODUCER, REQUEST_TIMEOUT, Reports, TOMBSTONE, client_config,
     create_topic,
 };
-use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, by_key};
+use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, by_key, in_batch_order};
 use crate::message::{HeaderStyle, Message};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -91,10 +91,8 @@ impl Writer for KafkaWriter {
         messages: &[Message],
         _: InFlight,
     ) -> Vec<Result<Stored, BrokerError>> {
-        let mut sent =
-            join_all(by_key(messages).map(|of_key| self.send_key(of_key))).await.concat();
-        sent.sort_unstable_by_key(|(idx, _)| *idx);
-        let sent: Vec<_> = sent.into_iter().map(|(_, sent)| sent).collect();
+        let sent = join_all(by_key(messages).map(|of_key| self.send_key(of_key))).await;
+        let sent = in_batch_order(sent.concat());
         if sent.iter().all(Result::is_ok) {
             // Whatever the client had reported is over.
             self.reports.last_error().clear();
