@@ -20,7 +20,7 @@ pub fn bridge_group(name: &str) -> String {
 }
 
 /// The bridge of a group.
-pub(crate) fn bridge_name(group: &str) -> Option<&str> {
+pub fn bridge_name(group: &str) -> Option<&str> {
     group.strip_prefix(PREFIX)
 }
 

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use tidings::api::{BridgeInfo, GroupInfo};
+use tidings_node::bridge_status::bridge_group;
 
 use crate::client::{JSON, NodeClient, segment};
 use crate::context::Context;
@@ -57,7 +58,7 @@ async fn set(
     name: &str,
     action: &str,
 ) -> Result<(), CliError> {
-    let path = format!("/v1/groups/{}/{action}", segment(&format!("bridge.{name}")));
+    let path = format!("/v1/groups/{}/{action}", segment(&bridge_group(name)));
     let _: GroupInfo = client.post(&path, JSON, "{}").await?;
     print(client, output, name).await
 }

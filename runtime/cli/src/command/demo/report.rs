@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use tidings::api::GroupInfo;
 use tidings_config::config::Config;
+use tidings_node::bridge_status::bridge_name;
 
 use crate::client::NodeClient;
 use crate::command::demo::story::{OUTBOX, readable};
@@ -153,7 +154,7 @@ pub(crate) async fn line(client: &NodeClient, per_second: u64) -> Result<String,
     let of_group = |group: &GroupInfo| {
         format!("   {} lag {} retrying {}", group.name, count(group.lag), count(group.retrying))
     };
-    let services = groups.iter().filter(|group| !group.name.starts_with("bridge."));
+    let services = groups.iter().filter(|group| bridge_name(&group.name).is_none());
     let lags: String = services.map(of_group).collect();
     let dead_letters: u64 = groups.iter().map(|group| group.dead_letters).sum();
     Ok(format!("  users {per_second}/s{lags}   dead letters {dead_letters}"))
