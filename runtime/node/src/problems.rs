@@ -32,7 +32,8 @@ pub(crate) fn problems(
     }
     problems.extend(dead_letters(groups));
     for problem in bridges.iter().filter(|it| it.state == "failing").map(of_bridge) {
-        problems.retain(|known| known.kind != "behind" || known.service != problem.service);
+        let is_symptom = |known: &ProblemInfo| matches!(&*known.kind, "behind" | "failing");
+        problems.retain(|known| !is_symptom(known) || known.service != problem.service);
         problems.push(problem);
     }
     // Stable, so that the order does not change from second to second.

@@ -87,6 +87,10 @@ fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
     if group.state != "running" {
         (bridge.state, bridge.state_since) = (group.state.clone(), group.state_since.clone());
     }
+    // Nobody has to resume it: it retries by itself.
+    if group.paused_by.as_deref() == Some("circuit_breaker") {
+        bridge.state = "failing".to_owned();
+    }
     if bridge.direction == "out" {
         bridge.lag = Some(group.lag);
         bridge.refused = group.dead_letters;
@@ -124,6 +128,8 @@ mod tests {
 
         let name = "bridge.orders".to_owned();
         let group = GroupInfo { name, state: "paused".to_owned(), ..GroupInfo::default() };
+        let tripped = GroupInfo { paused_by: Some("circuit_breaker".to_owned()), ..group.clone() };
         assert_eq!(merge(nodes().into_iter(), &[group])[0].state, "paused");
+        assert_eq!(merge(nodes().into_iter(), &[tripped])[0].state, "failing");
     }
 }
