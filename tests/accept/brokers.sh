@@ -27,9 +27,6 @@ if [ -n "${FULL:-}" ]; then
     wall=3m rate=2000 kill_every=10s pause_every=15s join_every=10s
 fi
 duplicates_per_fault=10000
-# Whether the broker ignores a message whose id it knows.
-deduplicates=0
-if [ "$broker" = nats ]; then deduplicates=1; fi
 # Where the messages are read from and written to; other names for each check.
 n_checks=0 in="" out=""
 # Settings of the bridges for a broker that asks who they are.
@@ -37,6 +34,7 @@ access=""
 node_pid=""
 load=$(cargo build --quiet "${profile[@]}" -p tidings-bridges --features "${FEATURES:-brokers}" --example broker_load --message-format=json |
     sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -n 1)
+read -r replays deduplicates < <("$load" properties "${broker/rabbitmq/amqp}")
 # shellcheck source=tests/accept/brokers.bash
 . tests/accept/brokers.bash
 # shellcheck source=tests/accept/bridges.bash
@@ -79,6 +77,19 @@ broker_is_away() {
     ms=$(($(now_ms) - began))
     finish "broker is away" "4 SIGKILLs of the node, and no broker for $away s more" "$duplicates_per_fault"
     expect "broker is back" "both bridges continue within $ms ms" "$ms <= 15000"
+}
+
+new_group_replays() {
+    if ((!replays)); then return; fi
+    local n_messages=20000
+    begin in
+    wait_for_progress n_in
+    end_with TERM "$node_pid"
+    rm -rf "$work/data"
+    configure in out
+    sed -i '/^read = /a group = "tidings-test-replay"' "$work/node.toml"
+    start_node
+    finish replay "a new group reads what another one has acknowledged" 0
 }
 
 # Neither messages that cannot become events nor a target that does not exist delay the others.
@@ -330,6 +341,6 @@ rate_of() { # what counts; from its first sample above 0 until all messages are 
     echo $(((n - first) * 1000 / (now - began + 1)))
 }
 
-if [ $# = 0 ]; then set -- process_is_killed broker_is_killed broker_is_away messages_are_refused message_is_unreadable target_is_full queue_is_slow broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed; fi
+if [ $# = 0 ]; then set -- process_is_killed broker_is_killed broker_is_away new_group_replays messages_are_refused message_is_unreadable target_is_full queue_is_slow broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed; fi
 for check in "$@"; do "$check"; done
 exit "$failed"

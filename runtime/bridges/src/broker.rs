@@ -16,6 +16,7 @@ use tidings_types::seam::millis;
 use tokio::time::sleep;
 
 use crate::message::{HeaderStyle, Message};
+use crate::properties::BrokerProperties;
 
 /// No more messages of a batch are sent after this time. With the last confirmation, this is less than the
 /// time that a handler may take.
@@ -42,7 +43,9 @@ impl Bridge {
     pub(crate) fn new(name: String, config: BridgeConfig) -> Self {
         let reads = !config.read.is_empty();
         // The broker does not tell how a queue was declared.
-        let is_unordered = reads && !config.create && config.scheme().starts_with("amqp");
+        let is_unordered = reads
+            && !config.create
+            && BrokerProperties::of(config.scheme()).is_some_and(|it| !it.order);
         let note = "RabbitMQ gives messages to several nodes at once, in any order, unless the queue was \
                     declared with x-single-active-consumer";
         let status = BridgeStatus::new(BridgeInfo {

@@ -19,6 +19,8 @@
 //! ```
 
 // In reading order.
+mod properties;
+
 #[cfg(any(test, feature = "_client"))]
 mod message;
 
@@ -46,6 +48,8 @@ mod rabbitmq;
 use tidings::{Error, Node, Result};
 use tidings_config::config::{BridgeConfig, BrokerConfig};
 use tidings_node::service::ServiceSpec;
+
+pub use crate::properties::BrokerProperties;
 
 /// Adds the configured bridges to a node, and the broker that stores some of its topics.
 pub trait Bridges: Sized {

@@ -6,7 +6,8 @@
 //! broker_load write URL PLACE N     the same as fill, with the headers that a bridge writes
 //! broker_load check URL PLACE N     reads them all, and prints what is missing, repeated or out of order
 //! broker_load large URL PLACE N     publishes N messages that are too large for an event
-//! broker_load speed URL PLACE N     how fast the client alone reads them, and acknowledges each
+//! broker_load speed URL PLACE N     how fast the client alone reads them, and acknowledges each (Kafka: no commits)
+//! broker_load properties SCHEME     prints whether the broker replays and deduplicates, as 0 or 1
 //! ```
 //!
 //! PLACE is a stream of NATS, a topic of Kafka, or an exchange of RabbitMQ with a queue of this name.
@@ -24,6 +25,8 @@ mod rabbitmq;
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
+
+use tidings_bridges::BrokerProperties;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -65,6 +68,11 @@ trait Client: Sized {
 async fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    if let ["properties", scheme] = args[..] {
+        let properties = BrokerProperties::of(scheme).ok_or("unknown URL scheme")?;
+        println!("{} {}", u8::from(properties.replay), u8::from(properties.deduplication));
+        return Ok(());
+    }
     let [command, url, place, n_messages, ref rest @ ..] = args[..] else {
         return Err("usage: broker_load fill|write|large|check|speed URL PLACE N [S]".into());
     };
