@@ -44,6 +44,9 @@ pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> 
         options = options.credentials_file(credentials_file).await.map_err(unreachable)?;
     }
     if !ca_file.as_os_str().is_empty() {
+        // The client's own error does not name the file.
+        let opened = tokio::fs::File::open(ca_file).await;
+        opened.map_err(|error| unreachable(format!("{}: {error}", ca_file.display())))?;
         options = options.add_root_certificates(ca_file.clone());
     }
     let servers: Vec<&str> = url.split(',').map(str::trim).collect();
