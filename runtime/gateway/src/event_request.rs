@@ -108,10 +108,12 @@ struct EventBody<'a> {
     headers: Vec<(Text<'a>, Text<'a>)>,
     #[serde(borrow)]
     data: &'a RawValue,
-    // This field is accepted and ignored, so that events read from a topic can be published as
+    // These fields are accepted and ignored, so that events read from a topic can be published as
     // they are.
     #[serde(default, rename = "offset")]
     _offset: IgnoredAny,
+    #[serde(default, rename = "partition")]
+    _partition: IgnoredAny,
 }
 
 fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
@@ -259,7 +261,7 @@ mod tests {
     fn an_event_is_taken_as_it_came() {
         let body = r#"{"id":"e-1","type":"user.signed_up.v1","key":"u\"1",
             "time":"2026-01-02T03:04:05.678Z","headers":[["a","b"]],"data":{"x": [1, 2.50]},
-            "offset":7}"#;
+            "partition":3,"offset":7}"#;
         let request = read_one(body.as_bytes()).unwrap();
         let event = request.as_new("unused", 1);
         assert_eq!((event.id, event.kind), ("e-1", "user.signed_up.v1"));

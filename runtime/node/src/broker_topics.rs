@@ -91,11 +91,6 @@ pub(crate) fn publish(
     Ok(BrokerReceipt(Box::pin(published)))
 }
 
-/// The position that users see for the event at this offset of the log. A copy has its position at the broker.
-pub(crate) fn position_of(offset: Offset, event: &Event) -> EventPosition {
-    CopiedFrom::of(event).map_or(offset.into(), |copied| copied.position)
-}
-
 /// Where the broker has an event whose copy is in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CopiedFrom {

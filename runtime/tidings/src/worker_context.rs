@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_node::broker_topics::CopiedFrom;
 use tidings_node::service::WorkerEvents;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
@@ -157,6 +158,7 @@ impl WorkerContext {
                     group = self.context.group(),
                     event_id = delivery.event.id(),
                     kind = delivery.event.kind(),
+                    partition = CopiedFrom::of(&delivery.event).map(|it| it.position.partition),
                     offset = delivery.offset.get(),
                     attempt = delivery.attempt,
                     error = shown.unwrap_or(error),

@@ -12,7 +12,7 @@ use tidings_types::offset::EventPosition;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Id of the event, or its position as TOPIC@OFFSET
+    /// Id of the event, or TOPIC@OFFSET unless a broker stores the topic
     id: String,
 }
 

@@ -1,7 +1,7 @@
 //! `tidings group`: list, show, pause, resume and seek groups, and retry or give up events.
 
 use clap::Subcommand;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::client::{JSON, NodeClient, segment};
@@ -77,6 +77,13 @@ pub(crate) enum Command {
         #[arg(long)]
         reason: String,
     },
+}
+
+#[derive(Serialize)]
+struct SkipRequest<'a> {
+    #[serde(flatten)]
+    event: &'a EventRef,
+    reason: &'a str,
 }
 
 #[derive(Deserialize)]
@@ -182,9 +189,7 @@ async fn skip(
     reason: &str,
 ) -> Result<(), CliError> {
     let path = format!("/v1/groups/{}/skip", segment(group));
-    let EventRef { topic, partition, offset } = event;
-    let body =
-        json!({ "topic": topic, "partition": partition, "offset": offset, "reason": reason });
+    let body = json!(SkipRequest { event, reason });
     let dead_letter: DeadLetterInfo = client.post(&path, JSON, body.to_string()).await?;
     output.one(&dead_letter, |_| {
         format!("{event} is a dead letter of {group} now; later events of its key go on")

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
-use tidings_types::offset::{EventPosition, Offset};
+use tidings_types::offset::EventPosition;
 
 use crate::api::{is_zero, time_text};
-use crate::broker_topics::{CopiedFrom, position_of};
+use crate::broker_topics::CopiedFrom;
 
 /// An event, as it is read from a topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -37,14 +37,14 @@ pub struct EventInfo {
 
 impl EventInfo {
     /// Converts a stored event.
-    pub fn new(offset: Offset, event: &Event) -> Self {
+    pub fn new(position: impl Into<EventPosition>, event: &Event) -> Self {
         let payload = event.payload();
         let json = str::from_utf8(payload).ok().map(str::to_owned);
         let data = json.and_then(|json| RawValue::from_string(json).ok());
         let data_base64 = data.is_none().then(|| STANDARD.encode(payload));
         let headers = headers::parse(event.headers()).unwrap_or_default();
         let headers = headers.into_iter().filter(|(name, _)| !CopiedFrom::is_header(name));
-        let EventPosition { partition, offset } = position_of(offset, event);
+        let EventPosition { partition, offset } = position.into();
         Self {
             partition,
             offset: offset.get(),

@@ -15,7 +15,7 @@ use tidings_types::layout::records::Event;
 use tidings_types::offset::{EventPosition, Offset};
 
 use crate::broker_dead_letter::dead_letter;
-use crate::broker_topics::{CopiedFrom, position_of};
+use crate::broker_topics::CopiedFrom;
 use crate::error::{CallError, CommandError, FindError};
 use crate::handle::NodeHandle;
 use crate::handle::dead_letter_filter::only_event;
@@ -26,7 +26,19 @@ impl NodeHandle {
         self.shared.topics.name(topic).is_some_and(|name| name.copied().is_some())
     }
 
-    /// The position that users see for an unsettled event of a group.
+    /// The position that users see. A copy has its position at the broker.
+    pub(super) fn position_of(
+        &self,
+        topic: TopicId,
+        offset: Offset,
+        event: &Event,
+    ) -> EventPosition {
+        // In other topics, the header could come from any publisher.
+        let copied = CopiedFrom::of(event).filter(|_| self.is_copy(topic));
+        copied.map_or(offset.into(), |copied| copied.position)
+    }
+
+    /// As [`Self::position_of`], for an unsettled event of a group.
     pub(super) async fn position_at(
         &self,
         group: GroupId,
@@ -43,7 +55,8 @@ impl NodeHandle {
             Some(records) => only_event(records),
             None => self.event_at(topic, offset).await?,
         };
-        Ok(event.map_or(offset.into(), |event| position_of(offset, &event)))
+        let what = format!("the local copy of an event of {}", self.topic_text(topic));
+        Ok(self.position_of(topic, offset, &event.ok_or(FindError::NotFound { what })?))
     }
 
     /// The reverse of [`Self::position_at`]. Of several copies, it prefers a retrying one, then the newest.

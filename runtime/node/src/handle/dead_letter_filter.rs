@@ -7,7 +7,7 @@ use tidings_types::layout::records::{Event, Records};
 use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
 
-use crate::broker_topics::position_of;
+use crate::broker_topics::CopiedFrom;
 use crate::handle::topic_of;
 
 /// Selects dead letters of one group.
@@ -64,8 +64,8 @@ impl DeadLetterFilter {
     }
 }
 
-/// The topic and position by which users name a dead letter. An event at a broker can be a dead letter twice,
-/// if it was read twice.
+/// The topic and position by which users identify a dead letter. An event at a broker can be a dead letter twice,
+/// if it was read twice; its position then refers to the older one.
 pub(super) fn locate(
     state: &StateMachine,
     dead_letter: &DeadLetterView,
@@ -73,7 +73,8 @@ pub(super) fn locate(
     let &DeadLetterView { topic, offset, .. } = dead_letter;
     let copy = state.topic(topic).filter(|topic| topic.name.copied().is_some());
     let event = copy.and_then(|_| only_event(dead_letter.records.clone()));
-    (topic, event.map_or(offset.into(), |event| position_of(offset, &event)))
+    let copied = event.as_ref().and_then(CopiedFrom::of);
+    (topic, copied.map_or(offset.into(), |copied| copied.position))
 }
 
 /// Decodes the single event of a dead letter.

@@ -265,7 +265,7 @@ impl NodeHandle {
         group: GroupId,
         selection: DeadLetterSelection,
     ) -> Result<Vec<(TopicId, Offset)>, CallError> {
-        let (filter, named) = match selection {
+        let (filter, mut named) = match selection {
             DeadLetterSelection::These(events) => {
                 (DeadLetterFilter::default(), Some(self.with_topic_ids(group, events).await?))
             }
@@ -275,7 +275,7 @@ impl NodeHandle {
         let matching = move |core: &tidings_replica::Replica| {
             let state = core.state();
             let is_named = |dead_letter: &&DeadLetterView| {
-                named.as_ref().is_none_or(|named| named.contains(&locate(state, dead_letter)))
+                named.as_mut().is_none_or(|named| named.remove(&locate(state, dead_letter)))
             };
             let selection = filter.of(state, group).filter(is_named);
             selection.map(|dead_letter| (dead_letter.topic, dead_letter.offset)).collect()
@@ -307,6 +307,7 @@ impl NodeHandle {
     ) -> Option<DeadLetterInfo> {
         let event = only_event(dead_letter.records.clone())?;
         let original = original.and_then(only_event);
+        let position = self.position_of(dead_letter.topic, dead_letter.offset, &event);
         Some(DeadLetterInfo {
             group: group.to_string(),
             topic: self.topic_text(dead_letter.topic),
@@ -314,8 +315,8 @@ impl NodeHandle {
             message: dead_letter.message.to_string(),
             attempts: dead_letter.attempts,
             dead_at: time_text(dead_letter.dead_at_ms),
-            event: EventInfo::new(dead_letter.offset, &event),
-            original: original.map(|event| EventInfo::new(dead_letter.offset, &event)),
+            event: EventInfo::new(position, &event),
+            original: original.map(|event| EventInfo::new(position, &event)),
             attempt_history: Vec::new(),
         })
     }

@@ -85,7 +85,10 @@ impl NodeHandle {
         }
         Ok(DeliveryHistoryInfo {
             topic: self.topic_text(found.topic),
-            event: EventInfo::new(found.offset, &found.event),
+            event: EventInfo::new(
+                self.position_of(found.topic, found.offset, &found.event),
+                &found.event,
+            ),
             caused_by,
             groups,
             note: NOTE.to_owned(),
@@ -212,10 +215,13 @@ impl NodeHandle {
         let n_more = suspects.len().saturating_sub(SUSPECTS_LOGGED_MAX);
         for &Suspect { group, topic, offset, .. } in suspects.iter().take(SUSPECTS_LOGGED_MAX) {
             let event = self.event_at(topic, offset).await.ok().flatten();
+            let position =
+                event.as_ref().map_or(offset.into(), |it| self.position_of(topic, offset, it));
             warn!(
                 group = self.shared.groups.name_of(group),
                 topic = self.topic_text(topic),
-                offset = offset.get(),
+                partition = (position.partition != 0).then_some(position.partition),
+                offset = position.offset.get(),
                 event_id = event.as_ref().map(Event::id),
                 "process died while this event was handled; it is delivered alone"
             );

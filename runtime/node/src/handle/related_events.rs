@@ -13,7 +13,6 @@ use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
 use crate::api::{GroupDeliveryInfo, RelatedEventInfo, time_text};
-use crate::broker_topics::position_of;
 use crate::error::FindError;
 use crate::handle::NodeHandle;
 use crate::handle::delivery_history::{FoundEvent, Span};
@@ -120,7 +119,7 @@ impl NodeHandle {
         event: &Event,
         group: &str,
     ) -> RelatedEventInfo {
-        let position = position_of(offset, event);
+        let position = self.position_of(topic, offset, event);
         RelatedEventInfo {
             topic: self.topic_text(topic),
             partition: position.partition,

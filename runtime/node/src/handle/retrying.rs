@@ -80,9 +80,12 @@ impl NodeHandle {
         group: GroupId,
         positions: BTreeSet<(TopicId, EventPosition)>,
     ) -> Result<Vec<(TopicId, Offset)>, FindError> {
+        let topics: BTreeSet<_> = positions.iter().map(|(topic, _)| *topic).collect();
         let mut found = Vec::new();
         for (topic, offset) in self.retrying_offsets(group).await? {
-            if positions.contains(&(topic, self.position_at(group, topic, offset).await?)) {
+            if topics.contains(&topic)
+                && positions.contains(&(topic, self.position_at(group, topic, offset).await?))
+            {
                 found.push((topic, offset));
             }
         }

@@ -10,7 +10,6 @@ use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 
 use crate::api::{CheckInfo, ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
-use crate::broker_topics::position_of;
 use crate::error::FindError;
 use crate::handle::NodeHandle;
 use crate::peer_message::PeerRequest;
@@ -118,7 +117,11 @@ impl NodeHandle {
             in_flight: inbox
                 .map_or(0, |inbox| inbox.with_batches(|batches| batches.n_held()) as u64),
             running: running.map(|running| {
-                let position = position_of(running.delivery.offset, &running.delivery.event);
+                let position = self.position_of(
+                    running.delivery.topic,
+                    running.delivery.offset,
+                    &running.delivery.event,
+                );
                 RunningInfo {
                     topic: self.topic_text(running.delivery.topic),
                     partition: position.partition,
