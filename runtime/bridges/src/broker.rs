@@ -87,7 +87,7 @@ impl Bridge {
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-/// An attempt that lasted this long has worked, so the next delay is short again.
+/// An attempt that lasted this long counts as stable, so the next delay is short again.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Pauses between attempts, each twice as long as the one before.

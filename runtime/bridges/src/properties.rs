@@ -3,7 +3,7 @@
 /// The guarantees in which brokers differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokerProperties {
-    /// Several nodes read in order per key, however the source was created.
+    /// Several nodes read in order per key, regardless of how the source is configured.
     pub order: bool,
     /// A new consumer gets the messages that others have acknowledged.
     pub replay: bool,

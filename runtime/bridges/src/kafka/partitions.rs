@@ -33,7 +33,7 @@ const SUSPENDED_MAX: Duration = Duration::from_secs(3);
 /// Unsettled events of a partition. More are not read.
 const OPEN_EVENTS_MAX: usize = 10_000;
 /// How long polling stops for lack of room before the partitions are paused. Rebalances wait meanwhile.
-const FULL_MAX: Duration = Duration::from_millis(300);
+const PAUSE_AFTER: Duration = Duration::from_millis(300);
 const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long the group coordinator may take to answer a new member. After that, a new client joins: a
 /// coordinator that lost a member at the wrong moment can wait for it for ever.
@@ -90,7 +90,7 @@ struct Poller<'a> {
     batches: mpsc::Sender<Batch>,
     /// Read, and not yet taken by the task that stores them.
     buffer: Buffer,
-    /// Since when there is no room for more events.
+    /// When the buffer or a partition became full.
     full_since: Option<Instant>,
     is_paused: bool,
     /// Partitions that another process should get, and since when.
@@ -334,7 +334,7 @@ impl<'a> Poller<'a> {
             self.buffer.is_full() || owned.any(|it| open_max <= partitions.n_open(it))
         };
         self.full_since = is_full.then(|| self.full_since.unwrap_or(self.polled));
-        if self.full_since.is_some_and(|since| since.elapsed() < FULL_MAX) {
+        if self.full_since.is_some_and(|since| since.elapsed() < PAUSE_AFTER) {
             #[expect(clippy::disallowed_methods, reason = "the poller has a thread of its own")]
             thread::sleep(FULL_CHECK_INTERVAL);
             return Ok(());

@@ -28,9 +28,9 @@ use crate::topics::partitions::Partitions;
 
 /// How often the broker is told what is handled.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// The same with a backlog: reading stops at a limit until settled events are committed.
+/// Commit interval during a backlog: reading stops at a limit until settled events are committed.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(60);
-/// The same while another process waits.
+/// Commit interval while another process waits.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
 /// This many uncommitted events are a backlog.
 const BACKLOG_EVENTS: usize = 5_000;
