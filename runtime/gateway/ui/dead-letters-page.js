@@ -25,7 +25,7 @@ export function deadLettersPage(group, topic, offset) {
   return h('div', { key: 'dead letters' },
     h('div.title', h('h1', 'Dead letters'), h('span.soft', `${number(letters.length + value.more)}, grouped by error`)),
     value.more ? h('p.notice', `The first ${number(letters.length)} are shown. Redrive all of a group slowly: `, h('code', command(`tidings dead redrive ${letters[0].group} --all --rate 100`))) : null,
-    topic && !named ? h('p.notice', `${position(topic, offset)} is no dead letter of ${group}. It may have been redriven or discarded.`) : null,
+    topic && !named ? h('p.notice', `${position(topic, { offset })} is no dead letter of ${group}. It may have been redriven or discarded.`) : null,
     h('div.columns', { class: named ? 'has-choice' : '' }, h('div', classes.map((list) => classView(list, chosen))), chosen ? letterView(chosen) : null));
 }
 
@@ -35,8 +35,8 @@ function classView(list, chosen) {
   return h('section.entry', { key: JSON.stringify([group, reason, message]) },
     h('header', h('b', message || REASONS[reason]), h('button.button', { onclick: () => openRedrive(group, where) }, list.length > 1 ? `Redrive all ${list.length}` : 'Redrive')),
     h('p.soft', `${group}: ${REASONS[reason] ?? reason}`),
-    h('ul.links', list.slice(0, SHOWN).map((letter) => h('li', { key: position(letter.topic, offsetOf(letter.event)) },
-      h('a', { href: linkTo(letter), 'aria-current': letter === chosen ? 'true' : null }, h('span.code', position(letter.topic, offsetOf(letter.event))), h('span.soft.cut', summary(letter.event.data)), h('span.soft', since(letter.dead_at)))))),
+    h('ul.links', list.slice(0, SHOWN).map((letter) => h('li', { key: position(letter.topic, letter.event) },
+      h('a', { href: linkTo(letter), 'aria-current': letter === chosen ? 'true' : null }, h('span.code', position(letter.topic, letter.event)), h('span.soft.cut', summary(letter.event.data)), h('span.soft', since(letter.dead_at)))))),
     list.length > SHOWN ? h('span.soft', `and ${number(list.length - SHOWN)} more`) : null);
 }
 
@@ -51,7 +51,7 @@ function letterView(letter) {
   const { data, error } = isJson ? parseJson(draft.text) : {};
   const isEdited = isJson && draft.text !== stored;
   const one = { events: [{ topic, partition: event.partition, offset: event.offset }] };
-  const where = position(topic, offsetOf(event));
+  const where = position(topic, event);
   const failsAgain = !isEdited && !original && ['fatal', 'undecodable'].includes(reason);
   const redrive = () => run(async () => {
     if (isEdited) await request('PUT', path, { data });

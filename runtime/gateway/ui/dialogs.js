@@ -1,7 +1,7 @@
 // Commands and their dialogs. Each dialog shows the command that does the same.
 
 import { h } from './dom.js';
-import { command, count, eventLink, offsetOf, parseJson, position, quote } from './format.js';
+import { command, count, eventLink, parseJson, position, quote } from './format.js';
 import { refresh, request, state, topicNamed, update } from './store.js';
 
 /** The open dialog as a function that describes it, and the last message. */
@@ -57,7 +57,7 @@ async function untilDone(command) {
   }
 }
 
-/** Submits a form, but not again before the last time has ended. */
+/** Submits a form unless it is pending. */
 function onSubmit(action) {
   let isRunning = false;
   return async (event) => {
@@ -101,7 +101,7 @@ export function openReplace(node) {
   });
 }
 
-const flagsOf = ({ where, events }) => (where ? `--reason ${where.reason} --error ${quote(where.error)}` : events.map((event) => position(event.topic, offsetOf(event))).join(' '));
+const flagsOf = ({ where, events }) => (where ? `--reason ${where.reason} --error ${quote(where.error)}` : events.map((event) => position(event.topic, event)).join(' '));
 
 /** Asks the node first how many dead letters a command would change. */
 async function countAndConfirm(path, selection, describe) {
@@ -128,7 +128,7 @@ export function openDiscard(group, selection) {
   }));
 }
 
-/** Moves a group. The node computes what that would redeliver or skip, while the position is typed. */
+/** Moves a group. The node previews the result. */
 export function openSeek(group) {
   const form = { topic: group.subscriptions[0].topic, to: '10m', effect: null };
   const path = `/v1/groups/${group.name}/seek`;
@@ -141,7 +141,7 @@ export function openSeek(group) {
   };
   const set = (name) => (event) => { form[name] = event.target.value; check(); };
   const effectText = ({ problem, redelivers, skips }) => problem?.detail ?? (redelivers ? `Redelivers ${count(redelivers, 'event')}.` : skips ? `Skips ${count(skips, 'pending event')}.` : 'The group is there already.');
-  const onsubmit = onSubmit(() => run(post(path, body()), (result) => `${group.name} moved to ${position(result.topic, result.to)}.`));
+  const onsubmit = onSubmit(() => run(post(path, body()), (result) => `${group.name} moved to ${result.topic}@${result.to}.`));
   openDialog(() => h('form', { onsubmit }, h('h2', `Move ${group.name} to another position`),
     h('div.fields', h('label', 'Topic', h('select', { onchange: set('topic') }, group.subscriptions.map((it) => h('option', { key: it.topic }, it.topic)))),
       h('label', 'To an offset, start, end, a time or an age', h('input', { value: form.to, oninput: set('to') }))),
@@ -163,7 +163,7 @@ export async function openPublish(name = state.tick.topics.toSorted((a, b) => b.
     location.hash = eventLink(stored);
     return stored;
   };
-  const onsubmit = onSubmit(() => run(publish, (stored) => `Stored as ${position(stored.topic, offsetOf(stored))}.`));
+  const onsubmit = onSubmit(() => run(publish, (stored) => `Stored as ${position(stored.topic, stored)}.`));
   openDialog(() => {
     const { data, error } = parseJson(form.text);
     const key = form.key ? ` --key ${quote(form.key)}` : '';

@@ -1,7 +1,7 @@
 // One event: what did each service do with it, and which events followed?
 
 import { h } from './dom.js';
-import { clock, duration, eventLink, offsetOf, position, since, until } from './format.js';
+import { clock, duration, eventLink, position, since, until } from './format.js';
 import { STATES } from './map-page.js';
 import { colour, get, state } from './store.js';
 
@@ -26,7 +26,7 @@ export function eventPage(idOrTopic, offset) {
     h('div.title', h('i.dot', { class: colour(topic) }), h('h1', event.type), h('span', { class: toneOf(groups) }, resultText(groups))),
     cause ? h('p.cause', 'Emitted by ', h('a', { href: `#/services/${cause.service}` }, cause.service), ' while it handled ', h('a', { href: eventLink(cause) }, h('i.dot', { class: colour(cause.topic) }), cause.type)) : null,
     h('div.columns.event', traceView(history),
-      h('section', h('dl.pairs', pair('Offset', h('a.code', { href: `#/topics/${topic}` }, position(topic, offsetOf(event)))), pair('Published', `${clock(event.time, true)}, ${since(event.time)} ago${publisher}`),
+      h('section', h('dl.pairs', pair('Offset', h('a.code', { href: `#/topics/${topic}` }, position(topic, event))), pair('Published', `${clock(event.time, true)}, ${since(event.time)} ago${publisher}`),
         pair('Key', event.key ? h('span.code', event.key) : 'none, so it is not ordered'), pair('Id', h('span.code', event.id)), (event.headers ?? []).map(([name, value]) => pair(name, h('span.code', value)))),
         h('pre.data', event.data === null ? event.data_base64 : JSON.stringify(event.data, null, 2)), h('p.soft.small', history.note[0].toUpperCase() + history.note.slice(1), '.'))));
 }

@@ -4,9 +4,8 @@ export const number = (n) => Math.round(n).toLocaleString('en-US');
 export const count = (n, one, many = `${one}s`) => `${number(n)} ${Math.round(n) === 1 ? one : many}`;
 export const rate = (n) => (n > 0 && n < 9.95 ? `${n.toFixed(1)}/s` : `${short(n)}/s`);
 export const sum = (list, of) => list.reduce((total, item) => total + of(item), 0);
-/** The offset of an event, after its partition unless that is 0. */
 export const offsetOf = ({ partition, offset }) => (partition ? `${partition}:${offset}` : `${offset}`);
-export const position = (topic, offset) => `${topic}@${offset}`;
+export const position = (topic, event) => `${topic}@${offsetOf(event)}`;
 
 /** At most four digits: 1,234 · 12k · 1.2M. */
 export function short(n) {
@@ -19,7 +18,6 @@ export function bytes(n) {
   return `${(n / unit).toFixed(n / unit < 10 && unit > 1 ? 1 : 0)} ${name}`;
 }
 
-/** The run time of something short. */
 export function duration(ms) {
   if (ms < 1) return `${Math.round(ms * 1000)} µs`;
   if (ms < 1000) return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
@@ -36,7 +34,6 @@ export function age(ms) {
 
 export const since = (time) => age(Math.max(0, Date.now() - Date.parse(time)));
 
-/** The time of day, with milliseconds if asked. */
 export function clock(time, isExact = false) {
   const date = new Date(time);
   const text = date.toLocaleTimeString('en-GB');

@@ -3,7 +3,7 @@
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPause, openSeek, restart, resume, retryAll } from './dialogs.js';
-import { age, clock, command, count, duration, eventLink, number, offsetOf, position, rate, since, sum, until } from './format.js';
+import { age, clock, command, count, duration, eventLink, number, position, rate, since, sum, until } from './format.js';
 import { remedy } from './map-page.js';
 import { workersView } from './map-view.js';
 import { colour, get, services, stateOf } from './store.js';
@@ -63,8 +63,8 @@ function retryingView(service) {
   const byError = Map.groupBy(events, (event) => event.message || 'no error text');
   return h('section', h('div.title', h('h2', 'Retrying events'), service.problem?.kind === 'failing' ? null : h('div.actions', h('button.button', { onclick: () => retryAll(service.main.name) }, 'Retry all now'))),
     [...byError].map(([message, list]) => h('div.entry', { key: message }, h('header', h('b', message), h('span.soft', count(list.length, 'event'))),
-      h('ul.links', list.slice(0, 4).map((event) => h('li', { key: position(event.topic, offsetOf(event)) + event.group }, h('a', { href: `#/at/${event.topic}/${event.offset}` },
-        h('span.code', position(event.topic, offsetOf(event))), h('span.soft', count(event.failed_attempts, 'failed attempt')), h('span.soft', event.next_attempt_at ? until(event.next_attempt_at) : 'waits for an operator'))))),
+      h('ul.links', list.slice(0, 4).map((event) => h('li', { key: position(event.topic, event) + event.group }, h('a', { href: `#/at/${event.topic}/${event.offset}` },
+        h('span.code', position(event.topic, event)), h('span.soft', count(event.failed_attempts, 'failed attempt')), h('span.soft', event.next_attempt_at ? until(event.next_attempt_at) : 'waits for an operator'))))),
       list.length > 4 ? h('span.soft', `and ${number(list.length - 4)} more`) : null)));
 }
 
@@ -73,7 +73,7 @@ function subscriptionsView(service) {
   const all = service.groups.flatMap((group) => group.subscriptions.map((subscription) => ({ ...subscription, group: group.name })));
   return h('section', h('h2', 'Subscriptions'), h('table', h('thead', h('tr', h('th', 'Topic'), service.isEverywhere ? h('th', 'Group') : null, h('th.number.wide-only', 'First unsettled'), h('th.number', 'Lag'), h('th.number', 'Retrying'))),
     h('tbody', all.map((it) => h('tr', { key: `${it.group} ${it.topic}`, onclick: () => { location.hash = `#/topics/${it.topic}`; } }, h('td', h('a', { href: `#/topics/${it.topic}` }, h('i.dot', { class: colour(it.topic) }), it.topic)),
-      service.isEverywhere ? h('td.soft', it.group) : null, h('td.number.wide-only', it.ack_floor === null ? 'at the broker' : number(it.ack_floor)), h('td.number', number(it.lag)), h('td.number', number(it.retrying)))))));
+      service.isEverywhere ? h('td.soft', it.group) : null, h('td.number.wide-only', it.ack_floor && number(it.ack_floor)), h('td.number', number(it.lag)), h('td.number', number(it.retrying)))))));
 }
 
 /** The supervision tree of the node that answers, and the workers of all others. */
@@ -95,6 +95,6 @@ function fold(children) {
 }
 
 function describe({ running, blocked_ms: blocked, restarts, last_reason: reason, state: childState, since_ms: sinceMs }) {
-  return [running ? h('a', { href: eventLink(running) }, `handles ${position(running.topic, offsetOf(running))} for ${duration(running.running_ms)}`) : childState === 'running' ? `idle, up for ${age(sinceMs)}` : '',
+  return [running ? h('a', { href: eventLink(running) }, `handles ${position(running.topic, running)} for ${duration(running.running_ms)}`) : childState === 'running' ? `idle, up for ${age(sinceMs)}` : '',
     blocked > 1000 ? h('span.warn', ` blocks its thread for ${age(blocked)}`) : null, restarts ? `, ${count(restarts, 'restart')}` : null, reason ? `, last: ${reason}` : null];
 }
