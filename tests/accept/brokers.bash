@@ -97,6 +97,11 @@ start_rabbitmq() {
     server_pid=$(cat "$work/broker/pid")
 }
 
+delivered_since_reset() ( # by the NATS consumer of the bridge
+    exec 3<>"/dev/tcp/127.0.0.1/$port"
+    printf '%s\r\n' 'CONNECT {}' 'SUB reply 1' "PUB \$JS.API.CONSUMER.INFO.$in.tidings-in reply 0" '' >&3
+    timeout 5 grep -m 1 -oP '"delivered":\{"consumer_seq":\K\d+' <&3
+)
 at_rabbitmq() { # Erlang expression
     ERL_EPMD_PORT=$((port + 3)) HOME=$work/broker "$(dirname "$rabbitmq")/rabbitmqctl" -n "t$port@localhost" eval "$1" >>"$work/broker.log" 2>&1
 }

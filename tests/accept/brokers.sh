@@ -79,6 +79,28 @@ broker_is_away() {
     expect "broker is back" "both bridges continue within $ms ms" "$ms <= 15000"
 }
 
+# A suspended reader wakes up with old messages. It must not reset the consumer that another one has taken over.
+reader_is_suspended() {
+    if [ "$broker" != nats ] || [ -n "$given_url" ]; then return; fi
+    local n_messages=0 suspended_pid before after
+    begin in
+    wait_for_progress n_in
+    sleep 1.5
+    suspended_pid=$node_pid n_messages=100
+    kill -STOP "$suspended_pid"
+    "$load" fill "$url" "$in" "$n_messages" >/dev/null
+    TIDINGS_NODE__DATA_DIR=$work/other TIDINGS_HTTP__PORT=$((port + 2)) start_node
+    node_pid+=" $suspended_pid" servers=http://127.0.0.1:$((port + 2))
+    wait_for_progress n_in
+    sleep 1
+    before=$(delivered_since_reset)
+    kill -CONT "$suspended_pid"
+    sleep 3
+    after=$(delivered_since_reset)
+    expect "suspended reader" "consumer sequence $before before it wakes up, $after after" "0 < $before && $before == $after"
+    end_all
+}
+
 new_group_replays() {
     if ((!replays)); then return; fi
     local n_messages=20000
@@ -341,6 +363,6 @@ rate_of() { # what counts; from its first sample above 0 until all messages are 
     echo $(((n - first) * 1000 / (now - began + 1)))
 }
 
-if [ $# = 0 ]; then set -- process_is_killed broker_is_killed broker_is_away new_group_replays messages_are_refused message_is_unreadable target_is_full queue_is_slow broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed; fi
+if [ $# = 0 ]; then set -- process_is_killed broker_is_killed broker_is_away reader_is_suspended new_group_replays messages_are_refused message_is_unreadable target_is_full queue_is_slow broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed; fi
 for check in "$@"; do "$check"; done
 exit "$failed"

@@ -81,6 +81,8 @@ pub(crate) struct NatsReader {
     messages: ReadyChunks<pull::Stream>,
     /// The pin that this reader had last.
     pin: Option<String>,
+    /// A pin in the current batch that the server has taken away. Saves a request for each message.
+    lost_pin: Option<String>,
     /// Until when no other reader can be pinned, by the clock of this process.
     pinned_until: Option<Instant>,
     /// Consumer sequence of the last message; 0 after a reset.
@@ -189,6 +191,7 @@ impl NatsReader {
             interruptions,
             messages,
             pin: None,
+            lost_pin: None,
             pinned_until: None,
             last: 0,
             delivered: 0,
@@ -219,7 +222,7 @@ impl NatsReader {
             }
             return Ok(Vec::new());
         };
-        self.idle_floor = None;
+        (self.idle_floor, self.lost_pin) = (None, None);
         let (mut read, mut n_pending, mut last_sequence) = (Vec::new(), 0, 0);
         for message in batch.ok_or_else(|| unreachable("the subscription has ended"))? {
             let message = message.map_err(unreachable)?;
@@ -254,17 +257,20 @@ impl NatsReader {
         let pin = headers.and_then(|headers| headers.get_last(PIN)).map(ToString::to_string);
         let info = message.info().map_err(unreachable)?;
         let sequence = info.consumer_sequence;
+        if pin.is_some() && pin == self.lost_pin {
+            return Ok(false);
+        }
         if pin != self.pin {
             debug!(consumer = self.name(), old = ?self.pin, new = ?pin, "pinned");
             self.delivered = self.delivered.max(info.stream_sequence - 1);
-            (self.pin, self.pinned_until) = (pin, Some(Instant::now() + self.hold_time()));
-            self.reset().await?;
+            self.pin = pin;
+            self.reset_if_pinned().await?;
         } else if sequence == self.last + 1 {
             self.last = sequence;
             return Ok(true);
         } else if self.last > 0 {
             debug!(consumer = self.name(), sequence, last = self.last, "messages are missing");
-            self.reset().await?;
+            self.reset_if_pinned().await?;
         }
         Ok(false)
     }
@@ -277,6 +283,13 @@ impl NatsReader {
     /// may have ended right before.
     fn hold_time(&self) -> Duration {
         self.pin_timeout.saturating_sub(PULL_TIMEOUT)
+    }
+
+    /// Messages can be older than a suspension of this process. A reset would then make the new owner
+    /// repeat its events.
+    async fn reset_if_pinned(&mut self) -> Result<(), BrokerError> {
+        self.check_pin().await?;
+        if self.pinned_until.is_some() { self.reset().await } else { Ok(()) }
     }
 
     async fn reset(&mut self) -> Result<(), BrokerError> {
@@ -295,7 +308,7 @@ impl NatsReader {
         let is_pinned = pinned.is_some() && pinned == self.pin;
         self.pinned_until = is_pinned.then(|| asked + self.hold_time());
         if !is_pinned {
-            self.pin = None;
+            self.lost_pin = self.pin.take();
         }
         let is_responsible = is_pinned || pinned.is_none();
         self.status.set_lag(is_responsible.then_some(info.num_pending));
