@@ -301,8 +301,13 @@ impl NatsReader {
     /// Extends the time for which this reader is pinned, or learns that it is not. If it is, and messages
     /// that it should have acknowledged are not, returns the last one before them.
     async fn check_pin(&mut self) -> Result<Option<u64>, BrokerError> {
-        let asked = Instant::now();
-        let info = self.consumer.get_info().await.map_err(unreachable)?;
+        let mut asked = Instant::now();
+        let mut info = self.consumer.get_info().await.map_err(unreachable)?;
+        // This process may have been suspended after the server replied.
+        if self.hold_time() <= asked.elapsed() {
+            asked = Instant::now();
+            info = self.consumer.get_info().await.map_err(unreachable)?;
+        }
         self.n_waiting = info.num_waiting;
         let pinned = info.priority_groups.into_iter().find_map(|group| group.pinned_client_id);
         let is_pinned = pinned.is_some() && pinned == self.pin;
