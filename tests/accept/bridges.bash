@@ -35,6 +35,7 @@ configure() { # the bridges to run
 # Events in the topic, and those of them that the broker has confirmed.
 n_in() { number_of end topic show orders; }
 n_out() { number_of ack_floor group show bridge.out; }
+has_read_all() { [ "$(n_in)" -ge "$n_messages" ]; }
 number_of() { # field, command
     client "${@:2}" -o json | grep -o "\"$1\": *[0-9]*" | head -n 1 | grep -o '[0-9]*$' || echo 0
 }

@@ -39,6 +39,8 @@ read -r replays deduplicates < <("$load" properties "${broker/rabbitmq/amqp}")
 . tests/accept/brokers.bash
 # shellcheck source=tests/accept/bridges.bash
 . tests/accept/bridges.bash
+# shellcheck source=tests/accept/rabbitmq.bash
+. tests/accept/rabbitmq.bash
 clean() {
     # shellcheck disable=SC2086
     kill -KILL $node_pid $server_pid $secure_pid $epmd_pid 2>/dev/null || true
@@ -127,57 +129,6 @@ messages_are_refused() {
     finish "refused messages" "3 messages of 1 MiB, and a target that does not exist" 0
     if [ "$n_refused" = 3 ]; then ok "refused topic" "3 of 3 can be read"; else bad "refused topic" "$n_refused of 3"; fi
     finish_with() { :; }
-}
-
-# RabbitMQ's client ends the connection if a text is not UTF-8. The queue drops what returned 20 times, and only that.
-message_is_unreadable() {
-    if [ "$broker" != rabbitmq ]; then return; fi
-    rm -rf "$work/broker" "$work/data"
-    name_places
-    start_server
-    "$load" fill "$url" "$in" 0 >/dev/null
-    with_channel <<-END
-		channel.confirm_delivery()
-		channel.basic_publish("$in", "", b"", pika.BasicProperties(content_type=b"\xff"))
-	END
-    "$load" fill "$url" "$in" "$n_messages" >"$work/filled"
-    configure in out
-    start_node
-    finish "unreadable message" "the first message has a text that is not UTF-8" "$duplicates_per_fault"
-}
-
-# RabbitMQ returns messages that no queue is bound for, and rejects those for a full queue. Neither kind is stored.
-target_is_full() {
-    if [ "$broker" != rabbitmq ]; then return; fi
-    local n_messages=20000 copied has_error
-    begin
-    with_channel <<-END
-		channel.exchange_declare("$out", "topic", durable=True)
-		channel.queue_declare("$out-full", durable=True, arguments={"x-max-length": 0, "x-overflow": "reject-publish"})
-		for key in range(0, 500, 2): channel.queue_bind("$out-full", "$out", f"k{key}")
-	END
-    configure in out
-    restart_node
-    wait_for_progress n_in
-    sleep 5
-    copied=$(number_of copied bridge show out)
-    has_error=$(client bridge show out -o json | grep -c '"last_error": *"' || true)
-    expect "target is full" "$copied events count as copied while the broker stores none" "$copied == 0 && $has_error"
-    end_all
-}
-
-# A queue that recovers answers only after the bridge has given up. That subscription must not stay the active one.
-queue_is_slow() {
-    if [ "$broker" != rabbitmq ] || [ -n "$given_url" ]; then return; fi
-    local n_messages=20000
-    begin
-    at_rabbitmq "sys:suspend('%2F_$in')."
-    configure in out
-    restart_node
-    sleep 12
-    at_rabbitmq "sys:resume('%2F_$in')."
-    wait_for_progress n_in
-    finish "slow queue" "the queue does not answer for 12 s" "$duplicates_per_fault"
 }
 
 # The bridges need TLS and a password. With a wrong one they say so, and lose nothing.
@@ -363,6 +314,6 @@ rate_of() { # what counts; from its first sample above 0 until all messages are 
     echo $(((n - first) * 1000 / (now - began + 1)))
 }
 
-if [ $# = 0 ]; then set -- process_is_killed broker_is_killed broker_is_away reader_is_suspended new_group_replays messages_are_refused message_is_unreadable target_is_full queue_is_slow broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed; fi
+if [ $# = 0 ]; then set -- process_is_killed broker_is_killed broker_is_away reader_is_suspended new_group_replays messages_are_refused message_is_unreadable target_is_full queue_is_slow binding_comes_and_goes broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed; fi
 for check in "$@"; do "$check"; done
 exit "$failed"

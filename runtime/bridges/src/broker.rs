@@ -195,6 +195,14 @@ pub(crate) trait Writer: Sized + Send + Sync + 'static {
     /// If the broker cannot be reached, this writer is not used again.
     fn send(&self, message: &Message) -> impl Future<Output = Result<Stored, BrokerError>> + Send;
 
+    /// Sends messages with different keys at the same time, and returns a result for each.
+    fn send_round(
+        &self,
+        messages: &[&Message],
+    ) -> impl Future<Output = Vec<Result<Stored, BrokerError>>> + Send {
+        join_all(messages.iter().map(|message| self.send(message)))
+    }
+
     /// Sends a batch, and returns a result for each message.
     fn send_all(
         &self,
@@ -224,7 +232,7 @@ pub(crate) fn by_key(messages: &[Message]) -> IntoValues<&str, Vec<(usize, &Mess
     by_key.into_values()
 }
 
-/// Returns a result for each message. Those with the same key are sent one after the other: two in flight
+/// Returns a result for each message. They are sent in rounds with one message of each key: two in flight
 /// could be stored in any order when a connection fails.
 pub(crate) async fn send_by_key<W: Writer>(
     writer: &W,
@@ -232,34 +240,31 @@ pub(crate) async fn send_by_key<W: Writer>(
     in_flight: InFlight,
 ) -> Vec<Result<Stored, BrokerError>> {
     let began = Instant::now();
-    let in_order = by_key(messages).map(async |of_key| {
-        let (mut results, mut sent) = (Vec::with_capacity(of_key.len()), Ok(Stored::default()));
-        for (idx, message) in of_key {
-            // After a failure, the later ones wait.
-            if sent.is_ok() && SEND_TIME_MAX <= began.elapsed() {
-                sent = Err(BrokerError::Unreachable("the broker confirms too slowly".to_owned()));
+    let round_max = match in_flight {
+        InFlight::One => 1,
+        InFlight::OnePerKey => usize::MAX,
+    };
+    let mut keys: Vec<_> = by_key(messages).map(Vec::into_iter).collect();
+    let mut results = Vec::with_capacity(messages.len());
+    while !keys.is_empty() {
+        let (indexes, round): (Vec<_>, Vec<_>) =
+            keys.iter_mut().take(round_max).filter_map(Iterator::next).unzip();
+        let sent = if began.elapsed() < SEND_TIME_MAX {
+            writer.send_round(&round).await
+        } else {
+            let too_slow = BrokerError::Unreachable("the broker confirms too slowly".to_owned());
+            vec![Err(too_slow); round.len()]
+        };
+        for ((idx, sent), later) in indexes.into_iter().zip(sent).zip(&mut keys) {
+            // Later messages of the key must not overtake a retry. They may follow a dead letter.
+            if !matches!(sent, Ok(_) | Err(BrokerError::Permanent(_))) {
+                results.extend(later.map(|(idx, _)| (idx, sent.clone())));
             }
-            if sent.is_ok() {
-                sent = writer.send(message).await;
-            }
-            results.push((idx, sent.clone()));
-            if matches!(sent, Err(BrokerError::Permanent(_))) {
-                // It becomes a dead letter, and the next one follows.
-                sent = Ok(Stored::default());
-            }
+            results.push((idx, sent));
         }
-        results
-    });
-    let mut sent = Vec::with_capacity(messages.len());
-    match in_flight {
-        InFlight::OnePerKey => sent.extend(join_all(in_order).await.into_iter().flatten()),
-        InFlight::One => {
-            for of_key in in_order {
-                sent.extend(of_key.await);
-            }
-        }
+        keys.retain(|later| !later.as_slice().is_empty());
     }
-    in_batch_order(sent)
+    in_batch_order(results)
 }
 
 /// Restores the order that the messages had before [`by_key`].

@@ -232,8 +232,8 @@ mod tests {
     use super::*;
     use crate::message::HeaderStyle;
 
-    /// A broker that refuses the event `large`, and closes the connection because of the event `bad`. All that
-    /// are in flight fail with it.
+    /// A broker that refuses the events `large` and `later`, and closes the connection because of the event `bad`.
+    /// All that are in flight fail with it.
     struct Strict {
         is_closed: AtomicBool,
     }
@@ -252,6 +252,9 @@ mod tests {
             }
             if message.id.as_deref() == Some("large") {
                 return Err(BrokerError::Permanent("too large".to_owned()));
+            }
+            if message.id.as_deref() == Some("later") {
+                return Err(BrokerError::Retryable("not now".to_owned()));
             }
             if message.id.as_deref() == Some("bad") {
                 self.is_closed.store(true, Ordering::Relaxed);
@@ -309,5 +312,22 @@ mod tests {
         let writer = Strict { is_closed: AtomicBool::new(false) };
         let sent = writer.send_all(&["a", "large", "b"].map(message), InFlight::OnePerKey).await;
         assert_eq!(sent.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false, true]);
+    }
+
+    #[tokio::test]
+    async fn a_retry_holds_back_only_its_own_key() {
+        let message = |(key, id): (&str, &str)| Message {
+            id: Some(id.to_owned()),
+            key: key.to_owned(),
+            ..Message::default()
+        };
+        let messages =
+            [("a", "1"), ("b", "later"), ("c", "2"), ("b", "3"), ("c", "4")].map(message);
+        let writer = Strict { is_closed: AtomicBool::new(false) };
+        for in_flight in [InFlight::One, InFlight::OnePerKey] {
+            let sent = writer.send_all(&messages, in_flight).await;
+            let stored: Vec<_> = sent.iter().map(Result::is_ok).collect();
+            assert_eq!(stored, [true, false, true, false, true]);
+        }
     }
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::ReadyChunks;
 use lapin::message::Delivery;
 use lapin::options::{
@@ -33,7 +34,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::broker::{Bridge, BrokerError, InFlight, Reader, Stored, Writer, send_by_key, wall_ms};
+use crate::broker::{Bridge, BrokerError, Reader, Stored, Writer, wall_ms};
 use crate::message::{HeaderStyle, Message};
 
 mod properties;
@@ -355,13 +356,9 @@ impl Writer for RabbitWriter {
     }
 
     /// The client gives a returned message to the next confirmation, which can be that of another one. So
-    /// results are known once the whole batch is confirmed.
-    async fn send_all(
-        &self,
-        messages: &[Message],
-        in_flight: InFlight,
-    ) -> Vec<Result<Stored, BrokerError>> {
-        let sent = send_by_key(self, messages, in_flight).await;
+    /// results are known only once the whole round is confirmed.
+    async fn send_round(&self, messages: &[&Message]) -> Vec<Result<Stored, BrokerError>> {
+        let sent = join_all(messages.iter().map(|message| self.send(message))).await;
         let returned = mem::take(&mut *self.lock_returned());
         let result = |(sent, message): (Result<Stored, BrokerError>, &Message)| {
             let reason = message.id.as_ref().and_then(|id| returned.get(id));
@@ -370,7 +367,7 @@ impl Writer for RabbitWriter {
                 None => Ok(stored),
             })
         };
-        sent.into_iter().zip(messages).map(result).collect()
+        sent.into_iter().zip(messages.iter().copied()).map(result).collect()
     }
 }
 

@@ -1,0 +1,73 @@
+# shellcheck shell=bash
+# The checks of brokers.sh that only apply to RabbitMQ. To be sourced.
+
+# RabbitMQ's client ends the connection if a text is not UTF-8. The queue drops what returned 20 times, and only that.
+message_is_unreadable() {
+    if [ "$broker" != rabbitmq ]; then return; fi
+    rm -rf "$work/broker" "$work/data"
+    name_places
+    start_server
+    "$load" fill "$url" "$in" 0 >/dev/null
+    with_channel <<-END
+		channel.confirm_delivery()
+		channel.basic_publish("$in", "", b"", pika.BasicProperties(content_type=b"\xff"))
+	END
+    "$load" fill "$url" "$in" "$n_messages" >"$work/filled"
+    configure in out
+    start_node
+    finish "unreadable message" "the first message has a text that is not UTF-8" "$duplicates_per_fault"
+}
+
+# RabbitMQ returns messages that no queue is bound for, and rejects those for a full queue. Neither kind is stored.
+target_is_full() {
+    if [ "$broker" != rabbitmq ]; then return; fi
+    local n_messages=20000 copied has_error
+    begin
+    with_channel <<-END
+		channel.exchange_declare("$out", "topic", durable=True)
+		channel.queue_declare("$out-full", durable=True, arguments={"x-max-length": 0, "x-overflow": "reject-publish"})
+		for key in range(0, 500, 2): channel.queue_bind("$out-full", "$out", f"k{key}")
+	END
+    configure in out
+    restart_node
+    wait_for_progress n_in
+    sleep 5
+    copied=$(number_of copied bridge show out)
+    has_error=$(client bridge show out -o json | grep -c '"last_error": *"' || true)
+    expect "target is full" "$copied events count as copied while the broker stores none" "$copied == 0 && $has_error"
+    end_all
+}
+
+# A queue that recovers answers only after the bridge has given up. That subscription must not stay the active one.
+queue_is_slow() {
+    if [ "$broker" != rabbitmq ] || [ -n "$given_url" ]; then return; fi
+    local n_messages=20000
+    begin
+    at_rabbitmq "sys:suspend('%2F_$in')."
+    configure in out
+    restart_node
+    sleep 12
+    at_rabbitmq "sys:resume('%2F_$in')."
+    wait_for_progress n_in
+    finish "slow queue" "the queue does not answer for 12 s" "$duplicates_per_fault"
+}
+
+# A queue is bound in the middle of a batch. Later events of a key must not overtake those that were returned.
+binding_comes_and_goes() {
+    if [ "$broker" != rabbitmq ]; then return; fi
+    local n_messages=20000 has_error
+    begin in
+    wait_for "$node_pid" has_read_all
+    "$load" fill "$url" "$out" 0 >/dev/null
+    configure in out
+    restart_node
+    with_channel <<-END
+		for _ in range(2000):
+		    if channel.queue_declare("$out", passive=True).method.message_count > $n_messages / 4: break
+		    channel.queue_unbind("$out", "$out", "#")
+		    channel.queue_bind("$out", "$out", "#")
+	END
+    has_error=$(client bridge show out -o json | grep -c 'no queue takes it' || true)
+    if ((!has_error)); then bad "changing binding" "the broker returned no message"; fi
+    finish "changing binding" "the target's queue is unbound and bound repeatedly" "$duplicates_per_fault"
+}
