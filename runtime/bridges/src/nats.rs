@@ -10,13 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::{PullConsumer, pull};
+use async_nats::jetstream::message::Info;
 use async_nats::jetstream::{self, stream};
+use async_nats::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::ReadyChunks;
 use tidings_node::bridge_status::BridgeStatus;
+use tokio::task::unconstrained;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -210,7 +212,8 @@ impl NatsReader {
             let read = mem::take(&mut self.unreadable).into_iter();
             return Ok(read.map(|(message, at)| (message, Receipt::Sequence(at))).collect());
         }
-        let Ok(batch) = timeout(CHECK_INTERVAL, self.messages.next()).await else {
+        // Tokio's cooperative budget would end each batch after 128 messages, and each batch costs an fsync.
+        let Ok(batch) = timeout(CHECK_INTERVAL, unconstrained(self.messages.next())).await else {
             if self.n_interruptions != self.interruptions.load(Ordering::Relaxed) {
                 return Err(unreachable("the connection was interrupted"));
             }
@@ -226,10 +229,10 @@ impl NatsReader {
         let (mut read, mut n_pending, mut last_sequence) = (Vec::new(), 0, 0);
         for message in batch.ok_or_else(|| unreachable("the subscription has ended"))? {
             let message = message.map_err(unreachable)?;
-            if self.is_next(&message).await? {
-                let info = message.info().map_err(unreachable)?;
+            let info = message.info().map_err(unreachable)?;
+            if self.is_next(&message, &info).await? {
                 (n_pending, last_sequence) = (info.pending, info.stream_sequence);
-                let read_message = to_message(&message, self.delivered)?;
+                let read_message = to_message(&message, &info, self.delivered);
                 let receipt = Receipt::Read(Box::new(message));
                 read.push((read_message, receipt));
             }
@@ -251,19 +254,22 @@ impl NatsReader {
     }
 
     /// Whether this message follows the last one. Everything else is redelivered after a reset.
-    async fn is_next(&mut self, message: &jetstream::Message) -> Result<bool, BrokerError> {
+    async fn is_next(
+        &mut self,
+        message: &jetstream::Message,
+        info: &Info<'_>,
+    ) -> Result<bool, BrokerError> {
         // A message that was copied from another stream can have an older one, too.
         let headers = message.headers.as_ref();
-        let pin = headers.and_then(|headers| headers.get_last(PIN)).map(ToString::to_string);
-        let info = message.info().map_err(unreachable)?;
+        let pin = headers.and_then(|headers| headers.get_last(PIN)).map(HeaderValue::as_str);
         let sequence = info.consumer_sequence;
-        if pin.is_some() && pin == self.lost_pin {
+        if pin.is_some() && pin == self.lost_pin.as_deref() {
             return Ok(false);
         }
-        if pin != self.pin {
+        if pin != self.pin.as_deref() {
             debug!(consumer = self.name(), old = ?self.pin, new = ?pin, "pinned");
             self.delivered = self.delivered.max(info.stream_sequence - 1);
-            self.pin = pin;
+            self.pin = pin.map(str::to_owned);
             self.reset_if_pinned().await?;
         } else if sequence == self.last + 1 {
             self.last = sequence;
@@ -335,8 +341,7 @@ impl NatsReader {
 }
 
 /// Messages up to `delivered` are repeated.
-fn to_message(message: &jetstream::Message, delivered: u64) -> Result<Message, BrokerError> {
-    let info = message.info().map_err(unreachable)?;
+fn to_message(message: &jetstream::Message, info: &Info<'_>, delivered: u64) -> Message {
     let own = message.headers.iter().flat_map(HeaderMap::iter);
     let headers = own.flat_map(|(name, values)| {
         values.iter().map(|value| (name.to_string(), value.to_string()))
@@ -349,7 +354,7 @@ fn to_message(message: &jetstream::Message, delivered: u64) -> Result<Message, B
         headers.collect(),
         message.payload.clone(),
     );
-    Ok(Message { is_repeated: info.stream_sequence <= delivered, ..message })
+    Message { is_repeated: info.stream_sequence <= delivered, ..message }
 }
 
 fn new_message(
