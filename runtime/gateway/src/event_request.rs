@@ -12,9 +12,8 @@ use serde::de::{IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::error::Category;
 use serde_json::value::RawValue;
-use tidings_types::event::{BadEvent, NewEvent};
+use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
-use tidings_types::limits::HEADERS_BYTES_MAX;
 
 use crate::error_codes;
 use crate::problem::Problem;
@@ -133,6 +132,7 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
         let detail = format!("data is nested deeper than {JSON_DEPTH_MAX} levels");
         return Err(at_line(Problem::new(error_codes::BAD_EVENT, detail)));
     }
+    let pairs = body.headers.iter().map(|(name, value)| (&*name.0, &*value.0));
     Ok(EventRequest {
         line,
         id: body.id,
@@ -140,7 +140,7 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
         key: body.key.unwrap_or_default(),
         time_ms,
         deliver_at,
-        headers: put_headers(&body.headers).map_err(|error| at_line(error.into()))?,
+        headers: headers::encode(pairs).map_err(|error| at_line(error.into()))?,
         payload: body.data.get(),
     })
 }
@@ -190,18 +190,6 @@ fn cut_short(text: &str) -> String {
     text.chars().take(40).collect()
 }
 
-fn put_headers(pairs: &[(Text<'_>, Text<'_>)]) -> Result<Vec<u8>, BadEvent> {
-    let n_bytes = pairs.iter().map(|(name, value)| 4 + name.0.len() + value.0.len()).sum();
-    if n_bytes > HEADERS_BYTES_MAX {
-        return Err(BadEvent::HeadersTooLarge { n_bytes });
-    }
-    let mut target = Vec::with_capacity(n_bytes);
-    for (name, value) in pairs {
-        headers::put(&mut target, &name.0, &value.0);
-    }
-    Ok(target)
-}
-
 /// Borrows from the body unless the text has escapes. (`Option<Cow<str>>` always copies.)
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Text<'a>(pub(crate) Cow<'a, str>);
@@ -234,6 +222,7 @@ impl<'de> Visitor<'de> for TextVisitor {
 mod tests {
     use proptest::prelude::{Strategy as _, any, prop_assert_eq, proptest};
     use serde_json::json;
+    use tidings_types::limits::HEADERS_BYTES_MAX;
 
     use super::*;
 
@@ -311,8 +300,10 @@ mod tests {
             assert_eq!(code(read_one(body.as_bytes())), "T0120", "{time}");
         }
         let long = "x".repeat(HEADERS_BYTES_MAX);
-        let body = json!({"type": "a", "data": 1, "headers": [["a", long]]}).to_string();
-        assert_eq!(code(read_one(body.as_bytes())), "T0120");
+        for header in [["a", &long], [headers::COPIED_FROM, "1 2 3 4"]] {
+            let body = json!({"type": "a", "data": 1, "headers": [header]}).to_string();
+            assert_eq!(code(read_one(body.as_bytes())), "T0120");
+        }
         assert_eq!(code(read_one(b"{\"type\":\"a\",\"data\":\"\xc0\xa0\"}")), "T0202");
         // Deeply nested JSON is refused without recursion.
         let bomb = format!("{{\"type\":\"a\",\"data\":{}", "[".repeat(1_000_000));

@@ -16,7 +16,7 @@ use tidings_delivery::error::PublishError;
 use tidings_delivery::worker_batches::Delivery;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
-use tidings_types::layout::headers;
+use tidings_types::layout::headers::{self, COPIED_FROM};
 use tidings_types::layout::records::{Event, Records, RecordsBuilder};
 use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::name::TopicName;
@@ -24,9 +24,6 @@ use tidings_types::offset::{EventPosition, Offset};
 use tidings_types::sync::Permit;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-
-/// Header of a copy with its session, partition, offset and fencing token.
-const COPIED_FROM: &str = "tidings-copied-from";
 
 /// The topics that a broker stores, and the way there.
 #[derive(Clone, Debug)]

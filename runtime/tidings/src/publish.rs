@@ -189,8 +189,9 @@ impl Publisher {
         event: &RawEvent<'_>,
     ) -> Result<Offset, PublishError> {
         let name = topic_name(topic, event.kind)?;
-        let (time_ms, mut headers) = (self.node.wall_ms(), Vec::new());
-        event.headers.iter().for_each(|(name, value)| headers::put(&mut headers, name, value));
+        let headers = headers::encode(event.headers.iter().copied())
+            .map_err(tidings_delivery::error::PublishError::from)?;
+        let time_ms = self.node.wall_ms();
         let new_id = self.new_id(time_ms);
         let event = NewEvent {
             id: event.id.unwrap_or(new_id.as_str()),

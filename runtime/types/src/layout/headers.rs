@@ -8,11 +8,36 @@
 //! the size of the event. Events that a handler emits get [`CAUSE`] and [`SOURCE`].
 
 use super::byte_reader::Malformed;
+use crate::event::BadEvent;
+use crate::limits::HEADERS_BYTES_MAX;
 
 /// Header with the id of the event whose handler emitted this one. Named as in CloudEvents.
 pub const CAUSE: &str = "causationid";
 /// Header with the group whose handler emitted the event. Named as in CloudEvents.
 pub const SOURCE: &str = "source";
+/// Header of the local copy of an event at a broker: its session, partition, offset and fencing token.
+pub const COPIED_FROM: &str = "tidings-copied-from";
+
+/// Encodes the headers that a publisher has set.
+///
+/// # Errors
+/// If they are too large, or one of them is [`COPIED_FROM`].
+pub fn encode<'a>(
+    pairs: impl Iterator<Item = (&'a str, &'a str)> + Clone,
+) -> Result<Vec<u8>, BadEvent> {
+    let n_bytes = pairs.clone().map(|(name, value)| 4 + name.len() + value.len()).sum();
+    if n_bytes > HEADERS_BYTES_MAX {
+        return Err(BadEvent::HeadersTooLarge { n_bytes });
+    }
+    let mut encoded = Vec::with_capacity(n_bytes);
+    for (name, value) in pairs {
+        if name == COPIED_FROM {
+            return Err(BadEvent::ReservedHeader { name: COPIED_FROM });
+        }
+        put(&mut encoded, name, value);
+    }
+    Ok(encoded)
+}
 
 /// Appends one header. Of a text above 64 KiB only the start: that exceeds `HEADERS_BYTES_MAX`, too.
 pub fn put(target: &mut Vec<u8>, name: &str, value: &str) {
@@ -48,7 +73,6 @@ pub fn parse(mut bytes: &[u8]) -> Result<Vec<(&str, &str)>, Malformed> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::HEADERS_BYTES_MAX;
 
     #[test]
     fn headers_have_their_golden_bytes() {
