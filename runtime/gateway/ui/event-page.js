@@ -11,7 +11,6 @@ const RELATED_MAX = 8;
 const EVENTS_MAX = 40;
 
 export function eventPage(idOrTopic, offset) {
-  // A position is translated to an id first.
   const page = offset === undefined ? null : get(`/v1/topics/${idOrTopic}/events?from=${offset}&limit=1`);
   const id = page ? page.value?.events[0]?.id : idOrTopic;
   const { value: history, error } = id ? get(`/v1/events/${encodeURIComponent(id)}`, 1000) : page;

@@ -63,7 +63,7 @@ function retryingView(service) {
   const byError = Map.groupBy(events, (event) => event.message || 'no error text');
   return h('section', h('div.title', h('h2', 'Retrying events'), service.problem?.kind === 'failing' ? null : h('div.actions', h('button.button', { onclick: () => retryAll(service.main.name) }, 'Retry all now'))),
     [...byError].map(([message, list]) => h('div.entry', { key: message }, h('header', h('b', message), h('span.soft', count(list.length, 'event'))),
-      h('ul.links', list.slice(0, 4).map((event) => h('li', { key: position(event.topic, event) + event.group }, h('a', { href: `#/at/${event.topic}/${event.offset}` },
+      h('ul.links', list.slice(0, 4).map((event) => h('li', { key: position(event.topic, event) + event.group }, h('a', { href: event.id ? eventLink(event) : `#/at/${event.topic}/${event.offset}` },
         h('span.code', position(event.topic, event)), h('span.soft', count(event.failed_attempts, 'failed attempt')), h('span.soft', event.next_attempt_at ? until(event.next_attempt_at) : 'waits for an operator'))))),
       list.length > 4 ? h('span.soft', `and ${number(list.length - 4)} more`) : null)));
 }

@@ -129,6 +129,11 @@ impl CopiedFrom {
     }
 }
 
+/// The position that users see: that at the broker if the event is a copy, otherwise its offset.
+pub(crate) fn shown_position(offset: Offset, copy: Option<&Event>) -> EventPosition {
+    copy.and_then(CopiedFrom::of).map_or(offset.into(), |copied| copied.position)
+}
+
 /// The fencing token of a delivery.
 pub fn fence_of(delivery: &Delivery) -> u64 {
     CopiedFrom::fence(&delivery.event).unwrap_or_else(|| delivery.slot_epoch.get().into())

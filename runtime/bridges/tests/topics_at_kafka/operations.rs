@@ -192,7 +192,7 @@ async fn operators_name_events_by_their_position_at_the_broker() {
         }
     };
     for event in timeout(LIMIT, all_retrying).await.unwrap() {
-        assert!(ids.contains_key(&EventPosition::new(event.partition, event.offset)), "{event:?}");
+        assert_eq!(event.id.unwrap(), ids[&EventPosition::new(event.partition, event.offset)]);
     }
     let named = vec![(orders.clone(), last)];
     assert_eq!(node.retry_now(&group, RetrySelection::These(named.clone())).await, Ok(1));

@@ -123,6 +123,9 @@ pub struct RetryingEventInfo {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
+    /// Only if another broker stores the topic, because the event cannot be read by its offset then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
     pub failed_attempts: u32,
     /// Earliest time of the next attempt, in cluster time, RFC 3339; `null` while it is paused.
     pub next_attempt_at: Option<String>,

@@ -15,7 +15,7 @@ use tidings_types::layout::records::Event;
 use tidings_types::offset::{EventPosition, Offset};
 
 use crate::broker_dead_letter::dead_letter;
-use crate::broker_topics::CopiedFrom;
+use crate::broker_topics::{CopiedFrom, shown_position};
 use crate::error::{CallError, CommandError, FindError};
 use crate::handle::NodeHandle;
 use crate::handle::dead_letter_filter::only_event;
@@ -26,27 +26,25 @@ impl NodeHandle {
         self.shared.topics.name(topic).is_some_and(|name| name.copied().is_some())
     }
 
-    /// The position that users see. A copy has its position at the broker.
+    /// The [`shown_position`] of an event in any topic.
     pub(super) fn position_of(
         &self,
         topic: TopicId,
         offset: Offset,
         event: &Event,
     ) -> EventPosition {
-        // In other topics, the header could come from any publisher.
-        let copied = CopiedFrom::of(event).filter(|_| self.is_copy(topic));
-        copied.map_or(offset.into(), |copied| copied.position)
+        shown_position(offset, self.is_copy(topic).then_some(event))
     }
 
-    /// As [`Self::position_of`], for an unsettled event of a group.
-    pub(super) async fn position_at(
+    /// Reads an unsettled event of a group. `None` if the topic is not a copy.
+    pub(super) async fn read_copy(
         &self,
         group: GroupId,
         topic: TopicId,
         offset: Offset,
-    ) -> Result<EventPosition, FindError> {
+    ) -> Result<Option<Event>, FindError> {
         if !self.is_copy(topic) {
-            return Ok(offset.into());
+            return Ok(None);
         }
         // The log may no longer have a redriven event.
         let redriven =
@@ -56,10 +54,10 @@ impl NodeHandle {
             None => self.event_at(topic, offset).await?,
         };
         let what = format!("the local copy of an event of {}", self.topic_text(topic));
-        Ok(self.position_of(topic, offset, &event.ok_or(FindError::NotFound { what })?))
+        event.map(Some).ok_or(FindError::NotFound { what })
     }
 
-    /// The reverse of [`Self::position_at`]. Of several copies, it prefers a retrying one, then the newest.
+    /// The reverse of [`Self::position_of`]. Of several copies, it prefers a retrying one, then the newest.
     pub(super) async fn offset_at(
         &self,
         group: GroupId,
@@ -140,7 +138,7 @@ impl NodeHandle {
             let Some(old) = suspect_of(from) else { continue };
             events.extend((0..old.n_deaths).map(|n_deaths| Suspect { offset, n_deaths, ..old }));
         }
-        // The copies are stored already, so no other error would be true.
+        // The copies are stored already, so the error must not say that they were refused.
         self.run(Command::ReportDeath { events }).await.map_err(|_| PublishError::Unknown)?;
         Ok(stored)
     }

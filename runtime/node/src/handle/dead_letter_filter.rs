@@ -7,7 +7,7 @@ use tidings_types::layout::records::{Event, Records};
 use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
 
-use crate::broker_topics::CopiedFrom;
+use crate::broker_topics::shown_position;
 use crate::handle::topic_of;
 
 /// Selects dead letters of one group.
@@ -73,8 +73,7 @@ pub(super) fn locate(
     let &DeadLetterView { topic, offset, .. } = dead_letter;
     let copy = state.topic(topic).filter(|topic| topic.name.copied().is_some());
     let event = copy.and_then(|_| only_event(dead_letter.records.clone()));
-    let copied = event.as_ref().and_then(CopiedFrom::of);
-    (topic, copied.map_or(offset.into(), |copied| copied.position))
+    (topic, shown_position(offset, event.as_ref()))
 }
 
 /// Decodes the single event of a dead letter.

@@ -6,10 +6,12 @@ use tidings_state::RetryingEventView;
 use tidings_types::effect::{CommandReply, NEVER_MS};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
+use tidings_types::layout::records::Event;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EventPosition, Offset};
 
 use crate::api::RetryingEventInfo;
+use crate::broker_topics::shown_position;
 use crate::error::{CallError, CommandError, FindError};
 use crate::handle::{NodeHandle, first_and_count};
 
@@ -40,8 +42,8 @@ impl NodeHandle {
         let (failing, n_all) = self.inspect(query).await?;
         let mut events = Vec::with_capacity(failing.len());
         for view in failing {
-            let position = self.position_at(group, view.topic, view.offset).await?;
-            events.push(self.retrying_event_info(view, position));
+            let copy = self.read_copy(group, view.topic, view.offset).await?;
+            events.push(self.retrying_event_info(view, copy.as_ref()));
         }
         Ok((events, n_all))
     }
@@ -83,9 +85,11 @@ impl NodeHandle {
         let topics: BTreeSet<_> = positions.iter().map(|(topic, _)| *topic).collect();
         let mut found = Vec::new();
         for (topic, offset) in self.retrying_offsets(group).await? {
-            if topics.contains(&topic)
-                && positions.contains(&(topic, self.position_at(group, topic, offset).await?))
-            {
+            if !topics.contains(&topic) {
+                continue;
+            }
+            let copy = self.read_copy(group, topic, offset).await?;
+            if positions.contains(&(topic, shown_position(offset, copy.as_ref()))) {
                 found.push((topic, offset));
             }
         }
@@ -95,13 +99,15 @@ impl NodeHandle {
     fn retrying_event_info(
         &self,
         view: RetryingEventView,
-        position: EventPosition,
+        copy: Option<&Event>,
     ) -> RetryingEventInfo {
+        let position = shown_position(view.offset, copy);
         let is_paused = view.retry_at_ms == NEVER_MS;
         RetryingEventInfo {
             topic: self.topic_text(view.topic),
             partition: position.partition,
             offset: position.offset.get(),
+            id: copy.map(|event| event.id().to_owned()),
             failed_attempts: view.attempts,
             next_attempt_at: (!is_paused).then(|| self.time_text_of(view.retry_at_ms)),
             message: view.message,
