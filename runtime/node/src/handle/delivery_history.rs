@@ -74,9 +74,13 @@ impl NodeHandle {
         let mut groups =
             if copies.is_empty() { self.group_deliveries(&found).await? } else { Vec::new() };
         for copy in copies {
+            let has_dead_letter = groups.iter().any(|group| group.state == "dead");
             groups.extend(self.group_deliveries(&copy).await?);
-            // Only a copy knows the position at the broker.
-            found = copy;
+            // Only a copy knows the position at the broker. If the id is at several positions, operators
+            // need that of the first dead letter.
+            if !has_dead_letter {
+                found = copy;
+            }
         }
         let mut caused_by = None;
         if with_related {
