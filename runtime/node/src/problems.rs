@@ -31,9 +31,13 @@ pub(crate) fn problems(
         problems.extend(of_service(service, &groups));
     }
     problems.extend(dead_letters(groups));
-    for problem in bridges.iter().filter(|it| it.state == "failing").map(of_bridge) {
-        let is_symptom = |known: &ProblemInfo| matches!(&*known.kind, "behind" | "failing");
-        problems.retain(|known| !is_symptom(known) || known.service != problem.service);
+    for mut problem in bridges.iter().filter(|it| it.state == "failing").map(of_bridge) {
+        let is_symptom = |known: &mut ProblemInfo| {
+            known.service == problem.service && matches!(&*known.kind, "behind" | "failing")
+        };
+        for symptom in problems.extract_if(.., is_symptom) {
+            problem.severity = problem.severity.max(symptom.severity);
+        }
         problems.push(problem);
     }
     // Stable, so that the order does not change from second to second.

@@ -152,11 +152,16 @@ fn an_unreachable_broker_is_a_problem() {
     let group = GroupInfo { service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
     let bridges = [bridge("running"), bridge("failing")];
     assert_eq!(problems(&nodes(ALL_UP), std::slice::from_ref(&group), &[])[0].kind, "behind");
-    let found = problems(&nodes(ALL_UP), &[group], &bridges);
+    let found = problems(&nodes(ALL_UP), std::slice::from_ref(&group), &bridges);
     let [problem] = found.as_slice() else { panic!("{found:?}") };
     assert_eq!(problem.title, "bridge.orders is failing");
     assert!(problem.detail.ends_with("1 event is pending."), "{}", problem.detail);
     assert_eq!(problem.command, "tidings bridge show orders");
+    assert_eq!(problem.severity, 3);
+
+    let tripped = GroupInfo { paused_by: Some("circuit_breaker".to_owned()), ..group };
+    let found = problems(&nodes(ALL_UP), &[tripped], &bridges);
+    assert_eq!(found.iter().map(|it| it.severity).collect::<Vec<_>>(), [4]);
 }
 
 #[test]

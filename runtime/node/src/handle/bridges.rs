@@ -87,7 +87,7 @@ fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
     if group.state != "running" {
         (bridge.state, bridge.state_since) = (group.state.clone(), group.state_since.clone());
     }
-    // Nobody has to resume it: it retries by itself.
+    // "paused" would suggest that it waits for an operator.
     if group.paused_by.as_deref() == Some("circuit_breaker") {
         bridge.state = "failing".to_owned();
     }
