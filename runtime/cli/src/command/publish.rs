@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tidings_types::offset::EventPosition;
 
 use crate::client::{JSON, NDJSON, NodeClient, segment};
 use crate::command::progress;
@@ -116,9 +117,9 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
     let published: Published = client.post(&path, JSON, body).await?;
     let duration = began.elapsed();
     context.output.one(&published, |Published { id, topic, partition, offset }| {
-        let partition = partition.map(|partition| format!("{partition}:")).unwrap_or_default();
+        let position = EventPosition::new(partition.unwrap_or_default(), *offset);
         let ms = duration.as_secs_f64() * 1e3;
-        format!("stored {topic} @{partition}{offset}  id {id}  in {ms:.1} ms")
+        format!("stored {topic} @{position}  id {id}  in {ms:.1} ms")
     })?;
     context.output.next(&[&format!("tidings event {}", shell_quote(&published.id))]);
     Ok(())
