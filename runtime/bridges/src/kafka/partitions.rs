@@ -324,8 +324,8 @@ impl<'a> Poller<'a> {
         Ok(())
     }
 
-    /// Reads no more while events queue up here. It waits for a moment before it pauses the partitions,
-    /// because the client then drops what it has prefetched, and takes up to a second to resume.
+    /// Polls unless too many events are unsettled. Partitions are paused only if that lasts, because a pause
+    /// drops prefetched messages, and resuming takes up to a second.
     fn poll_if_room(&mut self) -> Result<(), BrokerError> {
         let open_max = if self.is_paused { OPEN_EVENTS_MAX / 2 } else { OPEN_EVENTS_MAX };
         let is_full = {
