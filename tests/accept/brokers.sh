@@ -277,32 +277,42 @@ sign_up() { # the names of users; half of them at each process
 }
 
 # Compared with the broker's own client, which reads as its documentation advises, and writes the same headers.
+# The median of three rounds counts: a round can take less than a second, and a new JVM is slow at first.
 speed() {
-    local read written in_rate out_rate in_min=40 out_min=50
+    local round bridge_in=() bridge_out=() client_in=() client_out=() in_min=40 out_min=50
     if [ -z "${FULL:-}" ]; then
         skip speed "needs FULL=1"
         return
     fi
-    begin in
-    in_rate=$(rate_of n_in)
-    end_with TERM "$node_pid"
-    configure out
-    start_node
-    out_rate=$(rate_of n_out)
-    end_with TERM "$node_pid"
-    name_places
-    "$load" fill "$url" "$in" "$n_messages" >/dev/null
-    read=$(field per_s "$("$load" speed "$url" "$in" "$n_messages")")
-    written=$(field per_s "$("$load" write "$url" "$out" "$n_messages")")
+    rm -rf "$work/broker"
+    start_server
+    for round in 0 1 2; do
+        name_places
+        rm -rf "$work/data"
+        "$load" fill "$url" "$in" "$n_messages" >/dev/null
+        configure in
+        start_node
+        bridge_in[round]=$(rate_of n_in)
+        end_with TERM "$node_pid"
+        configure out
+        start_node
+        bridge_out[round]=$(rate_of n_out)
+        end_with TERM "$node_pid"
+        name_places
+        "$load" fill "$url" "$in" "$n_messages" >/dev/null
+        client_in[round]=$(field per_s "$("$load" speed "$url" "$in" "$n_messages")")
+        client_out[round]=$(field per_s "$("$load" write "$url" "$out" "$n_messages")")
+    done
     end_all
     if [ "$broker" = kafka ]; then in_min=30 out_min=20; fi
-    compare "speed in" "$in_rate" "$read" "$in_min"
-    compare "speed out" "$out_rate" "$written" "$out_min"
+    compare "speed in" "${bridge_in[*]}" "${client_in[*]}" "$in_min"
+    compare "speed out" "${bridge_out[*]}" "${client_out[*]}" "$out_min"
 }
-compare() { # name, rate of the bridge, rate of the client, lowest percentage
-    local percent=$((100 * $2 / $3))
-    expect "$1" "bridge $2/s, client alone $3/s: $percent %" "$percent >= $4"
+compare() { # name, rates of the bridge, rates of the client, lowest percentage
+    local percent=$((100 * $(median "$2") / $(median "$3")))
+    expect "$1" "per second, bridge $2, client alone $3: $percent %" "$percent >= $4"
 }
+median() { tr ' ' '\n' <<<"$1" | sort -n | sed -n 2p; }
 rate_of() { # what counts; from its first sample above 0 until all messages are there
     local first=0 began now n=0 since=$SECONDS
     while [ "$n" -lt "$n_messages" ] && [ $((SECONDS - since)) -lt 300 ]; do
