@@ -68,9 +68,9 @@ start_nisshi() { # port, options
 }
 reachable() { (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; }
 has_pid() { [ -s "$work/broker/pid" ]; }
-wait_for() { # process, condition
+wait_for() { # process, command that must succeed
     local began=$SECONDS
-    until "$2"; do
+    until "${@:2}"; do
         if ! kill -0 "$1" 2>/dev/null || [ $((SECONDS - began)) -gt 180 ]; then
             bad "$2" "gave up waiting; the broker's log ends with: $(tail -n 3 "$work/broker.log")"
             exit 1

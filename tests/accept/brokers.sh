@@ -84,22 +84,25 @@ broker_is_away() {
 # A suspended reader wakes up with old messages. It must not reset the consumer that another one has taken over.
 reader_is_suspended() {
     if [ "$broker" != nats ] || [ -n "$given_url" ]; then return; fi
-    local n_messages=0 suspended_pid before after
+    local n_messages=0 suspended_pid held before after
+    rm -rf "$work/other"
     begin in
-    wait_for_progress n_in
-    sleep 1.5
+    wait_for "$node_pid" has_lag 0
     suspended_pid=$node_pid n_messages=100
     kill -STOP "$suspended_pid"
-    "$load" fill "$url" "$in" "$n_messages" >/dev/null
+    "$load" fill "$url" "$in" 100 >/dev/null
+    held=$(delivered_since_reset)
     TIDINGS_NODE__DATA_DIR=$work/other TIDINGS_HTTP__PORT=$((port + 2)) start_node
     node_pid+=" $suspended_pid" servers=http://127.0.0.1:$((port + 2))
-    wait_for_progress n_in
-    sleep 1
+    wait_for "$server_pid" has_read_all
     before=$(delivered_since_reset)
     kill -CONT "$suspended_pid"
-    sleep 3
+    # A reader reports no lag once it knows that another one is pinned.
+    servers=http://127.0.0.1:$((port + 1)) wait_for "$suspended_pid" has_lag null
+    "$load" fill "$url" "$in" 100 >/dev/null
+    n_messages=200 wait_for "$server_pid" has_read_all
     after=$(delivered_since_reset)
-    expect "suspended reader" "consumer sequence $before before it wakes up, $after after" "0 < $before && $before == $after"
+    expect "suspended reader" "it holds $held messages; consumer sequence $before before it wakes up, $after after 100 more" "0 < $held && $before + 100 == $after"
     end_all
 }
 
