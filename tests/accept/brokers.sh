@@ -295,11 +295,11 @@ speed() {
         "$load" fill "$url" "$in" "$n_messages" >/dev/null
         configure in
         start_node
-        bridge_in[round]=$(rate_of n_in)
+        bridge_in[round]=$(rate_of end topics/orders)
         end_with TERM "$node_pid"
         configure out
         start_node
-        bridge_out[round]=$(rate_of n_out)
+        bridge_out[round]=$(rate_of ack_floor groups/bridge.out)
         end_with TERM "$node_pid"
         name_places
         "$load" fill "$url" "$in" "$n_messages" >/dev/null
@@ -316,15 +316,23 @@ compare() { # name, rates of the bridge, rates of the client, lowest percentage
     expect "$1" "per second, bridge $2, client alone $3: $percent %" "$percent >= $4"
 }
 median() { tr ' ' '\n' <<<"$1" | sort -n | sed -n 2p; }
-rate_of() { # what counts; from its first sample above 0 until all messages are there
-    local first=0 began now n=0 since=$SECONDS
-    while [ "$n" -lt "$n_messages" ] && [ $((SECONDS - since)) -lt 300 ]; do
-        sleep 0.1
-        n=$("$1")
-        now=$(now_ms)
-        if [ "$first" = 0 ] && [ "$n" -gt 0 ]; then first=$n began=$now; fi
-    done
-    echo $(((n - first) * 1000 / (now - began + 1)))
+# One process takes all samples. Starting a client for each would cost a tenth of two cores.
+rate_of() { # field, path; from its first sample above 0 until all messages are there
+    python3 - <<-END
+		import re, time, urllib.request
+		opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+		samples, n, deadline = [], 0, time.monotonic() + 300
+		while n < $n_messages and time.monotonic() < deadline:
+		    time.sleep(0.04)
+		    try:
+		        found = re.search(rb'"$1": *([0-9]+)', opener.open("$servers/v1/$2", timeout=5).read())
+		    except OSError:
+		        continue  # The node is still starting.
+		    n = int(found[1]) if found else 0
+		    if n: samples.append((n, time.monotonic()))
+		(first, began), (last, ended) = samples[0], samples[-1]
+		print(round((last - first) / (ended - began)))
+	END
 }
 
 if [ $# = 0 ]; then set -- process_is_killed broker_is_killed broker_is_away reader_is_suspended new_group_replays messages_are_refused message_is_unreadable target_is_full queue_is_slow binding_comes_and_goes broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed; fi
