@@ -232,8 +232,8 @@ pub(crate) fn by_key(messages: &[Message]) -> IntoValues<&str, Vec<(usize, &Mess
     by_key.into_values()
 }
 
-/// Returns a result for each message. They are sent in rounds with one message of each key: two in flight
-/// could be stored in any order when a connection fails.
+/// Returns a result for each message. Sends in rounds of at most one message per key, because two with the
+/// same key could be stored in any order when a connection fails.
 pub(crate) async fn send_by_key<W: Writer>(
     writer: &W,
     messages: &[Message],
@@ -244,25 +244,30 @@ pub(crate) async fn send_by_key<W: Writer>(
         InFlight::One => 1,
         InFlight::OnePerKey => usize::MAX,
     };
-    let mut keys: Vec<_> = by_key(messages).map(Vec::into_iter).collect();
+    let mut queues: Vec<_> = by_key(messages).map(Vec::into_iter).collect();
     let mut results = Vec::with_capacity(messages.len());
-    while !keys.is_empty() {
+    let mut unreachable = None;
+    while !queues.is_empty() {
         let (indexes, round): (Vec<_>, Vec<_>) =
-            keys.iter_mut().take(round_max).filter_map(Iterator::next).unzip();
-        let sent = if began.elapsed() < SEND_TIME_MAX {
-            writer.send_round(&round).await
-        } else {
-            let too_slow = BrokerError::Unreachable("the broker confirms too slowly".to_owned());
-            vec![Err(too_slow); round.len()]
-        };
-        for ((idx, sent), later) in indexes.into_iter().zip(sent).zip(&mut keys) {
-            // Later messages of the key must not overtake a retry. They may follow a dead letter.
-            if !matches!(sent, Ok(_) | Err(BrokerError::Permanent(_))) {
-                results.extend(later.map(|(idx, _)| (idx, sent.clone())));
-            }
-            results.push((idx, sent));
+            queues.iter_mut().take(round_max).filter_map(Iterator::next).unzip();
+        if SEND_TIME_MAX <= began.elapsed() {
+            unreachable.get_or_insert_with(|| "the broker confirms too slowly".to_owned());
         }
-        keys.retain(|later| !later.as_slice().is_empty());
+        let sent = match &unreachable {
+            None => writer.send_round(&round).await,
+            Some(reason) => vec![Err(BrokerError::Unreachable(reason.clone())); round.len()],
+        };
+        for ((idx, result), queue) in indexes.into_iter().zip(sent).zip(&mut queues) {
+            if let Err(BrokerError::Unreachable(reason)) = &result {
+                unreachable = Some(reason.clone());
+            }
+            // Later messages of the key must not overtake a retry. They may follow a dead letter.
+            if !matches!(result, Ok(_) | Err(BrokerError::Permanent(_))) {
+                results.extend(queue.map(|(idx, _)| (idx, result.clone())));
+            }
+            results.push((idx, result));
+        }
+        queues.retain(|queue| !queue.as_slice().is_empty());
     }
     in_batch_order(results)
 }

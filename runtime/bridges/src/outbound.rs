@@ -232,7 +232,7 @@ mod tests {
     use super::*;
     use crate::message::HeaderStyle;
 
-    /// A broker that refuses the events `large` and `later`, and closes the connection because of the event `bad`.
+    /// A broker that refuses the events `large` and `retry`, and closes the connection because of the event `bad`.
     /// All that are in flight fail with it.
     struct Strict {
         is_closed: AtomicBool,
@@ -253,7 +253,7 @@ mod tests {
             if message.id.as_deref() == Some("large") {
                 return Err(BrokerError::Permanent("too large".to_owned()));
             }
-            if message.id.as_deref() == Some("later") {
+            if message.id.as_deref() == Some("retry") {
                 return Err(BrokerError::Retryable("not now".to_owned()));
             }
             if message.id.as_deref() == Some("bad") {
@@ -322,7 +322,7 @@ mod tests {
             ..Message::default()
         };
         let messages =
-            [("a", "1"), ("b", "later"), ("c", "2"), ("b", "3"), ("c", "4")].map(message);
+            [("a", "1"), ("b", "retry"), ("c", "2"), ("b", "3"), ("c", "4")].map(message);
         let writer = Strict { is_closed: AtomicBool::new(false) };
         for in_flight in [InFlight::One, InFlight::OnePerKey] {
             let sent = writer.send_all(&messages, in_flight).await;

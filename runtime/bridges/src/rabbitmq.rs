@@ -3,11 +3,10 @@
 //! A connection is used until something fails. Then the bridge makes a new one, and the broker returns
 //! everything that was not acknowledged, in order.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use std::mem::{self, ManuallyDrop};
+use std::mem::ManuallyDrop;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -24,10 +23,7 @@ use lapin::runtime::default_runtime;
 use lapin::tcp::OwnedTLSConfig;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::uri::{AMQPUri, AMQPUserInfo};
-use lapin::{
-    Channel, Confirmation, Connection, ConnectionProperties, Consumer, Error, ErrorKind,
-    ExchangeKind,
-};
+use lapin::{Channel, Connection, ConnectionProperties, Consumer, Error, ErrorKind, ExchangeKind};
 use tidings_config::config::BridgeConfig;
 use tidings_node::bridge_status::BridgeStatus;
 use tokio::runtime::Handle;
@@ -37,8 +33,11 @@ use tracing::warn;
 use crate::broker::{Bridge, BrokerError, Reader, Stored, Writer, wall_ms};
 use crate::message::{HeaderStyle, Message};
 
+mod confirms;
+
 mod properties;
 
+use confirms::Confirm;
 use properties::{HEADERS, ID, properties_of, routing_key_of, text_header, to_message};
 
 /// A reader that misses two or three heartbeats loses the queue to the next one.
@@ -301,8 +300,6 @@ pub(crate) struct RabbitWriter {
     _connection: Connection,
     channel: Channel,
     exchange: ShortString,
-    /// Ids of messages that no queue has taken, with the reason.
-    returned: Mutex<BTreeMap<String, String>>,
 }
 
 impl Writer for RabbitWriter {
@@ -322,10 +319,22 @@ impl Writer for RabbitWriter {
             channel.confirm_select(ConfirmSelectOptions::default()).await
         };
         within(prepare).await?;
-        Ok(Self { _connection: connection, channel, exchange, returned: Mutex::default() })
+        Ok(Self { _connection: connection, channel, exchange })
     }
 
     async fn send(&self, message: &Message) -> Result<Stored, BrokerError> {
+        self.send_round(&[message]).await.pop().expect("each message has a result")
+    }
+
+    async fn send_round(&self, messages: &[&Message]) -> Vec<Result<Stored, BrokerError>> {
+        let confirms = join_all(messages.iter().map(|message| self.publish(message))).await;
+        confirms::results(messages, confirms)
+    }
+}
+
+impl RabbitWriter {
+    /// Every error ends the connection.
+    async fn publish(&self, message: &Message) -> Result<Confirm, BrokerError> {
         // Without this, messages that no queue takes would be confirmed, too.
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
         let (exchange, key) = (self.exchange.clone(), routing_key_of(&message.key));
@@ -336,16 +345,13 @@ impl Writer for RabbitWriter {
             sent.await?.await
         };
         match timeout(REQUEST_TIMEOUT, confirmation).await {
-            Ok(Ok(Confirmation::Ack(returned))) => {
-                if let Some(returned) = returned {
+            Ok(Ok(confirmation)) => Ok(Confirm {
+                is_ack: confirmation.is_ack(),
+                returned: confirmation.take_message().map(|returned| {
                     let id = text_header(&returned.delivery.properties, ID).unwrap_or_default();
-                    let reason = format!("no queue takes it: {}", returned.reply_text);
-                    self.lock_returned().insert(id, reason);
-                }
-                // It does not say where.
-                Ok(Stored::default())
-            }
-            Ok(Ok(_)) => Err(BrokerError::Retryable("the queue does not take it now".to_owned())),
+                    (id, returned.reply_text.to_string())
+                }),
+            }),
             Ok(Err(failure)) => Err(match error(&failure) {
                 ended @ (BrokerError::Unreachable(_) | BrokerError::Disconnected(_)) => ended,
                 // The broker closes the channel, and all confirmations end with this error.
@@ -353,26 +359,5 @@ impl Writer for RabbitWriter {
             }),
             Err(_) => Err(BrokerError::Unreachable("no confirmation".to_owned())),
         }
-    }
-
-    /// The client gives a returned message to the next confirmation, which can be that of another one. So
-    /// results are known only once the whole round is confirmed.
-    async fn send_round(&self, messages: &[&Message]) -> Vec<Result<Stored, BrokerError>> {
-        let sent = join_all(messages.iter().map(|message| self.send(message))).await;
-        let returned = mem::take(&mut *self.lock_returned());
-        let result = |(sent, message): (Result<Stored, BrokerError>, &Message)| {
-            let reason = message.id.as_ref().and_then(|id| returned.get(id));
-            sent.and_then(|stored| match reason {
-                Some(reason) => Err(BrokerError::Retryable(reason.clone())),
-                None => Ok(stored),
-            })
-        };
-        sent.into_iter().zip(messages.iter().copied()).map(result).collect()
-    }
-}
-
-impl RabbitWriter {
-    fn lock_returned(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.returned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
