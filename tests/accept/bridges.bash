@@ -36,7 +36,7 @@ configure() { # the bridges to run
 n_in() { number_of end topic show orders; }
 n_out() { number_of ack_floor group show bridge.out; }
 has_read_all() { [ "$(n_in)" -ge "$n_messages" ]; }
-has_lag() { client bridge show in -o json | grep -E "\"lag\": *$1\b" >/dev/null; }
+lag_is() { client bridge show in -o json | grep -E "\"lag\": *$1\b" >/dev/null; }
 number_of() { # field, command
     client "${@:2}" -o json | grep -o "\"$1\": *[0-9]*" | head -n 1 | grep -o '[0-9]*$' || echo 0
 }
@@ -90,7 +90,7 @@ finish() { # name, what happened, duplicates allowed in the topic, and at the ta
 }
 finish_with() { :; } # What else to ask the node for, before it ends.
 # Duplicates can fill the topic before the last messages are read.
-is_caught_up() { has_lag 0 || [ $((SECONDS - changed)) -gt 15 ]; }
+is_caught_up() { lag_is 0 || [ $((SECONDS - changed)) -gt 15 ]; }
 end_all() {
     local pid
     for pid in $node_pid; do end_with TERM "$pid"; done

@@ -72,7 +72,7 @@ wait_for() { # process, command that must succeed
     local began=$SECONDS
     until "${@:2}"; do
         if ! kill -0 "$1" 2>/dev/null || [ $((SECONDS - began)) -gt 180 ]; then
-            bad "$2" "gave up waiting; the broker's log ends with: $(tail -n 3 "$work/broker.log")"
+            bad "${*:2}" "gave up waiting: $(tail -n 3 "$work"/*.log)"
             exit 1
         fi
         sleep 0.05

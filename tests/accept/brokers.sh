@@ -87,7 +87,7 @@ reader_is_suspended() {
     local n_messages=0 suspended_pid held before after
     rm -rf "$work/other"
     begin in
-    wait_for "$node_pid" has_lag 0
+    wait_for "$node_pid" lag_is 0
     suspended_pid=$node_pid n_messages=100
     kill -STOP "$suspended_pid"
     "$load" fill "$url" "$in" 100 >/dev/null
@@ -97,8 +97,8 @@ reader_is_suspended() {
     wait_for "$server_pid" has_read_all
     before=$(delivered_since_reset)
     kill -CONT "$suspended_pid"
-    # A reader reports no lag once it knows that another one is pinned.
-    servers=http://127.0.0.1:$((port + 1)) wait_for "$suspended_pid" has_lag null
+    # A reader reports a lag of null once it knows that another one is pinned.
+    servers=http://127.0.0.1:$((port + 1)) wait_for "$suspended_pid" lag_is null
     "$load" fill "$url" "$in" 100 >/dev/null
     n_messages=200 wait_for "$server_pid" has_read_all
     after=$(delivered_since_reset)
@@ -280,7 +280,7 @@ sign_up() { # the names of users; half of them at each process
 }
 
 # Compared with the broker's own client, which reads as its documentation advises, and writes the same headers.
-# The median of three rounds counts: a round can take less than a second, and a new JVM is slow at first.
+# Uses the median of three rounds: a round can take less than a second, and a new JVM is slow at first.
 speed() {
     local round bridge_in=() bridge_out=() client_in=() client_out=() in_min=40 out_min=50
     if [ -z "${FULL:-}" ]; then
@@ -312,11 +312,14 @@ speed() {
     compare "speed out" "${bridge_out[*]}" "${client_out[*]}" "$out_min"
 }
 compare() { # name, rates of the bridge, rates of the client, lowest percentage
-    local percent=$((100 * $(median "$2") / $(median "$3")))
+    local bridge client percent
+    bridge=$(median "$2") client=$(median "$3")
+    # After a division by zero, bash would skip the remaining checks and exit with 0.
+    percent=$((client ? 100 * bridge / client : 0))
     expect "$1" "per second, bridge $2, client alone $3: $percent %" "$percent >= $4"
 }
 median() { tr ' ' '\n' <<<"$1" | sort -n | sed -n 2p; }
-# One process takes all samples. Starting a client for each would cost a tenth of two cores.
+# One process takes all samples. Starting a client for each would cost 10% of a two-core machine.
 rate_of() { # field, path; from its first sample above 0 until all messages are there
     python3 - <<-END
 		import re, time, urllib.request
@@ -330,6 +333,7 @@ rate_of() { # field, path; from its first sample above 0 until all messages are 
 		        continue  # The node is still starting.
 		    n = int(found[1]) if found else 0
 		    if n: samples.append((n, time.monotonic()))
+		if n < $n_messages or len(samples) < 2: raise SystemExit(f"no rate: $1 is {n} after {len(samples)} samples")
 		(first, began), (last, ended) = samples[0], samples[-1]
 		print(round((last - first) / (ended - began)))
 	END

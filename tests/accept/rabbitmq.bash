@@ -59,6 +59,7 @@ binding_comes_and_goes() {
     begin in
     wait_for "$node_pid" has_read_all
     "$load" fill "$url" "$out" 0 >/dev/null
+    with_channel <<<"channel.queue_unbind('$out', '$out', '#')"
     configure in out
     restart_node
     with_channel <<-END
