@@ -129,7 +129,7 @@ impl CopiedFrom {
     }
 }
 
-/// The position that users see: that at the broker if the event is a copy, otherwise its offset.
+/// The position that users see: the broker's position for a copy, otherwise the local offset.
 pub(crate) fn shown_position(offset: Offset, copy: Option<&Event>) -> EventPosition {
     copy.and_then(CopiedFrom::of).map_or(offset.into(), |copied| copied.position)
 }

@@ -123,7 +123,7 @@ pub struct RetryingEventInfo {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
-    /// Only if another broker stores the topic, because the event cannot be read by its offset then.
+    /// Set only for topics at a broker, whose events cannot be read by offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     pub failed_attempts: u32,

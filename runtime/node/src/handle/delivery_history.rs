@@ -77,7 +77,7 @@ impl NodeHandle {
             let has_dead_letter = groups.iter().any(|group| group.state == "dead");
             groups.extend(self.group_deliveries(&copy).await?);
             // Only a copy knows the position at the broker. If the id is at several positions, operators
-            // need that of the first dead letter.
+            // need the first dead letter's position.
             if !has_dead_letter {
                 found = copy;
             }
