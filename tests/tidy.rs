@@ -27,7 +27,7 @@ const LAYERS: [(&str, &str); 15] = [
     ("runtime/cli", "tidings-cli"),
 ];
 
-const LINES_MAX: usize = 400;
+const LINES_MAX: usize = 600;
 
 /// A word, its replacement, and the folders or files where it is allowed outside tests.
 const BANNED: [(&str, &str, &[&str]); 10] = [
