@@ -1,6 +1,6 @@
 # `just check` says whether a change may land and edits nothing; `just fix` edits.
 
-check:
+check: (fmt-dashboard "--check")
     cargo fmt --all --check
     cargo clippy --workspace --all-targets --locked -- -D warnings
     cargo test --workspace --locked
@@ -8,9 +8,13 @@ check:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     cargo deny check bans licenses sources advisories
 
-fix:
+fix: fmt-dashboard
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
     cargo fmt --all
+
+# Formats the sources of the dashboard; needs npm. `.ci/run` uses the same version.
+fmt-dashboard mode="--write":
+    npx --yes prettier@3.10.3 --log-level warn {{mode}} runtime/gateway/ui
 
 # Every execution of what threads share; prints how many there were of each model.
 loom:

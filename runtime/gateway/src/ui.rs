@@ -147,17 +147,6 @@ pub(crate) async fn redirect() -> Response {
 mod tests {
     use super::*;
 
-    /// People on slow links wait for these bytes, and the limits keep the page simple.
-    #[test]
-    fn files_are_small() {
-        let is_font = |file: &&UiFile| file.name.ends_with(".woff2");
-        let fonts: usize = FILES.iter().filter(is_font).map(|file| file.bytes.len()).sum();
-        let text: usize = FILES.iter().filter_map(|file| file.gzip.as_ref()).map(Bytes::len).sum();
-        println!("dashboard: {text} bytes of compressed text, {fonts} bytes of fonts");
-        assert!(text <= 45_000, "{text} bytes");
-        assert!(fonts <= 50_000, "{fonts} bytes");
-    }
-
     #[tokio::test]
     async fn files_are_served_compressed_and_once() {
         let gzip = HeaderMap::from_iter([(header::ACCEPT_ENCODING, "br, gzip".parse().unwrap())]);

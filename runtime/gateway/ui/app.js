@@ -15,8 +15,11 @@ import { connect, signIn, state } from './store.js';
 import { topicPage, topicsPage } from './topics-page.js';
 
 const PAGES = [
-  { name: 'Map', hash: '#/', key: 'm' }, { name: 'Topics', hash: '#/topics', key: 't' }, { name: 'Services', hash: '#/services', key: 's' },
-  { name: 'Dead letters', hash: '#/dead', key: 'd' }, { name: 'Cluster', hash: '#/cluster', key: 'c' },
+  { name: 'Map', hash: '#/', key: 'm' },
+  { name: 'Topics', hash: '#/topics', key: 't' },
+  { name: 'Services', hash: '#/services', key: 's' },
+  { name: 'Dead letters', hash: '#/dead', key: 'd' },
+  { name: 'Cluster', hash: '#/cluster', key: 'c' },
 ];
 
 function decoded(part) {
@@ -31,15 +34,27 @@ const route = () => location.hash.replace(/^#\/?/, '').split('/').map(decoded);
 function page() {
   const [first, ...rest] = route();
   if (state.link === 'locked') return tokenPage();
-  if (!state.tick) return h('p.soft', { key: 'wait' }, state.link === 'lost' ? 'The node does not respond. Trying again…' : 'Connecting…');
+  if (!state.tick)
+    return h(
+      'p.soft',
+      { key: 'wait' },
+      state.link === 'lost' ? 'The node does not respond. Trying again…' : 'Connecting…',
+    );
   switch (first) {
-    case 'topics': return rest[0] ? topicPage(rest[0]) : topicsPage();
-    case 'services': return rest[0] ? servicePage(rest[0]) : servicesPage();
-    case 'events': return eventPage(rest[0]);
-    case 'at': return eventPage(...rest);
-    case 'dead': return deadLettersPage(...rest);
-    case 'cluster': return clusterPage();
-    default: return mapPage();
+    case 'topics':
+      return rest[0] ? topicPage(rest[0]) : topicsPage();
+    case 'services':
+      return rest[0] ? servicePage(rest[0]) : servicesPage();
+    case 'events':
+      return eventPage(rest[0]);
+    case 'at':
+      return eventPage(...rest);
+    case 'dead':
+      return deadLettersPage(...rest);
+    case 'cluster':
+      return clusterPage();
+    default:
+      return mapPage();
   }
 }
 
@@ -49,9 +64,22 @@ function tokenPage() {
     event.preventDefault();
     signIn(new FormData(event.target).get('token'));
   };
-  return h('form.headline', { key: 'token', onsubmit: submit }, h('h1', 'This node needs a token.'),
-    h('p', sessionStorage.getItem('token') ? 'The node has refused this token.' : 'Enter the token from the setting http.token.'),
-    h('div.actions', h('input', { type: 'password', name: 'token', 'aria-label': 'Token', autocomplete: 'off' }), h('button.button.primary', 'Sign in')));
+  return h(
+    'form.headline',
+    { key: 'token', onsubmit: submit },
+    h('h1', 'This node needs a token.'),
+    h(
+      'p',
+      sessionStorage.getItem('token')
+        ? 'The node has refused this token.'
+        : 'Enter the token from the setting http.token.',
+    ),
+    h(
+      'div.actions',
+      h('input', { type: 'password', name: 'token', 'aria-label': 'Token', autocomplete: 'off' }),
+      h('button.button.primary', 'Sign in'),
+    ),
+  );
 }
 
 function frame() {
@@ -60,21 +88,88 @@ function frame() {
   const up = nodes.filter((node) => node.state === 'up').length;
   const isLost = state.link === 'lost';
   const dead = sum(state.tick?.groups ?? [], (group) => group.dead_letters);
-  const isCurrent = ({ hash }) => hash === `#/${first}` || (hash === '#/topics' && ['events', 'at'].includes(first));
-  const tab = (it) => h('a', { key: it.hash, href: it.hash, 'aria-current': isCurrent(it) ? 'page' : null }, it.name, it.key === 'd' && dead ? h('span.soft', ` ${short(dead)}`) : null);
+  const isCurrent = ({ hash }) =>
+    hash === `#/${first}` || (hash === '#/topics' && ['events', 'at'].includes(first));
+  const tab = (it) =>
+    h(
+      'a',
+      { key: it.hash, href: it.hash, 'aria-current': isCurrent(it) ? 'page' : null },
+      it.name,
+      it.key === 'd' && dead ? h('span.soft', ` ${short(dead)}`) : null,
+    );
   return [
-    h('header.bar', { key: 'bar' }, h('a.brand', { href: '#/' }, h('img', { src: 'icon.svg', alt: '', width: 22, height: 22 }), 'tidings'), h('nav', { 'aria-label': 'Pages' }, PAGES.map(tab)),
-      h('div.tools', h('button.search', { onclick: () => state.tick && openSearch(PAGES), 'aria-label': 'Search' }, magnifier(), h('span', 'Search events, keys, services'), h('kbd', '/')),
-        !nodes.length ? null : h('a.connection', { href: '#/cluster', class: isLost || up < nodes.length ? 'bad' : 'good' }, nodes.length > 1 ? `${up}/${nodes.length}` : nodes[0].name),
-        h('button.theme', { onclick: switchTheme, 'aria-label': 'Switch between light and dark', title: 'Light or dark' }, '◐'))),
-    isLost && state.tick ? h('p.disconnected', { key: 'disconnected', role: 'status' }, `Disconnected for ${age(Date.now() - state.tickAt)}. This is the last known state. Trying again…`) : null,
+    h(
+      'header.bar',
+      { key: 'bar' },
+      h(
+        'a.brand',
+        { href: '#/' },
+        h('img', { src: 'icon.svg', alt: '', width: 22, height: 22 }),
+        'tidings',
+      ),
+      h('nav', { 'aria-label': 'Pages' }, PAGES.map(tab)),
+      h(
+        'div.tools',
+        h(
+          'button.search',
+          { onclick: () => state.tick && openSearch(PAGES), 'aria-label': 'Search' },
+          magnifier(),
+          h('span', 'Search events, keys, services'),
+          h('kbd', '/'),
+        ),
+        !nodes.length
+          ? null
+          : h(
+              'a.connection',
+              { href: '#/cluster', class: isLost || up < nodes.length ? 'bad' : 'good' },
+              nodes.length > 1 ? `${up}/${nodes.length}` : nodes[0].name,
+            ),
+        h(
+          'button.theme',
+          {
+            onclick: switchTheme,
+            'aria-label': 'Switch between light and dark',
+            title: 'Light or dark',
+          },
+          '◐',
+        ),
+      ),
+    ),
+    isLost && state.tick
+      ? h(
+          'p.disconnected',
+          { key: 'disconnected', role: 'status' },
+          `Disconnected for ${age(Date.now() - state.tickAt)}. This is the last known state. Trying again…`,
+        )
+      : null,
     h('main', { key: 'main' }, page()),
-    overlay.view ? h('dialog', { key: 'dialog', class: overlay.isSearch ? 'search' : '', onclose: closeDialog, onclick: closeOutside }, overlay.view()) : null,
+    overlay.view
+      ? h(
+          'dialog',
+          {
+            key: 'dialog',
+            class: overlay.isSearch ? 'search' : '',
+            onclose: closeDialog,
+            onclick: closeOutside,
+          },
+          overlay.view(),
+        )
+      : null,
     overlay.message ? h('p.message', { key: 'message', role: 'status' }, overlay.message) : null,
   ].filter(Boolean);
 }
 
-const magnifier = () => h('svg', { width: 14, height: 14, viewBox: '0 0 14 14', 'aria-hidden': 'true' }, h('path', { d: 'M9.3 9.3 13 13M10.3 6a4.3 4.3 0 1 1-8.6 0 4.3 4.3 0 0 1 8.6 0', fill: 'none', stroke: 'currentColor', 'stroke-width': 1.5 }));
+const magnifier = () =>
+  h(
+    'svg',
+    { width: 14, height: 14, viewBox: '0 0 14 14', 'aria-hidden': 'true' },
+    h('path', {
+      d: 'M9.3 9.3 13 13M10.3 6a4.3 4.3 0 1 1-8.6 0 4.3 4.3 0 0 1 8.6 0',
+      fill: 'none',
+      stroke: 'currentColor',
+      'stroke-width': 1.5,
+    }),
+  );
 
 const closeOutside = (event) => event.target.tagName === 'DIALOG' && closeDialog();
 
@@ -109,7 +204,9 @@ function requestDraw() {
 }
 
 function switchTheme() {
-  const isDark = getComputedStyle(document.documentElement).colorScheme === 'dark' || (!document.documentElement.dataset.theme && matchMedia('(prefers-color-scheme: dark)').matches);
+  const isDark =
+    getComputedStyle(document.documentElement).colorScheme === 'dark' ||
+    (!document.documentElement.dataset.theme && matchMedia('(prefers-color-scheme: dark)').matches);
   localStorage.setItem('theme', isDark ? 'light' : 'dark');
   applyTheme();
   requestDraw();
@@ -120,12 +217,36 @@ function applyTheme() {
   if (theme) document.documentElement.dataset.theme = theme;
 }
 
-const HELP = [['g then m t s d c', 'map, topics, services, dead letters, cluster'], ['/', 'search'], ['j k', 'next and previous row'], ['Enter', 'open it'], ['Esc', 'one level up'], ['?', 'these keys']];
-const openHelp = () => openDialog(() => h('div', h('h2', 'Keys'), h('dl.pairs', HELP.map(([keys, text]) => [h('dt', { key: keys }, h('kbd', keys)), h('dd', { key: text }, text)])), h('div.actions', h('button.button.primary', { onclick: closeDialog }, 'Close'))));
+const HELP = [
+  ['g then m t s d c', 'map, topics, services, dead letters, cluster'],
+  ['/', 'search'],
+  ['j k', 'next and previous row'],
+  ['Enter', 'open it'],
+  ['Esc', 'one level up'],
+  ['?', 'these keys'],
+];
+const openHelp = () =>
+  openDialog(() =>
+    h(
+      'div',
+      h('h2', 'Keys'),
+      h(
+        'dl.pairs',
+        HELP.map(([keys, text]) => [
+          h('dt', { key: keys }, h('kbd', keys)),
+          h('dd', { key: text }, text),
+        ]),
+      ),
+      h('div.actions', h('button.button.primary', { onclick: closeDialog }, 'Close')),
+    ),
+  );
 
 /** Moves the focus to another row of the page. */
 function step(by) {
-  const rows = [...document.querySelectorAll('main tbody tr a[href], main .links a')].filter((link, index, all) => all.findIndex((other) => other.closest('tr, li') === link.closest('tr, li')) === index);
+  const rows = [...document.querySelectorAll('main tbody tr a[href], main .links a')].filter(
+    (link, index, all) =>
+      all.findIndex((other) => other.closest('tr, li') === link.closest('tr, li')) === index,
+  );
   const current = rows.indexOf(document.activeElement);
   rows[Math.max(0, Math.min(rows.length - 1, current + by))]?.focus();
 }
@@ -138,7 +259,15 @@ function levelAbove() {
 
 let hasPressedG = false;
 addEventListener('keydown', (event) => {
-  if (event.target.matches?.('input, textarea, select') || event.metaKey || event.ctrlKey || event.altKey || overlay.view || !state.tick) return;
+  if (
+    event.target.matches?.('input, textarea, select') ||
+    event.metaKey ||
+    event.ctrlKey ||
+    event.altKey ||
+    overlay.view ||
+    !state.tick
+  )
+    return;
   const target = hasPressedG ? PAGES.find((it) => it.key === event.key) : null;
   hasPressedG = event.key === 'g';
   if (target) location.hash = target.hash;

@@ -10,31 +10,160 @@ export function clusterPage() {
   const { nodes } = state.tick;
   const incidents = get('/v1/incidents', 3000).value ?? [];
   const up = nodes.filter((node) => node.state === 'up').length;
-  return h('div', { key: 'cluster' },
-    h('div.title', h('h1', 'Cluster'), h('span.soft', nodes.length > 1 ? `${up} of ${nodes.length} nodes are up` : 'one node')),
-    h('div.nodes', nodes.map((node) => nodeView(node, nodes.length > 1))),
-    h('div.columns', h('section', h('h2', 'Workers by node'), services().length ? h('table',
-      h('thead', h('tr', h('th', 'Service'), nodes.map((node) => h('th', { key: node.name, class: node.state === 'up' ? '' : 'bad' }, node.name)))),
-      h('tbody', services().map((service) => h('tr', { key: service.name, onclick: () => { location.hash = `#/services/${service.name}`; } }, h('td', h('a', { href: `#/services/${service.name}` }, h('b', service.name))),
-        nodes.map((node) => h('td', { key: node.name }, workersView(service, service.places.filter((place) => place.node === node.name), false)))))))
-      : h('p.soft', 'No node runs a service.')),
-    h('section', h('h2', 'Incidents'), incidents.length ? h('table.incidents', h('tbody', incidents.slice(0, 50).map((incident) => h('tr', { key: incident.time + incident.message },
-      h('td.soft', { title: incident.time }, Date.now() - Date.parse(incident.time) < 86400e3 ? clock(incident.time) : incident.time.slice(0, 10)), h('td', incident.message)))))
-      : h('p.soft', 'Nothing has happened since the nodes were started.'))));
+  return h(
+    'div',
+    { key: 'cluster' },
+    h(
+      'div.title',
+      h('h1', 'Cluster'),
+      h('span.soft', nodes.length > 1 ? `${up} of ${nodes.length} nodes are up` : 'one node'),
+    ),
+    h(
+      'div.nodes',
+      nodes.map((node) => nodeView(node, nodes.length > 1)),
+    ),
+    h(
+      'div.columns',
+      h(
+        'section',
+        h('h2', 'Workers by node'),
+        services().length
+          ? h(
+              'table',
+              h(
+                'thead',
+                h(
+                  'tr',
+                  h('th', 'Service'),
+                  nodes.map((node) =>
+                    h('th', { key: node.name, class: node.state === 'up' ? '' : 'bad' }, node.name),
+                  ),
+                ),
+              ),
+              h(
+                'tbody',
+                services().map((service) =>
+                  h(
+                    'tr',
+                    {
+                      key: service.name,
+                      onclick: () => {
+                        location.hash = `#/services/${service.name}`;
+                      },
+                    },
+                    h('td', h('a', { href: `#/services/${service.name}` }, h('b', service.name))),
+                    nodes.map((node) =>
+                      h(
+                        'td',
+                        { key: node.name },
+                        workersView(
+                          service,
+                          service.places.filter((place) => place.node === node.name),
+                          false,
+                        ),
+                      ),
+                    ),
+                  ),
+                ),
+              ),
+            )
+          : h('p.soft', 'No node runs a service.'),
+      ),
+      h(
+        'section',
+        h('h2', 'Incidents'),
+        incidents.length
+          ? h(
+              'table.incidents',
+              h(
+                'tbody',
+                incidents
+                  .slice(0, 50)
+                  .map((incident) =>
+                    h(
+                      'tr',
+                      { key: incident.time + incident.message },
+                      h(
+                        'td.soft',
+                        { title: incident.time },
+                        Date.now() - Date.parse(incident.time) < 86400e3
+                          ? clock(incident.time)
+                          : incident.time.slice(0, 10),
+                      ),
+                      h('td', incident.message),
+                    ),
+                  ),
+              ),
+            )
+          : h('p.soft', 'Nothing has happened since the nodes were started.'),
+      ),
+    ),
+  );
 }
 
 function nodeView(node, hasOthers) {
   const isUp = node.state === 'up';
   const facts = isUp
-    ? [['Uptime', age(node.uptime_ms)], ['Round trip', node.round_trip_us && duration(node.round_trip_us / 1000)], ['Sync p99', node.fsync_p99_us && duration(node.fsync_p99_us / 1000)],
-      ['Log', bytes(node.log_bytes)], ['Disk free', node.disk_free_bytes && bytes(node.disk_free_bytes)], ['Behind', node.entries_behind > 1000 && count(node.entries_behind, 'log entry', 'log entries')],
-      ['In flight', node.bytes_in_flight > 1e6 && bytes(node.bytes_in_flight)], ['Elections won', hasOthers && node.elections_won]]
-    : [['Down for', node.state_since && since(node.state_since)], ['Behind', `${count(node.entries_behind, 'log entry', 'log entries')}; it will catch up by itself`]];
-  return h('section.node', { key: node.name, class: isUp ? '' : 'bad' },
-    h('header', h('b', node.name), h('span', { class: isUp ? 'soft' : 'ink' }, isUp ? node.drain ?? (node.member === 'voter' ? node.role : node.member) : node.state), h('span.soft', node.version)),
-    h('dl.pairs', facts.filter(([, value]) => value).map(([name, value]) => [h('dt', { key: `${name}:` }, name), h('dd', { key: name }, value)])),
-    isUp ? h('p', h('b', { class: node.safe_to_stop ? 'good' : 'warn' }, node.safe_to_stop ? 'Safe to stop' : 'Not safe to stop'), `: ${node.safe_to_stop_reason}.`)
+    ? [
+        ['Uptime', age(node.uptime_ms)],
+        ['Round trip', node.round_trip_us && duration(node.round_trip_us / 1000)],
+        ['Sync p99', node.fsync_p99_us && duration(node.fsync_p99_us / 1000)],
+        ['Log', bytes(node.log_bytes)],
+        ['Disk free', node.disk_free_bytes && bytes(node.disk_free_bytes)],
+        [
+          'Behind',
+          node.entries_behind > 1000 && count(node.entries_behind, 'log entry', 'log entries'),
+        ],
+        ['In flight', node.bytes_in_flight > 1e6 && bytes(node.bytes_in_flight)],
+        ['Elections won', hasOthers && node.elections_won],
+      ]
+    : [
+        ['Down for', node.state_since && since(node.state_since)],
+        [
+          'Behind',
+          `${count(node.entries_behind, 'log entry', 'log entries')}; it will catch up by itself`,
+        ],
+      ];
+  return h(
+    'section.node',
+    { key: node.name, class: isUp ? '' : 'bad' },
+    h(
+      'header',
+      h('b', node.name),
+      h(
+        'span',
+        { class: isUp ? 'soft' : 'ink' },
+        isUp ? (node.drain ?? (node.member === 'voter' ? node.role : node.member)) : node.state,
+      ),
+      h('span.soft', node.version),
+    ),
+    h(
+      'dl.pairs',
+      facts
+        .filter(([, value]) => value)
+        .map(([name, value]) => [
+          h('dt', { key: `${name}:` }, name),
+          h('dd', { key: name }, value),
+        ]),
+    ),
+    isUp
+      ? h(
+          'p',
+          h(
+            'b',
+            { class: node.safe_to_stop ? 'good' : 'warn' },
+            node.safe_to_stop ? 'Safe to stop' : 'Not safe to stop',
+          ),
+          `: ${node.safe_to_stop_reason}.`,
+        )
       : h('code.command', `tidings logs ${node.name}\ntidings revive ${node.name}`),
-    hasOthers && !node.drain ? h('div.actions', isUp ? h('button.button', { onclick: () => openDrain(node.name) }, 'Drain')
-      : h('button.button', { onclick: () => openReplace(node.name) }, 'Replace')) : null);
+    hasOthers && !node.drain
+      ? h(
+          'div.actions',
+          isUp
+            ? h('button.button', { onclick: () => openDrain(node.name) }, 'Drain')
+            : h('button.button', { onclick: () => openReplace(node.name) }, 'Replace'),
+        )
+      : null,
+  );
 }

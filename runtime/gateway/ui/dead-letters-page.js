@@ -2,10 +2,27 @@
 
 import { h } from './dom.js';
 import { openDiscard, openRedrive, run } from './dialogs.js';
-import { command, count, eventLink, number, offsetOf, parseJson, position, quote, since, summary } from './format.js';
+import {
+  command,
+  count,
+  eventLink,
+  number,
+  offsetOf,
+  parseJson,
+  position,
+  quote,
+  since,
+  summary,
+} from './format.js';
 import { get, request, update } from './store.js';
 
-const REASONS = { fatal: 'fatal error', attempts_exhausted: 'all attempts failed', undecodable: 'cannot be decoded', skipped: 'skipped by an operator', process_died: 'its handler ended the process' };
+const REASONS = {
+  fatal: 'fatal error',
+  attempts_exhausted: 'all attempts failed',
+  undecodable: 'cannot be decoded',
+  skipped: 'skipped by an operator',
+  process_died: 'its handler ended the process',
+};
 const SHOWN = 6;
 /** After a redrive nothing is chosen, so that a second click does not redrive another one. */
 const draft = { path: '', text: '', isDone: false };
@@ -15,29 +32,97 @@ export function deadLettersPage(group, topic, offset) {
   if (!value) return h('p.soft', { key: 'loading' }, 'Loading…');
   const letters = value.dead_letters;
   if (!letters.length) {
-    return h('div', { key: 'none' }, h('div.title', h('h1', 'Dead letters')), h('div.empty', h('b', 'No dead letters.'),
-      'An event becomes a dead letter when all attempts failed, or when its handler returned a fatal error. It is stored with its payload and the error until you redrive or discard it.'));
+    return h(
+      'div',
+      { key: 'none' },
+      h('div.title', h('h1', 'Dead letters')),
+      h(
+        'div.empty',
+        h('b', 'No dead letters.'),
+        'An event becomes a dead letter when all attempts failed, or when its handler returned a fatal error. It is stored with its payload and the error until you redrive or discard it.',
+      ),
+    );
   }
-  const classes = [...Map.groupBy(letters, (letter) => JSON.stringify([letter.group, letter.reason, letter.message])).values()];
-  const named = letters.find((letter) => letter.group === group && letter.topic === topic && offsetOf(letter.event) === offset);
+  const classes = [
+    ...Map.groupBy(letters, (letter) =>
+      JSON.stringify([letter.group, letter.reason, letter.message]),
+    ).values(),
+  ];
+  const named = letters.find(
+    (letter) =>
+      letter.group === group && letter.topic === topic && offsetOf(letter.event) === offset,
+  );
   if (topic) draft.isDone = false;
   const chosen = named ?? (innerWidth > 900 && !topic && !draft.isDone ? classes[0][0] : null);
-  return h('div', { key: 'dead letters' },
-    h('div.title', h('h1', 'Dead letters'), h('span.soft', `${number(letters.length + value.more)}, grouped by error`)),
-    value.more ? h('p.notice', `The first ${number(letters.length)} are shown. Redrive all of a group slowly: `, h('code', command(`tidings dead redrive ${letters[0].group} --all --rate 100`))) : null,
-    topic && !named ? h('p.notice', `${position(topic, { offset })} is no dead letter of ${group}. It may have been redriven or discarded.`) : null,
-    h('div.columns', { class: named ? 'has-choice' : '' }, h('div', classes.map((list) => classView(list, chosen))), chosen ? letterView(chosen) : null));
+  return h(
+    'div',
+    { key: 'dead letters' },
+    h(
+      'div.title',
+      h('h1', 'Dead letters'),
+      h('span.soft', `${number(letters.length + value.more)}, grouped by error`),
+    ),
+    value.more
+      ? h(
+          'p.notice',
+          `The first ${number(letters.length)} are shown. Redrive all of a group slowly: `,
+          h('code', command(`tidings dead redrive ${letters[0].group} --all --rate 100`)),
+        )
+      : null,
+    topic && !named
+      ? h(
+          'p.notice',
+          `${position(topic, { offset })} is no dead letter of ${group}. It may have been redriven or discarded.`,
+        )
+      : null,
+    h(
+      'div.columns',
+      { class: named ? 'has-choice' : '' },
+      h(
+        'div',
+        classes.map((list) => classView(list, chosen)),
+      ),
+      chosen ? letterView(chosen) : null,
+    ),
+  );
 }
 
 function classView(list, chosen) {
   const [{ group, reason, message }] = list;
   const where = { where: { reason, error: message } };
-  return h('section.entry', { key: JSON.stringify([group, reason, message]) },
-    h('header', h('b', message || REASONS[reason]), h('button.button', { onclick: () => openRedrive(group, where) }, list.length > 1 ? `Redrive all ${list.length}` : 'Redrive')),
+  return h(
+    'section.entry',
+    { key: JSON.stringify([group, reason, message]) },
+    h(
+      'header',
+      h('b', message || REASONS[reason]),
+      h(
+        'button.button',
+        { onclick: () => openRedrive(group, where) },
+        list.length > 1 ? `Redrive all ${list.length}` : 'Redrive',
+      ),
+    ),
     h('p.soft', `${group}: ${REASONS[reason] ?? reason}`),
-    h('ul.links', list.slice(0, SHOWN).map((letter) => h('li', { key: position(letter.topic, letter.event) },
-      h('a', { href: linkTo(letter), 'aria-current': letter === chosen ? 'true' : null }, h('span.code', position(letter.topic, letter.event)), h('span.soft.cut', summary(letter.event.data)), h('span.soft', since(letter.dead_at)))))),
-    list.length > SHOWN ? h('span.soft', `and ${number(list.length - SHOWN)} more`) : null);
+    h(
+      'ul.links',
+      list
+        .slice(0, SHOWN)
+        .map((letter) =>
+          h(
+            'li',
+            { key: position(letter.topic, letter.event) },
+            h(
+              'a',
+              { href: linkTo(letter), 'aria-current': letter === chosen ? 'true' : null },
+              h('span.code', position(letter.topic, letter.event)),
+              h('span.soft.cut', summary(letter.event.data)),
+              h('span.soft', since(letter.dead_at)),
+            ),
+          ),
+        ),
+    ),
+    list.length > SHOWN ? h('span.soft', `and ${number(list.length - SHOWN)} more`) : null,
+  );
 }
 
 const linkTo = ({ group, topic, event }) => `#/dead/${group}/${topic}/${offsetOf(event)}`;
@@ -53,21 +138,74 @@ function letterView(letter) {
   const one = { events: [{ topic, partition: event.partition, offset: event.offset }] };
   const where = position(topic, event);
   const failsAgain = !isEdited && !original && ['fatal', 'undecodable'].includes(reason);
-  const redrive = () => run(async () => {
-    if (isEdited) await request('PUT', path, { data });
-    const result = await request('POST', `/v1/groups/${group}/dead/redrive`, one);
-    Object.assign(draft, { path: '', isDone: true });
-    location.hash = '#/dead';
-    return result;
-  }, ({ redriven }) => `${count(redriven, 'event')} redriven to ${group}.`);
-  const edit = (input) => { draft.text = input.target.value; update(); };
-  const commands = [isEdited ? `tidings dead edit ${group} ${where} ${error ? '…' : quote(JSON.stringify(data))}` : null, `tidings dead redrive ${group} ${where}`];
-  return h('section.sheet', { key: path }, h('div.title', h('h2', event.type), h('a.code', { href: eventLink(event) }, where)),
-    h('p.bad', message), h('p.soft', `Dead letter of ${group} for ${since(letter.dead_at)}, after ${count(attempts, 'attempt')}.`),
-    h('textarea', { value: draft.text, rows: Math.min(16, draft.text.split('\n').length + 1), spellcheck: 'false', readonly: !isJson, 'aria-label': 'Payload', class: error ? 'bad' : '', oninput: edit }),
-    error ? h('p.bad', `Not valid JSON: ${error}`) : original ? h('p.soft', 'Edited. As published: ', h('span.code', JSON.stringify(original.data))) : null,
-    failsAgain ? h('p.soft', 'It will fail again unless you change the payload or the handler.') : null,
-    h('div.actions', h('button.button.primary', { disabled: Boolean(error), onclick: redrive }, isEdited ? 'Save and redrive' : 'Redrive'),
-      isEdited ? h('button.button', { onclick: () => { draft.text = stored; update(); } }, 'Undo') : null, h('button.button.bad', { onclick: () => openDiscard(group, one) }, 'Discard…')),
-    h('code.command', commands.filter(Boolean).map(command).join('\n')));
+  const redrive = () =>
+    run(
+      async () => {
+        if (isEdited) await request('PUT', path, { data });
+        const result = await request('POST', `/v1/groups/${group}/dead/redrive`, one);
+        Object.assign(draft, { path: '', isDone: true });
+        location.hash = '#/dead';
+        return result;
+      },
+      ({ redriven }) => `${count(redriven, 'event')} redriven to ${group}.`,
+    );
+  const edit = (input) => {
+    draft.text = input.target.value;
+    update();
+  };
+  const commands = [
+    isEdited
+      ? `tidings dead edit ${group} ${where} ${error ? '…' : quote(JSON.stringify(data))}`
+      : null,
+    `tidings dead redrive ${group} ${where}`,
+  ];
+  return h(
+    'section.sheet',
+    { key: path },
+    h('div.title', h('h2', event.type), h('a.code', { href: eventLink(event) }, where)),
+    h('p.bad', message),
+    h(
+      'p.soft',
+      `Dead letter of ${group} for ${since(letter.dead_at)}, after ${count(attempts, 'attempt')}.`,
+    ),
+    h('textarea', {
+      value: draft.text,
+      rows: Math.min(16, draft.text.split('\n').length + 1),
+      spellcheck: 'false',
+      readonly: !isJson,
+      'aria-label': 'Payload',
+      class: error ? 'bad' : '',
+      oninput: edit,
+    }),
+    error
+      ? h('p.bad', `Not valid JSON: ${error}`)
+      : original
+        ? h('p.soft', 'Edited. As published: ', h('span.code', JSON.stringify(original.data)))
+        : null,
+    failsAgain
+      ? h('p.soft', 'It will fail again unless you change the payload or the handler.')
+      : null,
+    h(
+      'div.actions',
+      h(
+        'button.button.primary',
+        { disabled: Boolean(error), onclick: redrive },
+        isEdited ? 'Save and redrive' : 'Redrive',
+      ),
+      isEdited
+        ? h(
+            'button.button',
+            {
+              onclick: () => {
+                draft.text = stored;
+                update();
+              },
+            },
+            'Undo',
+          )
+        : null,
+      h('button.button.bad', { onclick: () => openDiscard(group, one) }, 'Discard…'),
+    ),
+    h('code.command', commands.filter(Boolean).map(command).join('\n')),
+  );
 }

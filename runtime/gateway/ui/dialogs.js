@@ -36,11 +36,22 @@ export async function run(command, describe) {
   refresh();
 }
 
-const post = (path, body = {}) => () => request('POST', path, body);
+const post =
+  (path, body = {}) =>
+  () =>
+    request('POST', path, body);
 
 export const resume = (group) => run(post(`/v1/groups/${group}/resume`), () => `${group} resumed.`);
-export const retryAll = (group) => run(post(`/v1/groups/${group}/retry`, { all: true }), ({ retried }) => `${count(retried, 'event')} of ${group} retried now.`);
-export const restart = (service) => run(post(`/v1/services/${service}/restart`), ({ nodes }) => `${service} restarts on ${nodes.join(', ')}.`);
+export const retryAll = (group) =>
+  run(
+    post(`/v1/groups/${group}/retry`, { all: true }),
+    ({ retried }) => `${count(retried, 'event')} of ${group} retried now.`,
+  );
+export const restart = (service) =>
+  run(
+    post(`/v1/services/${service}/restart`),
+    ({ nodes }) => `${service} restarts on ${nodes.join(', ')}.`,
+  );
 
 /** Repeats a command that cannot be carried out yet, for as long as its dialog is open. */
 async function untilDone(command) {
@@ -51,7 +62,9 @@ async function untilDone(command) {
     } catch (problem) {
       if (problem.retry !== 'same') throw problem;
       say(`Waiting: ${problem.detail}`);
-      await new Promise((resolve) => { setTimeout(resolve, 500); });
+      await new Promise((resolve) => {
+        setTimeout(resolve, 500);
+      });
       if (overlay.view !== view) throw problem;
     }
   }
@@ -69,39 +82,84 @@ function onSubmit(action) {
   };
 }
 
-const buttons = (label, { isBad = false, isDisabled = false } = {}) => h('div.actions', h('button.button', { type: 'button', onclick: closeDialog }, 'Cancel'),
-  h('button.button', { class: isBad ? 'bad' : 'primary', disabled: isDisabled }, label));
+const buttons = (label, { isBad = false, isDisabled = false } = {}) =>
+  h(
+    'div.actions',
+    h('button.button', { type: 'button', onclick: closeDialog }, 'Cancel'),
+    h('button.button', { class: isBad ? 'bad' : 'primary', disabled: isDisabled }, label),
+  );
 
 function confirm({ title, text, line, label, isBad, action }) {
   const onsubmit = onSubmit(action);
-  openDialog(() => h('form', { onsubmit }, h('h2', title), h('p', text), h('code.command', command(line)), buttons(label, { isBad })));
+  openDialog(() =>
+    h(
+      'form',
+      { onsubmit },
+      h('h2', title),
+      h('p', text),
+      h('code.command', command(line)),
+      buttons(label, { isBad }),
+    ),
+  );
 }
 
-export const openPause = (group) => confirm({
-  title: `Pause ${group}?`, text: 'Events in flight are finished, and no others are delivered until you resume the group, even after a restart. New events stay pending.',
-  line: `tidings group pause ${group}`, label: 'Pause', action: () => run(post(`/v1/groups/${group}/pause`), () => `${group} is paused.`),
-});
+export const openPause = (group) =>
+  confirm({
+    title: `Pause ${group}?`,
+    text: 'Events in flight are finished, and no others are delivered until you resume the group, even after a restart. New events stay pending.',
+    line: `tidings group pause ${group}`,
+    label: 'Pause',
+    action: () => run(post(`/v1/groups/${group}/pause`), () => `${group} is paused.`),
+  });
 
-export const openDrain = (node) => confirm({
-  title: `Drain ${node}?`, text: 'It finishes its events, and other nodes take over its services and leadership. It stays a replica until you stop it, and works again after a restart.',
-  line: `tidings node drain ${node}`, label: 'Drain', action: () => run(post(`/v1/nodes/${node}/drain`), () => `${node} hands over its work.`),
-});
+export const openDrain = (node) =>
+  confirm({
+    title: `Drain ${node}?`,
+    text: 'It finishes its events, and other nodes take over its services and leadership. It stays a replica until you stop it, and works again after a restart.',
+    line: `tidings node drain ${node}`,
+    label: 'Drain',
+    action: () => run(post(`/v1/nodes/${node}/drain`), () => `${node} hands over its work.`),
+  });
 
 /** Replaces a lost node by one that has joined and does not vote yet. */
 export function openReplace(node) {
-  const spares = state.tick.nodes.filter((it) => it.member !== 'voter' && it.state === 'up').map((it) => it.name);
+  const spares = state.tick.nodes
+    .filter((it) => it.member !== 'voter' && it.state === 'up')
+    .map((it) => it.name);
   if (!spares.length) {
-    openDialog(() => h('form', { onsubmit: onSubmit(closeDialog) }, h('h2', `Replace ${node}`), h('p', `Add a new node first. It receives the log, and can then take over the vote of ${node}.`),
-      h('code.command', command('tidings node add')), h('div.actions', h('button.button.primary', 'Close'))));
+    openDialog(() =>
+      h(
+        'form',
+        { onsubmit: onSubmit(closeDialog) },
+        h('h2', `Replace ${node}`),
+        h(
+          'p',
+          `Add a new node first. It receives the log, and can then take over the vote of ${node}.`,
+        ),
+        h('code.command', command('tidings node add')),
+        h('div.actions', h('button.button.primary', 'Close')),
+      ),
+    );
     return;
   }
   confirm({
-    title: `Replace ${node} with ${spares[0]}?`, text: `${node} is removed for good: its data directory can never be used again.`, line: `tidings node replace ${node} --with ${spares[0]}`, label: 'Replace', isBad: true,
-    action: () => run(() => untilDone(post('/v1/nodes/remove', { nodes: [node], successor: spares[0] })), () => `${node} was replaced by ${spares[0]}.`),
+    title: `Replace ${node} with ${spares[0]}?`,
+    text: `${node} is removed for good: its data directory can never be used again.`,
+    line: `tidings node replace ${node} --with ${spares[0]}`,
+    label: 'Replace',
+    isBad: true,
+    action: () =>
+      run(
+        () => untilDone(post('/v1/nodes/remove', { nodes: [node], successor: spares[0] })),
+        () => `${node} was replaced by ${spares[0]}.`,
+      ),
   });
 }
 
-const flagsOf = ({ where, events }) => (where ? `--reason ${where.reason} --error ${quote(where.error)}` : events.map((event) => position(event.topic, event)).join(' '));
+const flagsOf = ({ where, events }) =>
+  where
+    ? `--reason ${where.reason} --error ${quote(where.error)}`
+    : events.map((event) => position(event.topic, event)).join(' ');
 
 /** Asks the node first how many dead letters a command would change. */
 async function countAndConfirm(path, selection, describe) {
@@ -115,16 +173,31 @@ async function countAndConfirm(path, selection, describe) {
 export function openRedrive(group, selection) {
   const path = `/v1/groups/${group}/dead/redrive`;
   countAndConfirm(path, selection, ({ redriven }) => ({
-    title: `Redrive ${count(redriven, 'event')} to ${group}?`, text: 'Each gets all its attempts again. Those that fail again come back to this list.', line: `tidings dead redrive ${group} ${flagsOf(selection)}`,
-    label: 'Redrive', action: () => run(post(path, selection), (result) => `${count(result.redriven, 'event')} redriven to ${group}.`),
+    title: `Redrive ${count(redriven, 'event')} to ${group}?`,
+    text: 'Each gets all its attempts again. Those that fail again come back to this list.',
+    line: `tidings dead redrive ${group} ${flagsOf(selection)}`,
+    label: 'Redrive',
+    action: () =>
+      run(
+        post(path, selection),
+        (result) => `${count(result.redriven, 'event')} redriven to ${group}.`,
+      ),
   }));
 }
 
 export function openDiscard(group, selection) {
   const path = `/v1/groups/${group}/dead/discard`;
   countAndConfirm(path, selection, ({ discarded }) => ({
-    title: `Discard ${count(discarded, 'dead letter')}?`, text: `${group} will never handle these events. Their topic keeps them until retention deletes them. This cannot be undone.`, line: `tidings dead discard ${group} ${flagsOf(selection)}`,
-    label: 'Discard', isBad: true, action: () => run(post(path, selection), (result) => `${count(result.discarded, 'dead letter')} discarded.`),
+    title: `Discard ${count(discarded, 'dead letter')}?`,
+    text: `${group} will never handle these events. Their topic keeps them until retention deletes them. This cannot be undone.`,
+    line: `tidings dead discard ${group} ${flagsOf(selection)}`,
+    label: 'Discard',
+    isBad: true,
+    action: () =>
+      run(
+        post(path, selection),
+        (result) => `${count(result.discarded, 'dead letter')} discarded.`,
+      ),
   }));
 }
 
@@ -135,42 +208,130 @@ export function openSeek(group) {
   const body = () => ({ topic: form.topic, to: /^\d+$/.test(form.to) ? Number(form.to) : form.to });
   const check = async () => {
     const asked = JSON.stringify(body());
-    const effect = await request('POST', path, { ...body(), dry_run: true }).catch((problem) => ({ problem }));
+    const effect = await request('POST', path, { ...body(), dry_run: true }).catch((problem) => ({
+      problem,
+    }));
     if (asked === JSON.stringify(body())) form.effect = effect;
     update();
   };
-  const set = (name) => (event) => { form[name] = event.target.value; check(); };
-  const effectText = ({ problem, redelivers, skips }) => problem?.detail ?? (redelivers ? `Redelivers ${count(redelivers, 'event')}.` : skips ? `Skips ${count(skips, 'pending event')}.` : 'The group is there already.');
-  const onsubmit = onSubmit(() => run(post(path, body()), (result) => `${group.name} moved to ${result.topic}@${result.to}.`));
-  openDialog(() => h('form', { onsubmit }, h('h2', `Move ${group.name} to another position`),
-    h('div.fields', h('label', 'Topic', h('select', { onchange: set('topic') }, group.subscriptions.map((it) => h('option', { key: it.topic }, it.topic)))),
-      h('label', 'To an offset, start, end, a time or an age', h('input', { value: form.to, oninput: set('to') }))),
-    h('p', { class: form.effect?.problem || form.effect?.skips ? 'warn' : '' }, form.effect ? effectText(form.effect) : 'Counting…'),
-    h('code.command', command(`tidings group seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}`)), buttons('Move', { isDisabled: !form.effect || Boolean(form.effect.problem) })));
+  const set = (name) => (event) => {
+    form[name] = event.target.value;
+    check();
+  };
+  const effectText = ({ problem, redelivers, skips }) =>
+    problem?.detail ??
+    (redelivers
+      ? `Redelivers ${count(redelivers, 'event')}.`
+      : skips
+        ? `Skips ${count(skips, 'pending event')}.`
+        : 'The group is there already.');
+  const onsubmit = onSubmit(() =>
+    run(post(path, body()), (result) => `${group.name} moved to ${result.topic}@${result.to}.`),
+  );
+  openDialog(() =>
+    h(
+      'form',
+      { onsubmit },
+      h('h2', `Move ${group.name} to another position`),
+      h(
+        'div.fields',
+        h(
+          'label',
+          'Topic',
+          h(
+            'select',
+            { onchange: set('topic') },
+            group.subscriptions.map((it) => h('option', { key: it.topic }, it.topic)),
+          ),
+        ),
+        h(
+          'label',
+          'To an offset, start, end, a time or an age',
+          h('input', { value: form.to, oninput: set('to') }),
+        ),
+      ),
+      h(
+        'p',
+        { class: form.effect?.problem || form.effect?.skips ? 'warn' : '' },
+        form.effect ? effectText(form.effect) : 'Counting…',
+      ),
+      h(
+        'code.command',
+        command(`tidings group seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}`),
+      ),
+      buttons('Move', { isDisabled: !form.effect || Boolean(form.effect.problem) }),
+    ),
+  );
   check();
 }
 
 /** Publishes an event, by default one like the last event of the topic. */
-export async function openPublish(name = state.tick.topics.toSorted((a, b) => b.published_per_second - a.published_per_second)[0]?.name ?? 'users') {
+export async function openPublish(
+  name = state.tick.topics.toSorted((a, b) => b.published_per_second - a.published_per_second)[0]
+    ?.name ?? 'users',
+) {
   const end = topicNamed(name)?.end ?? 0;
-  const page = end > 0 ? await request('GET', `/v1/topics/${name}/events?before=${end}&limit=1`).catch(() => null) : null;
+  const page =
+    end > 0
+      ? await request('GET', `/v1/topics/${name}/events?before=${end}&limit=1`).catch(() => null)
+      : null;
   const last = page?.events[0] ?? { type: 'user.signed_up.v1', data: { email: 'ada@example.org' } };
-  const form = { topic: name, type: last.type, key: last.key ?? '', text: JSON.stringify(last.data, null, 2) };
-  const set = (field) => (event) => { form[field] = event.target.value; update(); };
+  const form = {
+    topic: name,
+    type: last.type,
+    key: last.key ?? '',
+    text: JSON.stringify(last.data, null, 2),
+  };
+  const set = (field) => (event) => {
+    form[field] = event.target.value;
+    update();
+  };
   const publish = async () => {
-    const event = { type: form.type, data: parseJson(form.text).data, ...(form.key ? { key: form.key } : {}) };
+    const event = {
+      type: form.type,
+      data: parseJson(form.text).data,
+      ...(form.key ? { key: form.key } : {}),
+    };
     const stored = await request('POST', `/v1/topics/${form.topic}/events`, event);
     location.hash = eventLink(stored);
     return stored;
   };
-  const onsubmit = onSubmit(() => run(publish, (stored) => `Stored as ${position(stored.topic, stored)}.`));
+  const onsubmit = onSubmit(() =>
+    run(publish, (stored) => `Stored as ${position(stored.topic, stored)}.`),
+  );
   openDialog(() => {
     const { data, error } = parseJson(form.text);
     const key = form.key ? ` --key ${quote(form.key)}` : '';
-    return h('form', { onsubmit }, h('h2', 'Publish an event'),
-      h('div.fields', h('label', 'Topic', h('input', { value: form.topic, oninput: set('topic') })), h('label', 'Type', h('input', { value: form.type, oninput: set('type') })),
-        h('label', 'Key', h('input', { value: form.key, placeholder: 'none: not ordered', oninput: set('key') }))),
-      h('textarea', { value: form.text, rows: 8, spellcheck: 'false', 'aria-label': 'Payload', class: error ? 'bad' : '', oninput: set('text') }), error ? h('p.bad', `Not valid JSON: ${error}`) : null,
-      h('code.command', command(`tidings publish ${form.topic} ${error ? '…' : quote(JSON.stringify(data))} --type ${form.type}${key}`)), buttons('Publish', { isDisabled: Boolean(error) }));
+    return h(
+      'form',
+      { onsubmit },
+      h('h2', 'Publish an event'),
+      h(
+        'div.fields',
+        h('label', 'Topic', h('input', { value: form.topic, oninput: set('topic') })),
+        h('label', 'Type', h('input', { value: form.type, oninput: set('type') })),
+        h(
+          'label',
+          'Key',
+          h('input', { value: form.key, placeholder: 'none: not ordered', oninput: set('key') }),
+        ),
+      ),
+      h('textarea', {
+        value: form.text,
+        rows: 8,
+        spellcheck: 'false',
+        'aria-label': 'Payload',
+        class: error ? 'bad' : '',
+        oninput: set('text'),
+      }),
+      error ? h('p.bad', `Not valid JSON: ${error}`) : null,
+      h(
+        'code.command',
+        command(
+          `tidings publish ${form.topic} ${error ? '…' : quote(JSON.stringify(data))} --type ${form.type}${key}`,
+        ),
+      ),
+      buttons('Publish', { isDisabled: Boolean(error) }),
+    );
   });
 }

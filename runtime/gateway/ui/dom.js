@@ -6,18 +6,22 @@
  */
 export function h(selector, ...rest) {
   const [tag, ...classes] = selector.split('.');
-  const hasProps = rest[0] !== null && typeof rest[0] === 'object' && !Array.isArray(rest[0]) && !rest[0].tag;
+  const hasProps =
+    rest[0] !== null && typeof rest[0] === 'object' && !Array.isArray(rest[0]) && !rest[0].tag;
   const { key, ...props } = hasProps ? rest.shift() : {};
   const className = [...classes, props.class].filter(Boolean).join(' ');
   if (className) props.class = className;
-  const children = rest.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false && child !== '');
+  const children = rest
+    .flat(Infinity)
+    .filter((child) => child !== null && child !== undefined && child !== false && child !== '');
   return { tag, key, props, children };
 }
 
 /** Changes the children of an element to match the description. Elements with a key keep their identity when they move. */
 export function render(parent, children) {
   const keyed = new Map();
-  for (const node of parent.childNodes) if (node.description?.key !== undefined) keyed.set(node.description.key, node);
+  for (const node of parent.childNodes)
+    if (node.description?.key !== undefined) keyed.set(node.description.key, node);
   let next = parent.firstChild;
   for (const child of children) {
     const node = reuse(child, keyed, next) ?? create(child, parent);
@@ -39,13 +43,17 @@ function reuse(child, keyed, next) {
   }
   const isText = !child.tag;
   if (!next || isText !== (next.nodeType === Node.TEXT_NODE)) return null;
-  return isText || (next.description?.tag === child.tag && next.description.key === undefined) ? next : null;
+  return isText || (next.description?.tag === child.tag && next.description.key === undefined)
+    ? next
+    : null;
 }
 
 function create(child, parent) {
   if (!child.tag) return document.createTextNode('');
   const isSvg = child.tag === 'svg' || parent.namespaceURI === 'http://www.w3.org/2000/svg';
-  return isSvg ? document.createElementNS('http://www.w3.org/2000/svg', child.tag) : document.createElement(child.tag);
+  return isSvg
+    ? document.createElementNS('http://www.w3.org/2000/svg', child.tag)
+    : document.createElement(child.tag);
 }
 
 function update(node, child) {
@@ -55,19 +63,27 @@ function update(node, child) {
     return;
   }
   const before = node.description?.props ?? {};
-  for (const name of Object.keys(before)) if (!(name in child.props)) setProperty(node, name, undefined, before[name]);
-  for (const [name, value] of Object.entries(child.props)) if (value !== before[name]) setProperty(node, name, value, before[name]);
+  for (const name of Object.keys(before))
+    if (!(name in child.props)) setProperty(node, name, undefined, before[name]);
+  for (const [name, value] of Object.entries(child.props))
+    if (value !== before[name]) setProperty(node, name, value, before[name]);
   node.description = child;
   render(node, child.children);
 }
 
 function setProperty(node, name, value, before) {
   if (name === 'style') {
-    for (const key of Object.keys(before ?? {})) if (!(key in (value ?? {}))) node.style.removeProperty(key);
-    for (const [key, text] of Object.entries(value ?? {})) if (before?.[key] !== text) node.style.setProperty(key, text);
+    for (const key of Object.keys(before ?? {}))
+      if (!(key in (value ?? {}))) node.style.removeProperty(key);
+    for (const [key, text] of Object.entries(value ?? {}))
+      if (before?.[key] !== text) node.style.setProperty(key, text);
   } else if (name.startsWith('on')) {
     // What a handler returns does not matter; the browser would take `false` as a request to do nothing.
-    node[name] = value ? (event) => { value(event); } : null;
+    node[name] = value
+      ? (event) => {
+          value(event);
+        }
+      : null;
   } else if (name === 'value') {
     // Setting the same text again would move the cursor.
     if (node.value !== (value ?? '')) node.value = value ?? '';

@@ -1,10 +1,12 @@
 // Numbers, durations and times as people read them.
 
 export const number = (n) => Math.round(n).toLocaleString('en-US');
-export const count = (n, one, many = `${one}s`) => `${number(n)} ${Math.round(n) === 1 ? one : many}`;
+export const count = (n, one, many = `${one}s`) =>
+  `${number(n)} ${Math.round(n) === 1 ? one : many}`;
 export const rate = (n) => (n > 0 && n < 9.95 ? `${n.toFixed(1)}/s` : `${short(n)}/s`);
 export const sum = (list, of) => list.reduce((total, item) => total + of(item), 0);
-export const offsetOf = ({ partition, offset }) => (partition ? `${partition}:${offset}` : `${offset}`);
+export const offsetOf = ({ partition, offset }) =>
+  partition ? `${partition}:${offset}` : `${offset}`;
 export const position = (topic, event) => `${topic}@${offsetOf(event)}`;
 
 /** At most four digits: 1,234 · 12k · 1.2M. */
@@ -14,7 +16,12 @@ export function short(n) {
 }
 
 export function bytes(n) {
-  const [unit, name] = [[1e12, 'TB'], [1e9, 'GB'], [1e6, 'MB'], [1e3, 'kB']].find(([size]) => n >= size) ?? [1, 'B'];
+  const [unit, name] = [
+    [1e12, 'TB'],
+    [1e9, 'GB'],
+    [1e6, 'MB'],
+    [1e3, 'kB'],
+  ].find(([size]) => n >= size) ?? [1, 'B'];
   return `${(n / unit).toFixed(n / unit < 10 && unit > 1 ? 1 : 0)} ${name}`;
 }
 
@@ -29,7 +36,9 @@ export function age(ms) {
   if (seconds < 1) return 'under 1 s';
   if (seconds < 60) return `${seconds} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
-  return seconds < 172800 ? `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min` : `${Math.floor(seconds / 86400)} days`;
+  return seconds < 172800
+    ? `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`
+    : `${Math.floor(seconds / 86400)} days`;
 }
 
 export const since = (time) => age(Math.max(0, Date.now() - Date.parse(time)));
@@ -49,7 +58,8 @@ export function until(time) {
 
 const isId = (value) => typeof value === 'string' && /^[0-9a-f-]{30,}$/.test(value);
 
-export const brief = (text = '') => (text.length > 18 ? `${text.slice(0, 7)}…${text.slice(-7)}` : text);
+export const brief = (text = '') =>
+  text.length > 18 ? `${text.slice(0, 7)}…${text.slice(-7)}` : text;
 
 /** A payload in one line: the values that people recognise, or its ids if there is nothing else. */
 export function summary(data) {
@@ -58,17 +68,23 @@ export function summary(data) {
   const all = Object.entries(data);
   const texts = all.filter(([, value]) => !isId(value));
   if (!texts.length) return all.map(([name, value]) => `${name} ${brief(value)}`).join(', ');
-  return texts.map(([name, value]) => (typeof value === 'string' ? value : `${name} ${JSON.stringify(value)}`)).join(', ');
+  return texts
+    .map(([name, value]) =>
+      typeof value === 'string' ? value : `${name} ${JSON.stringify(value)}`,
+    )
+    .join(', ');
 }
 
 /** A text as one argument of a shell command. */
-export const quote = (text) => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+export const quote = (text) =>
+  /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
 /** Ids can contain any visible character. */
 export const eventLink = ({ id }) => `#/events/${encodeURIComponent(id)}`;
 
 /** A command for this node, as a person would type it. */
-export const command = (text) => (location.port === '7270' ? text : `${text} --server ${location.origin}`);
+export const command = (text) =>
+  location.port === '7270' ? text : `${text} --server ${location.origin}`;
 
 /** The value of a JSON text as { data }, or { error } with the reason. */
 export function parseJson(text) {

@@ -25,9 +25,19 @@ export function layOut(nodes, width) {
   const total = spread(columns, width);
   const height = Math.max(0, ...nodes.map((node) => node.y + node.height));
   const ports = assignPorts(links);
-  const forward = [...groupBy(links, (link) => link.line)].map(([line, of]) => ({ ...endsOf(line), path: path(of, ports) }));
-  const below = [...backward].map((line, index) => ({ ...endsOf(line), path: detour(byId, endsOf(line), height + 14 + index * 11) }));
-  return { lines: [...forward, ...below], width: total, height: height + (below.length ? 20 + below.length * 11 : 0) };
+  const forward = [...groupBy(links, (link) => link.line)].map(([line, of]) => ({
+    ...endsOf(line),
+    path: path(of, ports),
+  }));
+  const below = [...backward].map((line, index) => ({
+    ...endsOf(line),
+    path: detour(byId, endsOf(line), height + 14 + index * 11),
+  }));
+  return {
+    lines: [...forward, ...below],
+    width: total,
+    height: height + (below.length ? 20 + below.length * 11 : 0),
+  };
 }
 
 const endsOf = (line) => {
@@ -45,7 +55,10 @@ function groupBy(list, keyOf) {
 
 /** Gives each node the column after all that lead to it. Returns the lines that close a cycle. */
 function assignColumns(nodes, byId) {
-  const backward = new Set(), open = new Set(), done = new Set(), order = [];
+  const backward = new Set(),
+    open = new Set(),
+    done = new Set(),
+    order = [];
   const visit = (node) => {
     open.add(node.id);
     for (const id of node.targets) {
@@ -57,14 +70,17 @@ function assignColumns(nodes, byId) {
     order.unshift(node);
   };
   // Starts where events enter: what a node gets back from its own targets does not count.
-  const sources = (node) => nodes.filter((other) => other.targets.includes(node.id) && !node.targets.includes(other.id)).length;
+  const sources = (node) =>
+    nodes.filter((other) => other.targets.includes(node.id) && !node.targets.includes(other.id))
+      .length;
   const byEntry = nodes.map((node) => [sources(node), node]).toSorted((a, b) => a[0] - b[0]);
   for (const [, node] of byEntry) if (!done.has(node.id)) visit(node);
   for (const node of order) node.column = node.kind === 'topic' ? 1 : 0;
   for (const node of order) {
     for (const id of node.targets) {
       const target = byId.get(id);
-      if (!backward.has(`${node.id}>${id}`)) target.column = Math.max(target.column, node.column + 1);
+      if (!backward.has(`${node.id}>${id}`))
+        target.column = Math.max(target.column, node.column + 1);
     }
   }
   return backward;
@@ -72,7 +88,9 @@ function assignColumns(nodes, byId) {
 
 /** Splits lines into links between neighbouring columns. All lines of one node share the space in a column that they pass. */
 function connect(nodes, byId, backward) {
-  const columns = [], passes = new Map(), links = [];
+  const columns = [],
+    passes = new Map(),
+    links = [];
   const add = (node) => (columns[node.column] ??= []).push(node);
   nodes.forEach(add);
   const pass = (source, column) => {
@@ -105,15 +123,25 @@ function arrange(columns, links, low) {
     neighbours.set(from, [...(neighbours.get(from) ?? []), to]);
     neighbours.set(to, [...(neighbours.get(to) ?? []), from]);
   }
-  for (const column of columns) place(column, column.map((_, index) => index * 90));
+  for (const column of columns)
+    place(
+      column,
+      column.map((_, index) => index * 90),
+    );
   for (let round = 0; round < 24; round++) {
     for (const column of round % 2 ? columns.toReversed() : columns) {
-      const wish = new Map(column.map((node) => {
-        const near = neighbours.get(node) ?? [node];
-        return [node, near.reduce((total, other) => total + middle(other), 0) / near.length];
-      }));
-      if (round < 16) column.sort((a, b) => low.has(a.id) - low.has(b.id) || wish.get(a) - wish.get(b));
-      place(column, column.map((node) => wish.get(node)));
+      const wish = new Map(
+        column.map((node) => {
+          const near = neighbours.get(node) ?? [node];
+          return [node, near.reduce((total, other) => total + middle(other), 0) / near.length];
+        }),
+      );
+      if (round < 16)
+        column.sort((a, b) => low.has(a.id) - low.has(b.id) || wish.get(a) - wish.get(b));
+      place(
+        column,
+        column.map((node) => wish.get(node)),
+      );
     }
   }
   const top = Math.min(...columns.flat().map((node) => node.y));
@@ -125,11 +153,19 @@ function place(column, wishes) {
   const blocks = [];
   column.forEach((node, index) => {
     let block = { nodes: [node], height: node.height, centre: wishes[index] };
-    for (let above = blocks.at(-1); above && above.centre + above.height / 2 + ROW_GAP > block.centre - block.height / 2; above = blocks.at(-1)) {
+    for (
+      let above = blocks.at(-1);
+      above && above.centre + above.height / 2 + ROW_GAP > block.centre - block.height / 2;
+      above = blocks.at(-1)
+    ) {
       blocks.pop();
       const n = above.nodes.length + block.nodes.length;
       const centre = (above.centre * above.nodes.length + block.centre * block.nodes.length) / n;
-      block = { nodes: [...above.nodes, ...block.nodes], height: above.height + ROW_GAP + block.height, centre };
+      block = {
+        nodes: [...above.nodes, ...block.nodes],
+        height: above.height + ROW_GAP + block.height,
+        centre,
+      };
     }
     blocks.push(block);
   });
@@ -164,8 +200,11 @@ function assignPorts(links) {
   const assign = (side, other) => {
     for (const [node, of] of groupBy(links, (link) => link[side])) {
       // Lines of one topic share their beginning.
-      const ends = [...groupBy(of, (link) => (side === 'from' && node.kind !== 'service' ? node : link[other]))];
-      const centre = (list) => list.reduce((total, link) => total + middle(link[other]), 0) / list.length;
+      const ends = [
+        ...groupBy(of, (link) => (side === 'from' && node.kind !== 'service' ? node : link[other])),
+      ];
+      const centre = (list) =>
+        list.reduce((total, link) => total + middle(link[other]), 0) / list.length;
       ends.sort((a, b) => centre(a[1]) - centre(b[1]));
       const step = Math.min(PORT_GAP, (node.height - 16) / Math.max(1, ends.length - 1));
       ends.forEach(([, list], index) => {
@@ -203,7 +242,8 @@ function detour(byId, { from, to }, low) {
 
 /** For narrow screens: each topic as a vertical line with its readers. Nodes get x, y and width. */
 export function stack(topics, width) {
-  const lines = [], nodes = [];
+  const lines = [],
+    nodes = [];
   let y = 0;
   for (const { topic, readers } of topics) {
     nodes.push(Object.assign(topic, { x: 0, y }));
@@ -212,7 +252,11 @@ export function stack(topics, width) {
     for (const reader of readers) {
       nodes.push(Object.assign(reader, { x: 34, y, width: width - 34 }));
       const end = middle(reader) - CORNER;
-      lines.push({ from: topic.id, to: reader.id, path: `M16 ${start}V${end}q0 ${CORNER} ${CORNER} ${CORNER}H34` });
+      lines.push({
+        from: topic.id,
+        to: reader.id,
+        path: `M16 ${start}V${end}q0 ${CORNER} ${CORNER} ${CORNER}H34`,
+      });
       y += reader.height + 10;
     }
     y += 14;

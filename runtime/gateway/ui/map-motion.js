@@ -9,7 +9,15 @@ const DOTS_MAX = 700;
 const FRAME_MS = 46;
 const STEP = 3;
 
-const motion = { canvas: null, plan: null, lines: [], dots: [], eventsPerDot: 1, lastFrame: 0, isRunning: false };
+const motion = {
+  canvas: null,
+  plan: null,
+  lines: [],
+  dots: [],
+  eventsPerDot: 1,
+  lastFrame: 0,
+  isRunning: false,
+};
 const prefersStill = matchMedia('(prefers-reduced-motion: reduce)');
 
 export const eventsPerDot = () => motion.eventsPerDot;
@@ -29,11 +37,19 @@ export function animate(canvas) {
 function prepare(canvas) {
   const { width, height, lines } = map.plan;
   const ratio = Math.min(2, devicePixelRatio || 1);
-  Object.assign(canvas, { width: Math.ceil(width * ratio), height: Math.ceil((height + 8) * ratio) });
+  Object.assign(canvas, {
+    width: Math.ceil(width * ratio),
+    height: Math.ceil((height + 8) * ratio),
+  });
   canvas.style.width = `${width}px`;
   canvas.style.height = `${height + 8}px`;
   Object.assign(motion, { canvas, plan: map.plan, ratio, dots: [], isNew: true });
-  motion.lines = lines.map((line) => ({ ...line, topic: topicOf(line), points: pointsOf(line.path), due: Math.random() }));
+  motion.lines = lines.map((line) => ({
+    ...line,
+    topic: topicOf(line),
+    points: pointsOf(line.path),
+    due: Math.random(),
+  }));
 }
 
 /** Points of a path at equal distances. */
@@ -41,15 +57,25 @@ function pointsOf(path) {
   const element = document.createElementNS('http://www.w3.org/2000/svg', 'path');
   element.setAttribute('d', path);
   const length = element.getTotalLength();
-  return Array.from({ length: Math.ceil(length / STEP) + 1 }, (_, index) => element.getPointAtLength(index * STEP));
+  return Array.from({ length: Math.ceil(length / STEP) + 1 }, (_, index) =>
+    element.getPointAtLength(index * STEP),
+  );
 }
 
 /** Changes late, so that a small change of a rate does not change the meaning of all dots. */
 function chooseScale() {
-  const fastest = Math.max(0, ...motion.lines.map((line) => topicNamed(line.topic)?.published_per_second ?? 0));
+  const fastest = Math.max(
+    0,
+    ...motion.lines.map((line) => topicNamed(line.topic)?.published_per_second ?? 0),
+  );
   const perSecond = fastest / motion.eventsPerDot;
-  if (perSecond > DOTS_PER_SECOND_MAX * 1.3 || (perSecond < DOTS_PER_SECOND_MAX / 4 && motion.eventsPerDot > 1)) {
-    const scales = Array.from({ length: 7 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat();
+  if (
+    perSecond > DOTS_PER_SECOND_MAX * 1.3 ||
+    (perSecond < DOTS_PER_SECOND_MAX / 4 && motion.eventsPerDot > 1)
+  ) {
+    const scales = Array.from({ length: 7 }, (_, power) =>
+      [1, 2, 5].map((digit) => digit * 10 ** power),
+    ).flat();
     motion.eventsPerDot = scales.find((scale) => fastest / scale <= DOTS_PER_SECOND_MAX) ?? 1e7;
   }
 }
@@ -61,9 +87,14 @@ function setFlow(line) {
   const shares = isOutgoing ? 1 : Math.max(1, topic?.publishers.length ?? 1);
   line.perSecond = (topic?.published_per_second ?? 0) / shares / motion.eventsPerDot;
   // Events queue at the end of the line if their service does not handle them.
-  line.queue = isOutgoing && service?.problem && service.lag > 5 ? Math.min(7, Math.ceil(Math.log10(service.lag + 1) * 2)) : 0;
+  line.queue =
+    isOutgoing && service?.problem && service.lag > 5
+      ? Math.min(7, Math.ceil(Math.log10(service.lag + 1) * 2))
+      : 0;
   // As the browser shows it, in the light or dark theme.
-  line.colour = getComputedStyle(motion.canvas.parentNode.querySelector(`.lines .${colour(line.topic)}`)).stroke;
+  line.colour = getComputedStyle(
+    motion.canvas.parentNode.querySelector(`.lines .${colour(line.topic)}`),
+  ).stroke;
 }
 
 function frame(now) {
@@ -83,11 +114,13 @@ function frame(now) {
 /** Puts dots where they would be by now, so that the first picture shows a flow. */
 function fill() {
   motion.isNew = false;
-  motion.dots = motion.lines.filter((line) => line.perSecond > 0).flatMap((line) => {
-    const distance = Math.max(16, PIXELS_PER_SECOND / line.perSecond);
-    const n = Math.floor(lengthOf(line) / distance);
-    return Array.from({ length: n }, (_, index) => ({ line, at: (index + 0.5) * distance }));
-  });
+  motion.dots = motion.lines
+    .filter((line) => line.perSecond > 0)
+    .flatMap((line) => {
+      const distance = Math.max(16, PIXELS_PER_SECOND / line.perSecond);
+      const n = Math.floor(lengthOf(line) / distance);
+      return Array.from({ length: n }, (_, index) => ({ line, at: (index + 0.5) * distance }));
+    });
 }
 
 const lengthOf = (line) => (line.points.length - 1) * STEP - line.queue * 8;
@@ -116,5 +149,6 @@ function draw() {
     pen.fill();
   };
   for (const { line, at } of motion.dots) dot(line, at);
-  for (const line of motion.lines) for (let n = 0; n < line.queue; n++) dot(line, (line.points.length - 1) * STEP - 5 - n * 8);
+  for (const line of motion.lines)
+    for (let n = 0; n < line.queue; n++) dot(line, (line.points.length - 1) * STEP - 5 - n * 8);
 }

@@ -3,7 +3,19 @@
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPublish, resume, restart, retryAll } from './dialogs.js';
-import { clock, command, count, duration, eventLink, number, rate, short, since, sum, summary } from './format.js';
+import {
+  clock,
+  command,
+  count,
+  duration,
+  eventLink,
+  number,
+  rate,
+  short,
+  since,
+  sum,
+  summary,
+} from './format.js';
 import { eventsPerDot } from './map-motion.js';
 import { legend, map, mapView } from './map-view.js';
 import { colour, get, isDown, request, services, state, updateSoon } from './store.js';
@@ -14,63 +26,128 @@ export function mapPage() {
   const { problems, topics } = state.tick;
   if (!topics.length && !problems.length) return firstSteps();
   const worst = problems[0]?.severity > 1 ? problems[0] : null;
-  return h('div', { key: 'map-page' },
-    h('section.top', headline(worst), numbers(), otherProblems(problems.filter((problem) => problem !== worst))),
+  return h(
+    'div',
+    { key: 'map-page' },
+    h(
+      'section.top',
+      headline(worst),
+      numbers(),
+      otherProblems(problems.filter((problem) => problem !== worst)),
+    ),
     h('section.band', mapView(), legend(eventsPerDot())),
-    latestEvents());
+    latestEvents(),
+  );
 }
 
 function headline(worst) {
   if (state.link === 'lost') {
-    return h('div.headline', h('h1', 'The node does not respond.'), h('p', 'This is the last known state. See the log of the node, or open another one.'),
-      h('code.command', command('tidings status')));
+    return h(
+      'div.headline',
+      h('h1', 'The node does not respond.'),
+      h('p', 'This is the last known state. See the log of the node, or open another one.'),
+      h('code.command', command('tidings status')),
+    );
   }
   if (worst) {
-    return h('div.headline', h('h1', `${worst.title}.`), worst.error ? h('p.error', worst.error) : null, h('p', worst.detail),
-      h('div.actions', h('a.button.primary', { href: linkOf(worst) }, 'Show details'), remedy(worst), worst.since ? h('span.soft', `for ${since(worst.since)}`) : null));
+    return h(
+      'div.headline',
+      h('h1', `${worst.title}.`),
+      worst.error ? h('p.error', worst.error) : null,
+      h('p', worst.detail),
+      h(
+        'div.actions',
+        h('a.button.primary', { href: linkOf(worst) }, 'Show details'),
+        remedy(worst),
+        worst.since ? h('span.soft', `for ${since(worst.since)}`) : null,
+      ),
+    );
   }
   const published = sum(state.tick.topics, (topic) => topic.published_per_second);
   const readers = services().filter((service) => service.topics.length).length;
-  return h('div.headline', h('h1', `All events are handled${exceptions()}.`),
-    h('p', published > 0 ? `${rate(published).replace('/s', '')} events per second go to ${count(readers, 'service')}. Each event is stored until every subscribed service has handled it.`
-      : 'No events are being published, and none are pending.'),
-    h('div.actions', h('button.button', { onclick: () => openPublish() }, 'Publish an event'), h('span.soft', 'and see what happens to it')));
+  return h(
+    'div.headline',
+    h('h1', `All events are handled${exceptions()}.`),
+    h(
+      'p',
+      published > 0
+        ? `${rate(published).replace('/s', '')} events per second go to ${count(readers, 'service')}. Each event is stored until every subscribed service has handled it.`
+        : 'No events are being published, and none are pending.',
+    ),
+    h(
+      'div.actions',
+      h('button.button', { onclick: () => openPublish() }, 'Publish an event'),
+      h('span.soft', 'and see what happens to it'),
+    ),
+  );
 }
 
 function exceptions() {
   const total = (field) => sum(state.tick.groups, (group) => group[field]);
-  const parts = [total('retrying') ? `${number(total('retrying'))} retrying` : '', total('dead_letters') ? count(total('dead_letters'), 'dead letter') : ''];
+  const parts = [
+    total('retrying') ? `${number(total('retrying'))} retrying` : '',
+    total('dead_letters') ? count(total('dead_letters'), 'dead letter') : '',
+  ];
   const found = parts.filter(Boolean).join(' and ');
   return found ? `, except ${found}` : '';
 }
 
-export const linkOf = (problem) => (problem.kind === 'dead_letters' ? '#/dead' : problem.service ? `#/services/${problem.service}` : '#/cluster');
+export const linkOf = (problem) =>
+  problem.kind === 'dead_letters'
+    ? '#/dead'
+    : problem.service
+      ? `#/services/${problem.service}`
+      : '#/cluster';
 
 /** The button that helps, if a button can. */
 export function remedy({ kind, group }) {
-  if (kind === 'failing') return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
+  if (kind === 'failing')
+    return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
   if (kind === 'stopped') return h('button.button', { onclick: () => restart(group) }, 'Restart');
   return kind === 'paused' ? h('button.button', { onclick: () => resume(group) }, 'Resume') : null;
 }
 
 function otherProblems(problems) {
   if (!problems.length) return null;
-  return h('ul.problems', problems.slice(0, 6).map((problem) => h('li', { key: problem.title }, h('a', { href: linkOf(problem), title: problem.detail },
-    h('i', { class: problem.severity > 2 ? 'bad' : problem.severity > 1 ? 'warn' : '' }), h('b', problem.title), h('span.soft.cut', problem.detail), h('span.soft', problem.since ? since(problem.since) : '')))),
-    problems.length > 6 ? h('li.soft', `and ${problems.length - 6} more: tidings status`) : null);
+  return h(
+    'ul.problems',
+    problems
+      .slice(0, 6)
+      .map((problem) =>
+        h(
+          'li',
+          { key: problem.title },
+          h(
+            'a',
+            { href: linkOf(problem), title: problem.detail },
+            h('i', { class: problem.severity > 2 ? 'bad' : problem.severity > 1 ? 'warn' : '' }),
+            h('b', problem.title),
+            h('span.soft.cut', problem.detail),
+            h('span.soft', problem.since ? since(problem.since) : ''),
+          ),
+        ),
+      ),
+    problems.length > 6 ? h('li.soft', `and ${problems.length - 6} more: tidings status`) : null,
+  );
 }
 
 function numbers() {
   const { topics, groups, problems } = state.tick;
   const past = get('/v1/history', 10e3).value?.totals ?? {};
-  const lag = sum(groups.filter((group) => !isDown(group)), (group) => group.lag);
+  const lag = sum(
+    groups.filter((group) => !isDown(group)),
+    (group) => group.lag,
+  );
   const isBehind = problems.some((problem) => problem.severity > 2) && lag > 20;
-  const figure = (value, name, values, tone, least) => h('div.figure', { class: tone }, h('b', value), h('span', name), chart(values, tone, least));
-  return h('div.figures',
+  const figure = (value, name, values, tone, least) =>
+    h('div.figure', { class: tone }, h('b', value), h('span', name), chart(values, tone, least));
+  return h(
+    'div.figures',
     figure(rate(sum(topics, (topic) => topic.published_per_second)), 'published', past.published),
     figure(rate(sum(groups, (group) => group.handled_per_second)), 'handled', past.handled),
     figure(short(lag), 'lag', past.lag, isBehind ? 'bad' : '', 50),
-    figure(short(sum(groups, (group) => group.dead_letters)), 'dead letters', past.dead_letters));
+    figure(short(sum(groups, (group) => group.dead_letters)), 'dead letters', past.dead_letters),
+  );
 }
 
 const latest = { events: [], at: 0, isPaused: false };
@@ -81,16 +158,27 @@ function readLatest() {
   if (latest.isPaused || latest.at === tick.time_ms) return;
   const isFirst = !latest.at;
   latest.at = tick.time_ms;
-  const topics = tick.topics.filter((topic) => topic.end > topic.start && !latest.events.some((event) => event.topic === topic.name && event.offset === topic.end - 1));
-  const chosen = topics.toSorted((a, b) => b.published_per_second - a.published_per_second).slice(0, 3);
+  const topics = tick.topics.filter(
+    (topic) =>
+      topic.end > topic.start &&
+      !latest.events.some((event) => event.topic === topic.name && event.offset === topic.end - 1),
+  );
+  const chosen = topics
+    .toSorted((a, b) => b.published_per_second - a.published_per_second)
+    .slice(0, 3);
   for (const topic of chosen) {
     const limit = isFirst ? Math.ceil(EVENTS_SHOWN / chosen.length) : 1;
-    request('GET', `/v1/topics/${topic.name}/events?before=${topic.end}&limit=${limit}`).then((page) => {
-      const events = page.events.map((event) => ({ ...event, topic: topic.name }));
-      const known = latest.events.filter((event) => !events.some((it) => it.id === event.id));
-      latest.events = [...events, ...known].toSorted((a, b) => b.time.localeCompare(a.time)).slice(0, EVENTS_SHOWN);
-      updateSoon();
-    }, () => {});
+    request('GET', `/v1/topics/${topic.name}/events?before=${topic.end}&limit=${limit}`).then(
+      (page) => {
+        const events = page.events.map((event) => ({ ...event, topic: topic.name }));
+        const known = latest.events.filter((event) => !events.some((it) => it.id === event.id));
+        latest.events = [...events, ...known]
+          .toSorted((a, b) => b.time.localeCompare(a.time))
+          .slice(0, EVENTS_SHOWN);
+        updateSoon();
+      },
+      () => {},
+    );
   }
 }
 
@@ -98,24 +186,66 @@ function latestEvents() {
   readLatest();
   const readers = services().filter((service) => service.topics.length);
   const hasColumns = map.width > 900 && readers.length < 8;
-  const pause = (isPaused) => () => { latest.isPaused = isPaused; };
-  return h('section', { onmouseenter: pause(true), onmouseleave: pause(false) }, h('table.latest',
-    h('thead', h('tr', h('th.wide-only', 'Time'), h('th', 'Latest events'), h('th.wide-only'), hasColumns ? readers.map((it) => h('th', { key: it.name, class: it.tone }, it.name)) : h('th', 'Handled by'))),
-    h('tbody', latest.events.map((event) => {
-      const results = resultsOf(groupsOf(event));
-      const href = eventLink(event);
-      return h('tr', { key: event.id, onclick: () => { location.hash = href; } },
-        h('td.soft.wide-only', clock(event.time)), h('td', h('a', { href }, h('i.dot', { class: colour(event.topic) }), event.type)), h('td.fill.soft.wide-only', summary(event.data)),
-        hasColumns ? readers.map((it) => h('td', { key: it.name }, results.has(it.name) ? resultView(results.get(it.name)) : null)) : h('td', shortResult(results)));
-    }))),
-    latest.events.length ? null : h('p.soft', 'No events yet.'));
+  const pause = (isPaused) => () => {
+    latest.isPaused = isPaused;
+  };
+  return h(
+    'section',
+    { onmouseenter: pause(true), onmouseleave: pause(false) },
+    h(
+      'table.latest',
+      h(
+        'thead',
+        h(
+          'tr',
+          h('th.wide-only', 'Time'),
+          h('th', 'Latest events'),
+          h('th.wide-only'),
+          hasColumns
+            ? readers.map((it) => h('th', { key: it.name, class: it.tone }, it.name))
+            : h('th', 'Handled by'),
+        ),
+      ),
+      h(
+        'tbody',
+        latest.events.map((event) => {
+          const results = resultsOf(groupsOf(event));
+          const href = eventLink(event);
+          return h(
+            'tr',
+            {
+              key: event.id,
+              onclick: () => {
+                location.hash = href;
+              },
+            },
+            h('td.soft.wide-only', clock(event.time)),
+            h('td', h('a', { href }, h('i.dot', { class: colour(event.topic) }), event.type)),
+            h('td.fill.soft.wide-only', summary(event.data)),
+            hasColumns
+              ? readers.map((it) =>
+                  h(
+                    'td',
+                    { key: it.name },
+                    results.has(it.name) ? resultView(results.get(it.name)) : null,
+                  ),
+                )
+              : h('td', shortResult(results)),
+          );
+        }),
+      ),
+    ),
+    latest.events.length ? null : h('p.soft', 'No events yet.'),
+  );
 }
 
 /** What each group did with an event. It is not asked for again once all are done. */
 function groupsOf({ id }) {
   const path = `/v1/events/${encodeURIComponent(id)}?related=false`;
   const groups = get(path).value?.groups ?? [];
-  return groups.every((group) => group.state === 'settled') && groups.length ? groups : get(path, 2000).value?.groups ?? [];
+  return groups.every((group) => group.state === 'settled') && groups.length
+    ? groups
+    : (get(path, 2000).value?.groups ?? []);
 }
 
 const ORDER = ['dead', 'paused', 'retrying', 'pending', 'redriven', 'settled'];
@@ -126,27 +256,52 @@ function resultsOf(groups) {
   const down = new Set(state.tick.groups.filter(isDown).map((group) => group.name));
   for (const group of groups.filter((it) => !down.has(it.group))) {
     const before = results.get(group.service);
-    if (!before || ORDER.indexOf(group.state) < ORDER.indexOf(before.state)) results.set(group.service, group);
+    if (!before || ORDER.indexOf(group.state) < ORDER.indexOf(before.state))
+      results.set(group.service, group);
   }
   return results;
 }
 
-export const STATES = { pending: 'pending', retrying: 'retrying', paused: 'paused', settled: 'handled', dead: 'dead letter', redriven: 'redriven', not_subscribed: 'not subscribed' };
+export const STATES = {
+  pending: 'pending',
+  retrying: 'retrying',
+  paused: 'paused',
+  settled: 'handled',
+  dead: 'dead letter',
+  redriven: 'redriven',
+  not_subscribed: 'not subscribed',
+};
 
 export function resultView(group) {
   const done = group.attempt_history.find((attempt) => attempt.outcome === 'done');
-  return h('span.result', { class: group.state }, done && group.state === 'settled' ? duration(done.duration_us / 1000) : STATES[group.state]);
+  return h(
+    'span.result',
+    { class: group.state },
+    done && group.state === 'settled' ? duration(done.duration_us / 1000) : STATES[group.state],
+  );
 }
 
 function shortResult(results) {
   const open = [...results].filter(([, group]) => group.state !== 'settled');
-  if (open.length) return open.map(([name, group]) => h('span.result', { key: name, class: group.state }, name));
-  return results.size ? h('span.result.settled', results.size === 1 ? [...results.keys()][0] : `all ${results.size}`) : null;
+  if (open.length)
+    return open.map(([name, group]) => h('span.result', { key: name, class: group.state }, name));
+  return results.size
+    ? h('span.result.settled', results.size === 1 ? [...results.keys()][0] : `all ${results.size}`)
+    : null;
 }
 
 function firstSteps() {
   const curl = `curl ${location.origin}/v1/topics/users/events \\\n  -H 'content-type: application/json' \\\n  -d '{"type":"user.signed_up.v1","data":{"email":"ada@example.org"}}'`;
-  return h('div.headline', { key: 'first-steps' }, h('h1', 'No events yet.'),
-    h('p', 'Publish the first event, and follow it on this map.'), h('code.command', curl),
-    h('div.actions', h('button.button.primary', { onclick: () => openPublish('users') }, 'Publish an event'), h('span.soft', 'or run ', h('code', 'tidings demo'), ' for three example services')));
+  return h(
+    'div.headline',
+    { key: 'first-steps' },
+    h('h1', 'No events yet.'),
+    h('p', 'Publish the first event, and follow it on this map.'),
+    h('code.command', curl),
+    h(
+      'div.actions',
+      h('button.button.primary', { onclick: () => openPublish('users') }, 'Publish an event'),
+      h('span.soft', 'or run ', h('code', 'tidings demo'), ' for three example services'),
+    ),
+  );
 }

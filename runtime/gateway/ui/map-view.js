@@ -23,34 +23,69 @@ function textWidth(text) {
 
 /** The busiest topics, those with a problem first, and the services around them. */
 function selection() {
-  const troubled = new Set(services().filter((it) => it.problem).flatMap((it) => it.topics));
+  const troubled = new Set(
+    services()
+      .filter((it) => it.problem)
+      .flatMap((it) => it.topics),
+  );
   const weight = (topic) => (troubled.has(topic.name) ? 1e9 : 0) + topic.published_per_second;
   const { topics } = state.tick;
-  const shown = topics.length > TOPICS_MAX ? topics.toSorted((a, b) => weight(b) - weight(a)).slice(0, TOPICS_MAX) : topics;
+  const shown =
+    topics.length > TOPICS_MAX
+      ? topics.toSorted((a, b) => weight(b) - weight(a)).slice(0, TOPICS_MAX)
+      : topics;
   const names = new Set(shown.map((topic) => topic.name));
-  const isNear = (service) => [...service.topics, ...service.publishes].some((name) => names.has(name));
-  return { topics: shown, services: topics.length > TOPICS_MAX ? services().filter(isNear) : services() };
+  const isNear = (service) =>
+    [...service.topics, ...service.publishes].some((name) => names.has(name));
+  return {
+    topics: shown,
+    services: topics.length > TOPICS_MAX ? services().filter(isNear) : services(),
+  };
 }
 
 const isWaiting = (service) => Boolean(service.problem) && service.lag > 5;
 
 function nodesOf({ topics, services: shown }, isSmall) {
   const known = new Set(shown.map((service) => service.name));
-  const clients = [...new Set(topics.flatMap((topic) => topic.publishers))].filter((name) => !known.has(name));
-  const targets = (name) => topics.filter((topic) => topic.publishers.includes(name)).map((topic) => `t:${topic.name}`);
-  const size = (service) => (isSmall ? SMALL_CARD : { ...CARD, height: CARD.height + (isWaiting(service) ? TRAY_ROW : 0) });
+  const clients = [...new Set(topics.flatMap((topic) => topic.publishers))].filter(
+    (name) => !known.has(name),
+  );
+  const targets = (name) =>
+    topics.filter((topic) => topic.publishers.includes(name)).map((topic) => `t:${topic.name}`);
+  const size = (service) =>
+    isSmall ? SMALL_CARD : { ...CARD, height: CARD.height + (isWaiting(service) ? TRAY_ROW : 0) };
   return [
-    ...clients.map((name) => ({ id: `c:${name}`, kind: 'client', name, width: textWidth(clientName(name)) + 4, height: 24, targets: targets(name) })),
-    ...shown.map((service) => ({ id: `s:${service.name}`, kind: 'service', name: service.name, ...size(service), targets: targets(service.name) })),
+    ...clients.map((name) => ({
+      id: `c:${name}`,
+      kind: 'client',
+      name,
+      width: textWidth(clientName(name)) + 4,
+      height: 24,
+      targets: targets(name),
+    })),
+    ...shown.map((service) => ({
+      id: `s:${service.name}`,
+      kind: 'service',
+      name: service.name,
+      ...size(service),
+      targets: targets(service.name),
+    })),
     ...topics.map((topic) => ({
-      id: `t:${topic.name}`, kind: 'topic', name: topic.name, width: textWidth(topic.name) + (isSmall ? 30 : 82), height: TOPIC_HEIGHT,
-      targets: shown.filter((service) => service.topics.includes(topic.name)).map((service) => `s:${service.name}`),
+      id: `t:${topic.name}`,
+      kind: 'topic',
+      name: topic.name,
+      width: textWidth(topic.name) + (isSmall ? 30 : 82),
+      height: TOPIC_HEIGHT,
+      targets: shown
+        .filter((service) => service.topics.includes(topic.name))
+        .map((service) => `s:${service.name}`),
     })),
   ];
 }
 
 /** Who publishes, if it is no service. */
-export const clientName = (name) => ({ http: 'HTTP clients', program: 'this program' }[name] ?? name);
+export const clientName = (name) =>
+  ({ http: 'HTTP clients', program: 'this program' })[name] ?? name;
 
 /** Computes the places again if anything that they depend on has changed. */
 function plan() {
@@ -60,9 +95,22 @@ function plan() {
   map.key = key;
   if (map.width < NARROW) {
     const topics = selected.topics.map((topic) => ({
-      topic: { id: `t:${topic.name}`, kind: 'topic', name: topic.name, width: textWidth(topic.name) + 82, height: TOPIC_HEIGHT, publishers: topic.publishers },
-      readers: selected.services.filter((it) => it.topics.includes(topic.name))
-        .map((it) => ({ id: `s:${it.name}@${topic.name}`, kind: 'service', name: it.name, height: CARD.height + (isWaiting(it) ? TRAY_ROW : 0) })),
+      topic: {
+        id: `t:${topic.name}`,
+        kind: 'topic',
+        name: topic.name,
+        width: textWidth(topic.name) + 82,
+        height: TOPIC_HEIGHT,
+        publishers: topic.publishers,
+      },
+      readers: selected.services
+        .filter((it) => it.topics.includes(topic.name))
+        .map((it) => ({
+          id: `s:${it.name}@${topic.name}`,
+          kind: 'service',
+          name: it.name,
+          height: CARD.height + (isWaiting(it) ? TRAY_ROW : 0),
+        })),
     }));
     map.isSmall = false;
     map.plan = stack(topics, map.width);
@@ -82,13 +130,32 @@ export function mapView() {
   const { nodes, lines, width, height } = plan();
   const near = highlighted();
   const isFar = (id) => near && !near.has(id.split('@')[0]);
-  const stage = { width: `${width}px`, height: `${height + 8}px`, 'margin-left': `${Math.max(0, (map.width - width) / 2)}px` };
-  return h('div.map', { key: 'map' }, h('div.stage', { style: stage },
-    h('svg.lines', { width, height: height + 8, 'aria-hidden': 'true' }, lines.map((line) => h('path', {
-      key: `${line.from}>${line.to}`, d: line.path, class: `${colour(topicOf(line))}${isFar(line.from) || isFar(line.to) ? ' far' : ''}`,
-    }))),
-    nodes.map((node) => nodeView(node, isFar(node.id))),
-    h('canvas', { key: 'dots', 'aria-hidden': 'true' })));
+  const stage = {
+    width: `${width}px`,
+    height: `${height + 8}px`,
+    'margin-left': `${Math.max(0, (map.width - width) / 2)}px`,
+  };
+  return h(
+    'div.map',
+    { key: 'map' },
+    h(
+      'div.stage',
+      { style: stage },
+      h(
+        'svg.lines',
+        { width, height: height + 8, 'aria-hidden': 'true' },
+        lines.map((line) =>
+          h('path', {
+            key: `${line.from}>${line.to}`,
+            d: line.path,
+            class: `${colour(topicOf(line))}${isFar(line.from) || isFar(line.to) ? ' far' : ''}`,
+          }),
+        ),
+      ),
+      nodes.map((node) => nodeView(node, isFar(node.id))),
+      h('canvas', { key: 'dots', 'aria-hidden': 'true' }),
+    ),
+  );
 }
 
 export const topicOf = ({ from, to }) => (from.startsWith('t:') ? from : to).slice(2).split('@')[0];
@@ -96,8 +163,15 @@ export const topicOf = ({ from, to }) => (from.startsWith('t:') ? from : to).sli
 /** The parts that are not dimmed: those connected to what the pointer is on, or those on the chosen node. */
 function highlighted() {
   if (map.node) {
-    const here = services().filter((service) => service.places.some((place) => place.node === map.node));
-    return new Set(here.flatMap((it) => [`s:${it.name}`, ...[...it.topics, ...it.publishes].map((topic) => `t:${topic}`)]));
+    const here = services().filter((service) =>
+      service.places.some((place) => place.node === map.node),
+    );
+    return new Set(
+      here.flatMap((it) => [
+        `s:${it.name}`,
+        ...[...it.topics, ...it.publishes].map((topic) => `t:${topic}`),
+      ]),
+    );
   }
   if (!map.over) return null;
   const ends = map.plan.lines.map((line) => [line.from, line.to].map((id) => id.split('@')[0]));
@@ -105,59 +179,165 @@ function highlighted() {
 }
 
 function nodeView(node, isFar) {
-  const point = (id) => () => { map.over = id; update(); };
+  const point = (id) => () => {
+    map.over = id;
+    update();
+  };
   const common = {
-    key: node.id, class: isFar ? 'far' : '', onmouseenter: point(node.id.split('@')[0]), onmouseleave: point(null),
-    style: { left: `${node.x}px`, top: `${node.y}px`, width: `${node.width}px`, height: `${node.height}px` },
+    key: node.id,
+    class: isFar ? 'far' : '',
+    onmouseenter: point(node.id.split('@')[0]),
+    onmouseleave: point(null),
+    style: {
+      left: `${node.x}px`,
+      top: `${node.y}px`,
+      width: `${node.width}px`,
+      height: `${node.height}px`,
+    },
   };
   if (node.kind === 'client') return h('span.client', common, clientName(node.name));
-  if (node.kind === 'service') return serviceCard(services().find((service) => service.name === node.name), common);
+  if (node.kind === 'service')
+    return serviceCard(
+      services().find((service) => service.name === node.name),
+      common,
+    );
   const topic = state.tick.topics.find((it) => it.name === node.name);
   const publishers = node.publishers?.map(clientName).join(', ');
-  return h('a.topic', { ...common, class: `${common.class} ${colour(node.name)}`, href: `#/topics/${node.name}`, title: `topic ${node.name}: ${count(topic.end, 'event')}` },
-    h('b', node.name), map.isSmall ? null : h('span', rate(topic.published_per_second)), publishers ? h('i', `from ${publishers}`) : null);
+  return h(
+    'a.topic',
+    {
+      ...common,
+      class: `${common.class} ${colour(node.name)}`,
+      href: `#/topics/${node.name}`,
+      title: `topic ${node.name}: ${count(topic.end, 'event')}`,
+    },
+    h('b', node.name),
+    map.isSmall ? null : h('span', rate(topic.published_per_second)),
+    publishers ? h('i', `from ${publishers}`) : null,
+  );
 }
 
 function serviceCard(service, common) {
   const { name, problem, tone, lag, dead, bridge, rate: handled } = service;
   const handler = service.main.handler_ms;
   const running = sum(service.places, (place) => place.running);
-  const status = problem ? h('span.ink', stateOf(service), problem.since && !map.isSmall ? ` for ${since(problem.since)}` : '')
-    : bridge ? h('span.soft', bridge.direction === 'in' ? 'from ' : 'to ', bridge.url.split(':')[0], ' ', bridge.remote) : h('span.soft', count(running, 'worker'), handler ? `, ${duration(handler.p50)} each` : '');
-  return h('a.service', { ...common, class: `${common.class} ${tone}${map.isSmall ? ' small' : ''}`, href: `#/services/${name}` },
-    h('header', h('b', name), map.isSmall && problem ? null : h('span', isWaiting(service) ? `${short(lag)} pending` : rate(handled))),
+  const status = problem
+    ? h(
+        'span.ink',
+        stateOf(service),
+        problem.since && !map.isSmall ? ` for ${since(problem.since)}` : '',
+      )
+    : bridge
+      ? h(
+          'span.soft',
+          bridge.direction === 'in' ? 'from ' : 'to ',
+          bridge.url.split(':')[0],
+          ' ',
+          bridge.remote,
+        )
+      : h('span.soft', count(running, 'worker'), handler ? `, ${duration(handler.p50)} each` : '');
+  return h(
+    'a.service',
+    {
+      ...common,
+      class: `${common.class} ${tone}${map.isSmall ? ' small' : ''}`,
+      href: `#/services/${name}`,
+    },
+    h(
+      'header',
+      h('b', name),
+      map.isSmall && problem
+        ? null
+        : h('span', isWaiting(service) ? `${short(lag)} pending` : rate(handled)),
+    ),
     map.isSmall ? null : workersView(service),
     !map.isSmall && isWaiting(service) ? trayView(service) : null,
-    map.isSmall && !problem ? null : h('p', status, dead && !map.isSmall ? h('span.soft', `${short(dead)} dead`) : null));
+    map.isSmall && !problem
+      ? null
+      : h('p', status, dead && !map.isSmall ? h('span.soft', `${short(dead)} dead`) : null),
+  );
 }
 
 /** One square for each worker, by node. Those that do not run are hollow. */
 export function workersView(service, of = service.places, areNamed = state.tick.nodes.length > 1) {
   const total = sum(of, (place) => place.workers);
   if (!total) return null;
-  if (total > 18) return h('span.soft', of.map((place) => `${areNamed ? `${place.node}: ` : ''}${place.running}`).join(' · '));
-  return h('span.workers', { role: 'img', 'aria-label': count(total, 'worker') }, of.map((place) => [
-    areNamed ? h('small', { key: place.node, class: place.running ? '' : 'lost' }, place.node) : null,
-    Array.from({ length: place.workers }, (_, index) => h('i', { key: `${place.node}.${index}`, class: index < place.running ? '' : 'lost' })),
-  ]));
+  if (total > 18)
+    return h(
+      'span.soft',
+      of.map((place) => `${areNamed ? `${place.node}: ` : ''}${place.running}`).join(' · '),
+    );
+  return h(
+    'span.workers',
+    { role: 'img', 'aria-label': count(total, 'worker') },
+    of.map((place) => [
+      areNamed
+        ? h('small', { key: place.node, class: place.running ? '' : 'lost' }, place.node)
+        : null,
+      Array.from({ length: place.workers }, (_, index) =>
+        h('i', { key: `${place.node}.${index}`, class: index < place.running ? '' : 'lost' }),
+      ),
+    ]),
+  );
 }
 
 /** Pending events. It grows with the logarithm of the lag, so it never shrinks while the lag grows. */
 function trayView({ lag, main }) {
   const fullest = main.subscriptions.toSorted((a, b) => b.lag - a.lag)[0];
   const percent = Math.min(100, (Math.log10(lag + 1) / 6) * 100);
-  return h('div.tray', { class: colour(fullest.topic), title: `${number(lag)} events pending, the oldest for ${age(main.oldest_unsettled_ms)}` },
-    h('i', { style: { width: `${percent}%` } }));
+  return h(
+    'div.tray',
+    {
+      class: colour(fullest.topic),
+      title: `${number(lag)} events pending, the oldest for ${age(main.oldest_unsettled_ms)}`,
+    },
+    h('i', { style: { width: `${percent}%` } }),
+  );
 }
 
 export function legend(eventsPerDot) {
   const { nodes, topics } = state.tick;
-  const choose = (name) => () => { map.node = map.node === name ? null : name; update(); };
-  return h('div.legend',
-    h('span', eventsPerDot === 1 ? 'One dot is one event.' : `One dot is ${number(eventsPerDot)} events.`),
-    h('span', map.isSmall ? 'Lines are topics, boxes services.' : 'Lines are topics, boxes services, squares workers.'),
-    topics.length > TOPICS_MAX ? h('a', { href: '#/topics' }, `The ${TOPICS_MAX} busiest of ${number(topics.length)} topics are shown.`) : null,
-    nodes.length > 1 ? h('span', 'Show node ', nodes.map((node) => h('button.node', {
-      key: node.name, class: node.state === 'up' ? '' : 'lost', 'aria-pressed': String(map.node === node.name), onclick: choose(node.name),
-    }, node.name, node.state === 'up' ? '' : ' (down)'))) : null);
+  const choose = (name) => () => {
+    map.node = map.node === name ? null : name;
+    update();
+  };
+  return h(
+    'div.legend',
+    h(
+      'span',
+      eventsPerDot === 1 ? 'One dot is one event.' : `One dot is ${number(eventsPerDot)} events.`,
+    ),
+    h(
+      'span',
+      map.isSmall
+        ? 'Lines are topics, boxes services.'
+        : 'Lines are topics, boxes services, squares workers.',
+    ),
+    topics.length > TOPICS_MAX
+      ? h(
+          'a',
+          { href: '#/topics' },
+          `The ${TOPICS_MAX} busiest of ${number(topics.length)} topics are shown.`,
+        )
+      : null,
+    nodes.length > 1
+      ? h(
+          'span',
+          'Show node ',
+          nodes.map((node) =>
+            h(
+              'button.node',
+              {
+                key: node.name,
+                class: node.state === 'up' ? '' : 'lost',
+                'aria-pressed': String(map.node === node.name),
+                onclick: choose(node.name),
+              },
+              node.name,
+              node.state === 'up' ? '' : ' (down)',
+            ),
+          ),
+        )
+      : null,
+  );
 }

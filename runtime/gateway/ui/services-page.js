@@ -3,7 +3,20 @@
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPause, openSeek, restart, resume, retryAll } from './dialogs.js';
-import { age, clock, command, count, duration, eventLink, number, position, rate, since, sum, until } from './format.js';
+import {
+  age,
+  clock,
+  command,
+  count,
+  duration,
+  eventLink,
+  number,
+  position,
+  rate,
+  since,
+  sum,
+  until,
+} from './format.js';
 import { remedy } from './map-page.js';
 import { workersView } from './map-view.js';
 import { colour, get, services, stateOf } from './store.js';
@@ -11,90 +24,342 @@ import { colour, get, services, stateOf } from './store.js';
 export function servicesPage() {
   const order = { bad: 0, warn: 1, '': 2 };
   const all = services().toSorted((a, b) => order[a.tone] - order[b.tone]);
-  return h('div', { key: 'services' }, h('div.title', h('h1', 'Services'), all.some((service) => service.problem) ? h('span.soft', 'problems first') : null),
-    all.length ? h('table', h('thead', h('tr', h('th', 'Service'), h('th', 'State'), h('th.wide-only', 'Workers'), h('th.number.wide-only', 'Rate'), h('th.number', 'Lag'), h('th.wide-only', 'Lag, last hour'),
-      h('th.number.wide-only', 'Oldest'), h('th.number.wide-only', 'Retrying'), h('th.number', 'Dead'), h('th.number.wide-only', 'Handler'))), h('tbody', all.map(row)))
-      : h('div.empty', h('b', 'No services yet.'), 'A program with one:', h('code.command', 'Node::from_env()?.service(|| Welcome).run().await')));
+  return h(
+    'div',
+    { key: 'services' },
+    h(
+      'div.title',
+      h('h1', 'Services'),
+      all.some((service) => service.problem) ? h('span.soft', 'problems first') : null,
+    ),
+    all.length
+      ? h(
+          'table',
+          h(
+            'thead',
+            h(
+              'tr',
+              h('th', 'Service'),
+              h('th', 'State'),
+              h('th.wide-only', 'Workers'),
+              h('th.number.wide-only', 'Rate'),
+              h('th.number', 'Lag'),
+              h('th.wide-only', 'Lag, last hour'),
+              h('th.number.wide-only', 'Oldest'),
+              h('th.number.wide-only', 'Retrying'),
+              h('th.number', 'Dead'),
+              h('th.number.wide-only', 'Handler'),
+            ),
+          ),
+          h('tbody', all.map(row)),
+        )
+      : h(
+          'div.empty',
+          h('b', 'No services yet.'),
+          'A program with one:',
+          h('code.command', 'Node::from_env()?.service(|| Welcome).run().await'),
+        ),
+  );
 }
 
 function row(service) {
   const { name, tone, lag, oldest, retrying, dead, main } = service;
-  return h('tr', { key: name, onclick: () => { location.hash = `#/services/${name}`; } },
-    h('td', h('a', { href: `#/services/${name}` }, h('b', name))), h('td', { class: tone }, stateOf(service)), h('td.wide-only', workersView(service)), h('td.number.wide-only', rate(service.rate)),
-    h('td.number', number(lag)), h('td.wide-only', lagChart(service)), h('td.number.wide-only', lag > 5 ? age(oldest) : '–'), h('td.number.wide-only', number(retrying)),
-    h('td.number', number(dead)), h('td.number.wide-only', main.handler_ms ? duration(main.handler_ms.p50) : '–'));
+  return h(
+    'tr',
+    {
+      key: name,
+      onclick: () => {
+        location.hash = `#/services/${name}`;
+      },
+    },
+    h('td', h('a', { href: `#/services/${name}` }, h('b', name))),
+    h('td', { class: tone }, stateOf(service)),
+    h('td.wide-only', workersView(service)),
+    h('td.number.wide-only', rate(service.rate)),
+    h('td.number', number(lag)),
+    h('td.wide-only', lagChart(service)),
+    h('td.number.wide-only', lag > 5 ? age(oldest) : '–'),
+    h('td.number.wide-only', number(retrying)),
+    h('td.number', number(dead)),
+    h('td.number.wide-only', main.handler_ms ? duration(main.handler_ms.p50) : '–'),
+  );
 }
 
 function lagChart({ groups, tone }) {
   const past = get('/v1/history', 60e3).value?.groups ?? {};
   const lists = groups.map((group) => past[group.name]).filter(Boolean);
-  return chart(lists[0]?.map((_, index) => sum(lists, (list) => list[index] ?? 0)), tone, 50);
+  return chart(
+    lists[0]?.map((_, index) => sum(lists, (list) => list[index] ?? 0)),
+    tone,
+    50,
+  );
 }
 
 export function servicePage(name) {
-  const service = services().find((it) => it.name === name || it.groups.some((group) => group.name === name));
-  if (!service) return h('div.empty', { key: 'missing' }, h('b', `There is no service ${name}.`), h('a', { href: '#/services' }, 'All services'));
+  const service = services().find(
+    (it) => it.name === name || it.groups.some((group) => group.name === name),
+  );
+  if (!service)
+    return h(
+      'div.empty',
+      { key: 'missing' },
+      h('b', `There is no service ${name}.`),
+      h('a', { href: '#/services' }, 'All services'),
+    );
   const { main } = service;
   const isPaused = main.paused_by === 'operator';
-  return h('div', { key: `service ${name}` },
-    h('div.title', h('h1', service.name), h('span', { class: service.tone || 'soft' }, stateOf(service)), h('div.actions',
-      isPaused ? h('button.button.primary', { onclick: () => resume(main.name) }, 'Resume') : h('button.button', { onclick: () => openPause(main.name) }, 'Pause'),
-      h('button.button', { onclick: () => restart(service.name) }, 'Restart'), service.topics.length ? h('button.button', { onclick: () => openSeek(main) }, 'Seek…') : null)),
+  return h(
+    'div',
+    { key: `service ${name}` },
+    h(
+      'div.title',
+      h('h1', service.name),
+      h('span', { class: service.tone || 'soft' }, stateOf(service)),
+      h(
+        'div.actions',
+        isPaused
+          ? h('button.button.primary', { onclick: () => resume(main.name) }, 'Resume')
+          : h('button.button', { onclick: () => openPause(main.name) }, 'Pause'),
+        h('button.button', { onclick: () => restart(service.name) }, 'Restart'),
+        service.topics.length
+          ? h('button.button', { onclick: () => openSeek(main) }, 'Seek…')
+          : null,
+      ),
+    ),
     notice(service),
-    h('dl.facts', fact('Handled', rate(service.rate)), fact('Lag', number(service.lag), service.lag > 5 ? `oldest ${age(service.oldest)}` : ''), fact('Retrying', number(service.retrying)),
-      fact('Dead letters', h('a', { href: '#/dead' }, number(service.dead))), main.handler_ms ? fact('Handler', duration(main.handler_ms.p50), `p99 ${duration(main.handler_ms.p99)}`) : null,
-      fact('Restarts', number(service.restarts)), h('div.hour', h('dt', 'Lag, last hour'), lagChart(service))),
-    h('div.columns', h('div', retryingView(service), subscriptionsView(service)), treeView(service)));
+    h(
+      'dl.facts',
+      fact('Handled', rate(service.rate)),
+      fact('Lag', number(service.lag), service.lag > 5 ? `oldest ${age(service.oldest)}` : ''),
+      fact('Retrying', number(service.retrying)),
+      fact('Dead letters', h('a', { href: '#/dead' }, number(service.dead))),
+      main.handler_ms
+        ? fact('Handler', duration(main.handler_ms.p50), `p99 ${duration(main.handler_ms.p99)}`)
+        : null,
+      fact('Restarts', number(service.restarts)),
+      h('div.hour', h('dt', 'Lag, last hour'), lagChart(service)),
+    ),
+    h(
+      'div.columns',
+      h('div', retryingView(service), subscriptionsView(service)),
+      treeView(service),
+    ),
+  );
 }
 
-const fact = (name, value, more) => h('div', { key: name }, h('dt', name), h('dd', value, more ? h('small', ` ${more}`) : null));
+const fact = (name, value, more) =>
+  h('div', { key: name }, h('dt', name), h('dd', value, more ? h('small', ` ${more}`) : null));
 
 function notice({ problem, tone, main }) {
   if (!problem) return null;
-  return h('div.notice', { class: tone }, h('h2', `${problem.title}.`, problem.since ? h('span.soft', ` Since ${clock(problem.since)}, for ${since(problem.since)}.`) : null),
-    problem.error ? h('p.code', problem.error) : null, h('p', problem.detail), main.reason && main.reason !== problem.error ? h('p.soft', main.reason) : null,
-    h('div.actions', remedy(problem), h('code', command(problem.command))));
+  return h(
+    'div.notice',
+    { class: tone },
+    h(
+      'h2',
+      `${problem.title}.`,
+      problem.since
+        ? h('span.soft', ` Since ${clock(problem.since)}, for ${since(problem.since)}.`)
+        : null,
+    ),
+    problem.error ? h('p.code', problem.error) : null,
+    h('p', problem.detail),
+    main.reason && main.reason !== problem.error ? h('p.soft', main.reason) : null,
+    h('div.actions', remedy(problem), h('code', command(problem.command))),
+  );
 }
 
 /** Events in back-off, by their error: a hundred events with one cause are one entry. */
 function retryingView(service) {
   if (!service.retrying) return null;
-  const events = service.groups.flatMap((group) => (get(`/v1/groups/${group.name}/retrying`, 2000).value?.events ?? []).map((event) => ({ ...event, group: group.name })));
+  const events = service.groups.flatMap((group) =>
+    (get(`/v1/groups/${group.name}/retrying`, 2000).value?.events ?? []).map((event) => ({
+      ...event,
+      group: group.name,
+    })),
+  );
   const byError = Map.groupBy(events, (event) => event.message || 'no error text');
-  return h('section', h('div.title', h('h2', 'Retrying events'), service.problem?.kind === 'failing' ? null : h('div.actions', h('button.button', { onclick: () => retryAll(service.main.name) }, 'Retry all now'))),
-    [...byError].map(([message, list]) => h('div.entry', { key: message }, h('header', h('b', message), h('span.soft', count(list.length, 'event'))),
-      h('ul.links', list.slice(0, 4).map((event) => h('li', { key: position(event.topic, event) + event.group }, h('a', { href: event.id ? eventLink(event) : `#/at/${event.topic}/${event.offset}` },
-        h('span.code', position(event.topic, event)), h('span.soft', count(event.failed_attempts, 'failed attempt')), h('span.soft', event.next_attempt_at ? until(event.next_attempt_at) : 'waits for an operator'))))),
-      list.length > 4 ? h('span.soft', `and ${number(list.length - 4)} more`) : null)));
+  return h(
+    'section',
+    h(
+      'div.title',
+      h('h2', 'Retrying events'),
+      service.problem?.kind === 'failing'
+        ? null
+        : h(
+            'div.actions',
+            h('button.button', { onclick: () => retryAll(service.main.name) }, 'Retry all now'),
+          ),
+    ),
+    [...byError].map(([message, list]) =>
+      h(
+        'div.entry',
+        { key: message },
+        h('header', h('b', message), h('span.soft', count(list.length, 'event'))),
+        h(
+          'ul.links',
+          list
+            .slice(0, 4)
+            .map((event) =>
+              h(
+                'li',
+                { key: position(event.topic, event) + event.group },
+                h(
+                  'a',
+                  { href: event.id ? eventLink(event) : `#/at/${event.topic}/${event.offset}` },
+                  h('span.code', position(event.topic, event)),
+                  h('span.soft', count(event.failed_attempts, 'failed attempt')),
+                  h(
+                    'span.soft',
+                    event.next_attempt_at ? until(event.next_attempt_at) : 'waits for an operator',
+                  ),
+                ),
+              ),
+            ),
+        ),
+        list.length > 4 ? h('span.soft', `and ${number(list.length - 4)} more`) : null,
+      ),
+    ),
+  );
 }
 
 function subscriptionsView(service) {
   if (!service.topics.length) return null;
-  const all = service.groups.flatMap((group) => group.subscriptions.map((subscription) => ({ ...subscription, group: group.name })));
-  return h('section', h('h2', 'Subscriptions'), h('table', h('thead', h('tr', h('th', 'Topic'), service.isEverywhere ? h('th', 'Group') : null, h('th.number.wide-only', 'First unsettled'), h('th.number', 'Lag'), h('th.number', 'Retrying'))),
-    h('tbody', all.map((it) => h('tr', { key: `${it.group} ${it.topic}`, onclick: () => { location.hash = `#/topics/${it.topic}`; } }, h('td', h('a', { href: `#/topics/${it.topic}` }, h('i.dot', { class: colour(it.topic) }), it.topic)),
-      service.isEverywhere ? h('td.soft', it.group) : null, h('td.number.wide-only', it.ack_floor && number(it.ack_floor)), h('td.number', number(it.lag)), h('td.number', number(it.retrying)))))));
+  const all = service.groups.flatMap((group) =>
+    group.subscriptions.map((subscription) => ({ ...subscription, group: group.name })),
+  );
+  return h(
+    'section',
+    h('h2', 'Subscriptions'),
+    h(
+      'table',
+      h(
+        'thead',
+        h(
+          'tr',
+          h('th', 'Topic'),
+          service.isEverywhere ? h('th', 'Group') : null,
+          h('th.number.wide-only', 'First unsettled'),
+          h('th.number', 'Lag'),
+          h('th.number', 'Retrying'),
+        ),
+      ),
+      h(
+        'tbody',
+        all.map((it) =>
+          h(
+            'tr',
+            {
+              key: `${it.group} ${it.topic}`,
+              onclick: () => {
+                location.hash = `#/topics/${it.topic}`;
+              },
+            },
+            h(
+              'td',
+              h(
+                'a',
+                { href: `#/topics/${it.topic}` },
+                h('i.dot', { class: colour(it.topic) }),
+                it.topic,
+              ),
+            ),
+            service.isEverywhere ? h('td.soft', it.group) : null,
+            h('td.number.wide-only', it.ack_floor && number(it.ack_floor)),
+            h('td.number', number(it.lag)),
+            h('td.number', number(it.retrying)),
+          ),
+        ),
+      ),
+    ),
+  );
 }
 
 /** The supervision tree of the node that answers, and the workers of all others. */
 function treeView(service) {
-  const trees = service.groups.map((group) => get(`/v1/services/${group.name}`, 1500).value).filter(Boolean);
-  const elsewhere = service.places.filter((place) => !trees.some((tree) => tree.node === place.node));
-  return h('section', h('h2', 'Workers'), trees.map((tree) => h('div', { key: tree.group }, h('p', h('b', tree.node), h('span.soft', ` supervisor, ${tree.strategy.replaceAll('_', ' ')}, ${count(tree.restarts, 'restart')}`)),
-    h('ul.tree', [...fold(tree.children)].map(([key, children]) => h('li', { key }, h('span', children.length > 1 ? `${children.length} workers` : children[0].name),
-      h('span', { class: children[0].state === 'running' ? 'soft' : 'bad' }, children[0].state), h('span.soft', describe(children[0]))))))),
-    elsewhere.map((place) => h('p', { key: place.node }, h('b', place.node), ' ', workersView(service, [place], false), h('span', { class: place.state === 'running' ? 'soft' : 'bad' }, ` ${place.state}`))),
+  const trees = service.groups
+    .map((group) => get(`/v1/services/${group.name}`, 1500).value)
+    .filter(Boolean);
+  const elsewhere = service.places.filter(
+    (place) => !trees.some((tree) => tree.node === place.node),
+  );
+  return h(
+    'section',
+    h('h2', 'Workers'),
+    trees.map((tree) =>
+      h(
+        'div',
+        { key: tree.group },
+        h(
+          'p',
+          h('b', tree.node),
+          h(
+            'span.soft',
+            ` supervisor, ${tree.strategy.replaceAll('_', ' ')}, ${count(tree.restarts, 'restart')}`,
+          ),
+        ),
+        h(
+          'ul.tree',
+          [...fold(tree.children)].map(([key, children]) =>
+            h(
+              'li',
+              { key },
+              h('span', children.length > 1 ? `${children.length} workers` : children[0].name),
+              h(
+                'span',
+                { class: children[0].state === 'running' ? 'soft' : 'bad' },
+                children[0].state,
+              ),
+              h('span.soft', describe(children[0])),
+            ),
+          ),
+        ),
+      ),
+    ),
+    elsewhere.map((place) =>
+      h(
+        'p',
+        { key: place.node },
+        h('b', place.node),
+        ' ',
+        workersView(service, [place], false),
+        h('span', { class: place.state === 'running' ? 'soft' : 'bad' }, ` ${place.state}`),
+      ),
+    ),
     !trees.length && !elsewhere.length ? h('p.soft', 'No node runs this service.') : null,
-    elsewhere.length && trees.length ? h('p.soft', `Open another node to see what its workers do. This is ${trees[0].node}.`) : null);
+    elsewhere.length && trees.length
+      ? h('p.soft', `Open another node to see what its workers do. This is ${trees[0].node}.`)
+      : null,
+  );
 }
 
 /** Idle workers share one line, so that an unusual one stands out. */
 function fold(children) {
-  const isPlain = (child) => !child.running && !child.blocked_ms && !child.restarts && child.name.startsWith('worker');
+  const isPlain = (child) =>
+    !child.running && !child.blocked_ms && !child.restarts && child.name.startsWith('worker');
   return Map.groupBy(children, (child) => (isPlain(child) ? child.state : child.name));
 }
 
-function describe({ running, blocked_ms: blocked, restarts, last_reason: reason, state: childState, since_ms: sinceMs }) {
-  return [running ? h('a', { href: eventLink(running) }, `handles ${position(running.topic, running)} for ${duration(running.running_ms)}`) : childState === 'running' ? `idle, up for ${age(sinceMs)}` : '',
-    blocked > 1000 ? h('span.warn', ` blocks its thread for ${age(blocked)}`) : null, restarts ? `, ${count(restarts, 'restart')}` : null, reason ? `, last: ${reason}` : null];
+function describe({
+  running,
+  blocked_ms: blocked,
+  restarts,
+  last_reason: reason,
+  state: childState,
+  since_ms: sinceMs,
+}) {
+  return [
+    running
+      ? h(
+          'a',
+          { href: eventLink(running) },
+          `handles ${position(running.topic, running)} for ${duration(running.running_ms)}`,
+        )
+      : childState === 'running'
+        ? `idle, up for ${age(sinceMs)}`
+        : '',
+    blocked > 1000 ? h('span.warn', ` blocks its thread for ${age(blocked)}`) : null,
+    restarts ? `, ${count(restarts, 'restart')}` : null,
+    reason ? `, last: ${reason}` : null,
+  ];
 }

@@ -30,8 +30,13 @@ const authorization = () => {
 export async function request(method, path, body) {
   const headers = { accept: 'application/json', ...authorization() };
   if (body !== undefined) headers['content-type'] = 'application/json';
-  const response = await fetch(path, { method, headers, body: body === undefined ? undefined : JSON.stringify(body) })
-    .catch(() => { throw { detail: 'the node does not respond' }; });
+  const response = await fetch(path, {
+    method,
+    headers,
+    body: body === undefined ? undefined : JSON.stringify(body),
+  }).catch(() => {
+    throw { detail: 'the node does not respond' };
+  });
   const json = await response.json();
   if (response.status === 401) lock();
   if (!response.ok) throw json;
@@ -54,7 +59,10 @@ export function get(path, maxAge = Infinity) {
       Object.assign(known, { error: null }, result, { at: performance.now(), isPending: false });
       updateSoon();
     };
-    request('GET', path).then((value) => settle({ value }), (error) => settle(error.status === 404 ? { value: undefined, error } : { error }));
+    request('GET', path).then(
+      (value) => settle({ value }),
+      (error) => settle(error.status === 404 ? { value: undefined, error } : { error }),
+    );
   }
   if (responses.size > 500) responses.delete(responses.keys().next().value);
   return known;
@@ -90,11 +98,15 @@ async function listen() {
     const response = await fetch('/v1/live', { headers: authorization(), signal: stopped.signal });
     if (response.status === 401) return lock();
     if (response.ok) await readTicks(response.body, onTick);
-  } catch { /* The page shows that there is no connection. */ }
+  } catch {
+    /* The page shows that there is no connection. */
+  }
   clearTimeout(silence);
   document.removeEventListener('visibilitychange', stopIfHidden);
   if (document.hidden) {
-    await new Promise((resolve) => document.addEventListener('visibilitychange', resolve, { once: true }));
+    await new Promise((resolve) =>
+      document.addEventListener('visibilitychange', resolve, { once: true }),
+    );
   } else {
     state.link = 'lost';
     update();
@@ -110,7 +122,10 @@ async function readTicks(body, onTick) {
     text += part.value;
     const messages = text.split('\n\n');
     text = messages.pop();
-    const newest = messages.at(-1)?.split('\n').find((line) => line.startsWith('data: '));
+    const newest = messages
+      .at(-1)
+      ?.split('\n')
+      .find((line) => line.startsWith('data: '));
     if (newest) {
       onTick();
       Object.assign(state, { link: 'live', tick: JSON.parse(newest.slice(6)), tickAt: Date.now() });
@@ -140,15 +155,20 @@ let derived = { tick: null, services: [] };
 export function services() {
   if (derived.tick === state.tick) return derived.services;
   const groups = new Map();
-  for (const group of state.tick.groups) groups.set(group.service, [...(groups.get(group.service) ?? []), group]);
+  for (const group of state.tick.groups)
+    groups.set(group.service, [...(groups.get(group.service) ?? []), group]);
   const all = [...groups].map(([name, of]) => describe(name, of));
   // Connections to a broker are shown while they fail.
-  derived = { tick: state.tick, services: all.filter(({ name, problem }) => problem || !name.startsWith('bridge.broker.')) };
+  derived = {
+    tick: state.tick,
+    services: all.filter(({ name, problem }) => problem || !name.startsWith('bridge.broker.')),
+  };
   return derived.services;
 }
 
 /** Whether the group belongs to a node that is down. It continues with that node. */
-export const isDown = (group) => state.tick.nodes.some((node) => node.name === group.node && node.state !== 'up');
+export const isDown = (group) =>
+  state.tick.nodes.some((node) => node.name === group.node && node.state !== 'up');
 
 function describe(name, groups) {
   const { topics, problems } = state.tick;
@@ -157,23 +177,51 @@ function describe(name, groups) {
   const of = here.length ? here : groups;
   const problem = problems.find((it) => it.service === name && it.severity > 1);
   // The group with the problem, or the one that is furthest behind.
-  const main = of.find((group) => group.name === problem?.group) ?? of.toSorted((a, b) => b.lag - a.lag)[0];
-  const places = groups.flatMap((group) => group.workers_by_node).toSorted((a, b) => a.node.localeCompare(b.node));
+  const main =
+    of.find((group) => group.name === problem?.group) ?? of.toSorted((a, b) => b.lag - a.lag)[0];
+  const places = groups
+    .flatMap((group) => group.workers_by_node)
+    .toSorted((a, b) => a.node.localeCompare(b.node));
   const total = (value) => sum(of, value);
   return {
-    name, groups, main, problem, places, bridge, isEverywhere: groups.some((group) => group.node),
+    name,
+    groups,
+    main,
+    problem,
+    places,
+    bridge,
+    isEverywhere: groups.some((group) => group.node),
     topics: [...new Set(groups.flatMap((group) => group.subscriptions.map((it) => it.topic)))],
     publishes: topics.filter((topic) => topic.publishers.includes(name)).map((topic) => topic.name),
-    lag: total((it) => it.lag), retrying: total((it) => it.retrying), dead: total((it) => it.dead_letters), restarts: total((it) => it.restarts),
-    rate: bridge ? bridge.copied_per_second : total((it) => it.handled_per_second), workers: total((it) => it.workers), oldest: Math.max(...of.map((it) => it.oldest_unsettled_ms)),
+    lag: total((it) => it.lag),
+    retrying: total((it) => it.retrying),
+    dead: total((it) => it.dead_letters),
+    restarts: total((it) => it.restarts),
+    rate: bridge ? bridge.copied_per_second : total((it) => it.handled_per_second),
+    workers: total((it) => it.workers),
+    oldest: Math.max(...of.map((it) => it.oldest_unsettled_ms)),
     tone: !problem ? '' : problem.severity > 3 ? 'bad' : 'warn',
   };
 }
 
-const STATES = { failing: 'failing', behind: 'falling behind', paused: 'paused', stopped: 'stopped', paused_keys: 'needs an operator', not_running: 'not running' };
-export const stateOf = (service) => STATES[service.problem?.kind] ?? service.main.state.replace('_', ' ');
+const STATES = {
+  failing: 'failing',
+  behind: 'falling behind',
+  paused: 'paused',
+  stopped: 'stopped',
+  paused_keys: 'needs an operator',
+  not_running: 'not running',
+};
+export const stateOf = (service) =>
+  STATES[service.problem?.kind] ?? service.main.state.replace('_', ' ');
 
 export const topicNamed = (name) => state.tick.topics.find((topic) => topic.name === name);
 
 /** Each topic keeps its colour on all pages. */
-export const colour = (name) => `t${Math.max(0, state.tick.topics.findIndex((topic) => topic.name === name)) % 6}`;
+export const colour = (name) =>
+  `t${
+    Math.max(
+      0,
+      state.tick.topics.findIndex((topic) => topic.name === name),
+    ) % 6
+  }`;

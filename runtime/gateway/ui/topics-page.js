@@ -10,38 +10,162 @@ import { colour, get, request, services, state, stateOf, topicNamed, update } fr
 const PAGE = 40;
 const ROWS_MAX = 200;
 const IN_FLIGHT_MAX = 20;
-const view = { filter: '', topic: '', before: null, search: '', found: null, isSearching: false, isPaused: false, page: null, pageAt: 0 };
+const view = {
+  filter: '',
+  topic: '',
+  before: null,
+  search: '',
+  found: null,
+  isSearching: false,
+  isPaused: false,
+  page: null,
+  pageAt: 0,
+};
 
 export function topicsPage() {
   const { topics } = state.tick;
   const past = get('/v1/history', 60e3).value?.topics ?? {};
   const matching = topics.filter((topic) => topic.name.includes(view.filter.trim().toLowerCase()));
-  const setFilter = (event) => { view.filter = event.target.value; update(); };
-  return h('div', { key: 'topics' },
-    h('div.title', h('h1', 'Topics'), h('div.actions', topics.length > 12 ? h('input', { type: 'search', placeholder: 'Filter by name', 'aria-label': 'Filter by name', value: view.filter, oninput: setFilter }) : null,
-      h('button.button', { onclick: () => openPublish() }, 'Publish an event'))),
-    topics.length ? h('table', h('thead', h('tr', h('th', 'Topic'), h('th.number', 'Rate'), h('th.wide-only', 'Last hour'), h('th.number', 'Events'), h('th.wide-only', 'Published by'), h('th.fill', 'Subscribers'))),
-      h('tbody', matching.slice(0, ROWS_MAX).map((topic) => h('tr', { key: topic.name, onclick: () => { location.hash = `#/topics/${topic.name}`; } },
-        h('td', h('a', { href: `#/topics/${topic.name}` }, h('i.dot', { class: colour(topic.name) }), h('b', topic.name))), h('td.number', rate(topic.published_per_second)),
-        h('td.wide-only', chart(past[topic.name])), h('td.number', number(topic.end - topic.start)), h('td.soft.wide-only', topic.publishers.map(clientName).join(', ') || '–'),
-        h('td.fill', subscribers(topic))))))
-      : h('div.empty', h('b', 'No topics yet.'), 'A topic is created when a service first subscribes or publishes to it.'),
-    matching.length > ROWS_MAX ? h('p.soft', `The first ${ROWS_MAX} of ${number(matching.length)} topics are shown. Enter a part of the name to see others.`) : null);
+  const setFilter = (event) => {
+    view.filter = event.target.value;
+    update();
+  };
+  return h(
+    'div',
+    { key: 'topics' },
+    h(
+      'div.title',
+      h('h1', 'Topics'),
+      h(
+        'div.actions',
+        topics.length > 12
+          ? h('input', {
+              type: 'search',
+              placeholder: 'Filter by name',
+              'aria-label': 'Filter by name',
+              value: view.filter,
+              oninput: setFilter,
+            })
+          : null,
+        h('button.button', { onclick: () => openPublish() }, 'Publish an event'),
+      ),
+    ),
+    topics.length
+      ? h(
+          'table',
+          h(
+            'thead',
+            h(
+              'tr',
+              h('th', 'Topic'),
+              h('th.number', 'Rate'),
+              h('th.wide-only', 'Last hour'),
+              h('th.number', 'Events'),
+              h('th.wide-only', 'Published by'),
+              h('th.fill', 'Subscribers'),
+            ),
+          ),
+          h(
+            'tbody',
+            matching.slice(0, ROWS_MAX).map((topic) =>
+              h(
+                'tr',
+                {
+                  key: topic.name,
+                  onclick: () => {
+                    location.hash = `#/topics/${topic.name}`;
+                  },
+                },
+                h(
+                  'td',
+                  h(
+                    'a',
+                    { href: `#/topics/${topic.name}` },
+                    h('i.dot', { class: colour(topic.name) }),
+                    h('b', topic.name),
+                  ),
+                ),
+                h('td.number', rate(topic.published_per_second)),
+                h('td.wide-only', chart(past[topic.name])),
+                h('td.number', number(topic.end - topic.start)),
+                h('td.soft.wide-only', topic.publishers.map(clientName).join(', ') || '–'),
+                h('td.fill', subscribers(topic)),
+              ),
+            ),
+          ),
+        )
+      : h(
+          'div.empty',
+          h('b', 'No topics yet.'),
+          'A topic is created when a service first subscribes or publishes to it.',
+        ),
+    matching.length > ROWS_MAX
+      ? h(
+          'p.soft',
+          `The first ${ROWS_MAX} of ${number(matching.length)} topics are shown. Enter a part of the name to see others.`,
+        )
+      : null,
+  );
 }
 
-const subscribers = (topic) => services().filter((service) => service.topics.includes(topic.name)).map((service, index) => h('span', { key: service.name, class: service.tone || 'soft' },
-  index ? ', ' : '', service.name, service.problem ? ` (${stateOf(service)})` : ''));
+const subscribers = (topic) =>
+  services()
+    .filter((service) => service.topics.includes(topic.name))
+    .map((service, index) =>
+      h(
+        'span',
+        { key: service.name, class: service.tone || 'soft' },
+        index ? ', ' : '',
+        service.name,
+        service.problem ? ` (${stateOf(service)})` : '',
+      ),
+    );
 
 export function topicPage(name) {
   const topic = topicNamed(name);
-  if (!topic) return h('div.empty', { key: 'missing' }, h('b', `There is no topic ${name}.`), h('a', { href: '#/topics' }, 'All topics'));
-  if (view.topic !== name) Object.assign(view, { topic: name, before: null, search: '', found: null, isPaused: false, page: null, pageAt: 0 });
+  if (!topic)
+    return h(
+      'div.empty',
+      { key: 'missing' },
+      h('b', `There is no topic ${name}.`),
+      h('a', { href: '#/topics' }, 'All topics'),
+    );
+  if (view.topic !== name)
+    Object.assign(view, {
+      topic: name,
+      before: null,
+      search: '',
+      found: null,
+      isPaused: false,
+      page: null,
+      pageAt: 0,
+    });
   const groups = state.tick.groups.filter((group) => topic.groups.includes(group.name));
-  return h('div', { key: `topic ${name}`, class: colour(name) },
-    h('div.title', h('i.dot', { class: colour(name) }), h('h1', name), h('span.soft', `${rate(topic.published_per_second)}, ${count(topic.end - topic.start, 'event')}`),
-      h('div.actions', h('button.button', { onclick: () => openPublish(name) }, 'Publish an event'))),
-    groups.length ? h('section', h('h2', 'Position of each group'), groups.map((group) => positionView(group, topic))) : null,
-    eventsView(topic));
+  return h(
+    'div',
+    { key: `topic ${name}`, class: colour(name) },
+    h(
+      'div.title',
+      h('i.dot', { class: colour(name) }),
+      h('h1', name),
+      h(
+        'span.soft',
+        `${rate(topic.published_per_second)}, ${count(topic.end - topic.start, 'event')}`,
+      ),
+      h(
+        'div.actions',
+        h('button.button', { onclick: () => openPublish(name) }, 'Publish an event'),
+      ),
+    ),
+    groups.length
+      ? h(
+          'section',
+          h('h2', 'Position of each group'),
+          groups.map((group) => positionView(group, topic)),
+        )
+      : null,
+    eventsView(topic),
+  );
 }
 
 /** Where a group is on its topic. The scale is logarithmic, so that a lag of ten and one of ten thousand both show. */
@@ -49,22 +173,35 @@ function positionView(group, topic) {
   const subscription = group.subscriptions.find((it) => it.topic === topic.name);
   // Events in flight are no lag that anybody has to see.
   const lag = subscription.lag > IN_FLIGHT_MAX ? subscription.lag : 0;
-  const percent = 100 - (Math.log10(lag + 1) / Math.log10(Math.max(10, topic.end - topic.start) + 1)) * 100;
-  return h('div.position', { key: group.name }, h('a.cut', { href: `#/services/${group.service}` }, group.name),
-    h('div.track', lag ? h('u', { style: { left: `${percent}%` } }) : null, h('i', { style: { left: `${percent}%` } })),
-    h('span', { class: lag ? 'warn' : 'soft' }, lag ? `${short(lag)} behind` : 'up to date'));
+  const percent =
+    100 - (Math.log10(lag + 1) / Math.log10(Math.max(10, topic.end - topic.start) + 1)) * 100;
+  return h(
+    'div.position',
+    { key: group.name },
+    h('a.cut', { href: `#/services/${group.service}` }, group.name),
+    h(
+      'div.track',
+      lag ? h('u', { style: { left: `${percent}%` } }) : null,
+      h('i', { style: { left: `${percent}%` } }),
+    ),
+    h('span', { class: lag ? 'warn' : 'soft' }, lag ? `${short(lag)} behind` : 'up to date'),
+  );
 }
 
 /** The newest events, a page of older ones, or what a search has found. */
 function eventsOf(topic) {
   if (view.found) return view.found;
-  if (view.before !== null) return get(`/v1/topics/${topic.name}/events?before=${view.before}&limit=${PAGE}`).value;
+  if (view.before !== null)
+    return get(`/v1/topics/${topic.name}/events?before=${view.before}&limit=${PAGE}`).value;
   if (!view.isPaused && view.pageAt !== topic.end) {
     view.pageAt = topic.end;
-    request('GET', `/v1/topics/${topic.name}/events?before=${topic.end}&limit=${PAGE}`).then((page) => {
-      if (view.topic === topic.name) view.page = page;
-      update();
-    }, () => {});
+    request('GET', `/v1/topics/${topic.name}/events?before=${topic.end}&limit=${PAGE}`).then(
+      (page) => {
+        if (view.topic === topic.name) view.page = page;
+        update();
+      },
+      () => {},
+    );
   }
   return view.page;
 }
@@ -74,7 +211,11 @@ async function search(topic, before = topic.end) {
   view.isSearching = true;
   update();
   const path = `/v1/topics/${topic.name}/events?before=${before}&limit=${PAGE}&text=${encodeURIComponent(view.search.trim())}`;
-  const found = await request('GET', path).catch((problem) => ({ events: [], searched_to: before, problem }));
+  const found = await request('GET', path).catch((problem) => ({
+    events: [],
+    searched_to: before,
+    problem,
+  }));
   if (view.topic === topic.name) Object.assign(view, { found, isSearching: false });
   update();
 }
@@ -89,18 +230,100 @@ function eventsView(topic) {
   const events = page?.events ?? [];
   const isLive = view.before === null && !view.found;
   const older = events.at(-1)?.offset ?? 0;
-  const pause = () => { view.isPaused = !view.isPaused; update(); };
-  const submit = (event) => { event.preventDefault(); search(topic); };
-  return h('section', h('div.title', h('h2', view.found ? 'Found events' : isLive ? 'Latest events' : 'Events'),
-    h('div.actions',
-      h('form', { onsubmit: submit }, h('input', { type: 'search', placeholder: 'Find by key or text', 'aria-label': 'Find events by key or text', value: view.search, oninput: (event) => { view.search = event.target.value; update(); } })),
-      isLive ? h('button.button', { onclick: pause }, view.isPaused ? 'Continue' : 'Pause') : h('button.button.primary', { onclick: browse(null) }, 'Latest'),
-      h('button.button', { disabled: view.found !== null || older <= topic.start, onclick: browse(older) }, 'Older'))),
-    events.length ? h('table', h('thead', h('tr', h('th', 'Offset'), h('th.wide-only', 'Time'), h('th', 'Type'), h('th.wide-only', 'Key'), h('th', 'Data'))),
-      h('tbody', events.map((event) => h('tr', { key: event.offset, onclick: () => { location.hash = eventLink(event); } },
-        h('td.code', event.offset), h('td.soft.wide-only', clock(event.time, true)), h('td', h('a', { href: eventLink(event) }, event.type)),
-        h('td.soft.code.wide-only', brief(event.key)), h('td.fill.code', event.data === null ? `${event.data_base64?.length ?? 0} bytes in base64` : JSON.stringify(event.data))))))
-      : h('p.soft', view.isSearching ? 'Searching…' : view.found?.problem?.detail ?? (page ? 'No events.' : 'Loading…')),
-    view.found && view.found.searched_to > topic.start ? h('div.actions', h('span.soft', `Events from offset ${number(view.found.searched_to)} on were searched.`),
-      h('button.button', { disabled: view.isSearching, onclick: () => search(topic, view.found.searched_to) }, 'Search older events')) : null);
+  const pause = () => {
+    view.isPaused = !view.isPaused;
+    update();
+  };
+  const submit = (event) => {
+    event.preventDefault();
+    search(topic);
+  };
+  return h(
+    'section',
+    h(
+      'div.title',
+      h('h2', view.found ? 'Found events' : isLive ? 'Latest events' : 'Events'),
+      h(
+        'div.actions',
+        h(
+          'form',
+          { onsubmit: submit },
+          h('input', {
+            type: 'search',
+            placeholder: 'Find by key or text',
+            'aria-label': 'Find events by key or text',
+            value: view.search,
+            oninput: (event) => {
+              view.search = event.target.value;
+              update();
+            },
+          }),
+        ),
+        isLive
+          ? h('button.button', { onclick: pause }, view.isPaused ? 'Continue' : 'Pause')
+          : h('button.button.primary', { onclick: browse(null) }, 'Latest'),
+        h(
+          'button.button',
+          { disabled: view.found !== null || older <= topic.start, onclick: browse(older) },
+          'Older',
+        ),
+      ),
+    ),
+    events.length
+      ? h(
+          'table',
+          h(
+            'thead',
+            h(
+              'tr',
+              h('th', 'Offset'),
+              h('th.wide-only', 'Time'),
+              h('th', 'Type'),
+              h('th.wide-only', 'Key'),
+              h('th', 'Data'),
+            ),
+          ),
+          h(
+            'tbody',
+            events.map((event) =>
+              h(
+                'tr',
+                {
+                  key: event.offset,
+                  onclick: () => {
+                    location.hash = eventLink(event);
+                  },
+                },
+                h('td.code', event.offset),
+                h('td.soft.wide-only', clock(event.time, true)),
+                h('td', h('a', { href: eventLink(event) }, event.type)),
+                h('td.soft.code.wide-only', brief(event.key)),
+                h(
+                  'td.fill.code',
+                  event.data === null
+                    ? `${event.data_base64?.length ?? 0} bytes in base64`
+                    : JSON.stringify(event.data),
+                ),
+              ),
+            ),
+          ),
+        )
+      : h(
+          'p.soft',
+          view.isSearching
+            ? 'Searching…'
+            : (view.found?.problem?.detail ?? (page ? 'No events.' : 'Loading…')),
+        ),
+    view.found && view.found.searched_to > topic.start
+      ? h(
+          'div.actions',
+          h('span.soft', `Events from offset ${number(view.found.searched_to)} on were searched.`),
+          h(
+            'button.button',
+            { disabled: view.isSearching, onclick: () => search(topic, view.found.searched_to) },
+            'Search older events',
+          ),
+        )
+      : null,
+  );
 }
