@@ -70,10 +70,11 @@ const EDGES: [&str; 8] = [
     "runtime/log/src/disk/real.rs",
 ];
 
-/// Allowed names at the top level.
-const TOP: &str = "Cargo.toml Cargo.lock runtime services cluster-config tests benches README.md \
-    ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE-MIT LICENSE-APACHE docs .ci \
-    .git .gitignore clippy.toml rustfmt.toml deny.toml justfile target .tidings";
+/// The folders and texts at the top level to which the rules apply. Anything else there, such as the
+/// settings of an editor, notes or a scratch project, belongs to the owner of the checkout. The
+/// scripts in `findings` describe other software in its own words.
+const CHECKED: &str = "runtime services cluster-config tests benches docs Cargo.toml README.md \
+    ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md clippy.toml rustfmt.toml deny.toml";
 
 /// There is no import cycle between files or between top-level modules, and no import through the
 /// re-exports of the crate root, which would hide one.
@@ -223,7 +224,7 @@ fn banned_words_stay_out() {
 /// Old names stay out of code, tests and documents; only the changelog tells what they were.
 #[test]
 fn retired_names_stay_out() {
-    let texts = ["rs", "md", "toml", "sh"].iter().flat_map(|kind| files_below(&root(), kind));
+    let texts = ["rs", "md", "toml", "sh"].iter().flat_map(|kind| checked_files(&root(), kind));
     let texts = texts.filter(|path| !["CHANGELOG.md", "tidy.rs"].iter().any(|n| path.ends_with(n)));
     let mut wrong = Vec::new();
     for path in texts {
@@ -272,7 +273,7 @@ fn settings_are_documented() {
     let variable = |key: &String| format!("TIDINGS_{}", key.replace('.', "__").to_uppercase());
     let mut variables: BTreeSet<_> = keys.iter().map(variable).collect();
     variables.insert("TIDINGS_CONFIG".to_owned());
-    for path in files_below(&root(), "md") {
+    for path in checked_files(&root(), "md") {
         let text = fs::read_to_string(&path).expect("a file that was listed can be read");
         let is_name = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
         for name in text.split(|c| !is_name(c)).filter(|name| name.starts_with("TIDINGS_")) {
@@ -303,15 +304,31 @@ fn actor_files_hold_one_actor() {
     tell(&format!("actors: {n_files} files, one each"), &wrong);
 }
 
-/// Whoever opens the repository must see the few rooms it has, and nothing that was left lying.
+/// A folder that is renamed must not escape the rules unnoticed.
 #[test]
-fn top_level_is_as_agreed() {
-    let names = fs::read_dir(root()).expect("the root can be listed");
-    let names = names.map(|entry| entry.expect("the root can be listed").file_name());
-    let names: Vec<_> = names.map(|name| name.to_string_lossy().into_owned()).collect();
-    let is_known = |name: &&String| TOP.split_whitespace().any(|known| known == *name);
-    let wrong: Vec<_> = names.iter().filter(|name| !is_known(name)).cloned().collect();
-    tell(&format!("top level: {} entries", names.len()), &wrong);
+fn checked_entries_exist() {
+    let names = CHECKED.split_whitespace();
+    let missing = names.clone().filter(|name| !root().join(name).exists());
+    let wrong: Vec<_> = missing.map(|name| format!("{name} does not exist")).collect();
+    tell(&format!("top level: {} entries checked", names.count()), &wrong);
+}
+
+/// Files that a user or a tool leaves in a checkout must reach no rule. The test builds a small
+/// checkout that has them.
+#[test]
+fn stray_files_are_not_checked() {
+    let top = Path::new(option_env!("CARGO_TARGET_TMPDIR").unwrap_or("/tmp"));
+    let top = top.join(format!("tidy-checkout-{}", std::process::id()));
+    let own = ["README.md", "docs/http.md", "runtime/log/Cargo.toml", "runtime/log/src/lib.rs"];
+    let stray = "notes.md try.rs scratch/Cargo.toml scratch/src/main.rs .github/issue.md \
+        findings/a.sh runtime/log/src/._lib.rs runtime/log/target/out.rs";
+    for path in own.into_iter().chain(stray.split_whitespace()).map(|name| top.join(name)) {
+        fs::create_dir_all(path.parent().expect("a file is in a folder")).expect("it is ours");
+        fs::write(path, "").expect("the folder is ours");
+    }
+    let found = ["md", "toml", "rs", "sh"].map(|extension| checked_files(&top, extension));
+    fs::remove_dir_all(&top).expect("the folder is ours");
+    assert_eq!(found.concat(), own.map(|name| top.join(name)));
 }
 
 /// One file of the tree.
@@ -363,7 +380,7 @@ fn tell(summary: &str, wrong: &[String]) {
 }
 
 fn crate_folders() -> Vec<String> {
-    let manifests = files_below(&root(), "toml").into_iter();
+    let manifests = checked_files(&root(), "toml").into_iter();
     let manifests = manifests.filter(|path| path.file_name().is_some_and(|n| n == "Cargo.toml"));
     let folders = manifests.map(|path| from_root(path.parent().expect("a file is in a folder")));
     folders.filter(|folder| !folder.is_empty()).collect()
@@ -389,7 +406,7 @@ fn sources() -> Vec<Source> {
         let text = fs::read_to_string(&file).expect("a file that was listed can be read");
         Source { path, krate, module, text, is_test }
     };
-    let mut sources: Vec<_> = files_below(&root(), "rs").into_iter().map(describe).collect();
+    let mut sources: Vec<_> = checked_files(&root(), "rs").into_iter().map(describe).collect();
     let test_modules: BTreeSet<_> = sources.iter().flat_map(test_modules).collect();
     for source in &mut sources {
         source.is_test |= test_modules.contains(&(source.krate.clone(), source.module.clone()));
@@ -415,19 +432,27 @@ fn from_root(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-fn files_below(folder: &Path, extension: &str) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(folder).expect("a folder of the tree can be listed") {
-        let path = entry.expect("a folder of the tree can be listed").path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if path.is_dir() && name != "target" && !name.starts_with('.') {
-            files.extend(files_below(&path, extension));
-        } else if path.extension().is_some_and(|of_path| of_path == extension) {
-            files.push(path);
-        }
-    }
+/// The files of a checkout that have this extension and to which the rules apply, sorted.
+fn checked_files(top: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut files: Vec<_> =
+        CHECKED.split_whitespace().flat_map(|name| files_at(top.join(name))).collect();
+    files.retain(|path| path.extension().is_some_and(|of_path| of_path == extension));
     files.sort();
     files
+}
+
+/// The file at this path, or all files below it, without hidden ones and the output of builds.
+fn files_at(path: PathBuf) -> Vec<PathBuf> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name == "target" || name.starts_with('.') || !path.exists() {
+        return Vec::new();
+    }
+    if !path.is_dir() {
+        return vec![path];
+    }
+    let entries = fs::read_dir(path).expect("a folder of the tree can be listed");
+    let paths = entries.map(|entry| entry.expect("a folder of the tree can be listed").path());
+    paths.flat_map(files_at).collect()
 }
 
 fn own_dependencies(folder: &str) -> Vec<String> {
