@@ -14,6 +14,7 @@ use tidings_types::seam::millis;
 
 use crate::api::{BridgeInfo, NodeInfo, time_text};
 use crate::group_table::DeliverySummary;
+use crate::local_problems::local_problems;
 use crate::service_registry::{ChildState, ServiceState, ServiceStatus};
 use crate::shared::Shared;
 
@@ -93,6 +94,7 @@ impl LocalView {
                 log_bytes: shared.reader.log_bytes(),
                 disk_free_bytes: shared.disk.free_bytes().ok(),
                 disk_space: space_text(shared.reader.space()).to_owned(),
+                problems: local_problems(shared),
                 ..NodeInfo::default()
             },
             services: shared.registry.all().iter().map(summary).collect(),

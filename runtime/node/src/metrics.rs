@@ -48,6 +48,13 @@ pub(crate) struct PeerLabel {
     pub(crate) peer: String,
 }
 
+/// Labels of a problem. Its subject is a service, a node or `cluster`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EncodeLabelSet)]
+pub(crate) struct ProblemLabel {
+    pub(crate) kind: String,
+    pub(crate) subject: String,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ShardLabel {
     shard: u32,
@@ -95,6 +102,7 @@ pub struct Metrics {
     pub(crate) term: Gauge,
     pub(crate) disk_free_bytes: Gauge,
     pub(crate) safe_to_stop: Gauge,
+    pub(crate) problem_severity: Family<ProblemLabel, Gauge>,
     pub(crate) elections_won: Counter,
     shard_leader: Family<ShardLabel, Gauge>,
     /// Of `shard_leader`: there is one shard.
@@ -143,6 +151,7 @@ impl Metrics {
             term: Gauge::default(),
             disk_free_bytes: Gauge::default(),
             safe_to_stop: Gauge::default(),
+            problem_severity: Family::default(),
             elections_won: Counter::default(),
             is_leader: shard_leader.get_or_create_owned(&ShardLabel { shard: 0 }),
             shard_leader,
@@ -208,6 +217,8 @@ impl Metrics {
         r.register("disk_free_bytes", "Free bytes on the disk", self.disk_free_bytes.clone());
         let text = "1 if publishing and delivery continue when this node stops";
         r.register("safe_to_stop", text, self.safe_to_stop.clone());
+        let text = "Severity of each problem in the status, from 1 to 5, while the problem lasts";
+        r.register("problem_severity", text, self.problem_severity.clone());
         r.register("elections_won", "Elections that this node has won", self.elections_won.clone());
         let text = "1 while this node leads the shard";
         r.register("shard_leader", text, self.shard_leader.clone());

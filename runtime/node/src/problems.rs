@@ -1,8 +1,11 @@
 //! What needs attention: one table for the dashboard, `/v1/status` and `tidings status`.
 //!
 //! One cause is one problem: events that wait for a node that is down belong to that node's problem.
+//! What a node finds in itself comes from [`crate::local_problems`].
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::fmt;
 
 use crate::api::{BridgeInfo, GroupInfo, NodeInfo, ProblemInfo};
 use crate::bridge_status::bridge_group;
@@ -47,78 +50,96 @@ pub(crate) fn problems(
 
 fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
     let mut problems = Vec::new();
-    let (n_up, n_nodes) = (nodes.iter().filter(|node| node.state == "up").count(), nodes.len());
-    let majority = n_nodes / 2 + 1;
-    let are_up = format!("{n_up} of {n_nodes} nodes are up");
-    let down: Vec<_> = nodes.iter().filter(|node| node.state != "up").collect();
-    if n_up < majority {
+    let majority = Majority::of(nodes);
+    let (up, down): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state == "up");
+    if majority.n_up < majority.n_needed && 0 < majority.n_voters {
+        let voters: Vec<_> = down.iter().copied().filter(|node| node.member == "voter").collect();
         problems.push(ProblemInfo {
             detail: format!(
-                "{are_up}, and a majority of {majority} is required. Stored events are safe; \
-                 publishers get an error and can retry."
+                "{majority}, and a majority of {} is required. Stored events are safe; \
+                 publishers get an error and can retry.",
+                majority.n_needed
             ),
-            command: revive(&down),
+            command: start_command(&voters),
             ..problem(5, "unavailable", "Publishing is unavailable")
         });
-    } else if nodes.iter().all(|node| node.role != "leader" || node.state != "up") {
+    } else if up.iter().all(|node| node.role != "leader") {
         problems.push(ProblemInfo {
-            detail: "The nodes are electing a leader, which takes about a second.".to_owned(),
+            detail: "This node knows no leader. An election takes about a second; if this lasts, \
+                     ask another node."
+                .to_owned(),
             command: "tidings status".to_owned(),
             ..problem(5, "unavailable", "Publishing is unavailable")
         });
     }
-    if nodes.iter().all(|node| node.state != "up" || node.drain.is_some()) && 0 < n_up {
-        let name = nodes.iter().find(|node| node.state == "up").map_or("", |node| &node.name);
+    if let Some(node) = up.first().filter(|_| up.iter().all(|node| node.drain.is_some())) {
+        let how = match node.can_revive {
+            true => format!(": `tidings kill {0}`, then `tidings revive {0}`", node.name),
+            false => String::new(),
+        };
         problems.push(ProblemInfo {
-            detail: format!(
-                "All running nodes are drained. They work again after a restart: `tidings kill {name}`, \
-                 then `tidings revive {name}`."
-            ),
+            detail: format!("All running nodes are drained. They work again after a restart{how}."),
             command: "tidings node ls".to_owned(),
             ..problem(5, "drained", "No node handles events")
         });
     }
-    for node in nodes.iter().filter(|node| node.disk_space != "ok" && node.state == "up") {
-        let paused = match node.disk_space.as_str() {
-            "delivery_paused" => "Publishing and delivery are paused there.",
-            _ => "Publishing is paused there.",
-        };
-        problems.push(ProblemInfo {
-            detail: format!(
-                "{paused} Free disk space, or let groups settle old events so that retention can \
-                 delete them."
-            ),
-            node: Some(node.name.clone()),
-            command: "tidings group ls".to_owned(),
-            ..problem(5, "disk_full", format!("{} is low on disk space", node.name))
-        });
-    }
-    for node in down {
-        let consequence = match n_up > majority {
-            true => "Publishing continues.",
-            false if n_up == majority => "Publishing stops if one more fails.",
-            false => "It is needed for a majority.",
-        };
-        let is_down = match node.state.as_str() {
-            "not_responding" => "does not respond",
-            _ => "is down",
-        };
-        problems.push(ProblemInfo {
-            detail: format!(
-                "{are_up}. {consequence} Start {name} again: it catches up by itself. If its data is \
-                 lost or refused, replace it: `tidings node replace {name} --with NEW`.",
-                name = node.name
-            ),
-            since: node.state_since.clone(),
-            node: Some(node.name.clone()),
-            command: revive(&[node]),
-            ..problem(3, "node_down", format!("{} {is_down}", node.name))
-        });
-    }
+    problems.extend(up.iter().flat_map(|node| node.problems.iter().cloned()));
+    problems.extend(down.iter().map(|node| node_down(node, &majority)));
     problems
 }
 
-fn revive(nodes: &[&NodeInfo]) -> String {
+/// How many of the voters are up. Learners are no part of a majority.
+struct Majority {
+    n_up: usize,
+    /// 0 on a node that has not joined yet.
+    n_voters: usize,
+    n_needed: usize,
+}
+
+impl Majority {
+    fn of(nodes: &[NodeInfo]) -> Self {
+        let voters = || nodes.iter().filter(|node| node.member == "voter");
+        let (n_up, n_voters) = (voters().filter(|it| it.state == "up").count(), voters().count());
+        Self { n_up, n_voters, n_needed: n_voters / 2 + 1 }
+    }
+}
+
+impl fmt::Display for Majority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} voting nodes are up", self.n_up, self.n_voters)
+    }
+}
+
+fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
+    let consequence = match majority.n_up.cmp(&majority.n_needed) {
+        _ if node.member != "voter" => "It does not vote.".to_owned(),
+        Ordering::Greater => format!("{majority}. Publishing continues."),
+        Ordering::Equal => format!("{majority}. Publishing stops if one more fails."),
+        Ordering::Less => format!("{majority}. It is needed for a majority."),
+    };
+    let is_down = match node.state.as_str() {
+        "not_responding" => "does not respond",
+        _ => "is down",
+    };
+    ProblemInfo {
+        detail: format!(
+            "{consequence} Start {name} again: it catches up by itself. If its data is lost or \
+             refused, replace it: `tidings node replace {name} --with NEW`.",
+            name = node.name
+        ),
+        error: node.link_error.clone().filter(|_| node.state == "unreachable"),
+        since: node.state_since.clone(),
+        node: Some(node.name.clone()),
+        command: start_command(&[node]),
+        ..problem(3, "node_down", format!("{} {is_down}", node.name))
+    }
+}
+
+/// On machines of their own, nodes are started by systemd, Kubernetes or by hand.
+fn start_command(nodes: &[&NodeInfo]) -> String {
+    if !nodes.iter().all(|node| node.can_revive) {
+        return "tidings node ls".to_owned();
+    }
     let names = nodes.iter().map(|node| format!(" {}", node.name));
     format!("tidings revive{}", names.collect::<String>())
 }
@@ -308,7 +329,7 @@ fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
     })
 }
 
-fn problem(severity: u8, kind: &str, title: impl Into<String>) -> ProblemInfo {
+pub(crate) fn problem(severity: u8, kind: &str, title: impl Into<String>) -> ProblemInfo {
     ProblemInfo { severity, kind: kind.to_owned(), title: title.into(), ..ProblemInfo::default() }
 }
 

@@ -8,7 +8,8 @@ fn nodes(states: [&str; 3]) -> Vec<NodeInfo> {
         name: format!("n{}", n + 1),
         state: state.to_owned(),
         role: if n == 0 { "leader" } else { "follower" }.to_owned(),
-        disk_space: "ok".to_owned(),
+        member: "voter".to_owned(),
+        can_revive: true,
         ..NodeInfo::default()
     };
     states.into_iter().enumerate().map(node).collect()

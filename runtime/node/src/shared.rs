@@ -30,6 +30,7 @@ use crate::history::History;
 use crate::incidents::Incidents;
 use crate::metrics::Metrics;
 use crate::peer_message::PeerMessage;
+use crate::problem_log::ProblemLog;
 use crate::recent_attempts::RecentAttempts;
 use crate::recent_durations::RecentDurations;
 use crate::running_file::RunningFile;
@@ -41,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) name: String,
     pub(crate) data: PathBuf,
+    /// Whether `tidings up` has started this node, and so its whole cluster.
+    pub(crate) is_launched: bool,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) started: Duration,
     pub(crate) disk: Arc<dyn Disk>,
@@ -65,6 +68,7 @@ pub(crate) struct Shared {
     pub(crate) sources: Vec<Arc<dyn EventSource>>,
     pub(crate) recent_attempts: RecentAttempts,
     pub(crate) incidents: Incidents,
+    pub(crate) problem_log: Mutex<ProblemLog>,
     pub(crate) history: Mutex<History>,
     /// Of recent syncs of the log.
     pub(crate) syncs: Mutex<RecentDurations>,

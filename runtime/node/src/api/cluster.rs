@@ -64,6 +64,10 @@ pub struct NodeInfo {
     pub safe_to_stop: bool,
     /// Why, or why not.
     pub safe_to_stop_reason: String,
+    /// Whether it runs under `tidings up`, so that `tidings revive` can start it.
+    pub can_revive: bool,
+    /// What is wrong with it while it runs. The problems of the cluster include these.
+    pub problems: Vec<ProblemInfo>,
 }
 
 /// Something that needs attention.
@@ -72,8 +76,7 @@ pub struct ProblemInfo {
     /// 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a service
     /// too slow. 2: something waits for an operator. 1: worth a look.
     pub severity: u8,
-    /// What it is, for programs: `unavailable`, `drained`, `disk_full`, `stopped`, `failing`, `node_down`, `behind`,
-    /// `paused`, `paused_keys`, `not_running`, `retrying` or `dead_letters`.
+    /// What it is, for programs, such as `node_down`. `docs/http.md` lists all kinds.
     pub kind: String,
     /// `notifications is failing`.
     pub title: String,

@@ -6,7 +6,7 @@ use tidings_state::{GroupView, SubscriptionView};
 use tidings_types::name::GroupName;
 use tokio::time::timeout;
 
-use crate::api::BridgeInfo;
+use crate::api::{BridgeInfo, OverviewInfo};
 use crate::bridge_status::bridge_name;
 use crate::handle::NodeHandle;
 use crate::metrics::{BridgeLabel, GroupLabel, PeerLabel};
@@ -59,7 +59,7 @@ impl NodeHandle {
     }
 
     async fn refresh_node(&self) {
-        let Ok(nodes) = self.nodes().await else { return };
+        let Ok(OverviewInfo { nodes, .. }) = self.overview().await else { return };
         let Some(node) = nodes.iter().find(|node| node.name == self.shared.name) else { return };
         let metrics = &self.shared.metrics;
         metrics.entries_behind.set(gauge(node.entries_behind));

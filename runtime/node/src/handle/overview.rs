@@ -1,10 +1,12 @@
 //! The whole system at one moment, and how it did in the last hour.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use tidings_state::{GroupView, TopicView};
 use tidings_types::name::TopicName;
+use tracing::warn;
 
 use crate::api::{HistoryInfo, NodeInfo, OverviewInfo, TopicInfo};
 use crate::bridge_status::bridge_name;
@@ -15,8 +17,12 @@ use crate::handle::views::ClusterView;
 use crate::history::{SAMPLE_INTERVAL, Sample, n_settled};
 use crate::problems::problems;
 
+/// How often a node looks for problems while nobody asks.
+const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
+
 impl NodeHandle {
-    /// All topics, groups and nodes, and what needs attention.
+    /// All topics, groups and nodes, and what needs attention. Also updates the metric and the log
+    /// lines of problems, so that they agree with the result.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
@@ -27,6 +33,8 @@ impl NodeHandle {
         let (nodes, groups) = (view.nodes(), self.group_infos(groups, &view).await?);
         let bridges = merge(view.bridges(), &groups);
         let problems = problems(&nodes, &groups, &bridges);
+        let mut log = self.shared.problem_log.lock().unwrap_or_else(PoisonError::into_inner);
+        log.update(self.shared.clock.now(), &problems, &self.shared.metrics);
         Ok(OverviewInfo { time_ms: self.wall_ms(), problems, nodes, topics, groups, bridges })
     }
 
@@ -52,6 +60,18 @@ impl NodeHandle {
     pub fn history(&self) -> HistoryInfo {
         let group_name = |group| self.shared.groups.name_of(group);
         self.shared.lock_history().info(|topic| self.topic_text(topic), group_name)
+    }
+
+    /// Looks for problems until the node stops.
+    pub(crate) async fn watch_problems(self) {
+        loop {
+            tokio::time::sleep(PROBLEMS_INTERVAL).await;
+            match self.overview().await {
+                Ok(_) => {}
+                Err(CallError::Stopped) => return,
+                Err(error) => warn!(%error, "cannot look for problems; this node is overloaded"),
+            }
+        }
     }
 
     /// Records the history until the node stops.

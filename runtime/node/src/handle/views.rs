@@ -81,6 +81,10 @@ impl NodeHandle {
                 None => "joining",
             }
             .to_owned();
+            view.node.can_revive = self.shared.is_launched;
+            if view.node.state != "up" {
+                view.node.problems.clear();
+            }
         }
         let mut nodes: Vec<_> = views.values().map(|view| view.node.clone()).collect();
         let leader = views.values().find(|view| view.leads());

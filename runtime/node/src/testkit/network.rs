@@ -1,17 +1,19 @@
 //! Links between test nodes in one process.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::ActorRef;
 use tidings_link::{Carrier, LinkEvent, LinkInfo};
 use tidings_types::id::NodeId;
+use tokio::runtime::Handle;
 
 use crate::messages::ToPubSub;
 
-/// Connects the nodes of a test. Messages take no time.
+/// Connects the nodes of a test. Messages take no time, unless the test sets a delay.
 #[derive(Clone)]
 pub struct TestNetwork {
     /// The nodes that start together. Later ones join them.
@@ -25,6 +27,11 @@ struct State {
     known: BTreeSet<NodeId>,
     running: BTreeMap<NodeId, ActorRef<ToPubSub>>,
     isolated: BTreeSet<NodeId>,
+    /// Pairs of nodes without a link, in both orders.
+    cut: BTreeSet<(NodeId, NodeId)>,
+    delay: Duration,
+    /// Delayed frames with their receivers, oldest first.
+    in_flight: VecDeque<(NodeId, Bytes)>,
 }
 
 impl TestNetwork {
@@ -71,6 +78,30 @@ impl TestNetwork {
         }
     }
 
+    /// Cuts the link between two nodes for good. Both still reach the other nodes.
+    pub fn cut(&self, a: NodeId, b: NodeId) {
+        let mut state = self.lock();
+        if state.is_linked(a, b) {
+            state.cast(a, ToPubSub::Link(LinkEvent::Down(b)));
+            state.cast(b, ToPubSub::Link(LinkEvent::Down(a)));
+        }
+        state.cut.extend([(a, b), (b, a)]);
+    }
+
+    /// Makes every later message take this long, in each direction.
+    pub fn set_delay(&self, delay: Duration) {
+        self.lock().delay = delay;
+    }
+
+    /// Delivers the oldest delayed frame, so that frames keep their order.
+    async fn deliver_after(self, delay: Duration) {
+        tokio::time::sleep(delay).await;
+        let mut state = self.lock();
+        if let Some((to, frame)) = state.in_flight.pop_front() {
+            state.cast(to, ToPubSub::Frame(frame));
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -80,7 +111,7 @@ impl State {
     fn is_linked(&self, a: NodeId, b: NodeId) -> bool {
         let is_reachable =
             |node| self.running.contains_key(&node) && !self.isolated.contains(&node);
-        a != b && is_reachable(a) && is_reachable(b)
+        a != b && is_reachable(a) && is_reachable(b) && !self.cut.contains(&(a, b))
     }
 
     /// Reports a change of all links of a node, to both ends.
@@ -119,11 +150,16 @@ const VERSION: u16 = u16::MAX;
 
 impl Carrier for TestCarrier {
     fn send(&self, to: NodeId, body: Bytes) {
-        let state = self.network.lock();
-        if state.is_linked(self.own, to) {
-            let frame = [&self.own.get().to_le_bytes()[..], &body].concat();
-            state.cast(to, ToPubSub::Frame(frame.into()));
+        let mut state = self.network.lock();
+        if !state.is_linked(self.own, to) {
+            return;
         }
+        let frame = Bytes::from([&self.own.get().to_le_bytes()[..], &body].concat());
+        if state.delay.is_zero() && state.in_flight.is_empty() {
+            return state.cast(to, ToPubSub::Frame(frame));
+        }
+        state.in_flight.push_back((to, frame));
+        Handle::current().spawn(self.network.clone().deliver_after(state.delay));
     }
 
     fn close(&self, peer: NodeId, _: &str) {
@@ -157,7 +193,7 @@ impl Carrier for TestCarrier {
             version: Some(VERSION),
             is_up: state.is_linked(self.own, peer),
             down_for: None,
-            round_trip: None,
+            round_trip: Some(2 * state.delay),
             bytes_in_flight: 0,
             last_error: None,
         };
