@@ -152,7 +152,7 @@ fn log(group: &mut Group<'_>) {
             for _ in 0..N_SECTIONS {
                 entry.push(SectionKind::Records, black_box(&section));
             }
-            entry.finish(NODE, NOW_MS)
+            entry.finish(NODE, NOW_MS, NOW_MS)
         });
     });
     group.throughput(Throughput::Elements(N.into()));
@@ -298,7 +298,7 @@ fn section(sequence: Sequence) -> Bytes {
 fn entry(kind: SectionKind, section: &[u8]) -> Bytes {
     let mut entry = EntryBuilder::with_capacity(0);
     entry.push(kind, section);
-    entry.finish(NODE, NOW_MS)
+    entry.finish(NODE, NOW_MS, NOW_MS)
 }
 
 /// A state machine with one group on one topic.
@@ -390,7 +390,7 @@ impl Delivered {
         self.index = LogIndex::new(self.index.get() + 1);
         let offset_range = OffsetRange { topic: TOPIC, first: self.next, n_events: N };
         let accepted =
-            Accepted { offset_range, index: self.index, at: 24, records: records.clone() };
+            Accepted { offset_range, index: self.index, at: 32, records: records.clone() };
         self.next = self.next.plus(N.into());
         self.step(Input::Effects(&[Effect::Accepted(accepted)]));
         let mut n_removals = N;

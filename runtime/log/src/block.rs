@@ -8,6 +8,8 @@ use tidings_types::offset::Offset;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     pub offset_range: OffsetRange,
+    /// When the log stored them: wall time of the leader in milliseconds since 1970.
+    pub stored_ms: u64,
     pub records: Records,
 }
 

@@ -1,9 +1,10 @@
-//! Finds the segment and the section of an event by topic and offset.
+//! Finds the segment and the section of an event by topic and offset, or by stored time.
 //!
-//! Memory use: 16 bytes per segment and topic, the sections of segments without an index file, and
+//! Memory use: 24 bytes per segment and topic, the sections of segments without an index file, and
 //! loaded index files up to [`LOADED_BYTES_MAX`].
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use tidings_types::effect::OffsetRange;
@@ -34,6 +35,8 @@ pub(crate) struct EventIndex {
 struct SegmentRun {
     number: u64,
     first: Offset,
+    /// The latest time at which one of its events was stored.
+    newest_stored_ms: u64,
 }
 
 /// Result of looking up an event.
@@ -53,7 +56,7 @@ impl EventIndex {
     pub(crate) fn add_segment(&mut self, segment: Segment, sections: SectionIndex) {
         for (&topic, sections) in &sections.by_topic {
             if let (Some(first), Some(last)) = (sections.first(), sections.last()) {
-                self.add_run(topic, segment.number, first.first, last.end());
+                self.add_run(topic, segment.number, first.first..last.end(), last.newest_stored_ms);
             }
         }
         self.segments.insert(segment.first, segment);
@@ -64,17 +67,27 @@ impl EventIndex {
     pub(crate) fn add_indexed(&mut self, segment: Segment, topics: &[TopicRange]) {
         self.segments.insert(segment.first, segment);
         for range in topics {
-            self.add_run(range.topic, segment.number, range.first, range.end);
+            self.add_run(
+                range.topic,
+                segment.number,
+                range.first..range.end,
+                range.newest_stored_ms,
+            );
         }
     }
 
-    fn add_run(&mut self, topic: TopicId, number: u64, first: Offset, end: Offset) {
+    fn add_run(&mut self, topic: TopicId, number: u64, events: Range<Offset>, stored_ms: u64) {
         let runs = self.runs.entry(topic).or_default();
-        if let Err(idx) = runs.binary_search_by_key(&number, |run| run.number) {
-            runs.insert(idx, SegmentRun { number, first });
+        let idx = runs.partition_point(|run| run.number < number);
+        match runs.get_mut(idx).filter(|run| run.number == number) {
+            Some(run) => run.newest_stored_ms = run.newest_stored_ms.max(stored_ms),
+            None => runs.insert(
+                idx,
+                SegmentRun { number, first: events.start, newest_stored_ms: stored_ms },
+            ),
         }
         let known = self.ends.entry(topic).or_default();
-        *known = end.max(*known);
+        *known = events.end.max(*known);
     }
 
     /// Adds new events. Those of a segment with an index file are already known.
@@ -82,7 +95,8 @@ impl EventIndex {
         let segment = self.segment_at(section.position).expect("accepted events are in a segment");
         if let Some(sections) = self.open.get_mut(&segment.number) {
             Arc::make_mut(sections).push(offset_range.topic, section);
-            self.add_run(offset_range.topic, segment.number, section.first, section.end());
+            let events = section.first..section.end();
+            self.add_run(offset_range.topic, segment.number, events, section.newest_stored_ms);
         }
     }
 
@@ -112,6 +126,22 @@ impl EventIndex {
             let start = runs.first().map_or(self.end(topic), |run| run.first);
             return EventLocation::Purged(start);
         };
+        self.location_of(run)
+    }
+
+    /// The first segment with events of the topic that were stored at `since_ms` or later.
+    pub(crate) fn locate_stored_since(&self, topic: TopicId, since_ms: u64) -> EventLocation {
+        let mut runs = self.runs.get(&topic).into_iter().flatten();
+        let run = runs.find(|run| since_ms <= run.newest_stored_ms);
+        run.map_or(EventLocation::Nothing, |run| self.location_of(run))
+    }
+
+    /// The latest stored time in the last segment of each topic.
+    pub(crate) fn newest_stored_ms(&self) -> Option<u64> {
+        self.runs.values().filter_map(|runs| Some(runs.last()?.newest_stored_ms)).max()
+    }
+
+    fn location_of(&self, run: &SegmentRun) -> EventLocation {
         let in_memory = || self.loaded.iter().find(|(number, _)| *number == run.number);
         let sections = self.open.get(&run.number).or_else(|| Some(&in_memory()?.1));
         match sections {

@@ -6,9 +6,10 @@
 //!   48 reset term u64 56 newest time u64     64 n_entries u32  68 n_runs u32
 //!   72 n_topics u32   76 n_sections u32      80 crc32c u32 of part b   84 0 u32
 //!   88 index u64 · term u64                                    (n_runs times)
-//!      topic u32 · n_sections u32 · first offset u64 · end offset u64   (n_topics times)
+//!      topic u32 · n_sections u32 · first offset u64 · end offset u64
+//!      · newest stored time u64                                (n_topics times)
 //!   part b
-//!      section 32 B, see `section_index`                              (n_sections times, by topic)
+//!      section 40 B, see `section_index`                              (n_sections times, by topic)
 //!      frame position u64                                       (n_entries times)
 //! ```
 //!
@@ -34,7 +35,7 @@ use crate::small_file;
 const MAGIC: u32 = 0x5844_4954; // "TIDX"
 const HEADER_BYTES: usize = 88;
 const RUN_BYTES: usize = 16;
-const TOPIC_BYTES: usize = 24;
+const TOPIC_BYTES: usize = 32;
 /// Size of the first read; part a is rarely larger.
 const READ_BYTES: usize = 16 << 10;
 
@@ -63,6 +64,8 @@ pub(crate) struct TopicRange {
     pub(crate) n_sections: u32,
     pub(crate) first: Offset,
     pub(crate) end: Offset,
+    /// The latest time at which one of them was stored.
+    pub(crate) newest_stored_ms: u64,
 }
 
 fn length(n: usize) -> [u8; 4] {
@@ -84,6 +87,7 @@ pub(crate) fn write(
         topics.extend(length(sections.len()));
         topics.extend(first.first.get().to_le_bytes());
         topics.extend(last.end().get().to_le_bytes());
+        topics.extend(last.newest_stored_ms.to_le_bytes());
         sections.iter().for_each(|section| section.encode(&mut b));
     }
     let n_sections = b.len() / SECTION_BYTES;
@@ -181,6 +185,7 @@ fn parse_head(segment: &Segment, bytes: Bytes) -> Result<IndexHead, Malformed> {
             n_sections: reader.u32()?,
             first: Offset::new(reader.u64()?),
             end: Offset::new(reader.u64()?),
+            newest_stored_ms: reader.u64()?,
         });
     }
     reader.end()?;
@@ -319,10 +324,17 @@ mod tests {
             entries.add_entry(at, Position::new(0x1_1000 + index * 64), false, b"");
         }
         let mut sections = SectionIndex::default();
-        for (topic, first) in [(2, 5), (1, 0), (2, 8)] {
+        for (topic, first, newest_stored_ms) in [(2, 5, 9), (1, 0, 6), (2, 8, 7)] {
             let (first, position) = (Offset::new(first), Position::new(0x1_1280));
-            let section =
-                SectionLocation { first, position, at: 24, len: 99, n_events: 3, n_skipped: 0 };
+            let section = SectionLocation {
+                first,
+                position,
+                at: 24,
+                len: 99,
+                n_events: 3,
+                n_skipped: 0,
+                newest_stored_ms,
+            };
             sections.push(TopicId::new(topic), section);
         }
         (ClosedSegment { segment, entries }, sections)
@@ -335,13 +347,14 @@ mod tests {
         disk.crash();
         let head = read_head(&disk, &closed.segment).unwrap().unwrap();
         assert_eq!(head.runs, closed.entries.runs());
-        let range = |topic, n_sections, first, end| TopicRange {
+        let range = |topic, n_sections, first, end, newest_stored_ms| TopicRange {
             topic: TopicId::new(topic),
             n_sections,
             first: Offset::new(first),
             end: Offset::new(end),
+            newest_stored_ms,
         };
-        assert_eq!(head.topics, [range(1, 1, 0, 3), range(2, 2, 5, 11)]);
+        assert_eq!(head.topics, [range(1, 1, 0, 3, 6), range(2, 2, 5, 11, 9)]);
         let rest = head.read_rest(&disk, 3).unwrap();
         assert_eq!(rest, Some((sections, closed.entries)));
     }
@@ -351,13 +364,14 @@ mod tests {
         let (disk, (closed, sections)) = (MemoryDisk::new(), sample());
         write(&disk, &closed, &sections).unwrap();
         let bytes = disk.bytes(&path(3)).unwrap();
-        assert_eq!(bytes.len(), 88 + 2 * 16 + 2 * 24 + 3 * 32 + 3 * 8);
+        assert_eq!(bytes.len(), 88 + 2 * 16 + 2 * 32 + 3 * 40 + 3 * 8);
         assert_eq!(bytes[..4], *b"TIDX");
         assert_eq!(bytes[8..16], *b"\x01\0\0\0\x07\0\0\0");
         assert_eq!(bytes[64..80], *b"\x03\0\0\0\x02\0\0\0\x02\0\0\0\x03\0\0\0");
         let section =
             b"\0\0\0\0\0\0\0\0\x80\x12\x01\0\0\0\0\0\x18\0\0\0\x63\0\0\0\x03\0\0\0\0\0\0\0";
-        assert_eq!(bytes[168..200], *section);
+        assert_eq!(bytes[184..216], *section);
+        assert_eq!(bytes[216..224], 6_u64.to_le_bytes());
     }
 
     /// Every changed byte must be detected.
@@ -383,8 +397,8 @@ mod tests {
         let (disk, (closed, sections)) = (MemoryDisk::new(), sample());
         write(&disk, &closed, &sections).unwrap();
         let whole = disk.bytes(&path(3)).unwrap();
-        let a_bytes = 88 + 2 * 16 + 2 * 24;
-        let (section, entry) = (a_bytes, a_bytes + 3 * 32);
+        let a_bytes = 88 + 2 * 16 + 2 * 32;
+        let (section, entry) = (a_bytes, a_bytes + 3 * 40);
         let invalid: [(usize, &[u8]); 9] = [
             (24, &[0xff; 8]),        // first index
             (32, &[0; 8]),           // highest index, below the last entry
@@ -393,7 +407,7 @@ mod tests {
             (124, &[0xff; 4]),       // too many sections of a topic
             (section, &[0xff; 8]),   // an offset that overflows
             (section + 8, &[0; 8]),  // a frame before the segment
-            (section + 34, &[0xff]), // descending offsets
+            (section + 42, &[0xff]), // descending offsets
             (entry + 5, &[0xff]),    // an entry after the segment
         ];
         for (at, bytes) in invalid {

@@ -274,11 +274,12 @@ impl Log {
         replayed.positions.get(idx).map(|&(_, position)| position)
     }
 
-    /// Makes events readable by topic and offset. Must be called in log order.
+    /// Makes events readable by topic and offset. `stored_ms` is the stored time of their entry.
+    /// Must be called in log order.
     ///
     /// # Panics
     /// If the entry is not persisted.
-    pub fn accepted(&mut self, accepted: &Accepted) {
+    pub fn accepted(&mut self, accepted: &Accepted, stored_ms: u64) {
         let position = self.position(accepted.index);
         // With this planted bug, entries are applied before they have a position. They are only
         // readable from memory.
@@ -292,6 +293,7 @@ impl Log {
             len: u32::try_from(accepted.records.len()).expect("a section fits a frame"),
             n_events: accepted.offset_range.n_events,
             n_skipped: 0,
+            newest_stored_ms: stored_ms,
         };
         let is_in_tail = self.tail_entry(accepted.index).is_some();
         let records = Records::parse(accepted.records.clone());
@@ -300,9 +302,10 @@ impl Log {
             events.index.accept(&accepted.offset_range, section);
         }
         if let (true, Ok(records)) = (is_in_tail, records) {
-            events
-                .tail
-                .push(accepted.index, Block { offset_range: accepted.offset_range, records });
+            events.tail.push(
+                accepted.index,
+                Block { offset_range: accepted.offset_range, stored_ms, records },
+            );
         }
     }
 

@@ -13,7 +13,7 @@ use crate::open::OpenedLog;
 use crate::options::LogOptions;
 use crate::segment::path;
 use crate::support_test::{
-    Model, SEGMENT, events, hard_state, index, plain, start, start_with, term, write,
+    Model, SEGMENT, events, hard_state, index, plain, start, start_with, stored_ms_of, term, write,
 };
 use crate::writer::Writer;
 
@@ -452,4 +452,28 @@ fn heads_preserve_the_state_of_purged_segments() {
     let opened = start(&disk).unwrap();
     assert_eq!(opened.hard_state, hard_state(7, 1));
     assert_eq!(opened.purged, (index(purged.get() + 300), term(1)));
+}
+
+/// Stored times step back again and again. The search must find the first event at or after each time:
+/// in memory, and after a restart in index files and in the checkpoint.
+#[test]
+fn events_are_found_by_unordered_stored_times() {
+    let disk = MemoryDisk::new();
+    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    publish(&mut model, &mut log, &mut writer, 400);
+    model.checkpoint(&disk, &mut log).unwrap();
+    assert!(!files(&disk, ".idx").is_empty());
+    let (_, restarted, _) = Model::resume(&disk.durable_copy());
+    for (&topic, ids) in &model.ids {
+        let entry_of = |id: &String| id.split('-').next().unwrap().parse().unwrap();
+        let times: Vec<u64> = ids.iter().map(entry_of).map(stored_ms_of).collect();
+        for reader in [log.reader(), restarted.reader()] {
+            for since_ms in (0..6_000).step_by(10) {
+                let first = times.iter().position(|&stored_ms| since_ms <= stored_ms);
+                let found = reader.first_stored_since(topic, since_ms).unwrap();
+                assert_eq!(found, first.map(|idx| Offset::new(idx as u64)), "{since_ms}");
+            }
+            assert_eq!(reader.read(topic, Offset::ZERO, 1).unwrap()[0].stored_ms, times[0]);
+        }
+    }
 }

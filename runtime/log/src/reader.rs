@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
+use tidings_types::layout::entry::stored_ms;
 use tidings_types::layout::frame::FrameKind;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::READ_STEP_BYTES;
@@ -82,6 +83,31 @@ impl Reader {
             TailRead::End => Ok(Vec::new()),
             TailRead::Miss => self.read_disk(topic, from, max_bytes),
         }
+    }
+
+    /// The offset of the first event that was stored at `since_ms` or later, in milliseconds of wall
+    /// time; `None` if there is no such event. Later events can have earlier times. Blocks if an index
+    /// file must be read.
+    ///
+    /// # Errors
+    /// If the index file is damaged or cannot be read.
+    pub fn first_stored_since(
+        &self,
+        topic: TopicId,
+        since_ms: u64,
+    ) -> Result<Option<Offset>, ReadError> {
+        let location = self.shared.events().index.locate_stored_since(topic, since_ms);
+        let sections = match location {
+            EventLocation::Nothing | EventLocation::Purged(_) => return Ok(None),
+            EventLocation::Here(sections) => sections,
+            EventLocation::OnDisk(segment) => self.load(&segment)?,
+        };
+        Ok(sections.first_stored_since(topic, since_ms))
+    }
+
+    /// When the newest events were stored, in milliseconds of wall time; `None` without events.
+    pub fn newest_stored_ms(&self) -> Option<u64> {
+        self.shared.events().index.newest_stored_ms()
     }
 
     fn load(&self, segment: &Segment) -> Result<Arc<SectionIndex>, ReadError> {
@@ -185,5 +211,5 @@ fn block(
         return Err(damaged("the section belongs to another topic"));
     }
     let offset_range = OffsetRange { topic, first: section.first, n_events: section.n_events };
-    Ok(Block { offset_range, records })
+    Ok(Block { offset_range, stored_ms: stored_ms(&frame.body), records })
 }

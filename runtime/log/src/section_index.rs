@@ -1,8 +1,8 @@
-//! Locations of the accepted records sections of one segment, by topic and offset.
+//! Locations of the accepted records sections of one segment, by topic, offset and stored time.
 //!
 //! ```text
 //!   section   first offset u64 · frame position u64 · at u32 · length u32
-//!             events u32 · skipped u32 (duplicates; always 0 so far)
+//!             events u32 · skipped u32 (duplicates; always 0 so far) · newest stored time u64
 //! ```
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{Offset, Position};
 
 /// Size of an encoded section.
-pub(crate) const SECTION_BYTES: usize = 32;
+pub(crate) const SECTION_BYTES: usize = 40;
 
 /// Location of one accepted records section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +28,9 @@ pub(crate) struct SectionLocation {
     pub(crate) n_events: u32,
     /// Events that were not accepted.
     pub(crate) n_skipped: u32,
+    /// The latest stored time of this section and the earlier ones of its topic in the segment.
+    /// Stored times can step back, but this maximum cannot, so it allows a binary search.
+    pub(crate) newest_stored_ms: u64,
 }
 
 impl SectionLocation {
@@ -42,6 +45,7 @@ impl SectionLocation {
         for number in [self.at, self.len, self.n_events, self.n_skipped] {
             bytes.extend(number.to_le_bytes());
         }
+        bytes.extend(self.newest_stored_ms.to_le_bytes());
     }
 
     pub(crate) fn take(reader: &mut ByteReader) -> Result<Self, Malformed> {
@@ -52,6 +56,7 @@ impl SectionLocation {
             len: reader.u32()?,
             n_events: reader.u32()?,
             n_skipped: reader.u32()?,
+            newest_stored_ms: reader.u64()?,
         })
     }
 }
@@ -64,10 +69,11 @@ pub(crate) struct SectionIndex {
 }
 
 impl SectionIndex {
-    pub(crate) fn push(&mut self, topic: TopicId, section: SectionLocation) {
+    pub(crate) fn push(&mut self, topic: TopicId, mut section: SectionLocation) {
         let sections = self.by_topic.entry(topic).or_default();
         if let Some(last) = sections.last() {
             assert!(last.end() <= section.first, "offsets ascend in log order");
+            section.newest_stored_ms = section.newest_stored_ms.max(last.newest_stored_ms);
         }
         sections.push(section);
     }
@@ -88,6 +94,13 @@ impl SectionIndex {
             is_first || n_bytes <= max_bytes
         });
         within.copied().collect()
+    }
+
+    /// The first offset of the first section that was stored at `since_ms` or later.
+    pub(crate) fn first_stored_since(&self, topic: TopicId, since_ms: u64) -> Option<Offset> {
+        let sections = self.by_topic.get(&topic)?;
+        let idx = sections.partition_point(|section| section.newest_stored_ms < since_ms);
+        sections.get(idx).map(|section| section.first)
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {

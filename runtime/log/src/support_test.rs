@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tidings_types::effect::{Accepted, OffsetRange};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
-use tidings_types::layout::entry::{EntryBuilder, EntryData, SectionKind};
+use tidings_types::layout::entry::{EntryBuilder, EntryData, SectionKind, stored_ms};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::offset::{LogIndex, Offset, Term};
 
@@ -77,6 +77,11 @@ pub(crate) fn replayed(opened: OpenedLog) -> Vec<(u64, u64)> {
     entries.map(|entry| (entry.index.get(), entry.term.get())).collect()
 }
 
+/// The stored time of an entry from [`events`]. The times rise, but often step back.
+pub(crate) const fn stored_ms_of(number: u64) -> u64 {
+    number * 10 + number * 7 % 11 * 100
+}
+
 /// An entry with one batch per topic.
 pub(crate) fn events(number: u64, topics: &[(u32, usize)]) -> Entry {
     let mut builder = EntryBuilder::with_capacity(64);
@@ -92,7 +97,7 @@ pub(crate) fn events(number: u64, topics: &[(u32, usize)]) -> Entry {
         let section = records.finish(TopicId::new(topic), ProducerId::new([1; 16]), sequence);
         builder.push(SectionKind::Records, &section);
     }
-    let data = builder.finish(NodeId::new(1), number * 10);
+    let data = builder.finish(NodeId::new(1), number * 10, stored_ms_of(number));
     Entry { index: index(number), term: term(1), kind: 0, data }
 }
 
@@ -118,7 +123,8 @@ impl Model {
                 };
                 ids.extend(records.events().map(|event| event.unwrap().id().to_owned()));
                 let (at, records) = (section.at, section.body);
-                log.accepted(&Accepted { offset_range, index: entry.index, at, records });
+                let accepted = Accepted { offset_range, index: entry.index, at, records };
+                log.accepted(&accepted, stored_ms(&entry.data));
             }
         }
         log.applied(entry.index);

@@ -9,6 +9,7 @@ use tidings_state::StateMachine;
 use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::Effect;
 use tidings_types::layout::Malformed;
+use tidings_types::layout::entry::stored_ms;
 use tidings_types::offset::{LogIndex, Term};
 
 /// The state machine, and the effects of the current step.
@@ -44,7 +45,7 @@ impl Applier {
         let effects = self.effects.get(n_before..).unwrap_or_default();
         for effect in effects {
             match effect {
-                Effect::Accepted(accepted) => log.accepted(accepted),
+                Effect::Accepted(accepted) => log.accepted(accepted, stored_ms(data)),
                 // A checkpoint command is normally alone in its entry. If it is not, one checkpoint
                 // may be late.
                 Effect::Checkpoint => has_changed = effects.len() > 2,

@@ -205,7 +205,7 @@ mod tests {
                 entry.push(SectionKind::Records, &records);
                 let mut effects = Vec::new();
                 let index = state.applied().next();
-                state.apply(index, &entry.finish(NodeId::new(1), ts_ms), &mut effects).unwrap();
+                state.apply(index, &entry.finish(NodeId::new(1), ts_ms, 0), &mut effects).unwrap();
                 effects.into_iter().find_map(|effect| match effect {
                     Effect::BatchReply(published) => Some(published.result),
                     _ => None,

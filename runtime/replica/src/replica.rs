@@ -346,7 +346,7 @@ impl Replica {
         }
         let mut has_proposed = false;
         while let Some(sealed) = self.proposals.seal(now.mono) {
-            let data = sealed.entry.finish(self.node, self.clock.read_ms(now));
+            let data = sealed.entry.finish(self.node, self.clock.read_ms(now), now.wall_ms);
             let n_bytes = data.len();
             let Some(position) = self.consensus.propose(data.clone()) else {
                 // Leadership is being transferred.

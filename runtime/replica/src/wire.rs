@@ -300,7 +300,7 @@ mod tests {
     fn data() -> Bytes {
         let mut builder = EntryBuilder::with_capacity(0);
         builder.push(SectionKind::Acks, b"abc");
-        builder.finish(NodeId::new(5), 6)
+        builder.finish(NodeId::new(5), 6, 7)
     }
 
     fn append() -> Message {
@@ -328,7 +328,7 @@ mod tests {
         for count in [7_u64, 5, 9, 8, 0, 0, 3] {
             golden.extend(count.to_le_bytes());
         }
-        golden.extend(b"\0\0\0\0\x1b\0\0\0\x06\0\0\0\0\0\0\0");
+        golden.extend(b"\0\0\0\0\x23\0\0\0\x06\0\0\0\0\0\0\0");
         golden.extend(data());
         golden.extend(b"\x02\0\0\0\x0c\0\0\0\x07\0\0\0\0\0\0\0");
         golden.extend(b"\x01\x01\0\0\x02\0\0\0\x04\0\0\0");

@@ -277,7 +277,7 @@ mod tests {
             builder.push(SectionKind::Records, &records);
         }
         let mut state = StateMachine::new();
-        let data = builder.finish(NodeId::new(1), 3);
+        let data = builder.finish(NodeId::new(1), 3, 0);
         state.apply(LogIndex::new(1), &data, &mut Vec::new()).unwrap();
         state
     }

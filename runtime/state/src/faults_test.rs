@@ -212,7 +212,7 @@ fn f45_events_after_the_command_in_its_entry_prevent_a_purge() {
     let section = records(TOPIC, 3, ProducerId::NONE, Sequence::new(0));
     builder.push(SectionKind::Records, &section);
     let (index, mut effects) = (state.applied().next(), Vec::new());
-    let data = builder.finish(NodeId::new(1), 9);
+    let data = builder.finish(NodeId::new(1), 9, 0);
     state.apply(index, &data, &mut effects).unwrap();
     let floor = Offset::new(2);
     let pinned = Err(Refused::PurgePinned { group: GROUP, topic: TOPIC, floor });

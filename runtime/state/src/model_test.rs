@@ -561,7 +561,7 @@ fn compare(entries: Entries, report: &mut impl FnMut(&Effect)) -> StateMachine {
             model.apply(next_at(&mut at, &body), kind, body);
         }
         model.finish();
-        let data = builder.finish(NodeId::new(1), model.ts_ms());
+        let data = builder.finish(NodeId::new(1), model.ts_ms(), 0);
 
         let mut effects = Vec::new();
         state.apply(index, &data, &mut effects).unwrap();
@@ -745,7 +745,7 @@ proptest! {
         for (kind_idx, bytes) in sections {
             builder.push(kinds[kind_idx], &bytes);
         }
-        let data = builder.finish(NodeId::new(1), 1);
+        let data = builder.finish(NodeId::new(1), 1, 0);
         let mut state = StateMachine::new();
         state.apply(LogIndex::new(1), &data, &mut Vec::new()).unwrap();
         prop_assert_eq!(StateMachine::decode(&state.encode()), Ok(state));

@@ -20,7 +20,7 @@ pub(super) const TOPIC: TopicId = TopicId::new(1);
 pub(super) fn apply(state: &mut StateMachine, kind: SectionKind, body: &[u8]) -> Vec<Effect> {
     let mut builder = EntryBuilder::with_capacity(body.len() + 64);
     builder.push(kind, body);
-    let data = builder.finish(NodeId::new(1), 7);
+    let data = builder.finish(NodeId::new(1), 7, 0);
     let mut effects = Vec::new();
     state.apply(state.applied().next(), &data, &mut effects).unwrap();
     effects

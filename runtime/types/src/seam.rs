@@ -10,7 +10,7 @@ pub trait Clock: Send + Sync + 'static {
     /// sleeps.
     fn now(&self) -> Duration;
 
-    /// Wall time in milliseconds since 1970: for display and search, never for decisions.
+    /// Wall time in milliseconds since 1970. It can jump, so timeouts and leases never use it.
     fn wall_ms(&self) -> u64;
 }
 

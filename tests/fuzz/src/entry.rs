@@ -16,7 +16,7 @@ pub fn run(bytes: &[u8]) {
         builder.push(section.kind, &section.body);
         look_into(section.kind, section.body.clone());
     }
-    let again = EntryData::parse(builder.finish(entry.leader, entry.ts_ms));
+    let again = EntryData::parse(builder.finish(entry.leader, entry.ts_ms, entry.stored_ms));
     assert_eq!(again, Ok(entry));
 }
 

@@ -28,7 +28,7 @@ fn mend(bytes: &mut [u8], whole: &[u8]) {
     bytes[..4].copy_from_slice(&whole[..4]);
     bytes[8..24].copy_from_slice(&whole[8..24]);
     let count = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
-    let a_bytes = HEADER_BYTES + count(68) * 16 + count(72) * 24;
+    let a_bytes = HEADER_BYTES + count(68) * 16 + count(72) * 32;
     let a_bytes = a_bytes.min(bytes.len());
     let crc = crc32c::crc32c(&bytes[a_bytes..]);
     bytes[80..84].copy_from_slice(&crc.to_le_bytes());

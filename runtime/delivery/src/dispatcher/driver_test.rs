@@ -729,7 +729,7 @@ impl World {
             return;
         }
         self.index += 1;
-        let data = entry.finish(NODE, self.now_ms);
+        let data = entry.finish(NODE, self.now_ms, self.now_ms);
         let mut effects = Vec::new();
         self.state.apply(LogIndex::new(self.index), &data, &mut effects).unwrap();
         for effect in &effects {

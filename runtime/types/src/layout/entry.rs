@@ -1,7 +1,7 @@
-//! Data of a log entry: the proposing leader, the cluster time and the sections.
+//! Data of a log entry: the proposing leader, its times and the sections.
 //!
 //! ```text
-//!   version u8 · 0 u8 · n_sections u16 · leader u32 · ts_ms u64
+//!   version u8 · 0 u8 · n_sections u16 · leader u32 · ts_ms u64 · stored_ms u64
 //!   kind u8 · flags u8 · 0 u16 · len u32 · section                  (n_sections times)
 //! ```
 
@@ -11,10 +11,18 @@ use super::byte_reader::{ByteReader, Malformed};
 use crate::id::NodeId;
 
 /// Size of the header before the first section.
-pub const ENTRY_HEADER_BYTES: usize = 16;
+pub const ENTRY_HEADER_BYTES: usize = 24;
 /// Size of the header of each section.
 pub const SECTION_HEADER_BYTES: usize = 8;
 const VERSION: u8 = 1;
+/// Position of the stored time in the header.
+const STORED_MS_AT: usize = 16;
+
+/// [`EntryData::stored_ms`] of an entry's data, without parsing the rest. 0 if it has no header.
+pub fn stored_ms(data: &[u8]) -> u64 {
+    let bytes = data.get(STORED_MS_AT..).and_then(<[u8]>::first_chunk);
+    bytes.copied().map_or(0, u64::from_le_bytes)
+}
 
 /// Type of a section. The numbers are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,13 +90,14 @@ impl EntryBuilder {
     }
 
     /// Completes the header and returns the entry's data.
-    pub fn finish(mut self, leader: NodeId, ts_ms: u64) -> Bytes {
+    pub fn finish(mut self, leader: NodeId, ts_ms: u64, stored_ms: u64) -> Bytes {
         let (mut header, _) = self.bytes.split_at_mut(ENTRY_HEADER_BYTES);
         header.put_u8(VERSION);
         header.put_u8(0);
         header.put_u16_le(self.n_sections);
         header.put_u32_le(leader.get());
         header.put_u64_le(ts_ms);
+        header.put_u64_le(stored_ms);
         self.bytes.freeze()
     }
 }
@@ -100,6 +109,9 @@ pub struct EntryData {
     pub leader: NodeId,
     /// Cluster time in milliseconds.
     pub ts_ms: u64,
+    /// Wall time of the leader in milliseconds since 1970. Unlike cluster time it is right after
+    /// downtime, but a later entry can have an earlier time.
+    pub stored_ms: u64,
     pub sections: Vec<Section>,
 }
 
@@ -123,7 +135,7 @@ impl EntryData {
         reader.u8()?;
         let n_sections = reader.u16()?;
         let leader = NodeId::new(reader.u32()?);
-        let ts_ms = reader.u64()?;
+        let (ts_ms, stored_ms) = (reader.u64()?, reader.u64()?);
         let mut sections = Vec::with_capacity(usize::from(n_sections).min(64));
         for _ in 0..n_sections {
             let kind =
@@ -136,7 +148,7 @@ impl EntryData {
             sections.push(Section { kind, at, body: reader.bytes(len)? });
         }
         reader.end()?;
-        Ok(Self { leader, ts_ms, sections })
+        Ok(Self { leader, ts_ms, stored_ms, sections })
     }
 }
 
@@ -150,13 +162,15 @@ mod tests {
     fn entry_has_its_golden_bytes() {
         let mut builder = EntryBuilder::with_capacity(0);
         builder.push(SectionKind::Acks, b"abc");
-        let data = builder.finish(NodeId::new(5), 6);
-        let golden = b"\x01\0\x01\0\x05\0\0\0\x06\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\0abc";
+        let data = builder.finish(NodeId::new(5), 6, 7);
+        let golden = b"\x01\0\x01\0\x05\0\0\0\x06\0\0\0\0\0\0\0\
+            \x07\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\0abc";
         assert_eq!(data, &golden[..]);
+        assert_eq!(stored_ms(&data), 7);
         let entry = EntryData::parse(data).unwrap();
-        assert_eq!((entry.leader, entry.ts_ms), (NodeId::new(5), 6));
+        assert_eq!((entry.leader, entry.ts_ms, entry.stored_ms), (NodeId::new(5), 6, 7));
         let body = Bytes::from_static(b"abc");
-        assert_eq!(entry.sections, [Section { kind: SectionKind::Acks, at: 24, body }]);
+        assert_eq!(entry.sections, [Section { kind: SectionKind::Acks, at: 32, body }]);
     }
 
     proptest! {

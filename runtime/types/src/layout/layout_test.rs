@@ -316,7 +316,7 @@ proptest! {
     fn entries_round_trip(
         sections in prop::collection::vec((0_usize..4, content()), 0..6),
         leader in any::<u32>(),
-        ts_ms in any::<u64>(),
+        (ts_ms, stored_ms) in any::<(u64, u64)>(),
         cut in any::<prop::sample::Index>(),
         behind in any::<u8>(),
     ) {
@@ -330,9 +330,10 @@ proptest! {
         for (kind_idx, body) in &sections {
             builder.push(kinds[*kind_idx], body);
         }
-        let data = builder.finish(NodeId::new(leader), ts_ms);
+        let data = builder.finish(NodeId::new(leader), ts_ms, stored_ms);
         let entry = EntryData::parse(data.clone()).unwrap();
         prop_assert_eq!((entry.leader, entry.ts_ms), (NodeId::new(leader), ts_ms));
+        prop_assert_eq!(entry.stored_ms, stored_ms);
         prop_assert_eq!(entry.sections.len(), sections.len());
         for (section, (kind_idx, body)) in entry.sections.iter().zip(&sections) {
             prop_assert_eq!((section.kind, &section.body[..]), (kinds[*kind_idx], &body[..]));

@@ -47,14 +47,14 @@ fn entries() {
         let mut builder = EntryBuilder::with_capacity(256);
         builder.push(*kind, body);
         together.push(*kind, body);
-        let data = builder.finish(NodeId::new(1), 5 + number as u64);
+        let data = builder.finish(NodeId::new(1), 5 + number as u64, 5);
         put("entry", &format!("{number}"), &data);
         if *kind == SectionKind::Command {
             put("command", &format!("{number}"), body);
         }
         all.push(data);
     }
-    let together = together.finish(NodeId::new(1), 5);
+    let together = together.finish(NodeId::new(1), 5, 5);
     put("entry", "together", &together);
     put("apply", "together", &joined(&[&together]));
     let all: Vec<&[u8]> = all.iter().map(|data| data.as_ref()).collect();
