@@ -45,7 +45,7 @@ fn table() -> [(&'static str, AnsweredBy, MethodRouter<Api>); 40] {
         ("/v1/groups/{group}/resume", Leader, post(groups::resume)),
         ("/v1/groups/{group}/retrying", UpToDateNode, get(groups::retrying)),
         ("/v1/groups/{group}/retry", UpToDateNode, post(groups::retry)),
-        ("/v1/groups/{group}/skip", UpToDateNode, post(groups::skip)),
+        ("/v1/groups/{group}/dead-letter", UpToDateNode, post(groups::dead_letter)),
         ("/v1/groups/{group}/dead/{topic}/{offset}", Leader, get(dead_letters::show)),
         ("/v1/groups/{group}/dead/{topic}/{offset}", UpToDateNode, put(dead_letters::edit)),
         ("/v1/dead", UpToDateNode, get(dead_letters::list)),

@@ -20,7 +20,7 @@ const REASONS = {
   fatal: 'fatal error',
   attempts_exhausted: 'all attempts failed',
   undecodable: 'cannot be decoded',
-  skipped: 'skipped by an operator',
+  operator: 'given up by an operator',
   process_died: 'its handler ended the process',
 };
 const SHOWN = 6;

@@ -153,7 +153,7 @@ pub(crate) struct EventFacts {
     pub(crate) settled: Option<usize>,
     pub(crate) is_settled_dead: bool,
     /// Line at which an operator gave it up.
-    pub(crate) skipped: Option<usize>,
+    pub(crate) forced: Option<usize>,
     /// Line that lists it as a dead letter.
     pub(crate) dead_letter: Option<usize>,
     /// Line from which it counts as dead-lettered when no line says so explicitly.
@@ -316,9 +316,9 @@ impl Facts<'_> {
     }
 
     /// The line at which an operator gave up the event.
-    pub(crate) fn skipped_at(&self, handling: &Handling) -> Option<usize> {
+    pub(crate) fn forced_at(&self, handling: &Handling) -> Option<usize> {
         let subscription = self.subscriptions.get(handling.subscription)?;
-        subscription.event_facts.get(handling.place)?.skipped
+        subscription.event_facts.get(handling.place)?.forced
     }
 
     /// Whether a handling's worker or process ended between two lines.

@@ -114,7 +114,7 @@ pub enum HistoryEvent {
         is_dead: bool,
     },
     /// An operator gave up an event for a group. A worker that has it may still handle it.
-    Skipped { group: u32, topic: u32, offset: u64 },
+    ForcedDeadLetter { group: u32, topic: u32, offset: u64 },
     /// A node reported a group's ack floor on a topic.
     Floor {
         node: u32,

@@ -78,7 +78,7 @@ pub(crate) struct Simulation {
     /// Group, topic and offset of all settled events.
     settled: BTreeSet<(u32, u32, u64)>,
     /// Events that the operator has given up. Their handlers may still succeed.
-    pub(crate) skipped: BTreeSet<(u32, u32, u64)>,
+    pub(crate) forced: BTreeSet<(u32, u32, u64)>,
     /// How many processes the handler of each event has crashed.
     pub(crate) deaths: BTreeMap<(GroupId, TopicId, Offset), u32>,
     /// Newest epoch of each group, and its members at that epoch.
@@ -139,7 +139,7 @@ impl Simulation {
             admin: Admin::new(&plan),
             calls: Calls::default(),
             settled: BTreeSet::new(),
-            skipped: BTreeSet::new(),
+            forced: BTreeSet::new(),
             deaths: BTreeMap::new(),
             memberships: BTreeMap::new(),
             n_emitted: 0,

@@ -132,13 +132,13 @@ async fn a_dead_letter_and_its_redrive_emit_different_ids() {
 
 /// The restart of the service ends the session in which the event was copied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_skipped_event_reaches_the_broker_and_can_be_redriven() {
+async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
     let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["wait"]).await;
     let (running, mut calls) = start_payments::<false>(config(&dir, &brokers)).await;
     let (node, id) = (running.handle(), next_call(&mut calls).await);
-    node.skip(&group(), &topic("orders"), Default::default(), "stuck").await.unwrap();
+    node.add_dead_letter(&group(), &topic("orders"), Default::default(), "stuck").await.unwrap();
     wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
     assert_eq!(position(&brokers).await, Offset::Offset(1));
 
@@ -198,9 +198,16 @@ async fn operators_name_events_by_their_position_at_the_broker() {
     assert_eq!(node.retry_now(&group, RetrySelection::These(named.clone())).await, Ok(1));
     assert_eq!(next_call(&mut calls).await, *last_id);
 
-    assert!(node.skip(&group, &orders, EventPosition::new(0, 7), "a local offset").await.is_err());
+    assert!(
+        node.add_dead_letter(&group, &orders, EventPosition::new(0, 7), "a local offset")
+            .await
+            .is_err()
+    );
     for (&position, id) in &ids {
-        assert_eq!(node.skip(&group, &orders, position, "stuck").await.unwrap().event.id, *id);
+        assert_eq!(
+            node.add_dead_letter(&group, &orders, position, "stuck").await.unwrap().event.id,
+            *id
+        );
     }
     let mut after = None;
     for &position in ids.keys() {

@@ -68,7 +68,7 @@ pub(crate) enum Command {
     },
     /// Give one event up: it becomes a dead letter now, also while it is retried or runs. Events of
     /// its key no longer wait for it
-    Skip {
+    DeadLetter {
         /// Name of the group
         group: String,
         /// The event, as TOPIC@OFFSET
@@ -80,7 +80,7 @@ pub(crate) enum Command {
 }
 
 #[derive(Serialize)]
-struct SkipRequest<'a> {
+struct DeadLetterRequest<'a> {
     #[serde(flatten)]
     event: &'a EventRef,
     reason: &'a str,
@@ -147,8 +147,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.one(&sought, |sought| describe_seek(&group, sought))?;
             output.next(&[&format!("tidings group show {group}")]);
         }
-        Command::Skip { group, event, reason } => {
-            skip(&client, output, &group, &event, &reason).await?
+        Command::DeadLetter { group, event, reason } => {
+            dead_letter(&client, output, &group, &event, &reason).await?
         }
         Command::Retrying { group } => list_retrying(&client, output, &group).await?,
         Command::Retry { group, selection: event } => {
@@ -181,15 +181,15 @@ async fn remove(
     Ok(())
 }
 
-async fn skip(
+async fn dead_letter(
     client: &NodeClient,
     output: &Output,
     group: &str,
     event: &EventRef,
     reason: &str,
 ) -> Result<(), CliError> {
-    let path = format!("/v1/groups/{}/skip", segment(group));
-    let body = json!(SkipRequest { event, reason });
+    let path = format!("/v1/groups/{}/dead-letter", segment(group));
+    let body = json!(DeadLetterRequest { event, reason });
     let dead_letter: DeadLetterInfo = client.post(&path, JSON, body.to_string()).await?;
     output.one(&dead_letter, |_| {
         format!("{event} is a dead letter of {group} now; later events of its key go on")

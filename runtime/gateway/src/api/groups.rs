@@ -103,7 +103,7 @@ fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SkipRequest {
+struct DeadLetterRequest {
     topic: TopicName,
     #[serde(default)]
     partition: u32,
@@ -112,14 +112,15 @@ struct SkipRequest {
 }
 
 /// Makes an event a dead letter now.
-pub(crate) async fn skip(
+pub(crate) async fn dead_letter(
     State(api): State<Api>,
     PathParams(name): PathParams<String>,
     request: Request,
 ) -> ApiResult {
     let name = group(name)?;
-    let SkipRequest { topic, partition, offset, reason } = api.read_json(request).await?;
-    ok(&api.handle().skip(&name, &topic, EventPosition::new(partition, offset), &reason).await?)
+    let DeadLetterRequest { topic, partition, offset, reason } = api.read_json(request).await?;
+    let position = EventPosition::new(partition, offset);
+    ok(&api.handle().add_dead_letter(&name, &topic, position, &reason).await?)
 }
 
 #[derive(Serialize)]

@@ -97,7 +97,7 @@ pub struct CancelInfo {
 pub struct DeadLetterInfo {
     pub group: String,
     pub topic: String,
-    /// `fatal`, `attempts_exhausted`, `undecodable`, `skipped` or `process_died`.
+    /// `fatal`, `attempts_exhausted`, `undecodable`, `operator` or `process_died`.
     pub reason: String,
     /// Text of the last error.
     pub message: String,

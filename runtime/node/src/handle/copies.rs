@@ -145,16 +145,16 @@ impl NodeHandle {
 
     /// Before an operator gives up a copy, publishes its dead letter for the broker, as a worker would.
     /// Does nothing for other events.
-    pub(super) async fn send_to_broker(&self, skipped: &DeadLetter) -> Result<(), CommandError> {
-        let &DeadLetter { topic, offset, slot_epoch, reason, attempts, .. } = skipped;
+    pub(super) async fn send_to_broker(&self, forced: &DeadLetter) -> Result<(), CommandError> {
+        let &DeadLetter { topic, offset, slot_epoch, reason, attempts, .. } = forced;
         let target = self.shared.topics.name(topic).and_then(|name| name.dead_letter_topic());
-        let event = only_event(skipped.records.clone().into());
+        let event = only_event(forced.records.clone().into());
         let copied = event.as_ref().and_then(CopiedFrom::of);
         let (Some(target), Some(event), Some(copied)) = (target, event, copied) else {
             return Ok(());
         };
         let target = self.publisher.topic(&target).await?;
-        let given_up = Some(Arc::new(FinalError { reason, message: skipped.message.clone() }));
+        let given_up = Some(Arc::new(FinalError { reason, message: forced.message.clone() }));
         let attempt = attempts + 1;
         let delivery =
             Delivery { topic, offset, slot_epoch, attempt, n_deaths: 0, given_up, event };

@@ -162,7 +162,7 @@ impl NodeHandle {
     ///
     /// # Errors
     /// If the event does not exist or is settled already, or the command fails.
-    pub async fn skip(
+    pub async fn add_dead_letter(
         &self,
         group: &GroupName,
         topic: &TopicName,
@@ -199,7 +199,7 @@ impl NodeHandle {
             topic: topic_id,
             offset,
             slot_epoch: SlotEpoch::ZERO,
-            reason: DeadReason::Skipped,
+            reason: DeadReason::Operator,
             message: cut_message(reason).to_owned(),
             attempts: attempts.unwrap_or_default(),
             records: records.to_vec(),

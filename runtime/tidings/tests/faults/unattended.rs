@@ -36,7 +36,7 @@ impl Handle<Dose> for Stuck {
 /// An operator must be able to give up a retrying event without touching the others: it becomes a
 /// dead letter with the reason, and its key goes on. Settled and unknown events must be refused.
 #[tokio::test(start_paused = true)]
-async fn skipped_event_is_a_dead_letter_and_unblocks_its_key() {
+async fn an_operators_dead_letter_unblocks_its_key() {
     let journal = Journal::default();
     let for_workers = journal.clone();
     let node = TestNode::start(move || Stuck { journal: for_workers.clone() }).await;
@@ -47,24 +47,24 @@ async fn skipped_event_is_a_dead_letter_and_unblocks_its_key() {
     assert_eq!(journal.attempts("ann", 14), [0; 0], "the key is blocked");
 
     let (group, topic) = (GroupName::new("stuck").unwrap(), TopicName::new("doses").unwrap());
-    let skip = async |offset| {
+    let give_up = async |offset| {
         let offset = Offset::new(offset);
-        node.handle().skip(&group, &topic, offset.into(), "customer has left").await
+        node.handle().add_dead_letter(&group, &topic, offset.into(), "customer has left").await
     };
-    let dead_letter = skip(1).await.unwrap();
+    let dead_letter = give_up(1).await.unwrap();
     assert_eq!(
         (dead_letter.reason.as_str(), dead_letter.message.as_str(), dead_letter.event.offset),
-        ("skipped", "customer has left", 1)
+        ("operator", "customer has left", 1)
     );
     node.wait_until_settled("stuck").await;
     assert_eq!(journal.attempts("ann", 14), [1]);
 
     let settled = Refused::Outcome(OutcomeRefused::AlreadySettled);
     for offset in [0, 1] {
-        let refused = skip(offset).await.map(drop);
+        let refused = give_up(offset).await.map(drop);
         assert_eq!(refused, Err(FindError::Command(CommandError::Refused(settled.clone()))));
     }
-    assert!(matches!(skip(7).await, Err(FindError::NotFound { .. })));
+    assert!(matches!(give_up(7).await, Err(FindError::NotFound { .. })));
 }
 
 /// Sums up what it has seen since the process started.

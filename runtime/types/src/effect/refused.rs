@@ -15,7 +15,7 @@ use crate::retry::RetryClass;
 /// Part of [`Refused`]: variants may only be added at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, serde::Serialize, serde::Deserialize)]
 pub enum OutcomeRefused {
-    /// The event was acked, skipped or dead-lettered before.
+    /// The event was acked or dead-lettered before.
     #[error("event is already settled")]
     AlreadySettled,
     /// The reporting worker no longer owns the slot.

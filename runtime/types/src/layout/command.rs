@@ -175,7 +175,7 @@ pub enum DeadReason {
     /// The type is known, but its version or content cannot be decoded.
     Undecodable,
     /// An operator gave the event up.
-    Skipped,
+    Operator,
     /// The process died each time that the event was handled.
     ProcessDied,
 }
@@ -187,7 +187,7 @@ impl DeadReason {
             Self::Fatal => "fatal",
             Self::AttemptsExhausted => "attempts_exhausted",
             Self::Undecodable => "undecodable",
-            Self::Skipped => "skipped",
+            Self::Operator => "operator",
             Self::ProcessDied => "process_died",
         }
     }

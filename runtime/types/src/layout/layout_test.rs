@@ -88,7 +88,7 @@ fn dead_letter() -> impl Strategy<Value = DeadLetter> {
         DeadReason::Fatal,
         DeadReason::AttemptsExhausted,
         DeadReason::Undecodable,
-        DeadReason::Skipped,
+        DeadReason::Operator,
         DeadReason::ProcessDied,
     ];
     let place = (group(), topic(), offset(), slot_epoch());

@@ -24,9 +24,9 @@ impl Builder<'_> {
                 self.interruption(at, Interruption::Removed, Some(*group), *node, None);
             }
             HistoryEvent::Settled { .. } => self.settled(at, seen),
-            HistoryEvent::Skipped { group, topic, offset } => {
+            HistoryEvent::ForcedDeadLetter { group, topic, offset } => {
                 if let Some(event_facts) = self.event_facts(*group, *topic, *offset) {
-                    event_facts.skipped.get_or_insert(at);
+                    event_facts.forced.get_or_insert(at);
                 }
             }
             HistoryEvent::Floor { group, topic, .. } => {

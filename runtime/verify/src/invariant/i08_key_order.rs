@@ -27,7 +27,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let mut busy: BTreeMap<(usize, u64), (usize, usize)> = BTreeMap::new();
     for (idx, handling) in facts.handlings.iter().enumerate() {
         waits_for_predecessor(facts, &mut breaks, handling);
-        let over = handling.over().into_iter().chain(facts.skipped_at(handling)).min();
+        let over = handling.over().into_iter().chain(facts.forced_at(handling)).min();
         let over = over.unwrap_or(usize::MAX);
         let longest = busy.entry((handling.subscription, handling.key)).or_insert((0, idx));
         if handling.line < longest.0 {

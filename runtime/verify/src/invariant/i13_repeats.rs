@@ -82,8 +82,8 @@ fn cause(facts: &Facts<'_>, handling: &Handling, before: &Handling) -> Result<Ca
     let subscription = facts.subscriptions.get(handling.subscription);
     let slot = subscription.and_then(|subscription| subscription.event_facts.get(handling.place));
     // An operator can give up an event that a worker already has.
-    let is_skipped = facts.skipped_at(handling).is_some();
-    let settled = slot.and_then(|slot| slot.settled).filter(|_| !is_skipped);
+    let is_forced = facts.forced_at(handling).is_some();
+    let settled = slot.and_then(|slot| slot.settled).filter(|_| !is_forced);
     if settled.is_some_and(|settled| settled < handling.line) {
         return Err("the log had its outcome");
     }

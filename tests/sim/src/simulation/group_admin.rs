@@ -1,4 +1,4 @@
-//! The operator's commands for groups: pause, resume, retry and skip.
+//! The operator's commands for groups: pause, resume, retry and dead-letter.
 
 use tidings_replica::Replica;
 use tidings_state::RetryingEventView;
@@ -32,8 +32,9 @@ impl Simulation {
                 let Some(replica) = leader.and_then(|at| self.node(at).replica()) else { return };
                 let mut failing = replica.state().failing(group);
                 if self.admin.n_requests().is_multiple_of(3) {
-                    let skipped = failing.next().and_then(|event| skip(replica, group, &event));
-                    let Some(command) = skipped else { return };
+                    let forced =
+                        failing.next().and_then(|event| force_dead_letter(replica, group, &event));
+                    let Some(command) = forced else { return };
                     command
                 } else {
                     let events = failing.map(|event| (event.topic, event.offset));
@@ -43,7 +44,7 @@ impl Simulation {
         };
         if let Command::AddDeadLetter { dead_letter, .. } = &command {
             let DeadLetter { topic, offset, .. } = dead_letter;
-            self.skipped.insert((group.get(), topic.get(), offset.get()));
+            self.forced.insert((group.get(), topic.get(), offset.get()));
         }
         self.admin.request(AdminRequest::Command(command));
     }
@@ -57,8 +58,12 @@ impl Simulation {
     }
 }
 
-/// Gives up an event, like `tidings group skip`.
-fn skip(replica: &Replica, group: GroupId, event: &RetryingEventView) -> Option<Command> {
+/// Gives up an event, like `tidings group dead-letter`.
+fn force_dead_letter(
+    replica: &Replica,
+    group: GroupId,
+    event: &RetryingEventView,
+) -> Option<Command> {
     let &RetryingEventView { topic, offset, attempts, .. } = event;
     let blocks = replica.reader().read(topic, offset, 1).ok()?;
     let event = blocks.first()?.event(offset)?;
@@ -67,7 +72,7 @@ fn skip(replica: &Replica, group: GroupId, event: &RetryingEventView) -> Option<
         topic,
         offset,
         slot_epoch: SlotEpoch::ZERO,
-        reason: DeadReason::Skipped,
+        reason: DeadReason::Operator,
         message: "the operator gives it up".to_owned(),
         attempts,
         records: single_event(topic, &event.as_new()).to_vec(),

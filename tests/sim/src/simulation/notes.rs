@@ -102,7 +102,7 @@ impl Simulation {
         let Some(store) = self.node_mut(at).store_mut() else { return };
         let is_repeated = |offset: &u64| !store.settled.insert((group, topic, *offset));
         let twice: Vec<u64> = offsets.clone().filter(is_repeated).collect();
-        let is_wrong = |offset: &&u64| !self.skipped.contains(&(group, topic, **offset));
+        let is_wrong = |offset: &&u64| !self.forced.contains(&(group, topic, **offset));
         if let Some(offset) = twice.iter().find(is_wrong) {
             self.fail(format!("{id} settles {topic}/{offset} twice for group {group}"));
         }
@@ -110,8 +110,8 @@ impl Simulation {
         let is_new = |offset: &u64| self.settled.insert((group, topic, *offset));
         let new: Vec<u64> = offsets.filter(is_new).collect();
         for &offset in new.iter().filter(|_| is_dead) {
-            if self.skipped.contains(&(group, topic, offset)) {
-                self.record(HistoryEvent::Skipped { group, topic, offset });
+            if self.forced.contains(&(group, topic, offset)) {
+                self.record(HistoryEvent::ForcedDeadLetter { group, topic, offset });
             }
         }
         for run in new.chunk_by(|offset, next| offset + 1 == *next) {

@@ -15,7 +15,7 @@ pub(crate) struct DeadLetterFilterArgs {
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// Only with this reason: fatal, attempts_exhausted, undecodable, skipped or process_died
+    /// Only with this reason: fatal, attempts_exhausted, undecodable, operator or process_died
     #[arg(long)]
     reason: Option<String>,
     /// Only with this text in the last error
