@@ -50,6 +50,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         }),
         policy: Arc::new(move |_| policy),
         bridge: Some(status),
+        kinds: None,
         pausing_topics: Vec::new(),
         source: None,
     }

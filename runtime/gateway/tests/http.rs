@@ -286,6 +286,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
         workers: 2,
         new_handler: Arc::new(move |_| Box::new(Obedient { released: released.clone() })),
         bridge: None,
+        kinds: None,
         pausing_topics: Vec::new(),
         source: None,
         policy: Arc::new(move |_| HandlerPolicy {

@@ -21,7 +21,7 @@ pub use cluster::{
 pub use events::{
     AttemptInfo, CancelInfo, DeadLetterInfo, DeliveryHistoryInfo, DiscardInfo, EventInfo,
     GroupDeliveryInfo, RedriveInfo, RelatedEventInfo, RetryInfo, RetryingEventInfo,
-    ScheduledEventInfo,
+    ScheduledEventInfo, SettledAs,
 };
 pub use services::{ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
 
@@ -82,8 +82,10 @@ pub struct GroupInfo {
     pub lag: u64,
     /// Age of the oldest unsettled event, by its publisher's clock.
     pub oldest_unsettled_ms: u64,
-    /// Settled events, over about 10 s.
+    /// Events that a handler finished or skipped, over about 10 s, as the leader counts them.
     pub handled_per_second: f64,
+    /// The same for events of types without a handler. They are not part of any other figure of handlers.
+    pub ignored_per_second: f64,
     /// Run time of recent successful attempts; `None` if there were none.
     pub handler_ms: Option<HandlerMsInfo>,
     /// Failed events with another attempt to come.

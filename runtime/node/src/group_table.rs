@@ -9,6 +9,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::GroupName;
 
 use crate::recent_durations::RecentDurations;
+use crate::recent_rate::RecentRate;
 
 /// Group names, pauses and attempts, shared by the PubSub actor and API calls.
 #[derive(Debug, Default)]
@@ -57,6 +58,10 @@ pub(crate) fn operator_pause(group: &str) -> String {
 pub(crate) struct AttemptSummary {
     /// Of successful attempts.
     pub(crate) durations: RecentDurations,
+    /// Successful attempts.
+    handled: RecentRate,
+    /// Events of types without a handler. They say nothing about the health of the handlers.
+    ignored: RecentRate,
     /// First attempts that have failed since the last success.
     pub(crate) n_failed: u32,
     /// Wall time of the first of them.
@@ -75,12 +80,19 @@ pub(crate) struct DeliverySummary {
     pub(crate) consecutive_failures: u32,
     /// Run time of recent successful attempts: 50th and 99th percentile.
     pub(crate) duration_us: Option<(u64, u64)>,
+    pub(crate) handled_per_second: f64,
+    pub(crate) ignored_per_second: f64,
 }
 
 impl AttemptSummary {
-    pub(crate) fn succeeded(&mut self, duration: Duration) {
+    pub(crate) fn succeeded(&mut self, duration: Duration, now: Duration) {
         self.durations.add(duration);
+        self.handled.add(now);
         self.n_failed = 0;
+    }
+
+    pub(crate) fn ignored(&mut self, now: Duration) {
+        self.ignored.add(now);
     }
 
     /// Only first attempts count, so that one event that is retried again and again does not make its
@@ -156,7 +168,7 @@ impl GroupTable {
     }
 
     /// Everything that is known of delivery, by the groups' names.
-    pub(crate) fn deliveries(&self) -> BTreeMap<String, DeliverySummary> {
+    pub(crate) fn deliveries(&self, now: Duration) -> BTreeMap<String, DeliverySummary> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner).clone();
         let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let summary = |(id, name): (GroupId, GroupName)| {
@@ -171,6 +183,8 @@ impl GroupTable {
                 reason: pause.map(|pause| pause.reason),
                 consecutive_failures: attempts.n_failed,
                 duration_us: micros(50).zip(micros(99)),
+                handled_per_second: attempts.handled.per_second(now),
+                ignored_per_second: attempts.ignored.per_second(now),
             };
             (summary != DeliverySummary::default()).then(|| (name.to_string(), summary))
         };
@@ -219,7 +233,7 @@ mod tests {
         assert_eq!(attempts.n_failed, 1);
         (0..4).for_each(|_| attempts.failed(1, 200));
         assert_eq!((attempts.n_failed, attempts.failing_since_ms), (5, 100));
-        attempts.succeeded(Duration::from_millis(2));
+        attempts.succeeded(Duration::from_millis(2), Duration::ZERO);
         assert_eq!(attempts.n_failed, 0);
     }
 }

@@ -1,6 +1,7 @@
 //! The last hour: how much was published and handled, and what was left.
 //!
-//! It is computed from samples of the replicated state, so it needs no counters on the event path.
+//! It is computed from samples of the replicated state. Only the leader knows how many events were
+//! handled, because the log does not tell them from ignored ones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,19 +12,18 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::seam::millis;
 
 use crate::api::{HistoryInfo, HistoryTotals};
+use crate::recent_rate::{RATE_WINDOW, round};
 
 /// Interval of the samples that are kept for an hour.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const SAMPLES_MAX: usize = 361;
 /// Samples per value in the history of one topic or group.
 const SAMPLES_PER_DETAIL: usize = 6;
-/// Current rates are averages over this time.
-const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Least time between two samples for current rates.
 const RATE_STEP: Duration = Duration::from_millis(500);
 
 /// How far all topics and groups are at one time.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Sample {
     /// Monotonic time.
     at: Duration,
@@ -32,18 +32,22 @@ pub(crate) struct Sample {
     groups: BTreeMap<GroupId, GroupSample>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 struct GroupSample {
-    /// `None` if later samples cannot be compared with this one.
-    n_settled: Option<u64>,
+    handled_per_second: f64,
     lag: u64,
     n_dead: u64,
 }
 
 impl Sample {
-    pub(crate) fn new(at: Duration, topics: &[TopicView], groups: &[GroupView]) -> Self {
+    pub(crate) fn new(
+        at: Duration,
+        topics: &[TopicView],
+        groups: &[GroupView],
+        handled_per_second: impl Fn(&GroupView) -> f64,
+    ) -> Self {
         let sample = |group: &GroupView| GroupSample {
-            n_settled: Some(n_settled(group)),
+            handled_per_second: handled_per_second(group),
             lag: group.subscriptions.iter().map(|it| it.lag).sum(),
             n_dead: group.n_dead as u64,
         };
@@ -59,39 +63,16 @@ impl Sample {
         rate(self.at, self.end(topic), since.at, since.end(topic))
     }
 
-    /// Events that the group has settled per second since an earlier sample.
-    fn handled(&self, group: GroupId, since: &Self) -> f64 {
-        // A new group can start at the end of a topic, and has handled nothing before.
-        match (self.n_settled(group), since.n_settled(group)) {
-            (Some(now), Some(then)) => rate(self.at, now, since.at, then),
-            _ => 0.0,
-        }
-    }
-
     fn end(&self, topic: TopicId) -> u64 {
         self.ends.get(&topic).copied().unwrap_or_default()
     }
-
-    fn n_settled(&self, group: GroupId) -> Option<u64> {
-        self.groups.get(&group)?.n_settled
-    }
 }
 
-/// Number of events before the group's positions, without those that are not settled.
-pub(crate) fn n_settled(group: &GroupView) -> u64 {
-    group.subscriptions.iter().map(|it| it.end.get() - it.lag).sum()
-}
-
-/// Events per second between two times. 0 for what no longer exists, and after a seek.
+/// Events per second between two times. 0 for what no longer exists.
 fn rate(now: Duration, n_now: u64, then: Duration, n_then: u64) -> f64 {
     let seconds = now.saturating_sub(then).as_secs_f64();
     let n_events = n_now.saturating_sub(n_then);
     if seconds == 0.0 { 0.0 } else { round(n_events as f64 / seconds) }
-}
-
-/// To one digit, because the exact moment of a sample is chance.
-fn round(rate: f64) -> f64 {
-    (rate * 10.0).round() / 10.0
 }
 
 #[derive(Debug, Default)]
@@ -103,15 +84,6 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// The group's position has moved without events being handled.
-    pub(crate) fn moved(&mut self, group: GroupId) {
-        for sample in self.hour.back_mut().into_iter().chain(&mut self.recent) {
-            if let Some(sample) = Arc::make_mut(sample).groups.get_mut(&group) {
-                sample.n_settled = None;
-            }
-        }
-    }
-
     /// Adds a sample, if one is due.
     pub(crate) fn add(&mut self, sample: &Arc<Sample>) {
         let is_due = |samples: &VecDeque<Arc<Sample>>, interval| {
@@ -136,12 +108,6 @@ impl History {
     /// Events published per second to a topic that ends at this offset now.
     pub(crate) fn published(&self, now: Duration, topic: TopicId, end: u64) -> f64 {
         self.recent.front().map_or(0.0, |since| rate(now, end, since.at, since.end(topic)))
-    }
-
-    /// Events settled per second by a group that has settled this number by now.
-    pub(crate) fn handled(&self, now: Duration, group: GroupId, n_settled: u64) -> f64 {
-        let first = self.recent.iter().find_map(|it| Some((it.at, it.n_settled(group)?)));
-        first.map_or(0.0, |(then, n_then)| rate(now, n_settled, then, n_then))
     }
 
     pub(crate) fn info(
@@ -173,7 +139,7 @@ impl History {
         let mut totals = HistoryTotals::default();
         for (since, now) in pairs(&samples) {
             let published = now.ends.keys().map(|&topic| now.published(topic, since));
-            let handled = now.groups.keys().map(|&group| now.handled(group, since));
+            let handled = now.groups.values().map(|group| group.handled_per_second);
             totals.published.push(round(published.sum()));
             totals.handled.push(round(handled.sum()));
             totals.lag.push(now.groups.values().map(|group| group.lag).sum());
@@ -198,7 +164,7 @@ mod tests {
 
     /// 20 events are published each second, and the group handles half of them.
     fn sample(second: u64) -> Arc<Sample> {
-        let group = GroupSample { n_settled: Some(10 * second), lag: 10 * second, n_dead: 1 };
+        let group = GroupSample { handled_per_second: 10.0, lag: 10 * second, n_dead: 1 };
         Arc::new(Sample {
             at: Duration::from_secs(second),
             ends: [(TOPIC, 20 * second)].into(),
@@ -232,22 +198,6 @@ mod tests {
         history.add(&sample(11));
         let now = Duration::from_secs(11);
         assert_eq!(history.published(now, TOPIC, 220), 20.0);
-        assert_eq!(history.handled(now, GROUP, 110), 10.0);
         assert_eq!(history.published(now, TopicId::new(9), 0), 0.0, "an unknown topic");
-    }
-
-    /// A seek over a million events must not look like a million handled ones.
-    #[test]
-    fn a_moved_position_is_no_handled_event() {
-        let mut history = History::default();
-        history.add(&sample(0));
-        history.moved(GROUP);
-        let now = Duration::from_secs(10);
-        assert_eq!(history.handled(now, GROUP, 100), 0.0);
-        history.add(&sample(10));
-        assert_eq!(info(&history).totals.handled, [0.0]);
-        let later = Duration::from_secs(11);
-        assert_eq!(history.handled(later, GROUP, 110), 10.0, "since the seek");
-        assert_eq!(history.handled(later, GroupId::new(3), 1_000_000), 0.0, "a new group");
     }
 }

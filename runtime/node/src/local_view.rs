@@ -54,6 +54,8 @@ pub(crate) struct ServiceSummary {
     pub(crate) workers: u32,
     pub(crate) running: u32,
     pub(crate) restarts: u64,
+    /// The event types that it has a handler for; `None` if it takes all.
+    pub(crate) kinds: Option<Vec<String>>,
 }
 
 impl LocalView {
@@ -74,6 +76,7 @@ impl LocalView {
                     workers: service.n_workers,
                     running: n_running(service),
                     restarts: service.n_restarts,
+                    kinds: service.kinds.clone(),
                 },
             )
         };
@@ -99,7 +102,7 @@ impl LocalView {
             },
             services: shared.registry.all().iter().map(summary).collect(),
             publishers: shared.topics.publishers(),
-            deliveries: shared.groups.deliveries(),
+            deliveries: shared.groups.deliveries(now),
             bridges: shared.bridges.values().map(|bridge| bridge.info(wall_ms)).collect(),
             lagging: lagging.iter().map(ToString::to_string).collect(),
         }

@@ -188,7 +188,8 @@ impl Metrics {
         r.register("group_oldest_unsettled_seconds", text, ages);
         let text = "Time that handlers took with one event";
         r.register("handler_duration_seconds", text, self.handler_seconds.clone());
-        r.register("attempts", "Attempts to handle an event", self.attempts.clone());
+        let text = "Attempts to handle an event; ignored means that its type has no handler";
+        r.register("attempts", text, self.attempts.clone());
         r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());
         let help = "Events that retention deleted before the group handled them";
         r.register("lost_events", help, self.lost_events.clone());

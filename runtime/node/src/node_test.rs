@@ -92,6 +92,7 @@ fn service(journal: &Journal, workers: usize) -> ServiceSpec {
         workers,
         new_handler: Arc::new(move |_| Box::new(Scripted(journal.clone()))),
         bridge: None,
+        kinds: None,
         pausing_topics: Vec::new(),
         source: None,
         policy: Arc::new(move |_| HandlerPolicy {

@@ -82,6 +82,8 @@ pub(crate) struct ServiceStatus {
     pub(crate) n_workers: u32,
     pub(crate) n_restarts: u64,
     pub(crate) strategy: Strategy,
+    /// The event types that it has a handler for; `None` if it takes all.
+    pub(crate) kinds: Option<Vec<String>>,
     /// In start order.
     pub(crate) children: Vec<ChildStatus>,
 }
@@ -90,7 +92,16 @@ impl ServiceStatus {
     /// A service that has not joined its group yet.
     pub(crate) const fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
         let (state, since, reason) = (ServiceState::Starting, now, None);
-        Self { state, since, reason, n_workers, n_restarts: 0, strategy, children: Vec::new() }
+        Self {
+            state,
+            since,
+            reason,
+            n_workers,
+            n_restarts: 0,
+            strategy,
+            kinds: None,
+            children: Vec::new(),
+        }
     }
 
     pub(crate) fn set_state(&mut self, state: ServiceState, now: Duration) {

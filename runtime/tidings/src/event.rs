@@ -26,7 +26,7 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// Wire name of the type, with its version: `user.signed_up.v1`.
     ///
     /// A group that handles only `user.signed_up.v1` dead-letters `user.signed_up.v2` events. It
-    /// skips events of types that it does not handle in any version.
+    /// ignores events of types that it does not handle in any version.
     const KIND: &'static str;
 
     /// Ordering key. Events with equal keys are handled in the order in which they were published.

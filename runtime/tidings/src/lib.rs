@@ -70,7 +70,7 @@
 //! - Events are delivered *at least* once. As the idempotency key for side effects, use
 //!   [`Cx::event_id`](cx::Cx::event_id), which is the same at each attempt.
 //! - An event that cannot be decoded, or has an unknown version of a known type, becomes a dead
-//!   letter. Events of types that the group does not handle are skipped.
+//!   letter. Events of types that the group does not handle are ignored.
 //! - A [`Batch`](batch::Batch) handler takes up to 64 events at once, for sinks that commit once
 //!   per batch.
 //! - A service with [`everywhere`](plan::Plan::everywhere) in its plan receives every event in each

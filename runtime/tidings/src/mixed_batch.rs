@@ -5,7 +5,7 @@
 //! in order:
 //!
 //! ```text
-//!   delivered   ann: in │ ann: out │ bob: in │ cid: skipped │ bob: out
+//!   delivered   ann: in │ ann: out │ bob: in │ cid: ignored │ bob: out
 //!   steps       in: ann, bob   then   out: ann, bob
 //! ```
 //!
@@ -25,7 +25,7 @@ use crate::worker_context::WorkerContext;
 /// A started event of a mixed batch.
 struct StartedEvent<S> {
     delivery: Delivery,
-    /// Index of the handler in the plan, and the handler itself; `None` if the event is skipped.
+    /// Index of the handler in the plan, and the handler itself; `None` if the event is ignored.
     handler: Option<(usize, BatchFn<S>)>,
     result: Option<DeliveryResult>,
 }
@@ -67,8 +67,7 @@ pub(crate) async fn run_mixed_batch<S: Send>(
         }
     }
     let results = started_events.into_iter().map(|started| started.result);
-    events
-        .finish_all(results.map(|result| result.unwrap_or_else(DeliveryResult::unasked)).collect());
+    events.finish_all(results.map(|result| result.unwrap_or(DeliveryResult::Ignored)).collect());
 }
 
 /// Starts the events that can be handled together with the first one.

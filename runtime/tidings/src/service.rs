@@ -125,6 +125,7 @@ where
     Ok(ServiceSpec {
         group: name,
         topics,
+        kinds: Some(plan.handlers.iter().map(|planned| planned.kind.to_owned()).collect()),
         start: plan.start,
         everywhere: plan.everywhere,
         workers: plan.workers,
@@ -249,7 +250,7 @@ impl<S: Service> ServiceHandler<S> {
                     // Nothing has to be done with it.
                     let running = self.worker_context.started(&delivery, events);
                     running.into_iter().for_each(|running| running.end(&DeliveryResult::Done));
-                    events.finish(DeliveryResult::unasked())
+                    events.finish(DeliveryResult::Ignored)
                 }
             };
         }

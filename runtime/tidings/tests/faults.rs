@@ -17,6 +17,9 @@ use tokio::time::{Instant, sleep};
 #[path = "faults/dead_letters.rs"]
 mod dead_letters;
 
+#[path = "faults/ignored.rs"]
+mod ignored;
+
 #[path = "faults/pausing.rs"]
 mod pausing;
 

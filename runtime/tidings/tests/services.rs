@@ -216,9 +216,9 @@ async fn panics_and_hangs_cost_one_attempt() {
 }
 
 /// Events of an unknown version and undecodable events must become dead letters. Events of unknown
-/// types must be skipped. None of them may reach the handler.
+/// types must be ignored. None of them may reach the handler.
 #[tokio::test(start_paused = true)]
-async fn unknown_versions_are_dead_lettered_and_unknown_types_are_skipped() {
+async fn unknown_versions_are_dead_lettered_and_unknown_types_are_ignored() {
     let (node, seen_by) = obedient().await;
     node.publish(AskedNewly { who: "ann".to_owned() }).await;
     node.publish(Forgotten).await;

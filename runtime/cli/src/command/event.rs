@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{count, count_noun};
 use tidings::api::{
-    AttemptInfo, DeliveryHistoryInfo, EventInfo, GroupDeliveryInfo, RelatedEventInfo,
+    AttemptInfo, DeliveryHistoryInfo, EventInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs,
 };
 use tidings_types::offset::EventPosition;
 
@@ -99,67 +99,57 @@ fn status_line(history: &GroupDeliveryInfo) -> String {
     format!("{}: {}{failed}{next}", history.group, word_for(history))
 }
 
-/// In the log skipped events are settled like handled ones; only the attempt shows the difference.
 fn word_for(history: &GroupDeliveryInfo) -> &str {
-    match history.attempt_history.as_slice() {
-        [only] if history.state == "settled" && only.outcome == "skipped" => "skipped",
-        _ => &history.state,
+    match history.settled_as {
+        None => &history.state,
+        Some(SettledAs::Handled) => "handled",
+        Some(SettledAs::Skipped) => "skipped",
+        Some(SettledAs::Ignored) => "ignored (no handler for this type)",
+        Some(SettledAs::ProbablyIgnored) => {
+            "probably ignored (no attempt is remembered, and it has no handler for this type now)"
+        }
+        Some(SettledAs::Unknown) => "settled (it is not known whether a handler finished it)",
     }
 }
 
 pub(crate) fn tell(attempt: &AttemptInfo) -> String {
     let AttemptInfo { at, attempt: number, node, worker, duration_us, outcome, message } = attempt;
     let message = message.as_ref().map(|message| format!(": {message}")).unwrap_or_default();
-    let duration_us = count(*duration_us);
-    format!(
-        "{at}  attempt {number}  {node} worker {worker}  {outcome} in {duration_us} µs{message}"
-    )
+    let duration = match outcome.as_str() {
+        "ignored" => String::new(),
+        _ => format!(" in {} µs", count(*duration_us)),
+    };
+    format!("{at}  attempt {number}  {node} worker {worker}  {outcome}{duration}{message}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn attempt(number: u32, outcome: &str) -> AttemptInfo {
-        AttemptInfo {
-            at: "2026-01-02T03:04:05.678Z".to_owned(),
-            attempt: number,
-            node: "n1".to_owned(),
-            worker: 0,
-            duration_us: 12,
-            outcome: outcome.to_owned(),
-            message: None,
-        }
-    }
-
-    fn history(
-        standing: &str,
-        failed_attempts: u32,
-        attempts: Vec<AttemptInfo>,
-    ) -> GroupDeliveryInfo {
-        let (group, standing) = ("mail".to_owned(), standing.to_owned());
-        GroupDeliveryInfo {
+    fn line(state: &str, settled_as: Option<SettledAs>, failed_attempts: u32) -> String {
+        status_line(&GroupDeliveryInfo {
+            group: "mail".to_owned(),
             service: "mail".to_owned(),
-            error: None,
-            group,
-            state: standing,
+            state: state.to_owned(),
+            settled_as,
             failed_attempts,
+            error: None,
             next_attempt_at: None,
-            attempt_history: attempts,
+            attempt_history: Vec::new(),
             emitted: Vec::new(),
-        }
+        })
     }
 
-    /// A skipped event must not look as if it had been handled.
+    /// An event that no handler finished must not look as if it had been handled.
     #[test]
-    fn what_was_skipped_is_not_called_settled() {
-        let skipped = history("settled", 0, vec![attempt(1, "skipped")]);
-        assert_eq!(status_line(&skipped), "mail: skipped");
-        let done = history("settled", 0, vec![attempt(1, "done")]);
-        assert_eq!(status_line(&done), "mail: settled");
-        let retried = history("settled", 1, vec![attempt(1, "failed"), attempt(2, "skipped")]);
-        assert_eq!(status_line(&retried), "mail: settled, 1 failed attempt");
-        let again = history("redriven", 0, vec![attempt(1, "skipped")]);
-        assert_eq!(status_line(&again), "mail: redriven");
+    fn only_a_handled_event_is_called_handled() {
+        let settled = |how| line("settled", Some(how), 0);
+        assert_eq!(settled(SettledAs::Handled), "mail: handled");
+        assert_eq!(settled(SettledAs::Skipped), "mail: skipped");
+        assert_eq!(settled(SettledAs::Ignored), "mail: ignored (no handler for this type)");
+        for forgotten in [SettledAs::ProbablyIgnored, SettledAs::Unknown] {
+            assert!(!settled(forgotten).contains("handled"), "{}", settled(forgotten));
+        }
+        assert_eq!(line("retrying", None, 1), "mail: retrying, 1 failed attempt");
     }
 }

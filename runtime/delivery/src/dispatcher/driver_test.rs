@@ -1002,7 +1002,7 @@ impl World {
         if group == self.groups[0] && (self.always_emits || self.chance(20)) {
             return DeliveryResult::DoneEmitting(vec![self.mail(group, delivery)]);
         }
-        if self.chance(10) { DeliveryResult::unasked() } else { DeliveryResult::Done }
+        if self.chance(10) { DeliveryResult::Ignored } else { DeliveryResult::Done }
     }
 
     fn mail(&self, group: GroupId, delivery: &Delivery) -> Bytes {
@@ -1094,7 +1094,7 @@ impl World {
             ));
             let is_transaction = matches!(outcome.result, DeliveryResult::DoneEmitting(_));
             if is_transaction
-                || matches!(outcome.result, DeliveryResult::Done | DeliveryResult::Skipped { .. })
+                || matches!(outcome.result, DeliveryResult::Done | DeliveryResult::Ignored)
             {
                 self.n_transactions += usize::from(is_transaction);
                 self.succeeded.insert(seen);

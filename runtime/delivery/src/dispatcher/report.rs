@@ -106,7 +106,7 @@ impl GroupDispatcher {
             now_ms,
         );
         match result {
-            DeliveryResult::Done | DeliveryResult::Skipped { .. } => {
+            DeliveryResult::Done | DeliveryResult::Skipped { .. } | DeliveryResult::Ignored => {
                 outcome_queue.succeed(id, queues, now_ms)
             }
             DeliveryResult::DoneEmitting(emitted) if emitted.is_empty() => {
@@ -162,6 +162,7 @@ const fn attempt_result(result: &DeliveryResult) -> AttemptResult {
         // These say something about the event, or are intended. They do not mean that the handler,
         // or what it needs, is down.
         DeliveryResult::Skipped { .. }
+        | DeliveryResult::Ignored
         | DeliveryResult::Retry { class: FailureClass::RetryIn, .. }
         | DeliveryResult::GiveUp { reason: DeadReason::Fatal, .. }
         | DeliveryResult::DeadLetter {

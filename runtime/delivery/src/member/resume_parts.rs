@@ -19,7 +19,7 @@ fn n_bytes(result: &DeliveryResult) -> usize {
             | DeliveryResult::DeadLetter { message, .. }
             | DeliveryResult::GiveUp { message, .. } => message.len(),
             DeliveryResult::Skipped { reason } => reason.len(),
-            DeliveryResult::Done | DeliveryResult::NotStarted => 0,
+            DeliveryResult::Done | DeliveryResult::Ignored | DeliveryResult::NotStarted => 0,
         }
 }
 

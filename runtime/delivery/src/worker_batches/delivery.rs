@@ -53,11 +53,10 @@ pub enum DeliveryResult {
     ///
     /// Each item is a records section without a producer, one per topic.
     DoneEmitting(Vec<Bytes>),
-    /// There was nothing to do. It counts as a success.
-    Skipped {
-        /// Empty if there is no handler for the event type.
-        reason: String,
-    },
+    /// The handler found that there was nothing to do. It counts as a success.
+    Skipped { reason: String },
+    /// The service has no handler for the type of the event, so none ran. It settles the event.
+    Ignored,
     /// The attempt failed, and the event is retried.
     Retry {
         /// Back-off before the next attempt.
@@ -79,14 +78,9 @@ pub enum DeliveryResult {
 }
 
 impl DeliveryResult {
-    /// The result if there is no handler for the event type.
-    pub const fn unasked() -> Self {
-        Self::Skipped { reason: String::new() }
-    }
-
     /// Whether it settles the event without a dead letter.
     pub const fn is_success(&self) -> bool {
-        matches!(self, Self::Done | Self::DoneEmitting(_) | Self::Skipped { .. })
+        matches!(self, Self::Done | Self::DoneEmitting(_) | Self::Skipped { .. } | Self::Ignored)
     }
 }
 

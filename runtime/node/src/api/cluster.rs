@@ -126,7 +126,7 @@ pub struct HistoryInfo {
 pub struct HistoryTotals {
     /// Events per second.
     pub published: Vec<f64>,
-    /// Settled events per second.
+    /// Events per second that handlers finished or skipped.
     pub handled: Vec<f64>,
     pub lag: Vec<u64>,
     pub dead_letters: Vec<u64>,

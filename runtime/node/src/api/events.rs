@@ -199,6 +199,9 @@ pub struct GroupDeliveryInfo {
     pub service: String,
     /// `pending`, `retrying`, `paused`, `settled`, `dead`, `redriven` or `not_subscribed`.
     pub state: String,
+    /// How a `settled` event was settled; `None` in other states.
+    #[serde(default)]
+    pub settled_as: Option<SettledAs>,
     /// As recorded in the log.
     pub failed_attempts: u32,
     /// Error text of a dead letter.
@@ -211,6 +214,23 @@ pub struct GroupDeliveryInfo {
     /// The events that its handler emitted.
     #[serde(default)]
     pub emitted: Vec<RelatedEventInfo>,
+}
+
+/// How a group settled an event. The log only records that it did; the rest comes from the attempts
+/// that the leader remembers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SettledAs {
+    /// A handler finished it.
+    Handled,
+    /// A handler ran and chose to skip it.
+    Skipped,
+    /// The group had no handler for its type.
+    Ignored,
+    /// No attempt is remembered, and the program that runs the group now has no handler for its type.
+    ProbablyIgnored,
+    /// No successful attempt is remembered. It may also have been discarded, or passed by a seek.
+    Unknown,
 }
 
 /// One attempt, as this process remembers it.
@@ -227,7 +247,7 @@ pub struct AttemptInfo {
     pub worker: u32,
     /// Run time of the handler, in microseconds.
     pub duration_us: u64,
-    /// `done`, `skipped`, `failed` or `dead`.
+    /// `done`, `skipped`, `ignored`, `failed` or `dead`.
     pub outcome: String,
     /// Text of the error.
     pub message: Option<String>,

@@ -17,7 +17,9 @@ use tidings_types::name::{TopicName, service_of};
 use tidings_types::offset::Offset;
 use tracing::warn;
 
-use crate::api::{AttemptInfo, DeliveryHistoryInfo, EventInfo, GroupDeliveryInfo, time_text};
+use crate::api::{
+    AttemptInfo, DeliveryHistoryInfo, EventInfo, GroupDeliveryInfo, SettledAs, time_text,
+};
 use crate::error::{CallError, FindError, ReadError};
 use crate::handle::NodeHandle;
 use crate::recent_attempts::AttemptRecord;
@@ -34,8 +36,9 @@ const COPY_SEARCH_MAX: Duration = Duration::from_millis(500);
 /// Suspects that are logged after the death of a process.
 const SUSPECTS_LOGGED_MAX: usize = 100;
 
-const NOTE: &str = "state and failed attempts come from the log; single attempts come from this \
-    process, which keeps the newest 100,000 of all events since its start";
+const NOTE: &str = "state and failed attempts come from the log; single attempts, and whether an \
+    event was handled, skipped or ignored, come from the leader, which keeps the newest 100,000 \
+    attempts since its start";
 
 /// The retained events of one topic.
 #[derive(Clone, Copy)]
@@ -82,6 +85,7 @@ impl NodeHandle {
                 found = copy;
             }
         }
+        self.mark_probably_ignored(found.event.kind(), &mut groups).await?;
         let mut caused_by = None;
         if with_related {
             caused_by = self.cause_of(&found.event).await?;
@@ -97,6 +101,26 @@ impl NodeHandle {
             groups,
             note: NOTE.to_owned(),
         })
+    }
+
+    /// Where no attempt is remembered, the handlers that a group has now are the best evidence.
+    async fn mark_probably_ignored(
+        &self,
+        kind: &str,
+        groups: &mut [GroupDeliveryInfo],
+    ) -> Result<(), CallError> {
+        let is_forgotten = |group: &GroupDeliveryInfo| {
+            group.settled_as == Some(SettledAs::Unknown) && group.attempt_history.is_empty()
+        };
+        if groups.iter().any(is_forgotten) {
+            let view = self.cluster_view().await?;
+            for group in
+                groups.iter_mut().filter(|it| is_forgotten(it) && view.ignores(&it.group, kind))
+            {
+                group.settled_as = Some(SettledAs::ProbablyIgnored);
+            }
+        }
+        Ok(())
     }
 
     /// If a broker stores the event: the newest local copy of each group that has one.
@@ -285,12 +309,23 @@ impl NodeHandle {
             service: service_of(&group).0.to_owned(),
             group,
             state,
+            settled_as: matches!(event_state, EventState::Acked).then(|| settled_as(&attempts)),
             failed_attempts,
             next_attempt_at,
             attempt_history: attempts,
             error: None,
             emitted: Vec::new(),
         }
+    }
+}
+
+/// An event that was delivered several times is handled if any of its attempts handled it.
+fn settled_as(attempts: &[AttemptInfo]) -> SettledAs {
+    match attempts.last().map(|attempt| attempt.outcome.as_str()) {
+        _ if attempts.iter().any(|attempt| attempt.outcome == "done") => SettledAs::Handled,
+        Some("skipped") => SettledAs::Skipped,
+        Some("ignored") => SettledAs::Ignored,
+        _ => SettledAs::Unknown,
     }
 }
 

@@ -135,7 +135,6 @@ impl NodeHandle {
             node: node.map(str::to_owned),
             members: group.members.iter().map(|(node, _)| node.to_string()).collect(),
             lag: sum(|subscription| subscription.lag),
-            handled_per_second: self.handled_per_second(group),
             retrying: sum(|subscription| subscription.n_failed as u64),
             paused_events: sum(|subscription| subscription.n_paused as u64),
             dead_letters: group.n_dead as u64,
@@ -163,6 +162,8 @@ impl NodeHandle {
         let ms = |micros: u64| micros as f64 / 1_000.0;
         let handler_ms = |(p50, p99)| HandlerMsInfo { p50: ms(p50), p99: ms(p99) };
         info.handler_ms = delivery.duration_us.map(handler_ms);
+        info.handled_per_second = delivery.handled_per_second;
+        info.ignored_per_second = delivery.ignored_per_second;
         info.consecutive_failures = delivery.consecutive_failures;
         // Without an event to deliver, an automatic pause has no effect.
         let has_events = 0 < info.lag || 0 < info.redriven;

@@ -14,7 +14,7 @@ use crate::error::CallError;
 use crate::handle::NodeHandle;
 use crate::handle::bridges::merge;
 use crate::handle::views::ClusterView;
-use crate::history::{SAMPLE_INTERVAL, Sample, n_settled};
+use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::problems::problems;
 
 /// How often a node looks for problems while nobody asks.
@@ -28,7 +28,7 @@ impl NodeHandle {
     /// If the node has stopped or does not answer.
     pub async fn overview(&self) -> Result<OverviewInfo, CallError> {
         let view = self.cluster_view().await?;
-        let (topics, groups) = self.sample().await?;
+        let (topics, groups) = self.sample(&view).await?;
         let topics = self.topic_infos(topics, &groups, &view);
         let (nodes, groups) = (view.nodes(), self.group_infos(groups, &view).await?);
         let bridges = merge(view.bridges(), &groups);
@@ -44,7 +44,7 @@ impl NodeHandle {
     /// If the node has stopped or does not answer.
     pub async fn topics(&self) -> Result<Vec<TopicInfo>, CallError> {
         let view = self.cluster_view().await?;
-        let (topics, groups) = self.sample().await?;
+        let (topics, groups) = self.sample(&view).await?;
         Ok(self.topic_infos(topics, &groups, &view))
     }
 
@@ -77,19 +77,27 @@ impl NodeHandle {
     /// Records the history until the node stops.
     pub(crate) async fn record_history(self) {
         // An overloaded node does not answer in time, and misses a sample.
-        while !matches!(self.sample().await, Err(CallError::Stopped)) {
+        while !matches!(self.sample_cluster().await, Err(CallError::Stopped)) {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 
+    async fn sample_cluster(&self) -> Result<(), CallError> {
+        self.sample(&self.cluster_view().await?).await.map(drop)
+    }
+
     /// Reads all topics and groups, and notes in the history how far they are.
-    async fn sample(&self) -> Result<(Vec<TopicView>, Vec<GroupView>), CallError> {
+    async fn sample(
+        &self,
+        view: &ClusterView,
+    ) -> Result<(Vec<TopicView>, Vec<GroupView>), CallError> {
         let query = |core: &tidings_replica::Replica| {
             let state = core.state();
             (state.topics().collect::<Vec<_>>(), state.groups().collect::<Vec<_>>())
         };
         let (topics, groups) = self.inspect(query).await?;
-        let sample = Sample::new(self.shared.clock.now(), &topics, &groups);
+        let handled = |group: &GroupView| view.delivery(group.name.as_str()).handled_per_second;
+        let sample = Sample::new(self.shared.clock.now(), &topics, &groups, handled);
         self.shared.lock_history().add(&Arc::new(sample));
         Ok((topics, groups))
     }
@@ -143,10 +151,5 @@ impl NodeHandle {
         let hidden =
             |topic: &TopicView| topic.name.copied().is_some() || dead.contains(&topic.name);
         topics.into_iter().filter(|topic| !hidden(topic)).map(info).collect()
-    }
-
-    pub(super) fn handled_per_second(&self, group: &GroupView) -> f64 {
-        let now = self.shared.clock.now();
-        self.shared.lock_history().handled(now, group.id, n_settled(group))
     }
 }

@@ -160,6 +160,15 @@ impl ClusterView {
         leader.and_then(|view| view.deliveries.get(group)).cloned().unwrap_or_default()
     }
 
+    /// Whether nodes run the group, and none of them has a handler for this event type.
+    pub(super) fn ignores(&self, group: &str, kind: &str) -> bool {
+        let mut services = self.0.iter().filter_map(|view| view.services.get(group)).peekable();
+        let lacks_handler = |service: &ServiceSummary| {
+            service.kinds.as_ref().is_some_and(|kinds| kinds.iter().all(|known| known != kind))
+        };
+        services.peek().is_some() && services.all(lacks_handler)
+    }
+
     /// Adds the workers of a group on all nodes, and the state that follows from them.
     pub(super) fn add_workers<'a>(&'a self, info: &mut GroupInfo) {
         let of_node = |view: &'a LocalView| Some((view, view.services.get(&info.name)?));

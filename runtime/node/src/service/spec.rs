@@ -70,6 +70,8 @@ pub struct ServiceSpec {
     pub group: GroupName,
     /// Subscribed topics.
     pub topics: Vec<TopicName>,
+    /// The event types that it has a handler for. `None` if it takes all, as a bridge does.
+    pub kinds: Option<Vec<String>>,
     /// Start position on topics without a subscription.
     pub start: GroupStart,
     /// Whether each process has its own group and receives every event.
@@ -102,6 +104,7 @@ impl ServiceSpec {
         Self {
             group: name,
             topics: Vec::new(),
+            kinds: None,
             start: GroupStart::Earliest,
             everywhere: false,
             workers: 0,

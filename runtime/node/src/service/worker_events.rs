@@ -225,7 +225,9 @@ impl WorkerEvents {
             if is_alone && !self.parts.try_start(&next) {
                 let settled = match next.given_up {
                     Some(_) => DeliveryResult::Reacted(Vec::new()),
-                    None => DeliveryResult::unasked(),
+                    None => DeliveryResult::Skipped {
+                        reason: "this process has lost its partition".to_owned(),
+                    },
                 };
                 inbox.with_batches(|batches| batches.finish(settled, now));
             } else if self.is_taken(&next) {

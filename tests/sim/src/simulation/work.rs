@@ -304,7 +304,8 @@ impl Simulation {
             }
             DeliveryResult::Done
             | DeliveryResult::DoneEmitting(_)
-            | DeliveryResult::Skipped { .. } => HandlerOutcome::Done,
+            | DeliveryResult::Skipped { .. }
+            | DeliveryResult::Ignored => HandlerOutcome::Done,
             DeliveryResult::NotStarted | DeliveryResult::Reacted(_) => HandlerOutcome::Lost,
         };
         self.stats.failures += u64::from(outcome != HandlerOutcome::Done);
