@@ -25,6 +25,9 @@ macro_rules! passed {
     };
 }
 
+#[path = "dashboard/truth.rs"]
+mod truth;
+
 /// One test after the other, because they measure times.
 static TURN: Mutex<()> = Mutex::new(());
 
@@ -67,9 +70,9 @@ struct Demo {
 }
 
 impl Demo {
-    fn start() -> Self {
+    fn start(options: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("the system has room for temporary files");
-        let mut demo = tidings(dir.path(), &["demo", "--port", "0"]);
+        let mut demo = tidings(dir.path(), &[&["demo", "--port", "0"], options].concat());
         let demo = demo.stdout(Stdio::null()).stderr(Stdio::piped());
         let mut process = demo.spawn().expect("the binary was built for this test");
         let mut lines = BufReader::new(process.stderr.take().expect("it is piped")).lines();
@@ -142,7 +145,7 @@ fn pictures_of_the_readme(browser: &mut Browser, demo: &Demo) {
 fn one_node_can_be_understood_and_operated() {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(mut browser) = browser() else { return };
-    let demo = Demo::start();
+    let demo = Demo::start(&[]);
     demo.run(&["status", "--until-healthy"]);
 
     shows_health(&mut browser, &demo);

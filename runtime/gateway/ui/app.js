@@ -6,6 +6,7 @@ import { closeDialog, openDialog, overlay } from './dialogs.js';
 import { h, render } from './dom.js';
 import { eventPage } from './event-page.js';
 import { age, short, sum } from './format.js';
+import { keyPage } from './key-page.js';
 import { animate } from './map-motion.js';
 import { mapPage } from './map-page.js';
 import { map } from './map-view.js';
@@ -49,6 +50,8 @@ function page() {
       return eventPage(rest[0]);
     case 'at':
       return eventPage(...rest);
+    case 'keys':
+      return rest[0] ? keyPage(rest[0]) : topicsPage();
     case 'dead':
       return deadLettersPage(...rest);
     case 'cluster':
@@ -89,7 +92,7 @@ function frame() {
   const isLost = state.link === 'lost';
   const dead = sum(state.tick?.groups ?? [], (group) => group.dead_letters);
   const isCurrent = ({ hash }) =>
-    hash === `#/${first}` || (hash === '#/topics' && ['events', 'at'].includes(first));
+    hash === `#/${first}` || (hash === '#/topics' && ['events', 'at', 'keys'].includes(first));
   const tab = (it) =>
     h(
       'a',
@@ -253,7 +256,7 @@ function step(by) {
 
 function levelAbove() {
   const [first, second] = route();
-  if (first === 'events' || first === 'at') return '#/topics';
+  if (['events', 'at', 'keys'].includes(first)) return '#/topics';
   return second ? `#/${first}` : '#/';
 }
 

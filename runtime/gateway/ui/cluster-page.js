@@ -4,10 +4,12 @@ import { openDrain, openReplace } from './dialogs.js';
 import { h } from './dom.js';
 import { age, bytes, clock, count, duration, since } from './format.js';
 import { workersView } from './map-view.js';
+import { linkOf, problemView, toneOf } from './problems.js';
 import { get, services, state } from './store.js';
 
 export function clusterPage() {
   const { nodes } = state.tick;
+  const problems = state.tick.problems.filter((problem) => linkOf(problem) === '#/cluster');
   const incidents = get('/v1/incidents', 3000).value ?? [];
   const up = nodes.filter((node) => node.state === 'up').length;
   return h(
@@ -17,6 +19,10 @@ export function clusterPage() {
       'div.title',
       h('h1', 'Cluster'),
       h('span.soft', nodes.length > 1 ? `${up} of ${nodes.length} nodes are up` : 'one node'),
+    ),
+    h(
+      'div',
+      problems.map((problem) => problemView(problem)),
     ),
     h(
       'div.nodes',
@@ -103,6 +109,8 @@ export function clusterPage() {
 
 function nodeView(node, hasOthers) {
   const isUp = node.state === 'up';
+  const worst = state.tick.problems.find((problem) => problem.node === node.name);
+  const tone = worst ? toneOf(worst) : '';
   const facts = isUp
     ? [
         ['Uptime', age(node.uptime_ms)],
@@ -126,7 +134,7 @@ function nodeView(node, hasOthers) {
       ];
   return h(
     'section.node',
-    { key: node.name, class: isUp ? '' : 'bad' },
+    { key: node.name, class: isUp ? tone : 'bad' },
     h(
       'header',
       h('b', node.name),

@@ -2,18 +2,9 @@
 
 import { h } from './dom.js';
 import { openDiscard, openRedrive, run } from './dialogs.js';
-import {
-  command,
-  count,
-  eventLink,
-  number,
-  offsetOf,
-  parseJson,
-  position,
-  quote,
-  since,
-  summary,
-} from './format.js';
+import { command, count, eventLink, number, offsetOf, position, quote, since } from './format.js';
+import { JsonText } from './json.js';
+import { hasJson, PayloadDraft, payloadLine, summary } from './payload.js';
 import { get, request, update } from './store.js';
 
 const REASONS = {
@@ -25,7 +16,7 @@ const REASONS = {
 };
 const SHOWN = 6;
 /** After a redrive nothing is chosen, so that a second click does not redrive another one. */
-const draft = { path: '', text: '', isDone: false };
+const editor = { path: '', data: null, draft: null, isDone: false };
 
 export function deadLettersPage(group, topic, offset) {
   const { value } = get('/v1/dead', 1500);
@@ -52,8 +43,8 @@ export function deadLettersPage(group, topic, offset) {
     (letter) =>
       letter.group === group && letter.topic === topic && offsetOf(letter.event) === offset,
   );
-  if (topic) draft.isDone = false;
-  const chosen = named ?? (innerWidth > 900 && !topic && !draft.isDone ? classes[0][0] : null);
+  if (topic) editor.isDone = false;
+  const chosen = named ?? (innerWidth > 900 && !topic && !editor.isDone ? classes[0][0] : null);
   return h(
     'div',
     { key: 'dead letters' },
@@ -115,7 +106,7 @@ function classView(list, chosen) {
               'a',
               { href: linkTo(letter), 'aria-current': letter === chosen ? 'true' : null },
               h('span.code', position(letter.topic, letter.event)),
-              h('span.soft.cut', summary(letter.event.data)),
+              h('span.soft.cut.payload', summary(letter.event)),
               h('span.soft', since(letter.dead_at)),
             ),
           ),
@@ -130,20 +121,22 @@ const linkTo = ({ group, topic, event }) => `#/dead/${group}/${topic}/${offsetOf
 function letterView(letter) {
   const { group, topic, event, message, attempts, original, reason } = letter;
   const path = `/v1/groups/${group}/dead/${topic}/${offsetOf(event)}`;
-  const stored = event.data === null ? event.data_base64 : JSON.stringify(event.data, null, 2);
-  if (draft.path !== path) Object.assign(draft, { path, text: stored });
-  const isJson = event.data !== null;
-  const { data, error } = isJson ? parseJson(draft.text) : {};
-  const isEdited = isJson && draft.text !== stored;
+  const isJson = hasJson(event);
+  // Somebody else may have replaced the payload. What is being typed here is kept.
+  if (editor.path !== path || (editor.data !== event.data && !editor.draft.isEdited))
+    Object.assign(editor, { path, data: event.data, draft: new PayloadDraft(event.data) });
+  const { draft } = editor;
+  const { error, isEdited } = draft;
+  const text = isJson ? draft.text : event.data_base64;
   const one = { events: [{ topic, partition: event.partition, offset: event.offset }] };
   const where = position(topic, event);
   const failsAgain = !isEdited && !original && ['fatal', 'undecodable'].includes(reason);
   const redrive = () =>
     run(
       async () => {
-        if (isEdited) await request('PUT', path, { data });
+        if (isEdited) await request('PUT', path, { data: new JsonText(draft.payload) });
         const result = await request('POST', `/v1/groups/${group}/dead/redrive`, one);
-        Object.assign(draft, { path: '', isDone: true });
+        Object.assign(editor, { path: '', isDone: true });
         location.hash = '#/dead';
         return result;
       },
@@ -154,9 +147,7 @@ function letterView(letter) {
     update();
   };
   const commands = [
-    isEdited
-      ? `tidings dead edit ${group} ${where} ${error ? '…' : quote(JSON.stringify(data))}`
-      : null,
+    isEdited ? `tidings dead edit ${group} ${where} ${error ? '…' : quote(draft.payload)}` : null,
     `tidings dead redrive ${group} ${where}`,
   ];
   return h(
@@ -169,8 +160,8 @@ function letterView(letter) {
       `Dead letter of ${group} for ${since(letter.dead_at)}, after ${count(attempts, 'attempt')}.`,
     ),
     h('textarea', {
-      value: draft.text,
-      rows: Math.min(16, draft.text.split('\n').length + 1),
+      value: text,
+      rows: Math.min(16, text.split('\n').length + 1),
       spellcheck: 'false',
       readonly: !isJson,
       'aria-label': 'Payload',
@@ -180,7 +171,7 @@ function letterView(letter) {
     error
       ? h('p.bad', `Not valid JSON: ${error}`)
       : original
-        ? h('p.soft', 'Edited. As published: ', h('span.code', JSON.stringify(original.data)))
+        ? h('p.soft', 'Edited. As published: ', h('span.code.as-sent', payloadLine(original)))
         : null,
     failsAgain
       ? h('p.soft', 'It will fail again unless you change the payload or the handler.')
@@ -197,7 +188,7 @@ function letterView(letter) {
             'button.button',
             {
               onclick: () => {
-                draft.text = stored;
+                draft.text = draft.initial;
                 update();
               },
             },

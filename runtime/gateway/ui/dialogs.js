@@ -1,7 +1,9 @@
 // Commands and their dialogs. Each dialog shows the command that does the same.
 
 import { h } from './dom.js';
-import { command, count, eventLink, parseJson, position, quote } from './format.js';
+import { command, count, eventLink, position, quote } from './format.js';
+import { JsonText, stringify } from './json.js';
+import { hasJson, PayloadDraft } from './payload.js';
 import { refresh, request, state, topicNamed, update } from './store.js';
 
 /** The open dialog as a function that describes it, and the last message. */
@@ -205,13 +207,16 @@ export function openDiscard(group, selection) {
 export function openSeek(group) {
   const form = { topic: group.subscriptions[0].topic, to: '10m', effect: null };
   const path = `/v1/groups/${group.name}/seek`;
-  const body = () => ({ topic: form.topic, to: /^\d+$/.test(form.to) ? Number(form.to) : form.to });
+  const body = () => ({
+    topic: form.topic,
+    to: /^\d+$/.test(form.to) ? new JsonText(String(BigInt(form.to))) : form.to,
+  });
   const check = async () => {
-    const asked = JSON.stringify(body());
+    const asked = stringify(body());
     const effect = await request('POST', path, { ...body(), dry_run: true }).catch((problem) => ({
       problem,
     }));
-    if (asked === JSON.stringify(body())) form.effect = effect;
+    if (asked === stringify(body())) form.effect = effect;
     update();
   };
   const set = (name) => (event) => {
@@ -275,12 +280,15 @@ export async function openPublish(
     end > 0
       ? await request('GET', `/v1/topics/${name}/events?before=${end}&limit=1`).catch(() => null)
       : null;
-  const last = page?.events[0] ?? { type: 'user.signed_up.v1', data: { email: 'ada@example.org' } };
-  const form = {
-    topic: name,
-    type: last.type,
-    key: last.key ?? '',
-    text: JSON.stringify(last.data, null, 2),
+  const last = page?.events[0] ?? {
+    type: 'user.signed_up.v1',
+    data: '{"email":"ada@example.org"}',
+  };
+  const form = { topic: name, type: last.type, key: last.key ?? '' };
+  const draft = new PayloadDraft(hasJson(last) ? last.data : '{}');
+  const edit = (event) => {
+    draft.text = event.target.value;
+    update();
   };
   const set = (field) => (event) => {
     form[field] = event.target.value;
@@ -289,7 +297,7 @@ export async function openPublish(
   const publish = async () => {
     const event = {
       type: form.type,
-      data: parseJson(form.text).data,
+      data: new JsonText(draft.payload),
       ...(form.key ? { key: form.key } : {}),
     };
     const stored = await request('POST', `/v1/topics/${form.topic}/events`, event);
@@ -300,7 +308,7 @@ export async function openPublish(
     run(publish, (stored) => `Stored as ${position(stored.topic, stored)}.`),
   );
   openDialog(() => {
-    const { data, error } = parseJson(form.text);
+    const { error } = draft;
     const key = form.key ? ` --key ${quote(form.key)}` : '';
     return h(
       'form',
@@ -317,18 +325,18 @@ export async function openPublish(
         ),
       ),
       h('textarea', {
-        value: form.text,
+        value: draft.text,
         rows: 8,
         spellcheck: 'false',
         'aria-label': 'Payload',
         class: error ? 'bad' : '',
-        oninput: set('text'),
+        oninput: edit,
       }),
       error ? h('p.bad', `Not valid JSON: ${error}`) : null,
       h(
         'code.command',
         command(
-          `tidings publish ${form.topic} ${error ? '…' : quote(JSON.stringify(data))} --type ${form.type}${key}`,
+          `tidings publish ${form.topic} ${error ? '…' : quote(draft.payload)} --type ${quote(form.type)}${key}`,
         ),
       ),
       buttons('Publish', { isDisabled: Boolean(error) }),

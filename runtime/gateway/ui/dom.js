@@ -6,8 +6,7 @@
  */
 export function h(selector, ...rest) {
   const [tag, ...classes] = selector.split('.');
-  const hasProps =
-    rest[0] !== null && typeof rest[0] === 'object' && !Array.isArray(rest[0]) && !rest[0].tag;
+  const hasProps = rest[0]?.constructor === Object && !rest[0].tag;
   const { key, ...props } = hasProps ? rest.shift() : {};
   const className = [...classes, props.class].filter(Boolean).join(' ');
   if (className) props.class = className;

@@ -1,8 +1,10 @@
 // One event: what did each service do with it, and which events followed?
 
 import { h } from './dom.js';
-import { clock, duration, eventLink, position, since, until } from './format.js';
-import { STATES } from './map-page.js';
+import { clock, duration, eventLink, keyLink, position, since, until } from './format.js';
+import { keyPage } from './key-page.js';
+import { payloadBlock } from './payload.js';
+import { byAttention, durationOrResult, resultOf } from './results.js';
 import { colour, get, state } from './store.js';
 
 const DEPTH_MAX = 6;
@@ -14,7 +16,9 @@ export function eventPage(idOrTopic, offset) {
   const page =
     offset === undefined ? null : get(`/v1/topics/${idOrTopic}/events?from=${offset}&limit=1`);
   const id = page ? page.value?.events[0]?.id : idOrTopic;
-  const { value: history, error } = id ? get(`/v1/events/${encodeURIComponent(id)}`, 1000) : page;
+  const { value: history, error } = id ? historyOf(id) : page;
+  // Ids and keys look alike.
+  if (!page && error?.status === 404) return keyPage(id, error.detail);
   if (error || page?.value?.events.length === 0) {
     return h(
       'div.empty',
@@ -60,37 +64,52 @@ export function eventPage(idOrTopic, offset) {
           'dl.pairs',
           pair('Offset', h('a.code', { href: `#/topics/${topic}` }, position(topic, event))),
           pair('Published', `${clock(event.time, true)}, ${since(event.time)} ago${publisher}`),
-          pair('Key', event.key ? h('span.code', event.key) : 'none, so it is not ordered'),
+          pair(
+            'Key',
+            event.key
+              ? h('a.code.as-sent', { href: keyLink(event.key) }, h('u', event.key))
+              : 'none, so it is not ordered',
+          ),
           pair('Id', h('span.code', event.id)),
-          (event.headers ?? []).map(([name, value]) => pair(name, h('span.code', value))),
+          (event.headers ?? []).map(([name, value]) => pair(name, h('span.code.as-sent', value))),
         ),
-        h(
-          'pre.data',
-          event.data === null ? event.data_base64 : JSON.stringify(event.data, null, 2),
-        ),
+        h('pre.data', payloadBlock(event)),
         h('p.soft.small', history.note[0].toUpperCase() + history.note.slice(1), '.'),
       ),
     ),
   );
 }
 
-const pair = (name, value) => [h('dt', { key: `${name}:` }, name), h('dd', { key: name }, value)];
+/** The search for an id that does not exist is expensive, so it is repeated seldom. */
+function historyOf(id) {
+  const path = `/v1/events/${encodeURIComponent(id)}`;
+  return get(path, get(path).error?.status === 404 ? 15e3 : 1000);
+}
 
-const toneOf = (groups) =>
-  groups.some((group) => group.state === 'dead')
-    ? 'bad'
-    : groups.some((group) => group.state !== 'settled')
-      ? 'warn'
-      : 'good';
+const pair = (name, value) => [h('dt', name), h('dd', value)];
 
+/** Green only if a handler has finished the event, and the results of all other groups are known. */
+function toneOf(groups) {
+  const has = (name) => groups.some((group) => resultOf(group).name === name);
+  if (has('dead')) return 'bad';
+  if (groups.some((group) => group.state !== 'settled')) return 'warn';
+  return has('handled') && !has('unknown') ? 'good' : 'soft';
+}
+
+/** For example "retrying in mail; ignored by billing and tracking; handled by dispatch". */
 function resultText(groups) {
   if (!groups.length) return 'stored; no service subscribes to it';
-  const open = groups.filter((group) => group.state !== 'settled');
-  if (!open.length)
-    return `handled by ${groups.length === 1 ? groups[0].group : `all ${groups.length} groups`}`;
-  return [...Map.groupBy(open, (group) => STATES[group.state])]
-    .map(([text, of]) => `${text} in ${of.map((group) => group.group).join(' and ')}`)
-    .join(', ');
+  const names = new Intl.ListFormat('en-GB');
+  const describe = (alike) => {
+    const areAll = alike.length === groups.length && groups.length > 1;
+    const who = areAll
+      ? `all ${groups.length} groups`
+      : names.format(alike.map((group) => group.group));
+    const { name, text } = resultOf(alike[0]);
+    return `${text} ${alike[0].state === 'settled' ? 'by' : 'in'} ${who}${name === 'unknown' ? ', outcome unknown' : ''}`;
+  };
+  const byResult = Map.groupBy(groups.toSorted(byAttention), (group) => resultOf(group).name);
+  return [...byResult.values()].map(describe).join('; ');
 }
 
 /** All rows of the trace: each group, below it the events that it emitted, and what became of those. */
@@ -110,11 +129,12 @@ function rowsOf(history, depth = 0, left = { events: EVENTS_MAX }) {
   ]);
 }
 
-/** A service that runs everywhere is one row for all nodes that are done. */
+/** A service that runs everywhere is one row for all nodes that settled the event in the same way. */
 function merge(groups) {
   const merged = new Map();
   for (const group of groups) {
-    const key = group.state === 'settled' ? group.service : group.group;
+    const name = group.state === 'settled' ? group.service : group.group;
+    const key = `${name} ${resultOf(group).name}`;
     const before = merged.get(key);
     merged.set(
       key,
@@ -125,7 +145,7 @@ function merge(groups) {
             attempt_history: [...before.attempt_history, ...group.attempt_history],
             emitted: [...before.emitted, ...group.emitted],
           }
-        : { ...group, name: key, n: 1 },
+        : { ...group, name, n: 1 },
     );
   }
   return [...merged.values()];
@@ -197,8 +217,8 @@ function relatedRow({ depth, related }, start, left) {
 }
 
 function groupRow({ depth, topic, group }, start, left, index) {
-  const attempts = group.attempt_history;
-  const done = attempts.find((attempt) => attempt.outcome === 'done');
+  // No handler ran for an ignored event, so there is no time to show.
+  const attempts = group.attempt_history.filter((attempt) => attempt.outcome !== 'ignored');
   const failed = attempts.filter((attempt) => attempt.message);
   const bar = (attempt) => {
     const end = Date.parse(attempt.at) - start;
@@ -210,7 +230,7 @@ function groupRow({ depth, topic, group }, start, left, index) {
       style: { left: `${from}%`, width: `${Math.max(0.7, left(end) - from)}%` },
     });
   };
-  const tone = { dead: 'bad', retrying: 'warn', paused: 'warn' }[group.state] ?? 'soft';
+  const { tone = 'soft', help } = resultOf(group);
   return h(
     'div',
     { key: `${index} ${group.name}` },
@@ -233,12 +253,9 @@ function groupRow({ depth, topic, group }, start, left, index) {
             })
           : null,
       ),
-      h(
-        'span',
-        { class: tone },
-        done && group.state === 'settled' ? duration(done.duration_us / 1000) : STATES[group.state],
-      ),
+      h('span', { class: tone }, durationOrResult(group)),
     ),
+    help ? h('div.failures', h('p.soft', help)) : null,
     failed.length
       ? failedAttempts(group, failed)
       : group.error

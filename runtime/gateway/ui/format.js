@@ -1,6 +1,9 @@
 // Numbers, durations and times as people read them.
 
-export const number = (n) => Math.round(n).toLocaleString('en-US');
+import { JsonText } from './json.js';
+
+export const number = (n) =>
+  (n instanceof JsonText ? BigInt(n.text) : Math.round(n)).toLocaleString('en-US');
 export const count = (n, one, many = `${one}s`) =>
   `${number(n)} ${Math.round(n) === 1 ? one : many}`;
 export const rate = (n) => (n > 0 && n < 9.95 ? `${n.toFixed(1)}/s` : `${short(n)}/s`);
@@ -56,24 +59,8 @@ export function until(time) {
   return ms < 1000 ? 'now' : `in ${age(ms)}`;
 }
 
-const isId = (value) => typeof value === 'string' && /^[0-9a-f-]{30,}$/.test(value);
-
 export const brief = (text = '') =>
   text.length > 18 ? `${text.slice(0, 7)}…${text.slice(-7)}` : text;
-
-/** A payload in one line: the values that people recognise, or its ids if there is nothing else. */
-export function summary(data) {
-  if (data === null || data === undefined) return 'not JSON';
-  if (typeof data !== 'object') return String(data);
-  const all = Object.entries(data);
-  const texts = all.filter(([, value]) => !isId(value));
-  if (!texts.length) return all.map(([name, value]) => `${name} ${brief(value)}`).join(', ');
-  return texts
-    .map(([name, value]) =>
-      typeof value === 'string' ? value : `${name} ${JSON.stringify(value)}`,
-    )
-    .join(', ');
-}
 
 /** A text as one argument of a shell command. */
 export const quote = (text) =>
@@ -82,15 +69,10 @@ export const quote = (text) =>
 /** Ids can contain any visible character. */
 export const eventLink = ({ id }) => `#/events/${encodeURIComponent(id)}`;
 
+export const keyLink = (key) => `#/keys/${encodeURIComponent(key)}`;
+
 /** A command for this node, as a person would type it. */
 export const command = (text) =>
-  location.port === '7270' ? text : `${text} --server ${location.origin}`;
-
-/** The value of a JSON text as { data }, or { error } with the reason. */
-export function parseJson(text) {
-  try {
-    return { data: JSON.parse(text) };
-  } catch (error) {
-    return { error: error.message };
-  }
-}
+  location.port === '7270' || !text.startsWith('tidings ')
+    ? text
+    : `${text} --server ${location.origin}`;

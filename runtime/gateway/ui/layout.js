@@ -2,14 +2,18 @@
 //
 //   clients ─▶ topic ─▶ service ─▶ topic ─▶ service      events go from left to right
 //
-// A line that passes a column gets free space there, so it crosses no card. A line that would close a cycle goes back
-// below, so its ends are the lowest cards of their columns.
+// No line crosses a card, because lines change their height only in the gaps between columns. Within a
+// column they are horizontal, beside their own card or in a row that is kept free for them. A line that
+// would close a cycle goes down a gap, back on a track below all cards, and up another gap.
 
 const GAP_MIN = 52;
 const GAP_MAX = 130;
 const ROW_GAP = 22;
 const PORT_GAP = 11;
 const CORNER = 12;
+const TRACK_GAP = 11;
+/** Room at the sides of the map for lines that go back. */
+const MARGIN = GAP_MIN / 2;
 
 /**
  * Places nodes in columns.
@@ -17,26 +21,35 @@ const CORNER = 12;
  */
 export function layOut(nodes, width) {
   const byId = new Map(nodes.map((node) => [node.id, node]));
-  for (const node of nodes) node.targets = node.targets.filter((id) => byId.has(id));
+  for (const node of nodes) node.targets = [...new Set(node.targets)].filter((id) => byId.has(id));
   const backward = assignColumns(nodes, byId);
   const { links, columns } = connect(nodes, byId, backward);
-  const low = new Set([...backward].flatMap((line) => Object.values(endsOf(line))));
-  arrange(columns, links, low);
-  const total = spread(columns, width);
-  const height = Math.max(0, ...nodes.map((node) => node.y + node.height));
-  const ports = assignPorts(links);
+  arrange(columns, links);
+  const bottom = Math.max(0, ...columns.flat().map((node) => node.y + node.height));
+  const detours = assignTracks(backward, byId, bottom + ROW_GAP);
+  const margins = {
+    left: detours.some(({ to }) => to.column === 0) ? MARGIN : 0,
+    right: detours.some(({ from }) => from.column === columns.length - 1) ? MARGIN : 0,
+  };
+  const edges = spread(columns, width, margins);
+  const toTracks = detours.flatMap(({ from, track, to }) => [
+    { from, to: track },
+    { from: track, to },
+  ]);
+  const portOf = assignPorts([...links, ...toTracks]);
   const forward = [...groupBy(links, (link) => link.line)].map(([line, of]) => ({
     ...endsOf(line),
-    path: path(of, ports),
+    path: forwardPath(of, edges, portOf),
   }));
-  const below = [...backward].map((line, index) => ({
-    ...endsOf(line),
-    path: detour(byId, endsOf(line), height + 14 + index * 11),
+  const back = detours.map((detour) => ({
+    from: detour.from.id,
+    to: detour.to.id,
+    path: detourPath(detour, detours, edges, portOf),
   }));
   return {
-    lines: [...forward, ...below],
-    width: total,
-    height: height + (below.length ? 20 + below.length * 11 : 0),
+    lines: [...forward, ...back],
+    width: (edges.at(-1)?.right ?? 0) + margins.right,
+    height: Math.max(bottom, ...detours.map(({ track }) => track.y)),
   };
 }
 
@@ -117,7 +130,7 @@ function connect(nodes, byId, backward) {
 }
 
 /** Moves each node near those that it is connected to, again and again, and keeps the gaps. */
-function arrange(columns, links, low) {
+function arrange(columns, links) {
   const neighbours = new Map();
   for (const { from, to } of links) {
     neighbours.set(from, [...(neighbours.get(from) ?? []), to]);
@@ -136,8 +149,7 @@ function arrange(columns, links, low) {
           return [node, near.reduce((total, other) => total + middle(other), 0) / near.length];
         }),
       );
-      if (round < 16)
-        column.sort((a, b) => low.has(a.id) - low.has(b.id) || wish.get(a) - wish.get(b));
+      if (round < 16) column.sort((a, b) => wish.get(a) - wish.get(b));
       place(
         column,
         column.map((node) => wish.get(node)),
@@ -178,23 +190,35 @@ function place(column, wishes) {
   }
 }
 
-/** Sets the horizontal places. The gaps take what the cards leave. Returns the width of the map. */
-function spread(columns, width) {
-  const widths = columns.map((column) => Math.max(0, ...column.map((node) => node.width)));
-  const free = width - widths.reduce((a, b) => a + b, 0);
-  const gap = Math.max(GAP_MIN, Math.min(GAP_MAX, free / Math.max(1, columns.length - 1)));
-  let x = 0;
-  columns.forEach((column, index) => {
-    for (const node of column) {
-      if (node.kind === 'pass') node.width = widths[index];
-      node.x = x + (widths[index] - node.width) / 2;
-    }
-    x += widths[index] + gap;
+/** Gives each line that goes back a track, from `top` down. Lines of one topic share theirs. Returns { from, track, to } for each line. */
+function assignTracks(backward, byId, top) {
+  const lines = [...backward]
+    .map(endsOf)
+    .map(({ from, to }) => ({ from: byId.get(from), to: byId.get(to) }));
+  // Short lines are innermost, so that they cross fewer others.
+  lines.sort((a, b) => a.from.column - a.to.column - (b.from.column - b.to.column));
+  const byTopic = groupBy(lines, ({ from, to }) => (from.kind === 'topic' ? from : to));
+  return [...byTopic.values()].flatMap((shared, index) => {
+    const track = { id: `track ${index}`, kind: 'track', y: top + index * TRACK_GAP, height: 0 };
+    return shared.map((line) => ({ ...line, track }));
   });
-  return x - gap;
 }
 
-/** Where lines leave and enter a node: one below the other, in the order of their other ends. */
+/** Sets the horizontal places. The gaps take what the cards leave. Returns { left, right } of each column. */
+function spread(columns, width, margins) {
+  const widths = columns.map((column) => Math.max(0, ...column.map((node) => node.width)));
+  const free = width - margins.left - margins.right - widths.reduce((a, b) => a + b, 0);
+  const gap = Math.max(GAP_MIN, Math.min(GAP_MAX, free / Math.max(1, columns.length - 1)));
+  let x = margins.left;
+  return columns.map((column, index) => {
+    const left = x;
+    for (const node of column) node.x = left + (widths[index] - node.width) / 2;
+    x += widths[index] + gap;
+    return { left, right: left + widths[index] };
+  });
+}
+
+/** Where lines leave and enter a node: one below the other, in the order of their other ends. Returns a function that gives the y at the side `from` or `to` of a link. */
 function assignPorts(links) {
   const ports = new Map();
   const assign = (side, other) => {
@@ -206,7 +230,7 @@ function assignPorts(links) {
       const centre = (list) =>
         list.reduce((total, link) => total + middle(link[other]), 0) / list.length;
       ends.sort((a, b) => centre(a[1]) - centre(b[1]));
-      const step = Math.min(PORT_GAP, (node.height - 16) / Math.max(1, ends.length - 1));
+      const step = Math.min(PORT_GAP, Math.max(0, node.height - 16) / Math.max(1, ends.length - 1));
       ends.forEach(([, list], index) => {
         const y = middle(node) + (index - (ends.length - 1) / 2) * step;
         for (const link of list) ports.set(`${side}:${link.from.id}>${link.to.id}`, y);
@@ -215,29 +239,45 @@ function assignPorts(links) {
   };
   assign('from', 'to');
   assign('to', 'from');
-  return ports;
+  return (side, { from, to }) => ports.get(`${side}:${from.id}>${to.id}`);
 }
 
-/** A curve from node to node that is horizontal at each of them. */
-function path(links, ports) {
-  const at = (side, { from, to }) => ports.get(`${side}:${from.id}>${to.id}`);
-  const first = links[0];
-  const parts = [`M${first.from.x + first.from.width} ${at('from', first)}`];
-  for (const link of links) {
-    const [x0, x1] = [link.from.x + link.from.width, link.to.x];
-    const [y0, y1] = [at('from', link), at('to', link)];
+/** A line that is horizontal in each column and a curve in each gap. */
+function forwardPath(links, edges, portOf) {
+  const [first, last] = [links[0], links.at(-1)];
+  const curves = links.map((link) => {
+    const [x0, x1] = [edges[link.from.column].right, edges[link.to.column].left];
+    const [y0, y1] = [portOf('from', link), portOf('to', link)];
     const bend = (x0 + x1) / 2;
-    parts.push(`L${x0} ${y0}C${bend} ${y0} ${bend} ${y1} ${x1} ${y1}`);
-  }
-  return parts.join('');
+    return `H${x0}C${bend} ${y0} ${bend} ${y1} ${x1} ${y1}`;
+  });
+  return `M${first.from.x + first.from.width} ${portOf('from', first)}${curves.join('')}H${last.to.x}`;
 }
 
-/** A line that goes back, below all nodes. */
-function detour(byId, { from, to }, low) {
-  const [source, target] = [byId.get(from), byId.get(to)];
-  const [x0, x1] = [source.x + source.width / 2, target.x + target.width / 2];
-  const turn = x1 < x0 ? -CORNER : CORNER;
-  return `M${x0} ${source.y + source.height}V${low - CORNER}q0 ${CORNER} ${turn} ${CORNER}H${x1 - turn}q${turn} 0 ${turn} ${-CORNER}V${target.y + target.height}`;
+/** A line that goes back: down right of its first column, along its track, and up left of its last column. */
+function detourPath(detour, detours, edges, portOf) {
+  const { from, track, to } = detour;
+  // The tracks that turn beside one column stay apart, as far as half of the smallest gap allows.
+  const distance = (side) => {
+    const beside = detours.filter((other) => other[side].column === detour[side].column);
+    const tracks = [...new Set(beside.map((other) => other.track))];
+    return (
+      CORNER +
+      tracks.indexOf(track) * Math.min(6, (MARGIN - CORNER - 2) / Math.max(1, tracks.length - 1))
+    );
+  };
+  const right = edges[from.column].right + distance('from');
+  const left = edges[to.column].left - distance('to');
+  const [start, end] = [portOf('from', { from, to: track }), portOf('to', { from: track, to })];
+  const c = CORNER;
+  return [
+    `M${from.x + from.width} ${start}`,
+    `H${right - c}q${c} 0 ${c} ${c}`,
+    `V${track.y - c}q0 ${c} ${-c} ${c}`,
+    `H${left + c}q${-c} 0 ${-c} ${-c}`,
+    `V${end + c}q0 ${-c} ${c} ${-c}`,
+    `H${to.x}`,
+  ].join('');
 }
 
 /** For narrow screens: each topic as a vertical line with its readers. Nodes get x, y and width. */

@@ -2,22 +2,13 @@
 
 import { chart } from './chart.js';
 import { h } from './dom.js';
-import { openPublish, resume, restart, retryAll } from './dialogs.js';
-import {
-  clock,
-  command,
-  count,
-  duration,
-  eventLink,
-  number,
-  rate,
-  short,
-  since,
-  sum,
-  summary,
-} from './format.js';
+import { openPublish } from './dialogs.js';
+import { clock, command, count, eventLink, number, rate, short, since, sum } from './format.js';
 import { eventsPerDot } from './map-motion.js';
 import { legend, map, mapView } from './map-view.js';
+import { summary } from './payload.js';
+import { linkOf, prose, remedy, toneOf } from './problems.js';
+import { byAttention, durationOrResult, resultOf } from './results.js';
 import { colour, get, isDown, request, services, state, updateSoon } from './store.js';
 
 const EVENTS_SHOWN = 10;
@@ -54,7 +45,7 @@ function headline(worst) {
       'div.headline',
       h('h1', `${worst.title}.`),
       worst.error ? h('p.error', worst.error) : null,
-      h('p', worst.detail),
+      h('p', prose(worst.detail)),
       h(
         'div.actions',
         h('a.button.primary', { href: linkOf(worst) }, 'Show details'),
@@ -65,13 +56,17 @@ function headline(worst) {
   }
   const published = sum(state.tick.topics, (topic) => topic.published_per_second);
   const readers = services().filter((service) => service.topics.length).length;
+  const ignored = sum(state.tick.groups, (group) => group.ignored_per_second);
+  const rule = ignored
+    ? `A service ignores an event if it has no handler for the type: ${rate(ignored)} in all.`
+    : 'Each event is stored until every subscribed service has handled it.';
   return h(
     'div.headline',
-    h('h1', `All events are handled${exceptions()}.`),
+    h('h1', `All events are handled${ignored ? ' or ignored' : ''}${exceptions()}.`),
     h(
       'p',
       published > 0
-        ? `${rate(published).replace('/s', '')} events per second go to ${count(readers, 'service')}. Each event is stored until every subscribed service has handled it.`
+        ? `${rate(published).replace('/s', '')} events per second go to ${count(readers, 'service')}. ${rule}`
         : 'No events are being published, and none are pending.',
     ),
     h(
@@ -92,21 +87,6 @@ function exceptions() {
   return found ? `, except ${found}` : '';
 }
 
-export const linkOf = (problem) =>
-  problem.kind === 'dead_letters'
-    ? '#/dead'
-    : problem.service
-      ? `#/services/${problem.service}`
-      : '#/cluster';
-
-/** The button that helps, if a button can. */
-export function remedy({ kind, group }) {
-  if (kind === 'failing')
-    return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
-  if (kind === 'stopped') return h('button.button', { onclick: () => restart(group) }, 'Restart');
-  return kind === 'paused' ? h('button.button', { onclick: () => resume(group) }, 'Resume') : null;
-}
-
 function otherProblems(problems) {
   if (!problems.length) return null;
   return h(
@@ -116,13 +96,12 @@ function otherProblems(problems) {
       .map((problem) =>
         h(
           'li',
-          { key: problem.title },
           h(
             'a',
             { href: linkOf(problem), title: problem.detail },
-            h('i', { class: problem.severity > 2 ? 'bad' : problem.severity > 1 ? 'warn' : '' }),
+            h('i', { class: toneOf(problem) }),
             h('b', problem.title),
-            h('span.soft.cut', problem.detail),
+            h('span.soft.cut', prose(problem.detail)),
             h('span.soft', problem.since ? since(problem.since) : ''),
           ),
         ),
@@ -203,7 +182,7 @@ function latestEvents() {
           h('th.wide-only'),
           hasColumns
             ? readers.map((it) => h('th', { key: it.name, class: it.tone }, it.name))
-            : h('th', 'Handled by'),
+            : h('th', 'Result'),
         ),
       ),
       h(
@@ -221,7 +200,7 @@ function latestEvents() {
             },
             h('td.soft.wide-only', clock(event.time)),
             h('td', h('a', { href }, h('i.dot', { class: colour(event.topic) }), event.type)),
-            h('td.fill.soft.wide-only', summary(event.data)),
+            h('td.fill.soft.wide-only.payload', summary(event)),
             hasColumns
               ? readers.map((it) =>
                   h(
@@ -235,7 +214,14 @@ function latestEvents() {
         }),
       ),
     ),
-    latest.events.length ? null : h('p.soft', 'No events yet.'),
+    latest.events.length
+      ? null
+      : h(
+          'p.soft',
+          state.tick.topics.some((topic) => topic.end > topic.start)
+            ? 'Loading…'
+            : 'No events yet.',
+        ),
   );
 }
 
@@ -248,46 +234,31 @@ function groupsOf({ id }) {
     : (get(path, 2000).value?.groups ?? []);
 }
 
-const ORDER = ['dead', 'paused', 'retrying', 'pending', 'redriven', 'settled'];
-
-/** One result for each service: of its groups, the one that is furthest from being done. */
+/** One result for each service: of its groups, the one that needs most attention. */
 function resultsOf(groups) {
   const results = new Map();
   const down = new Set(state.tick.groups.filter(isDown).map((group) => group.name));
   for (const group of groups.filter((it) => !down.has(it.group))) {
     const before = results.get(group.service);
-    if (!before || ORDER.indexOf(group.state) < ORDER.indexOf(before.state))
-      results.set(group.service, group);
+    if (!before || byAttention(group, before) < 0) results.set(group.service, group);
   }
   return results;
 }
 
-export const STATES = {
-  pending: 'pending',
-  retrying: 'retrying',
-  paused: 'paused',
-  settled: 'handled',
-  dead: 'dead letter',
-  redriven: 'redriven',
-  not_subscribed: 'not subscribed',
-};
-
-export function resultView(group) {
-  const done = group.attempt_history.find((attempt) => attempt.outcome === 'done');
-  return h(
-    'span.result',
-    { class: group.state },
-    done && group.state === 'settled' ? duration(done.duration_us / 1000) : STATES[group.state],
-  );
+function resultView(group, text = durationOrResult(group)) {
+  const { name, help } = resultOf(group);
+  return h('span.result', { class: name, title: help }, text);
 }
 
+/** Without room for a column each: the services that are not done, or else how many had which result. */
 function shortResult(results) {
-  const open = [...results].filter(([, group]) => group.state !== 'settled');
-  if (open.length)
-    return open.map(([name, group]) => h('span.result', { key: name, class: group.state }, name));
-  return results.size
-    ? h('span.result.settled', results.size === 1 ? [...results.keys()][0] : `all ${results.size}`)
-    : null;
+  const groups = [...results.values()];
+  const open = groups.filter((group) => group.state !== 'settled');
+  if (open.length) return open.map((group) => resultView(group, group.service));
+  const byResult = Map.groupBy(groups.toSorted(byAttention), (group) => resultOf(group).text);
+  return [...byResult].map(([text, alike]) =>
+    h('div', resultView(alike[0], `${text} by ${alike.length}`)),
+  );
 }
 
 function firstSteps() {

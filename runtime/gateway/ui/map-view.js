@@ -242,6 +242,7 @@ function serviceCard(service, common) {
       ...common,
       class: `${common.class} ${tone}${map.isSmall ? ' small' : ''}`,
       href: `#/services/${name}`,
+      title: `${rate(handled)} handled, ${rate(service.ignoredRate)} ignored`,
     },
     h(
       'header',
@@ -250,11 +251,23 @@ function serviceCard(service, common) {
         ? null
         : h('span', isWaiting(service) ? `${short(lag)} pending` : rate(handled)),
     ),
-    map.isSmall ? null : workersView(service),
+    map.isSmall ? null : workersLine(service),
     !map.isSmall && isWaiting(service) ? trayView(service) : null,
     map.isSmall && !problem
       ? null
       : h('p', status, dead && !map.isSmall ? h('span.soft', `${short(dead)} dead`) : null),
+  );
+}
+
+/** The workers, and beside them the events that they have no handler for. */
+function workersLine(service) {
+  if (!service.ignoredRate) return workersView(service);
+  const hasRoom = service.places.length === 1 && service.places[0].workers <= 8;
+  const nodes = h('span.soft.cut', service.places.map((place) => place.node).join(' '));
+  return h(
+    'p',
+    hasRoom ? workersView(service) : nodes,
+    h('span.soft', `${rate(service.ignoredRate)} ignored`),
   );
 }
 

@@ -1,91 +1,159 @@
-// Finds pages, services, topics and events.
+// Finds pages, services, topics, keys and events.
 
+import { closeDialog, openDialog, overlay } from './dialogs.js';
 import { h } from './dom.js';
-import { closeDialog, openDialog } from './dialogs.js';
-import { eventLink, rate, since, summary } from './format.js';
-import { request, services, state, stateOf, update } from './store.js';
+import { eventLink, keyLink, rate, since } from './format.js';
+import { summary } from './payload.js';
+import { request, services, state, stateOf, topicNamed, update } from './store.js';
 
 const RESULTS_MAX = 14;
 const TOPICS_MAX = 12;
 const TYPING_MS = 250;
+const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
 
-const search = { text: '', chosen: 0, events: [], isPending: false, timer: 0 };
+/** The search for one text. `answered` is the promise of the node's answers, once it was asked. */
+const newSearch = (text) => ({
+  text,
+  chosen: 0,
+  events: [],
+  isPending: text !== '',
+  answered: null,
+});
+let search = newSearch('');
+let typingTimer;
 
-/** What matches without asking the node: [kind, name, more, link]. */
-function localResults(text, pages) {
-  const results = [];
-  const at = /^([\w.-]+)@(\d+)$/.exec(text);
-  if (/^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/.test(text))
-    results.push(['event', text, '', `#/events/${text}`]);
-  if (at) results.push(['event', text, '', `#/at/${at[1]}/${at[2]}`]);
-  for (const service of services())
-    if (service.name.includes(text))
-      results.push(['service', service.name, stateOf(service), `#/services/${service.name}`]);
-  for (const topic of state.tick.topics)
-    if (topic.name.includes(text))
-      results.push([
-        'topic',
-        topic.name,
-        rate(topic.published_per_second),
-        `#/topics/${topic.name}`,
-      ]);
-  for (const { name, hash } of pages)
-    if (name.toLowerCase().includes(text)) results.push(['page', name, '', hash]);
-  return results;
+/** The services, topics and pages whose names contain the text. */
+function namedResults(text, pages) {
+  const all = [
+    ...services().map((service) => ({
+      kind: 'service',
+      name: service.name,
+      more: stateOf(service),
+      href: `#/services/${service.name}`,
+    })),
+    ...state.tick.topics.map((topic) => ({
+      kind: 'topic',
+      name: topic.name,
+      more: rate(topic.published_per_second),
+      href: `#/topics/${topic.name}`,
+    })),
+    ...pages.map(({ name, hash }) => ({ kind: 'page', name, href: hash })),
+  ];
+  return all.filter(({ name }) => name.toLowerCase().includes(text));
 }
 
-/** Searches the busiest topics on the node, once the person stops typing. */
-function searchEvents() {
-  clearTimeout(search.timer);
-  search.events = [];
-  search.isPending = search.text.length > 1;
-  if (!search.isPending) return;
-  search.timer = setTimeout(async () => {
-    const { text } = search;
-    const topics = state.tick.topics
-      .toSorted((a, b) => b.published_per_second - a.published_per_second)
-      .slice(0, TOPICS_MAX);
-    const find = ({ name }) =>
-      request('GET', `/v1/topics/${name}/events?text=${encodeURIComponent(text)}&limit=5`).then(
+/** All results as { kind, name, more, href }. Those that equal the text come before those that contain it. */
+function results(pages) {
+  const { text, events } = search;
+  const lower = text.toLowerCase();
+  const isText = (name) => name?.toLowerCase() === lower;
+  const named = namedResults(lower, pages);
+  const ofKey = (key) => ({ kind: 'key', name: key, more: 'all its events', href: keyLink(key) });
+  const ofEvent = (event) => ({
+    kind: event.type,
+    name: summary(event),
+    more: since(event.time),
+    href: eventLink(event),
+  });
+  const keys = events.map((event) => event.key).filter(isText);
+  const [, topic, offset] = /^([\w.-]+)@(\d+)$/.exec(lower) ?? [];
+  const all = [
+    ...named.filter(({ name }) => isText(name)),
+    ...(topicNamed(topic) ? [{ kind: 'event', name: lower, href: `#/at/${topic}/${offset}` }] : []),
+    ...keys.toSorted((a, b) => (b === text) - (a === text)).map(ofKey),
+    ...events.filter((event) => isText(event.id)).map(ofEvent),
+    // The page of an event shows the events of a key instead, if no event has the id.
+    ...(UUID.test(lower) && !keys.length
+      ? [{ kind: 'event or key', name: text, href: eventLink({ id: text }) }]
+      : []),
+    ...named,
+    ...events.map(ofEvent),
+  ];
+  // The page of a key searches further than this dialog.
+  const further = text ? [{ ...ofKey(text), more: 'search all topics' }] : [];
+  const isFirst = ({ href }, index, list) => list.findIndex((it) => it.href === href) === index;
+  return [...all.filter(isFirst).slice(0, RESULTS_MAX - 1), ...further].filter(isFirst);
+}
+
+/** Searches the busiest topics for the key, and for the text unless it is a key. */
+async function askNode(search) {
+  const topics = state.tick.topics
+    .filter((topic) => topic.end > topic.start)
+    .toSorted((a, b) => b.published_per_second - a.published_per_second)
+    .slice(0, TOPICS_MAX);
+  const find = async (filter) => {
+    const inTopic = ({ name }) =>
+      request(
+        'GET',
+        `/v1/topics/${name}/events?${filter}=${encodeURIComponent(search.text)}&limit=5`,
+      ).then(
         (page) => page.events,
         () => [],
       );
-    const found = (await Promise.all(topics.map(find))).flat();
-    if (text !== search.text) return;
-    Object.assign(search, {
-      isPending: false,
-      events: found.toSorted((a, b) => b.time.localeCompare(a.time)),
-    });
-    update();
-  }, TYPING_MS);
+    const found = await Promise.all(topics.map(inTopic));
+    return found.flat().toSorted((a, b) => b.time.localeCompare(a.time));
+  };
+  search.events = await find('key');
+  if (!search.events.length && search.text.length > 1) search.events = await find('text');
+  search.isPending = false;
+  update();
+}
+
+const answered = (search) => (search.answered ??= askNode(search));
+
+function onInput(event) {
+  clearTimeout(typingTimer);
+  search = newSearch(event.target.value.trim());
+  if (search.isPending) typingTimer = setTimeout(answered, TYPING_MS, search);
+  update();
+}
+
+/** Opens the chosen result. People press Enter before the node has said whether the text is a key. */
+async function openChosen(pages) {
+  const asked = search;
+  const isName = namedResults('', pages).some(
+    ({ name }) => name.toLowerCase() === asked.text.toLowerCase(),
+  );
+  if (asked.isPending && asked.chosen === 0 && !isName) await answered(asked);
+  const chosen = results(pages)[asked.chosen];
+  if (search !== asked || !overlay.view || !chosen) return;
+  location.hash = chosen.href;
+  closeDialog();
 }
 
 export function openSearch(pages) {
-  Object.assign(search, { text: '', chosen: 0, events: [], isPending: false });
-  const results = () => {
-    const events = search.events.map((event) => [
-      event.type,
-      summary(event.data),
-      since(event.time),
-      eventLink(event),
-    ]);
-    return [...localResults(search.text, pages), ...events].slice(0, RESULTS_MAX);
-  };
-  const type = (event) => {
-    Object.assign(search, { text: event.target.value.trim().toLowerCase(), chosen: 0 });
-    searchEvents();
-    update();
-  };
-  const choose = (event) => {
-    const list = results();
-    if (event.key === 'ArrowDown') search.chosen = Math.min(list.length - 1, search.chosen + 1);
+  search = newSearch('');
+  const onKey = (event) => {
+    if (event.key === 'ArrowDown')
+      search.chosen = Math.min(results(pages).length - 1, search.chosen + 1);
     else if (event.key === 'ArrowUp') search.chosen = Math.max(0, search.chosen - 1);
-    else if (event.key === 'Enter' && list[search.chosen]) {
-      location.hash = list[search.chosen][3];
-      closeDialog();
-    } else return;
+    else if (event.key === 'Enter') openChosen(pages);
+    else return;
     event.preventDefault();
     update();
+  };
+  const resultView = ({ kind, name, more, href }, index) =>
+    h(
+      'li',
+      { key: href },
+      h(
+        'a',
+        {
+          href,
+          role: 'option',
+          'aria-selected': String(index === search.chosen),
+          onclick: closeDialog,
+        },
+        h('span.soft.cut', kind),
+        h('span.cut.payload', name),
+        h('span.soft', more),
+      ),
+    );
+  const note = () => {
+    if (search.isPending) return 'Searching events…';
+    return search.text && !search.events.length
+      ? 'No recent event of the busiest topics has this key or text.'
+      : null;
   };
   openDialog(
     () =>
@@ -94,41 +162,14 @@ export function openSearch(pages) {
         h('input', {
           placeholder: 'Event id, key or text, service or topic',
           'aria-label': 'Search',
-          oninput: type,
-          onkeydown: choose,
+          oninput: onInput,
+          onkeydown: onKey,
         }),
         h(
           'ul',
           { role: 'listbox' },
-          results().map(([kind, name, more, href], index) =>
-            h(
-              'li',
-              { key: href },
-              h(
-                'a',
-                {
-                  href,
-                  role: 'option',
-                  'aria-selected': String(index === search.chosen),
-                  onclick: closeDialog,
-                },
-                h('span.soft.cut', kind),
-                h('span.cut', name),
-                h('span.soft', more),
-              ),
-            ),
-          ),
-          search.isPending
-            ? h('li.soft', { key: 'pending' }, 'Searching events…')
-            : results().length
-              ? null
-              : h(
-                  'li.soft',
-                  { key: 'none' },
-                  search.text.length === 1
-                    ? 'Type two characters or more to search events.'
-                    : 'Nothing was found. The search covers what the node reads in a second; an event id finds every event.',
-                ),
+          results(pages).map(resultView),
+          note() ? h('li.soft', { key: 'note' }, note()) : null,
         ),
       ),
     true,

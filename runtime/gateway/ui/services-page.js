@@ -3,23 +3,12 @@
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPause, openSeek, restart, resume, retryAll } from './dialogs.js';
-import {
-  age,
-  clock,
-  command,
-  count,
-  duration,
-  eventLink,
-  number,
-  position,
-  rate,
-  since,
-  sum,
-  until,
-} from './format.js';
-import { remedy } from './map-page.js';
+import { age, count, duration, eventLink, number, position, rate, sum, until } from './format.js';
 import { workersView } from './map-view.js';
-import { colour, get, services, stateOf } from './store.js';
+import { problemView } from './problems.js';
+import { colour, get, services, state, stateOf } from './store.js';
+
+const IGNORED_HELP = 'no handler for the type';
 
 export function servicesPage() {
   const order = { bad: 0, warn: 1, '': 2 };
@@ -42,7 +31,8 @@ export function servicesPage() {
               h('th', 'Service'),
               h('th', 'State'),
               h('th.wide-only', 'Workers'),
-              h('th.number.wide-only', 'Rate'),
+              h('th.number.wide-only', 'Handled'),
+              h('th.number.wide-only', { title: IGNORED_HELP }, 'Ignored'),
               h('th.number', 'Lag'),
               h('th.wide-only', 'Lag, last hour'),
               h('th.number.wide-only', 'Oldest'),
@@ -76,6 +66,7 @@ function row(service) {
     h('td', { class: tone }, stateOf(service)),
     h('td.wide-only', workersView(service)),
     h('td.number.wide-only', rate(service.rate)),
+    h('td.number.wide-only', service.ignoredRate ? rate(service.ignoredRate) : '–'),
     h('td.number', number(lag)),
     h('td.wide-only', lagChart(service)),
     h('td.number.wide-only', lag > 5 ? age(oldest) : '–'),
@@ -126,10 +117,11 @@ export function servicePage(name) {
           : null,
       ),
     ),
-    notice(service),
+    notices(service),
     h(
       'dl.facts',
       fact('Handled', rate(service.rate)),
+      service.ignoredRate ? fact('Ignored', rate(service.ignoredRate), IGNORED_HELP) : null,
       fact('Lag', number(service.lag), service.lag > 5 ? `oldest ${age(service.oldest)}` : ''),
       fact('Retrying', number(service.retrying)),
       fact('Dead letters', h('a', { href: '#/dead' }, number(service.dead))),
@@ -150,22 +142,14 @@ export function servicePage(name) {
 const fact = (name, value, more) =>
   h('div', { key: name }, h('dt', name), h('dd', value, more ? h('small', ` ${more}`) : null));
 
-function notice({ problem, tone, main }) {
-  if (!problem) return null;
-  return h(
-    'div.notice',
-    { class: tone },
-    h(
-      'h2',
-      `${problem.title}.`,
-      problem.since
-        ? h('span.soft', ` Since ${clock(problem.since)}, for ${since(problem.since)}.`)
-        : null,
-    ),
-    problem.error ? h('p.code', problem.error) : null,
-    h('p', problem.detail),
-    main.reason && main.reason !== problem.error ? h('p.soft', main.reason) : null,
-    h('div.actions', remedy(problem), h('code', command(problem.command))),
+/** All problems of the service, except events that are retrying, which have their own list. */
+function notices({ name, problem: worst, tone, main }) {
+  const problems = state.tick.problems.filter(
+    (it) => it.service === name && it.kind !== 'retrying',
+  );
+  const remark = main.reason === worst?.error ? null : main.reason;
+  return problems.map((problem) =>
+    problem === worst ? problemView(problem, tone, remark) : problemView(problem),
   );
 }
 

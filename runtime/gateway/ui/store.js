@@ -1,6 +1,7 @@
 // What the page knows: the live stream, and responses of the node.
 
 import { sum } from './format.js';
+import { parseResponse, stringify } from './json.js';
 
 /** `link` is `connecting`, `live`, `lost` or `locked`. `tick` is the newest message of the stream. */
 export const state = { link: 'connecting', tick: null, tickAt: 0 };
@@ -26,18 +27,18 @@ const authorization = () => {
   return token ? { authorization: `Bearer ${token}` } : {};
 };
 
-/** Sends a request and returns the JSON of the response. Throws the problem of a failed one. */
+/** Sends a request and returns its response, as `parseResponse` reads it. Throws the problem of a failed one. */
 export async function request(method, path, body) {
   const headers = { accept: 'application/json', ...authorization() };
   if (body !== undefined) headers['content-type'] = 'application/json';
   const response = await fetch(path, {
     method,
     headers,
-    body: body === undefined ? undefined : JSON.stringify(body),
+    body: body === undefined ? undefined : stringify(body),
   }).catch(() => {
     throw { detail: 'the node does not respond' };
   });
-  const json = await response.json();
+  const json = parseResponse(await response.text());
   if (response.status === 401) lock();
   if (!response.ok) throw json;
   return json;
@@ -128,7 +129,11 @@ async function readTicks(body, onTick) {
       .find((line) => line.startsWith('data: '));
     if (newest) {
       onTick();
-      Object.assign(state, { link: 'live', tick: JSON.parse(newest.slice(6)), tickAt: Date.now() });
+      Object.assign(state, {
+        link: 'live',
+        tick: parseResponse(newest.slice(6)),
+        tickAt: Date.now(),
+      });
       update();
     }
   }
@@ -198,6 +203,7 @@ function describe(name, groups) {
     dead: total((it) => it.dead_letters),
     restarts: total((it) => it.restarts),
     rate: bridge ? bridge.copied_per_second : total((it) => it.handled_per_second),
+    ignoredRate: total((it) => it.ignored_per_second),
     workers: total((it) => it.workers),
     oldest: Math.max(...of.map((it) => it.oldest_unsettled_ms)),
     tone: !problem ? '' : problem.severity > 3 ? 'bad' : 'warn',
@@ -213,7 +219,8 @@ const STATES = {
   not_running: 'not running',
 };
 export const stateOf = (service) =>
-  STATES[service.problem?.kind] ?? service.main.state.replace('_', ' ');
+  STATES[service.problem?.kind] ??
+  (service.problem?.kind ?? service.main.state).replaceAll('_', ' ');
 
 export const topicNamed = (name) => state.tick.topics.find((topic) => topic.name === name);
 

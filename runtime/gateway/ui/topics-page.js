@@ -5,6 +5,7 @@ import { h } from './dom.js';
 import { openPublish } from './dialogs.js';
 import { brief, clock, count, eventLink, number, rate, short } from './format.js';
 import { clientName } from './map-view.js';
+import { payloadLine } from './payload.js';
 import { colour, get, request, services, state, stateOf, topicNamed, update } from './store.js';
 
 const PAGE = 40;
@@ -289,7 +290,7 @@ function eventsView(topic) {
               h(
                 'tr',
                 {
-                  key: event.offset,
+                  key: String(event.offset),
                   onclick: () => {
                     location.hash = eventLink(event);
                   },
@@ -298,12 +299,7 @@ function eventsView(topic) {
                 h('td.soft.wide-only', clock(event.time, true)),
                 h('td', h('a', { href: eventLink(event) }, event.type)),
                 h('td.soft.code.wide-only', brief(event.key)),
-                h(
-                  'td.fill.code',
-                  event.data === null
-                    ? `${event.data_base64?.length ?? 0} bytes in base64`
-                    : JSON.stringify(event.data),
-                ),
+                h('td.fill.code.payload', payloadLine(event)),
               ),
             ),
           ),

@@ -1,0 +1,123 @@
+// One key: which events does it have, in all topics?
+
+import { h } from './dom.js';
+import { clock, count, eventLink, position } from './format.js';
+import { payloadLine } from './payload.js';
+import { colour, request, state, topicNamed, updateSoon } from './store.js';
+
+const EVENTS_PER_TOPIC = 100;
+/** A browser has six connections to a node, and other requests need some too. */
+const SEARCHES_MAX = 3;
+
+/** The search that the page shows. `left` has the topics with events that are not searched yet. */
+let search = null;
+addEventListener('hashchange', () => {
+  search = null;
+});
+
+/** `notice` says why the person is here, if they asked for something else. */
+export function keyPage(key, notice = null) {
+  if (search?.key !== key) {
+    const stored = state.tick.topics.filter((topic) => topic.end > topic.start);
+    const left = stored.map(({ name, end }) => ({ name, before: end }));
+    search = { key, left, events: [], errors: new Map(), isRunning: false };
+    searchOlder(search);
+  }
+  const { events, left, errors, isRunning } = search;
+  const atBroker = state.tick.topics.filter((topic) => topic.broker).map((topic) => topic.name);
+  if (notice && !events.length && !isRunning && !left.length) {
+    return h(
+      'div.empty',
+      { key: 'missing' },
+      h('b', 'This event was not found.'),
+      h('p', notice),
+      h('a', { href: '#/topics' }, 'All topics'),
+    );
+  }
+  return h(
+    'div',
+    { key: `key ${key}` },
+    h(
+      'div.title',
+      h('h1', `Key ${key}`),
+      h('span.soft', isRunning ? 'Searching…' : `${count(events.length, 'event')}, newest first`),
+    ),
+    notice && !events.length ? h('p.notice', notice) : null,
+    [...errors].map(([topic, detail]) =>
+      h('p.notice.bad', `${topic} could not be searched: ${detail}`),
+    ),
+    events.length ? h('section', eventsView(events)) : null,
+    left.length && !isRunning
+      ? h(
+          'div.actions',
+          h('span.soft', `Older events of ${count(left.length, 'topic')} are not searched yet.`),
+          h('button.button', { onclick: () => searchOlder(search) }, 'Search older events'),
+        )
+      : null,
+    atBroker.length
+      ? h('p.soft', `Topics at a broker cannot be searched: ${atBroker.join(', ')}.`)
+      : null,
+  );
+}
+
+/** Searches each topic that is left one step further back. */
+async function searchOlder(search) {
+  const queue = search.left;
+  Object.assign(search, { left: [], errors: new Map(), isRunning: true });
+  updateSoon();
+  const work = async () => {
+    while (queue.length) await searchTopic(search, queue.shift());
+  };
+  await Promise.all(Array.from({ length: SEARCHES_MAX }, work));
+  search.isRunning = false;
+  updateSoon();
+}
+
+async function searchTopic(search, { name, before }) {
+  const query = `key=${encodeURIComponent(search.key)}&before=${before}&limit=${EVENTS_PER_TOPIC}`;
+  try {
+    const page = await request('GET', `/v1/topics/${name}/events?${query}`);
+    search.events.push(...page.events.map((event) => ({ ...event, topic: name })));
+    search.events.sort((a, b) => b.time.localeCompare(a.time));
+    if (page.searched_to > topicNamed(name)?.start)
+      search.left.push({ name, before: page.searched_to });
+  } catch (problem) {
+    search.errors.set(name, problem.detail);
+    search.left.push({ name, before });
+  }
+  updateSoon();
+}
+
+function eventsView(events) {
+  const row = (event) =>
+    h(
+      'tr',
+      {
+        key: position(event.topic, event),
+        onclick: () => {
+          location.hash = eventLink(event);
+        },
+      },
+      h('td.soft.wide-only', { title: event.time }, clock(event.time, true)),
+      h(
+        'td',
+        h('a', { href: eventLink(event) }, h('i.dot', { class: colour(event.topic) }), event.type),
+      ),
+      h('td.code.wide-only', position(event.topic, event)),
+      h('td.fill.code.payload', payloadLine(event)),
+    );
+  return h(
+    'table',
+    h(
+      'thead',
+      h(
+        'tr',
+        h('th.wide-only', 'Time'),
+        h('th', 'Type'),
+        h('th.wide-only', 'Offset'),
+        h('th', 'Data'),
+      ),
+    ),
+    h('tbody', events.map(row)),
+  );
+}

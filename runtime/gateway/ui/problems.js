@@ -1,0 +1,42 @@
+// Shows the problems that the node reports. A kind that is unknown here is shown like all others.
+
+import { restart, resume, retryAll } from './dialogs.js';
+import { h } from './dom.js';
+import { clock, command, since } from './format.js';
+import { services } from './store.js';
+
+export const toneOf = ({ severity }) => (severity > 2 ? 'bad' : severity > 1 ? 'warn' : '');
+
+/** The page with the details. The page of the cluster takes all problems that have no other. */
+export function linkOf({ kind, service }) {
+  if (kind === 'dead_letters') return '#/dead';
+  return services().some(({ name }) => name === service) ? `#/services/${service}` : '#/cluster';
+}
+
+/** The button that helps, if a button can. */
+export function remedy({ kind, group }) {
+  if (kind === 'failing')
+    return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
+  if (kind === 'stopped') return h('button.button', { onclick: () => restart(group) }, 'Restart');
+  return kind === 'paused' ? h('button.button', { onclick: () => resume(group) }, 'Resume') : null;
+}
+
+/** A text of the node, which puts commands and settings between backticks. */
+export const prose = (text) =>
+  text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h('code', part) : part));
+
+/** Everything that the node says about a problem, and a further remark if there is one. */
+export function problemView(problem, tone = toneOf(problem), remark = null) {
+  const start = problem.since
+    ? ` Since ${clock(problem.since)}, for ${since(problem.since)}.`
+    : null;
+  return h(
+    'div.notice',
+    { class: tone },
+    h('h2', `${problem.title}.`, h('span.soft', start)),
+    problem.error ? h('p.code', problem.error) : null,
+    h('p', prose(problem.detail)),
+    remark ? h('p.soft', prose(remark)) : null,
+    h('div.actions', remedy(problem), problem.command ? h('code', command(problem.command)) : null),
+  );
+}
