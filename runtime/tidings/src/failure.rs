@@ -12,6 +12,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::iter::successors;
 use std::panic::Location;
 use std::time::Duration;
 
@@ -23,10 +24,15 @@ pub type Handled = Result<(), Failure>;
 
 /// Why an attempt failed, and what happens to the event.
 ///
-/// It does not implement [`Error`], so that `?` can convert every error into it.
+/// `?` converts into it whatever converts into `Box<dyn Error + Send + Sync>`: error types,
+/// `anyhow::Error`, that box itself, and text. For that reason it does not implement [`Error`]. Its
+/// message is that of the error, followed by those of its causes.
+///
+/// Rust allows no further conversion for a `Box<dyn Error>` that is not `Send` and `Sync`. Write
+/// `.map_err(Failure::retryable)?` for it; the methods of [`FailureExt`] take it as it is.
 pub struct Failure {
     action: FailureAction,
-    source: Box<dyn Error + Send + Sync>,
+    message: String,
 }
 
 /// What happens to the event.
@@ -40,25 +46,25 @@ pub(crate) enum FailureAction {
 
 impl Failure {
     /// The event is retried with back-off.
-    pub fn retryable(reason: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { action: FailureAction::Retry, source: reason.into() }
+    pub fn retryable<K>(reason: impl Reason<K>) -> Self {
+        Self { action: FailureAction::Retry, message: reason.into_message() }
     }
 
     /// The event is retried after `delay`, for example when a server sent `Retry-After`. This
     /// counts as an attempt, and blocks later events with the same key.
-    pub fn retryable_in(delay: Duration, reason: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { action: FailureAction::RetryIn(delay), source: reason.into() }
+    pub fn retryable_in<K>(delay: Duration, reason: impl Reason<K>) -> Self {
+        Self { action: FailureAction::RetryIn(delay), message: reason.into_message() }
     }
 
     /// The event becomes a dead letter at once, because no retry can succeed.
-    pub fn fatal(reason: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { action: FailureAction::Fatal, source: reason.into() }
+    pub fn fatal<K>(reason: impl Reason<K>) -> Self {
+        Self { action: FailureAction::Fatal, message: reason.into_message() }
     }
 
     /// The event is acked as if the handler had succeeded, but events that it emitted are not
     /// published. The reason is logged and shown in the delivery history.
-    pub fn skip(reason: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { action: FailureAction::Skip, source: reason.into() }
+    pub fn skip<K>(reason: impl Reason<K>) -> Self {
+        Self { action: FailureAction::Skip, message: reason.into_message() }
     }
 
     /// Whether the event becomes a dead letter at once.
@@ -72,26 +78,58 @@ impl Failure {
 
     /// A copy for one event of a failed batch, with the same action and text.
     pub(crate) fn copy_for_event(&self) -> Self {
-        Self { action: self.action, source: self.to_string().into() }
+        Self { action: self.action, message: self.message.clone() }
     }
 }
 
-impl<E: Error + Send + Sync + 'static> From<E> for Failure {
+impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     fn from(error: E) -> Self {
-        Self::retryable(error)
+        Self { action: FailureAction::Retry, message: with_causes(&*error.into()) }
     }
+}
+
+/// The reason of a [`Failure`]: whatever `?` takes, or a `Box<dyn Error>` that is not `Send` and `Sync`.
+///
+/// The compiler infers `K`. It only keeps the implementations from overlapping.
+pub trait Reason<K> {
+    /// The error and its causes in one line.
+    fn into_message(self) -> String;
+}
+
+impl<E: Into<Failure>> Reason<Failure> for E {
+    fn into_message(self) -> String {
+        self.into().message
+    }
+}
+
+impl Reason<()> for Box<dyn Error> {
+    fn into_message(self) -> String {
+        with_causes(&*self)
+    }
+}
+
+impl Reason<()> for Box<dyn Error + Send> {
+    fn into_message(self) -> String {
+        with_causes(&*self)
+    }
+}
+
+fn with_causes(error: &dyn Error) -> String {
+    let mut message = error.to_string();
+    for cause in successors(error.source(), |&cause| cause.source()) {
+        // Many errors quote their cause in their own text.
+        let cause = format!(": {cause}");
+        if !message.ends_with(&cause) {
+            message.push_str(&cause);
+        }
+    }
+    message
 }
 
 /// The error and its causes in one line, as shown in logs and dead letters.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.source)?;
-        let mut cause = self.source.source();
-        while let Some(error) = cause {
-            write!(f, ": {error}")?;
-            cause = error.source();
-        }
-        Ok(())
+        f.write_str(&self.message)
     }
 }
 
@@ -106,8 +144,9 @@ impl fmt::Debug for Failure {
     }
 }
 
-/// Sets what an error means for the event. Implemented for `Result` and `Option`.
-pub trait FailureExt: Sized {
+/// Sets what an error means for the event. Implemented for `Option`, and for `Result` with any
+/// [`Reason`] as its error.
+pub trait FailureExt<K>: Sized {
     /// The value if there is no error.
     type Value;
 
@@ -144,15 +183,15 @@ pub trait FailureExt: Sized {
     }
 }
 
-impl<T, E: Into<Failure>> FailureExt for Result<T, E> {
+impl<T, K, E: Reason<K>> FailureExt<K> for Result<T, E> {
     type Value = T;
 
     fn or_failure(self, convert: impl FnOnce(Failure) -> Failure) -> Result<T, Failure> {
-        self.map_err(|error| convert(error.into()))
+        self.map_err(|error| convert(Failure::retryable(error)))
     }
 }
 
-impl<T> FailureExt for Option<T> {
+impl<T> FailureExt<()> for Option<T> {
     type Value = T;
 
     #[track_caller]
@@ -165,7 +204,10 @@ impl<T> FailureExt for Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::error::Error;
     use std::time::Duration;
+
+    use anyhow::Context;
 
     use super::{Failure, FailureAction, FailureExt, Handled};
 
@@ -201,14 +243,60 @@ mod tests {
         );
     }
 
-    #[test]
-    fn message_includes_the_causes() {
-        #[derive(Debug, thiserror::Error)]
-        #[error("mail was not sent")]
-        struct NotSent(#[source] std::num::ParseIntError);
+    #[derive(Debug, thiserror::Error)]
+    #[error("mail was not sent")]
+    struct NotSent(#[source] std::num::ParseIntError);
 
-        let cause = "x".parse::<u8>().expect_err("x is no number");
-        let shown = Failure::from(NotSent(cause)).to_string();
-        assert_eq!(shown, "mail was not sent: invalid digit found in string");
+    const NOT_SENT: &str = "mail was not sent: invalid digit found in string";
+
+    fn send() -> Result<u8, NotSent> {
+        "x".parse().map_err(NotSent)
+    }
+
+    /// Each kind of error must work in each place, and keep its causes.
+    #[test]
+    fn anyhow_and_boxed_errors_keep_their_causes() {
+        let any = || "x".parse::<u8>().context("mail was not sent");
+        let shared = || send().map_err(Box::<dyn Error + Send + Sync>::from);
+        let local = || send().map_err(Box::<dyn Error>::from);
+        let retried: [&dyn Fn() -> Result<u8, Failure>; 5] = [
+            &|| Ok(send()? + 1),
+            &|| Ok(any()? + 1),
+            &|| Ok(shared()? + 1),
+            &|| Ok(Err::<u8, _>(NOT_SENT)? + 1),
+            &|| local().map_err(Failure::retryable),
+        ];
+        let shown = |result: Result<u8, Failure>| format!("{:?}", result.unwrap_err());
+        for handler in retried {
+            assert_eq!(shown(handler()), format!("retry: {NOT_SENT}"));
+        }
+        for result in [any().fatal(), shared().fatal(), local().fatal()] {
+            assert_eq!(shown(result), format!("fatal: {NOT_SENT}"));
+        }
+        let delay = Duration::from_secs(1);
+        for result in [any().retry_in(delay), shared().retry_in(delay), local().retry_in(delay)] {
+            assert_eq!(shown(result), format!("retry in 1s: {NOT_SENT}"));
+        }
+        for result in [any().skip("gone"), shared().skip("gone"), local().skip("gone")] {
+            assert_eq!(shown(result), format!("skip: gone: {NOT_SENT}"));
+        }
+    }
+
+    /// The type of the value may follow from its use, although the type of the error depends on it.
+    #[test]
+    fn value_is_inferred_through_fatal() -> Handled {
+        let number: u8 = "7".parse().fatal()?;
+        assert_eq!(number, 7);
+        Ok(())
+    }
+
+    #[test]
+    fn quoted_cause_is_not_repeated() {
+        #[derive(Debug, thiserror::Error)]
+        #[error("order failed: {0}")]
+        struct Quoting(#[source] NotSent);
+
+        let failure = Failure::from(Quoting(send().unwrap_err()));
+        assert_eq!(failure.to_string(), format!("order failed: {NOT_SENT}"));
     }
 }

@@ -16,7 +16,7 @@ struct Asked {
 }
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq)]
-#[event(topic = "done", kind = "job.done.v1", key = who, codec = "bincode")]
+#[event(topic = "done", kind = "job.done.v1", key = who)]
 struct Done {
     who: String,
     attempt: u32,
@@ -112,6 +112,35 @@ async fn obedient() -> (TestNode, Seen) {
     let handlers = Arc::clone(&seen);
     let node = TestNode::start(move || Obedient { seen: Arc::clone(&handlers) }).await;
     (node, seen)
+}
+
+struct Failing;
+
+impl Service for Failing {
+    const GROUP: &'static str = "failing";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on::<Asked>(|handler| {
+            handler.retry(Retry::exponential(1.millis()..=1.millis()).attempts(2))
+        })
+    }
+}
+
+impl Handle<Asked> for Failing {
+    async fn handle(&mut self, _: Asked, _: &mut Cx) -> Handled {
+        Err(anyhow::anyhow!("no route to host").context("mail was not sent"))?
+    }
+}
+
+/// An `anyhow::Error` must be retried like any other error, and its causes must reach the operator.
+#[tokio::test(start_paused = true)]
+async fn dead_letter_has_the_causes_of_an_anyhow_error() {
+    let node = TestNode::start(|| Failing).await;
+    node.publish(ask("ann", "anything")).await;
+    node.wait_until_settled("failing").await;
+    let dead_letter = node.dead_letters().await.remove(0);
+    assert_eq!(dead_letter.attempts, 2);
+    assert_eq!(dead_letter.message, "mail was not sent: no route to host");
 }
 
 /// A failed event must be retried in order within its key, and events that it emitted must not be
