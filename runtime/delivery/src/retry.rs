@@ -81,6 +81,22 @@ mod tests {
         assert_eq!(decisions.collect::<Vec<_>>(), expected);
     }
 
+    /// The README and `HandlerPlan` state these times. Change them together with the defaults.
+    #[test]
+    fn default_delays_take_the_documented_time() {
+        fn total(rng: &mut impl Rng) -> Duration {
+            let delay = |n_failed| match decide(&RetryPolicy::default(), n_failed, rng) {
+                RetryDecision::Again { after } => Some(after),
+                RetryDecision::Dead => None,
+            };
+            (1..).map_while(delay).sum()
+        }
+        assert_eq!(total(&mut Highest).as_secs(), 351);
+        let mut rng = SplitMix::new(7);
+        let mean = (0..10_000).map(|_| total(&mut rng)).sum::<Duration>() / 10_000;
+        assert!((174..178).contains(&mean.as_secs()), "{mean:?}");
+    }
+
     /// The delays must cover the whole range. With a fixed part, events would be retried together.
     #[test]
     fn jitter_is_full() {

@@ -215,9 +215,10 @@ impl<S> fmt::Debug for Plan<S> {
 
 /// How a service handles events of one type when its handler fails.
 ///
-/// Defaults: a timeout of 30 s and 20 attempts, with delays that double from 100 ms to 30 s (about
-/// six minutes in total). Then the event becomes a dead letter. A retrying event blocks only events
-/// with the same key.
+/// Defaults: a timeout of 30 s and 20 attempts. Each delay is random, between zero and a limit that
+/// doubles from 100 ms to 30 s. Together the delays take about three minutes (176 s on average, 351 s
+/// at most). Then the event becomes a dead letter. A retrying event blocks only events with the same
+/// key.
 #[derive(Clone, Copy, Debug)]
 pub struct HandlerPlan {
     policy: HandlerPolicy,
@@ -264,8 +265,9 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// Delays that double from the first to the last value. Random jitter shortens each, so that
-    /// events that failed together are not retried together.
+    /// The limit of the delay doubles from the first to the last value. Each delay is random between
+    /// zero and its limit, so half of it on average (full jitter). Thus events that failed together
+    /// are not retried together.
     ///
     /// # Panics
     /// If the range is empty.

@@ -307,7 +307,7 @@ impl Handle<Dose> for Dependent {
 }
 
 /// An outage of an hour must not use up the attempts of the queued events. Without the circuit
-/// breaker all of them would be dead letters after six minutes. Instead the group must be paused
+/// breaker all of them would be dead letters after three minutes. Instead the group must be paused
 /// with a reason, try one event at a time, and resume automatically, in order per key.
 #[tokio::test(start_paused = true)]
 async fn outage_pauses_the_group_without_dead_letters() {
