@@ -78,9 +78,7 @@ fn nodes_are_killed_and_revived() {
     assert_eq!(cluster.rows(&["up"])[0]["pid"], up[0]["pid"]);
 
     assert_eq!(cluster.rows(&["pause", "n1"])[0]["done"], "paused");
-    if cfg!(target_os = "linux") {
-        assert_eq!(cluster.ps("state"), ["paused"]);
-    }
+    assert_eq!(cluster.ps("state"), ["paused"]);
     assert_eq!(cluster.rows(&["revive", "n1"])[0]["done"], "resumed");
     assert_eq!(cluster.ps("state"), ["ready"]);
 

@@ -3,8 +3,16 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use rustix::time::ClockId;
 use tidings_types::seam::{Clock, millis};
 use tokio::time::Instant;
+
+/// On Linux, `CLOCK_MONOTONIC` stops during a suspend.
+#[cfg(target_os = "linux")]
+const SINCE_BOOT: ClockId = ClockId::Boottime;
+/// macOS has no `CLOCK_BOOTTIME`, and its `CLOCK_MONOTONIC` continues while the system sleeps.
+#[cfg(not(target_os = "linux"))]
+const SINCE_BOOT: ClockId = ClockId::Monotonic;
 
 /// The system's clock. Its monotonic time includes suspend, because a lease must not outlive one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -12,15 +20,15 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn now(&self) -> Duration {
-        elapsed(rustix::time::ClockId::Boottime)
+        elapsed(SINCE_BOOT)
     }
 
     fn wall_ms(&self) -> u64 {
-        millis(elapsed(rustix::time::ClockId::Realtime))
+        millis(elapsed(ClockId::Realtime))
     }
 }
 
-fn elapsed(clock: rustix::time::ClockId) -> Duration {
+fn elapsed(clock: ClockId) -> Duration {
     let time = rustix::time::clock_gettime(clock);
     // A wall clock set before 1970 reads as 1970. It is used for display only.
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();

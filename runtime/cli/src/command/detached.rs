@@ -27,6 +27,7 @@ pub(crate) fn run(args: Args) -> Result<(), CliError> {
 pub(crate) fn run_attached(args: Args) -> Result<(), CliError> {
     #[cfg(target_os = "linux")]
     let is_attached = set_parent_process_death_signal(Some(Signal::KILL));
+    // macOS has no such signal. There, the program outlives a parent that gets SIGKILL.
     #[cfg(not(target_os = "linux"))]
     let is_attached = Ok(());
     become_program(args, is_attached)

@@ -16,7 +16,6 @@ use crate::launcher::readiness::{wait_until_noticed, wait_until_ready};
 use crate::output::count_noun;
 
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Other systems than Linux do not tell that a process is paused.
 const PAUSE_POLLS_MAX: usize = 100;
 
 /// What was done to a node.

@@ -14,6 +14,7 @@ use crate::process::{Cluster, Node};
 /// Its queues have no limit, and a session that is stopped while it writes leaves its task, its
 /// buffer and its socket behind.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn a_peer_that_does_not_read_costs_little_and_leaves_nothing_behind() {
     let cluster = Cluster::new(2);
     let mut nodes = cluster.start_all();
@@ -91,6 +92,7 @@ async fn a_node_with_another_reachable_actor_does_not_start() {
 /// It always opens a port of its own and speaks to whoever connects. Ours stays silent, whatever it
 /// is sent.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn the_port_that_nobody_needs_answers_nobody() {
     let cluster = Cluster::new(2);
     let nodes = cluster.start_all();

@@ -34,8 +34,10 @@ fn make_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
 }
 
+/// On macOS, `fsync` leaves the data in the drive's cache. The syncs of the standard library use
+/// `F_FULLFSYNC` there, so all syncs of this file go through them.
 fn fsync_dir(path: &Path) -> io::Result<()> {
-    Ok(rustix::fs::fsync(fs::File::open(path)?)?)
+    fs::File::open(path)?.sync_all()
 }
 
 /// Creates directories below `base` and syncs each parent. Existing ones are synced too, because
