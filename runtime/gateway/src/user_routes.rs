@@ -12,6 +12,7 @@ use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::channel::{Channel, Sender};
@@ -43,6 +44,11 @@ pub(crate) struct UserRoutes {
 impl UserRoutes {
     pub(crate) fn new(routes: Router, threads: Handle) -> Self {
         let free = Arc::new(Semaphore::new(USER_REQUESTS_MAX));
+        // axum refuses a route layer on a router without routes.
+        let routes = match routes.has_routes() {
+            true => routes.route_layer(map_response(mark_routed)),
+            false => routes,
+        };
         Self { routes: TowerToHyperService::new(routes), threads, free }
     }
 
@@ -69,6 +75,15 @@ impl UserRoutes {
             }
         }
     }
+}
+
+/// Marks the response of a route. A path without a route also gets an empty 404.
+#[derive(Clone, Copy)]
+struct IsRouted;
+
+async fn mark_routed(mut response: Response) -> Response {
+    response.extensions_mut().insert(IsRouted);
+    response
 }
 
 /// Runs the handler to its end, on the application's runtime.
@@ -133,9 +148,10 @@ async fn as_problem(response: Response) -> Response {
         Err(_) => String::new(),
     };
     let is_empty = text.trim().is_empty();
+    let is_routed = parts.extensions.get::<IsRouted>().is_some();
     let problem = match status.canonical_reason() {
         // This is how axum responds to an unknown route: no handler ran.
-        _ if is_empty && status == StatusCode::NOT_FOUND => {
+        _ if is_empty && !is_routed && status == StatusCode::NOT_FOUND => {
             Problem::new(error_codes::NO_ROUTE, "neither the node nor a service has this path")
         }
         Some(reason) if is_empty => Problem::of_service(status, reason.to_lowercase()),
