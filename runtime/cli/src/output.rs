@@ -151,8 +151,10 @@ pub(crate) fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
+/// JSON on one line. A payload may have line breaks between its tokens, where spaces mean the same.
 fn json<T: Serialize + ?Sized>(item: &T) -> String {
-    serde_json::to_string(item).expect("our own types have only string keys")
+    let json = serde_json::to_string(item).expect("our own types have only string keys");
+    json.replace(['\n', '\r'], " ")
 }
 
 fn line(text: &str) -> Result<(), CliError> {
@@ -170,6 +172,14 @@ mod tests {
         let rows = [["users", "7"], ["orders.eu", "12"]].map(|row| row.map(str::to_owned).to_vec());
         let table = table(&["TOPIC", "EVENTS"], rows.into_iter());
         assert_eq!(table, "TOPIC      EVENTS\nusers      7\norders.eu  12");
+    }
+
+    /// `dead export` and `-o jsonl` promise one value per line, also for a payload with line breaks.
+    #[test]
+    fn json_is_one_line() {
+        let payload = "{\r\n\"a\": \"b\\nc\"\n}".to_owned();
+        let payload = serde_json::value::RawValue::from_string(payload).unwrap();
+        assert_eq!(json(&[payload]), r#"[{  "a": "b\nc" }]"#);
     }
 
     /// Each flag is added once, and that of the command that runs the node wins.

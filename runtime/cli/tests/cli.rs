@@ -1,6 +1,5 @@
 //! Runs the built binary as a user or a script would.
 
-use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::Path;
@@ -222,11 +221,49 @@ fn events_go_in_and_come_out() {
     assert!(stdout(&checked).contains(r#""diagnosis":"sound""#), "{}", stdout(&checked));
 }
 
+/// What `tail` prints must give the same events when it is published, whatever their payloads are,
+/// and so must the events in an export of dead letters.
+#[test]
+fn printed_events_can_be_published_again() {
+    let dir = tempfile::tempdir().expect("the system has room for temporary files");
+    let node = Node::serve(&dir.path().join("node"), Stdio::null());
+    let file = dir.path().join("events.jsonl");
+    let publish = |topic: &str, lines: &str| {
+        std::fs::write(&file, lines).expect("the directory is ours");
+        node.ask(&["publish", topic, "--file", &file.to_string_lossy()]);
+    };
+    let tail = |topic: &str| {
+        let printed = node.ask(&["tail", topic, "--from", "start", "--no-follow", "-o", "jsonl"]);
+        printed.replace(&format!(r#"{{"topic":"{topic}","#), r#"{"topic":"any","#)
+    };
+    for topic in ["first", "second", "third"] {
+        node.ask(&["topic", "create", topic]);
+    }
+    let numbers = r#"{"b":340282366920938463463374607431768211455,"a":2.0,"b":1e2}"#;
+    for data in [numbers, "{\n  \"pretty\": true\r\n}", "null"] {
+        node.ask(&["publish", "first", data, "--type", "a.v1", "--key", "ü \"k\""]);
+    }
+    publish("second", &tail("first"));
+    assert_eq!(tail("second"), tail("first"));
+    let binary = r#"{"type":"a.v1","headers":[["a","1"],["a","2"]],"data_base64":"AP8K"}"#;
+    publish("first", binary);
+    let printed = tail("first");
+    assert!(printed.contains(numbers) && printed.contains(r#""data_base64":"AP8K""#), "{printed}");
+
+    let dead_letter = |event: &str| {
+        format!(r#"{{"group":"mail","dead_at":"2026-01-02T03:04:05Z","event":{event}}}"#) + "\n"
+    };
+    publish("third", &printed.lines().map(dead_letter).collect::<String>());
+    assert_eq!(tail("third"), printed);
+}
+
 /// A log file on a full disk must not stop the node, nor keep events from being handled.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "writes to /dev/full")]
 fn node_works_without_its_log() {
     let dir = tempfile::tempdir().expect("the system has room for temporary files");
-    let full = OpenOptions::new().write(true).open("/dev/full").expect("Linux has this device");
+    let full =
+        std::fs::File::options().write(true).open("/dev/full").expect("Linux has this device");
     let node = Node::serve(&dir.path().join("node"), full);
     node.ask(&["topic", "create", "orders"]);
     node.ask(&["publish", "orders", r#"{"n":1}"#, "--type", "order.v1"]);

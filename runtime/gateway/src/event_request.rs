@@ -1,11 +1,10 @@
 //! Parses published events: one JSON object, or one per line.
 //!
 //! Text borrows from the body, and an event's data is stored as the bytes that were sent: checked
-//! to be valid JSON and not parsed further.
+//! to be JSON that consumers can decode, and never encoded again.
 
 use std::borrow::Cow;
 use std::fmt;
-use std::mem;
 
 use jiff::Timestamp;
 use serde::de::{IgnoredAny, Visitor};
@@ -16,6 +15,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 
 use crate::error_codes;
+use crate::payload::{payload, present};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
@@ -32,7 +32,7 @@ pub(crate) struct EventRequest<'a> {
     /// When the event is appended to its topic, if that is later.
     pub(crate) deliver_at: Option<TimeSpec>,
     headers: Vec<u8>,
-    payload: &'a str,
+    payload: Cow<'a, [u8]>,
 }
 
 impl EventRequest<'_> {
@@ -44,7 +44,7 @@ impl EventRequest<'_> {
             key: self.key.0.as_bytes(),
             time_ms: self.time_ms(now_ms),
             headers: &self.headers,
-            payload: self.payload.as_bytes(),
+            payload: &self.payload,
         }
     }
 
@@ -104,11 +104,15 @@ struct EventBody<'a> {
     #[serde(borrow, default)]
     deliver_at: Option<Text<'a>>,
     #[serde(borrow, default)]
-    headers: Vec<(Text<'a>, Text<'a>)>,
-    #[serde(borrow)]
-    data: &'a RawValue,
+    headers: Option<Vec<(Text<'a>, Text<'a>)>>,
+    #[serde(borrow, default, deserialize_with = "present")]
+    data: Option<&'a RawValue>,
+    #[serde(borrow, default)]
+    data_base64: Option<Text<'a>>,
     // These fields are accepted and ignored, so that events read from a topic can be published as
     // they are.
+    #[serde(default, rename = "topic")]
+    _topic: IgnoredAny,
     #[serde(default, rename = "offset")]
     _offset: IgnoredAny,
     #[serde(default, rename = "partition")]
@@ -128,11 +132,9 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
         let detail = "an event with deliver_at has no other time: leave out time";
         return Err(at_line(Problem::new(error_codes::BAD_EVENT, detail)));
     }
-    if is_too_deep(body.data.get()) {
-        let detail = format!("data is nested deeper than {JSON_DEPTH_MAX} levels");
-        return Err(at_line(Problem::new(error_codes::BAD_EVENT, detail)));
-    }
-    let pairs = body.headers.iter().map(|(name, value)| (&*name.0, &*value.0));
+    let data_base64 = body.data_base64.as_ref().map(|text| &*text.0);
+    let payload = payload(body.data, data_base64).map_err(at_line)?;
+    let pairs = body.headers.iter().flatten().map(|(name, value)| (&*name.0, &*value.0));
     Ok(EventRequest {
         line,
         id: body.id,
@@ -141,30 +143,7 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
         time_ms,
         deliver_at,
         headers: headers::encode(pairs).map_err(|error| at_line(error.into()))?,
-        payload: body.data.get(),
-    })
-}
-
-/// Levels of arrays and objects that consumers can decode: the limit of `serde_json`.
-const JSON_DEPTH_MAX: usize = 127;
-
-/// Whether valid JSON is nested deeper than [`JSON_DEPTH_MAX`].
-fn is_too_deep(json: &str) -> bool {
-    // Each level needs two brackets, so most events need no scan.
-    if json.len() <= 2 * JSON_DEPTH_MAX {
-        return false;
-    }
-    let (mut depth, mut is_string, mut is_escaped) = (0, false, false);
-    json.bytes().any(|byte| {
-        match byte {
-            _ if mem::take(&mut is_escaped) => {}
-            b'\\' => is_escaped = true,
-            b'"' => is_string = !is_string,
-            b'[' | b'{' if !is_string => depth += 1,
-            b']' | b'}' if !is_string => depth -= 1,
-            _ => {}
-        }
-        JSON_DEPTH_MAX < depth
+        payload,
     })
 }
 
@@ -222,6 +201,7 @@ impl<'de> Visitor<'de> for TextVisitor {
 mod tests {
     use proptest::prelude::{Strategy as _, any, prop_assert_eq, proptest};
     use serde_json::json;
+    use tidings_node::json::DEPTH_MAX;
     use tidings_types::limits::HEADERS_BYTES_MAX;
 
     use super::*;
@@ -236,11 +216,11 @@ mod tests {
         let nested = |n: usize| format!("{}{}", r#"{"a]\\":["#.repeat(n / 2), "]}".repeat(n / 2));
         let body = |data: &str| format!(r#"{{"type":"a","data":{data}}}"#);
         let list = |n| format!("{}{}", "[".repeat(n), "]".repeat(n));
-        for data in [list(JSON_DEPTH_MAX), nested(126), json!("[{".repeat(500)).to_string()] {
+        for data in [list(DEPTH_MAX), nested(126), json!("[{".repeat(500)).to_string()] {
             assert!(serde_json::from_str::<serde_json::Value>(&data).is_ok());
             assert!(read_one(body(&data).as_bytes()).is_ok(), "{data}");
         }
-        for data in [list(JSON_DEPTH_MAX + 1), nested(128), list(100_000)] {
+        for data in [list(DEPTH_MAX + 1), nested(128), list(100_000)] {
             assert!(serde_json::from_str::<serde_json::Value>(&data).is_err());
             assert_eq!(code(read_one(body(&data).as_bytes())), "T0120");
         }

@@ -16,6 +16,8 @@ pub mod problem;
 
 mod body;
 
+mod payload;
+
 mod event_request;
 
 mod page;

@@ -8,8 +8,8 @@ const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
 /// Largest body of a publish as sent. The encoded size has a tighter limit; the rest is for JSON
-/// syntax.
-pub const BODY_BYTES_MAX: usize = 2 * MIB;
+/// syntax, and for an event that was read with both `data` and `data_base64`.
+pub const BODY_BYTES_MAX: usize = 3 * MIB;
 /// Largest body of any other request to `/v1`.
 pub const COMMAND_BYTES_MAX: usize = MIB;
 /// Largest response that the leader sends to a client of another node.

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod common;
+mod values;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

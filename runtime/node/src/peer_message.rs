@@ -39,6 +39,8 @@ pub(crate) enum PeerRequest {
     RestartService(String),
     /// Finishes its handlers and hands over. The reply is `true`. From version 2 on.
     Drain,
+    /// The supervision tree of the service with this name, or `null` if the node does not run it.
+    ServiceTree(String),
 }
 
 impl PeerRequest {
@@ -46,7 +48,7 @@ impl PeerRequest {
     /// link.
     pub(crate) const fn since(&self) -> u16 {
         match self {
-            Self::Drain => 2,
+            Self::Drain | Self::ServiceTree(_) => 2,
             Self::CommitIndex
             | Self::Http(_)
             | Self::View

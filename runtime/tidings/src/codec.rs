@@ -1,14 +1,18 @@
-//! Encodings of event content: JSON by default, bincode on request.
+//! The encoding of event content: JSON.
 //!
-//! JSON can be read by `tidings tail`, `curl` and services in other languages. Bincode is smaller
-//! and faster, and only Rust can read it.
+//! `tidings tail`, `curl` and services in other languages can read it, and types can gain fields.
+//! For another format, implement [`Event`](crate::event::Event) manually.
+
+mod checked;
 
 use std::fmt::Display;
+use std::io;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
-use tidings_types::codec;
+
+use crate::codec::checked::{Checked, NullsInSome, in_field};
 
 /// An event's content cannot be encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -31,6 +35,10 @@ impl EncodeError {
     pub fn new(reason: impl Display) -> Self {
         Self { reason: reason.to_string() }
     }
+
+    pub(crate) fn undecodable(DecodeError { reason }: DecodeError) -> Self {
+        Self::new(format_args!("its own type cannot decode it: {reason}"))
+    }
 }
 
 impl DecodeError {
@@ -45,12 +53,31 @@ impl DecodeError {
 pub struct Json;
 
 impl Json {
-    /// Appends the encoded value to `target`.
+    /// Appends the encoded value to `target`. Integers of any size and finite floats are exact.
     ///
     /// # Errors
-    /// If `Serialize` fails, or a map has keys that are not strings.
-    pub fn encode<T: Serialize>(value: &T, target: &mut Vec<u8>) -> Result<(), EncodeError> {
-        serde_json::to_writer(target, value).map_err(EncodeError::new)
+    /// If `Serialize` fails, or JSON cannot carry the value:
+    /// - a float that is NaN or infinite,
+    /// - more than 127 levels of nested sequences, maps, structs and variants,
+    /// - a map whose keys are not strings, numbers or booleans,
+    /// - a `Some` that would be decoded as `None`, such as `Some(None)` or `Some(())`.
+    pub fn encode<T: Serialize + DeserializeOwned>(
+        value: &T,
+        target: &mut Vec<u8>,
+    ) -> Result<(), EncodeError> {
+        let start = target.len();
+        let nulls = write(value, &mut *target)?;
+        if nulls.count.get() == 0 {
+            return Ok(());
+        }
+        // A type may read `null` as `Some(None)` and an absent field as `None`. Only a trial tells.
+        let json = target.get(start..).unwrap_or_default();
+        let decoded: T = Self::decode(json).map_err(EncodeError::undecodable)?;
+        if write(&decoded, io::sink())?.count < nulls.count {
+            let reason = "a `Some` that is written as null would arrive as `None`";
+            return Err(EncodeError::new(in_field(nulls.field.get(), reason)));
+        }
+        Ok(())
     }
 
     /// Decodes a value.
@@ -62,24 +89,8 @@ impl Json {
     }
 }
 
-/// Encodes content as bincode, in its legacy format.
-#[derive(Clone, Copy, Debug)]
-pub struct Bincode;
-
-impl Bincode {
-    /// Appends the encoded value to `target`.
-    ///
-    /// # Errors
-    /// If `Serialize` fails, or a sequence does not know its length.
-    pub fn encode<T: Serialize>(value: &T, target: &mut Vec<u8>) -> Result<(), EncodeError> {
-        codec::encode_into(value, target).map_err(EncodeError::new)
-    }
-
-    /// Decodes a value.
-    ///
-    /// # Errors
-    /// If the bytes are not exactly one value of this type.
-    pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
-        codec::decode(payload).map_err(DecodeError::new)
-    }
+fn write(value: &impl Serialize, target: impl io::Write) -> Result<NullsInSome, EncodeError> {
+    let nulls = NullsInSome::default();
+    serde_json::to_writer(target, &Checked::new(value, &nulls)).map_err(EncodeError::new)?;
+    Ok(nulls)
 }

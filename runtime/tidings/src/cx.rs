@@ -83,7 +83,8 @@ impl Cx {
     /// Publishes an event if, and only if, this handler call succeeds. It is committed together
     /// with the ack.
     ///
-    /// If the event cannot be encoded or is too large, the handled event becomes a dead letter.
+    /// If the event is too large or cannot be encoded, for example because a float in it is NaN, the
+    /// handled event becomes a dead letter.
     pub fn emit<E: Event>(&mut self, event: E) {
         self.emitted.push(&event, None, &self.delivery, &self.context);
     }

@@ -13,6 +13,12 @@ use crate::codec::{DecodeError, EncodeError};
 /// key belong to the type, because the order of events is fixed when they are published: a
 /// subscriber cannot repair a wrong key.
 ///
+/// A derived type is stored as JSON. Publishing and emitting refuse a value that JSON cannot carry,
+/// such as NaN: see [`Json::encode`](crate::codec::Json::encode). Debug builds and the feature
+/// `testkit` also refuse an event that its own type cannot decode. For example, serde writes a `u128`
+/// or a map with integer keys inside a `#[serde(tag = "…")]` enum, but cannot read it. In a release
+/// build, such an event becomes a dead letter.
+///
 /// In a manual implementation, `decode` must read what `encode` wrote, and events whose order
 /// matters must have equal keys.
 #[diagnostic::on_unimplemented(

@@ -20,6 +20,7 @@ use tidings_types::offset::{EventPosition, Offset};
 use tidings_types::seam::millis;
 use tokio::time::{sleep, timeout};
 
+use crate::codec::EncodeError;
 use crate::event::{Event, EventId};
 
 mod error;
@@ -338,6 +339,10 @@ thread_local! {
 /// Larger buffers are not kept for reuse.
 const SPARE_BYTES_MAX: usize = 64 * 1024;
 
+/// Whether each event is decoded once before it is published. That costs more than encoding it, and
+/// most failures are a property of the type, which any test finds.
+const IS_DECODING_CHECKED: bool = cfg!(any(debug_assertions, feature = "testkit"));
+
 impl EncodedEvent {
     pub(crate) fn of<E: Event>(event: &E) -> Result<Self, PublishError> {
         // If another event of this thread is still being submitted, this returns new buffers.
@@ -345,10 +350,12 @@ impl EncodedEvent {
         encoded.key.clear();
         encoded.payload.clear();
         write!(encoded.key, "{}", event.key()).expect("writing to a String cannot fail");
-        match event.encode(&mut encoded.payload) {
-            Ok(()) => Ok(encoded),
-            Err(source) => Err(PublishError::Encode { kind: E::KIND, source }),
+        let refused = |source| PublishError::Encode { kind: E::KIND, source };
+        event.encode(&mut encoded.payload).map_err(refused)?;
+        if IS_DECODING_CHECKED {
+            E::decode(&encoded.payload).map_err(EncodeError::undecodable).map_err(refused)?;
         }
+        Ok(encoded)
     }
 
     pub(crate) fn event<'a, E: Event>(&'a self, id: &'a EventId, time_ms: u64) -> NewEvent<'a> {

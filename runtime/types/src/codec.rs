@@ -21,13 +21,6 @@ pub enum DecodeError {
     Trailing { n_left: usize },
 }
 
-/// Why a value could not be encoded.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("cannot encode: {reason}")]
-pub struct EncodeError {
-    pub reason: String,
-}
-
 /// Encodes a value of one of our own types, which cannot fail.
 ///
 /// # Panics
@@ -35,15 +28,6 @@ pub struct EncodeError {
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, bincode::config::legacy())
         .expect("our own types always encode")
-}
-
-/// Appends a value of a foreign type, which may fail to encode.
-///
-/// # Errors
-/// If the type's `Serialize` returns an error, or a sequence has no known length.
-pub fn encode_into<T: Serialize>(value: &T, target: &mut Vec<u8>) -> Result<(), EncodeError> {
-    let written = bincode::serde::encode_into_std_write(value, target, bincode::config::legacy());
-    written.map(drop).map_err(|error| EncodeError { reason: error.to_string() })
 }
 
 /// Decodes a message or a command of at most [`FRAME_BYTES_MAX`].

@@ -8,13 +8,16 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 
 /// Any bytes get a result; accepted events are read back unchanged, and their data is JSON.
 pub fn run(bytes: &[u8]) {
-    fuzz::read_one(bytes, stored);
+    fuzz::read_one(bytes, |event| stored(bytes, event));
 }
 
 /// Stores an event as a publish does, and reads it back.
-pub fn stored(event: &NewEvent<'_>) {
-    let data: Result<&serde_json::value::RawValue, _> = serde_json::from_slice(event.payload);
-    assert!(data.is_ok(), "what is stored as JSON is JSON");
+pub fn stored(body: &[u8], event: &NewEvent<'_>) {
+    // `data` is stored without a copy, and `data_base64` may hold any bytes.
+    if body.as_ptr_range().contains(&event.payload.as_ptr()) {
+        let data: Result<&serde_json::value::RawValue, _> = serde_json::from_slice(event.payload);
+        assert!(data.is_ok(), "what is stored as JSON is JSON");
+    }
     assert!(headers::parse(event.headers).is_ok(), "headers that were put can be read");
     if event.check().is_err() {
         return;

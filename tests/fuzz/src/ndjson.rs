@@ -8,7 +8,7 @@ use super::http_event::stored;
 pub fn run(bytes: &[u8]) {
     let mut n_events = 0;
     let taken = fuzz::read_lines(bytes, |event| {
-        stored(event);
+        stored(bytes, event);
         n_events += 1;
     });
     match taken {

@@ -40,7 +40,8 @@ pub(crate) struct Args {
     /// Publish it later: at this time (2026-01-02T03:04:05Z), or after this delay (10m)
     #[arg(long, value_name = "WHEN")]
     deliver_at: Option<String>,
-    /// File with one {"type","key"?,"id"?,"time"?,"data"} per line, or - for standard input
+    /// File with one {"type","key"?,"id"?,"time"?,"data"} per line, or - for standard input. The
+    /// output of `tail -o jsonl` and of `dead export` is such a file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["data", "kind", "key", "id", "deliver_at"])]
     file: Option<PathBuf>,
 }
@@ -253,7 +254,7 @@ fn events_path(topic: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Payloads are stored as typed, including numbers and strings that Rust types cannot hold.
+    /// Payloads are sent as typed, including numbers and strings that Rust types cannot hold.
     #[test]
     fn content_goes_out_as_it_was_typed() {
         for data in [

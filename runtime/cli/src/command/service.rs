@@ -16,7 +16,7 @@ use crate::output::count_noun;
 pub(crate) enum Command {
     /// Show services with their tasks and workers, current events and last crashes
     Tree {
-        /// Only the service of this group
+        /// Only the service of this group; from another node if this one does not run it
         group: Option<String>,
     },
     /// Restart a service on all nodes, also if it has stopped. Its events in flight are redelivered
@@ -59,10 +59,10 @@ fn tree(services: &[ServiceInfo]) -> String {
 }
 
 fn of_service(service: &ServiceInfo) -> String {
-    let ServiceInfo { group, state, strategy, restarts, .. } = service;
+    let ServiceInfo { group, node, state, strategy, restarts, .. } = service;
     let strategy = strategy.replace('_', " ");
-    let mut lines =
-        vec![format!("{group}   {state}   {strategy}   {}", count_noun(*restarts, "restart"))];
+    let restarts = count_noun(*restarts, "restart");
+    let mut lines = vec![format!("{group}   {state} on {node}   {strategy}   {restarts}")];
     lines.extend(service.reason.iter().map(|reason| format!("│  {reason}")));
     let n_children = service.children.len();
     for (idx, child) in service.children.iter().enumerate() {
@@ -152,6 +152,7 @@ mod tests {
         let poller = ChildInfo { restart: "transient".to_owned(), ..child("task poll") };
         let service = ServiceInfo {
             group: "mail".to_owned(),
+            node: "n2".to_owned(),
             state: "running".to_owned(),
             reason: None,
             strategy: "rest_for_one".to_owned(),
@@ -159,7 +160,7 @@ mod tests {
             children: vec![poller, busy, child("worker 1")],
             ..ServiceInfo::default()
         };
-        let expected = "mail   running   rest for one   1 restart\n\
+        let expected = "mail   running on n2   rest for one   1 restart\n\
             ├─ task poll   running 1m 1s   transient\n\
             ├─ worker 0   running 1m 1s   at users @7 e-7 attempt 2 for 4s, 2 behind it   \
             HAS NOT YIELDED for 4s   1 restart   last: no such host\n\

@@ -9,7 +9,7 @@ use tidings_types::id::NodeId;
 use crate::api::{Api, ApiResult, json, ok};
 use crate::error_codes;
 use crate::limits::LIVE_VIEWERS_MAX;
-use crate::params::PathParams;
+use crate::params::{PathParams, null_as_default};
 use crate::problem::Problem;
 
 /// Topics, groups, nodes and problems, once a second, as server-sent events.
@@ -47,7 +47,7 @@ struct Removal {
     nodes: Vec<NodeName>,
     /// Takes over a vote.
     successor: Option<NodeName>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     dry_run: bool,
 }
 

@@ -1,9 +1,7 @@
 //! `/v1/dead` and `/v1/groups/{group}/dead`: list, edit, redrive and discard dead letters.
 
 use axum::extract::{Request, State};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_node::api::{DeadLetterInfo, DiscardInfo, RedriveInfo};
 use tidings_node::handle::{DeadLetterFilter, DeadLetterSelection};
@@ -14,7 +12,8 @@ use crate::api::{Api, ApiResult, ok};
 use crate::error_codes;
 use crate::limits::{DEAD_LETTERS_MAX, PAGE_BYTES_MAX};
 use crate::page::append;
-use crate::params::{PathParams, QueryParams, group, position, topic};
+use crate::params::{PathParams, QueryParams, group, null_as_default, position, topic};
+use crate::payload::{payload, present};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
@@ -124,13 +123,15 @@ pub(crate) async fn show(
 #[serde(deny_unknown_fields)]
 struct Edit {
     /// JSON `null` is a valid payload.
-    #[serde(default, deserialize_with = "some")]
+    #[serde(default, deserialize_with = "present")]
     data: Option<Box<RawValue>>,
     data_base64: Option<String>,
 }
 
-fn some<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Box<RawValue>>, D::Error> {
-    Box::<RawValue>::deserialize(from).map(Some)
+impl Edit {
+    fn payload(&self) -> Result<Vec<u8>, Problem> {
+        Ok(payload(self.data.as_deref(), self.data_base64.as_deref())?.into_owned())
+    }
 }
 
 /// Replaces the payload of a dead letter.
@@ -140,18 +141,8 @@ pub(crate) async fn edit(
     request: Request,
 ) -> ApiResult {
     let (name, of, at) = (group(name)?, topic(of)?, position(&at)?);
-    let payload = payload(api.read_json(request).await?)?;
+    let payload = api.read_json::<Edit>(request).await?.payload()?;
     ok(&api.handle().edit(&name, &of, at, &payload).await?)
-}
-
-fn payload(edit: Edit) -> Result<Vec<u8>, Problem> {
-    match edit {
-        Edit { data: Some(data), data_base64: None } => Ok(data.get().as_bytes().to_vec()),
-        Edit { data: None, data_base64: Some(text) } => STANDARD.decode(text).map_err(|error| {
-            Problem::new(error_codes::WRONG_SHAPE, format!("data_base64 is not base64: {error}"))
-        }),
-        _ => Err(wrong_shape(r#"{"data": …} or {"data_base64": "…"}"#)),
-    }
 }
 
 /// The position of an event.
@@ -159,7 +150,7 @@ fn payload(edit: Edit) -> Result<Vec<u8>, Problem> {
 #[serde(deny_unknown_fields)]
 pub(crate) struct EventRef {
     topic: TopicName,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     partition: u32,
     offset: u64,
 }
@@ -187,13 +178,13 @@ struct DeadLetterConditions {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SelectionRequest {
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     events: Vec<EventRef>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     all: bool,
     #[serde(rename = "where")]
     conditions: Option<DeadLetterConditions>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     dry_run: bool,
 }
 
@@ -310,11 +301,16 @@ mod tests {
 
     #[test]
     fn an_edit_has_one_payload() {
-        let edit = |body: &str| payload(serde_json::from_str(body).unwrap());
+        let edit = |body: &str| serde_json::from_str::<Edit>(body).unwrap().payload();
         assert_eq!(edit(r#"{"data":{"a": 1}}"#).unwrap(), br#"{"a": 1}"#);
         assert_eq!(edit(r#"{"data":null}"#).unwrap(), b"null");
         assert_eq!(edit(r#"{"data_base64":"AAE="}"#).unwrap(), [0, 1]);
-        for bad in ["{}", r#"{"data":1,"data_base64":"AA=="}"#, r#"{"data_base64":"?"}"#] {
+        for bad in [
+            "{}",
+            r#"{"data":1e400}"#,
+            r#"{"data":1,"data_base64":"AA=="}"#,
+            r#"{"data_base64":"?"}"#,
+        ] {
             assert_eq!(edit(bad).unwrap_err().status().as_u16(), 422, "{bad}");
         }
     }

@@ -11,7 +11,7 @@ use crate::api::dead_letters::{EventRef, event_positions, wrong_shape};
 use crate::api::{Api, ApiResult, ok};
 use crate::error_codes;
 use crate::limits::DEAD_LETTERS_MAX;
-use crate::params::{DryRun, PathParams, QueryParams, group};
+use crate::params::{DryRun, PathParams, QueryParams, group, null_as_default};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
@@ -62,7 +62,7 @@ pub(crate) async fn resume(
 struct Seek {
     topic: TopicName,
     to: SeekPosition,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     dry_run: bool,
 }
 
@@ -105,7 +105,7 @@ fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
 #[serde(deny_unknown_fields)]
 struct DeadLetterRequest {
     topic: TopicName,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     partition: u32,
     offset: u64,
     reason: String,
@@ -142,9 +142,9 @@ pub(crate) async fn retrying(
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RetryRequest {
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     events: Vec<EventRef>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     all: bool,
 }
 

@@ -1,26 +1,21 @@
-//! `/v1/services`: the supervision trees of this process.
+//! `/v1/services`: the supervision trees of services.
 
 use axum::extract::{Request, State};
 
 use crate::api::{Api, ApiResult, ok};
-use crate::error_codes;
 use crate::params::{PathParams, group};
-use crate::problem::Problem;
 
 pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
     ok(&api.handle().services())
 }
 
-/// The service that runs for a group.
+/// The service that runs for a group, on this node or else on another one.
 pub(crate) async fn show(
     State(api): State<Api>,
     PathParams(name): PathParams<String>,
 ) -> ApiResult {
     let name = group(name)?;
-    let found = api.handle().service(&name);
-    let missing =
-        || Problem::new(error_codes::NOT_FOUND, format!("no service of group {name} runs here"));
-    ok(&found.ok_or_else(missing)?)
+    ok(&api.handle().find_service(&name).await?)
 }
 
 /// Restarts a service on all nodes that run it.

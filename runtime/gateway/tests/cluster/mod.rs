@@ -54,6 +54,22 @@ fn a_command_changes_the_group_that_it_names() {
     }
 }
 
+/// A client knows the address of one node, which need not run the service that it asks about.
+#[test]
+fn any_node_shows_the_tree_of_a_service() {
+    let service = crate::obedient(tokio::sync::watch::channel(true).1);
+    let path = format!("/v1/services/{}", service.group);
+    let nodes = Served::start_cluster_with(&[service]);
+    for node in &nodes {
+        // A node that does not answer in time is left out, so a busy machine needs more tries.
+        let tree = (0..5).map(|_| node.get(&path)).find(|tree| tree.status == 200);
+        let tree = tree.unwrap_or_else(|| node.get(&path)).json();
+        assert_eq!(tree["node"], "n1", "{tree}");
+        assert!(tree["children"].is_array(), "{tree}");
+        assert_eq!(node.get("/v1/services/nothing").code(), "T0301");
+    }
+}
+
 /// Each node must show the whole cluster, and the same of it as `/v1/live`.
 #[test]
 fn nodes_answer_for_each_other() {

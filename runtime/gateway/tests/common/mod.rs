@@ -59,20 +59,29 @@ impl Served {
 
     /// Starts one in memory, which takes every command. It is ready when this returns.
     pub(crate) fn start_in_memory() -> Self {
-        Self::start_nodes(1, None).swap_remove(0)
+        Self::start_nodes(1, None, &[]).swap_remove(0)
     }
 
     /// Starts three in memory that form a cluster.
     pub(crate) fn start_cluster() -> Vec<Self> {
-        Self::start_nodes(3, Some(&TestNetwork::new(3)))
+        Self::start_cluster_with(&[])
     }
 
-    fn start_nodes(n_nodes: u32, network: Option<&TestNetwork>) -> Vec<Self> {
+    /// The same with services that only the first node runs.
+    pub(crate) fn start_cluster_with(services: &[ServiceSpec]) -> Vec<Self> {
+        Self::start_nodes(3, Some(&TestNetwork::new(3)), services)
+    }
+
+    fn start_nodes(
+        n_nodes: u32,
+        network: Option<&TestNetwork>,
+        services: &[ServiceSpec],
+    ) -> Vec<Self> {
         let start = |id| {
             let (services_runtime, data) = ground();
             let (disk, path) = (Arc::new(TestDisk::new()), data.path().to_owned());
-            let start =
-                TestCore::start_as(NodeId::new(id), network.cloned(), disk, Vec::new(), path);
+            let services = if id == 1 { services.to_vec() } else { Vec::new() };
+            let start = TestCore::start_as(NodeId::new(id), network.cloned(), disk, services, path);
             let core = services_runtime.block_on(start).unwrap();
             (services_runtime, data, core)
         };

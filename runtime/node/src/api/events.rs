@@ -10,6 +10,7 @@ use tidings_types::offset::EventPosition;
 
 use crate::api::{is_zero, time_text};
 use crate::broker_topics::CopiedFrom;
+use crate::json;
 
 /// An event, as it is read from a topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -26,9 +27,10 @@ pub struct EventInfo {
     pub key: Option<String>,
     /// The publisher's wall clock, RFC 3339.
     pub time: String,
-    /// The payload, if it is JSON; `null` otherwise.
+    /// The payload, if it is JSON that consumers can decode; `null` otherwise.
     pub data: Option<Box<RawValue>>,
-    /// The payload in base64, if it is not JSON.
+    /// The payload in base64, unless `data` on one line has exactly its bytes. So JSON with line
+    /// breaks in it, or with white space around it, has both fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_base64: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -39,9 +41,12 @@ impl EventInfo {
     /// Converts a stored event.
     pub fn new(position: impl Into<EventPosition>, event: &Event) -> Self {
         let payload = event.payload();
-        let json = str::from_utf8(payload).ok().map(str::to_owned);
-        let data = json.and_then(|json| RawValue::from_string(json).ok());
-        let data_base64 = data.is_none().then(|| STANDARD.encode(payload));
+        let text = str::from_utf8(payload).ok().filter(|text| json::check(text).is_ok());
+        let data = text.and_then(|text| RawValue::from_string(text.to_owned()).ok());
+        let is_exact = data.as_ref().is_some_and(|data| data.get().len() == payload.len())
+            && !payload.contains(&b'\n')
+            && !payload.contains(&b'\r');
+        let data_base64 = (!is_exact).then(|| STANDARD.encode(payload));
         let headers = headers::parse(event.headers()).unwrap_or_default();
         let headers = headers.into_iter().filter(|(name, _)| !CopiedFrom::is_header(name));
         let EventPosition { partition, offset } = position.into();

@@ -182,6 +182,11 @@ impl PubSubActor {
             }
             // Needs the actor, and was answered before.
             PeerRequest::Drain => {}
+            PeerRequest::ServiceTree(name) => {
+                self.shared.core.spawn(async move {
+                    send_json(&shared, from, id, &shared.service_tree(&name));
+                });
+            }
             PeerRequest::RestartService(name) => {
                 send_json(&shared, from, id, &shared.registry.restart(&name, &shared.name));
             }

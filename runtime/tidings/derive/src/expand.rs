@@ -5,23 +5,20 @@ use quote::{quote, quote_spanned};
 use syn::DeriveInput;
 use syn::spanned::Spanned;
 
-use crate::options::{Codec, Options};
+use crate::options::Options;
 
 /// Generates `impl Event for …`.
 pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
     let name = &input.ident;
     let (generics, arguments, bounds) = input.generics.split_for_impl();
-    let Options { topic, kind, key, codec } = options;
+    let Options { topic, kind, key } = options;
     // The key's span, so that a missing `Display` is reported at the key.
     let key = match key {
         Some(path) => quote_spanned!(path.span()=> &self.#path),
         None => quote!(""),
     };
     // The type's span, so that a missing `Serialize` is reported at the type.
-    let codec = match codec {
-        Codec::Json => quote_spanned!(name.span()=> ::tidings::codec::Json),
-        Codec::Bincode => quote_spanned!(name.span()=> ::tidings::codec::Bincode),
-    };
+    let codec = quote_spanned!(name.span()=> ::tidings::codec::Json);
     quote! {
         #[automatically_derived]
         impl #generics ::tidings::Event for #name #arguments #bounds {

@@ -23,7 +23,8 @@ use syn::{DeriveInput, parse_macro_input};
 /// - `kind = "…"`: wire name of the type. It ends in a version, such as `.v1`.
 /// - `key = field` or `key = outer.inner`: events with equal keys are handled in order. The field
 ///   must implement `Display`. Write `unordered` instead if order does not matter.
-/// - `codec = "json"` (the default) or `codec = "bincode"`.
+///
+/// The content is stored as JSON, so the type must implement `Serialize` and `Deserialize`.
 #[proc_macro_derive(Event, attributes(event))]
 pub fn derive_event(input: TokenStream) -> TokenStream {
     let input = parse_macro_input!(input as DeriveInput);

@@ -20,14 +20,6 @@ pub(crate) struct Options {
     pub(crate) kind: LitStr,
     /// `None`: unordered.
     pub(crate) key: Option<KeyPath>,
-    pub(crate) codec: Codec,
-}
-
-/// Encoding of the event's content.
-#[derive(Clone, Copy)]
-pub(crate) enum Codec {
-    Json,
-    Bincode,
 }
 
 impl Options {
@@ -49,7 +41,6 @@ struct Draft {
     kind: Option<LitStr>,
     key: Option<KeyPath>,
     unordered: Option<Span>,
-    codec: Option<Codec>,
 }
 
 impl Draft {
@@ -71,9 +62,12 @@ impl Draft {
             return once(meta, &mut self.unordered, meta.path.span());
         }
         if meta.path.is_ident("codec") {
-            return once(meta, &mut self.codec, codec(&value(meta)?)?);
+            return Err(meta.error(
+                "remove `codec`: derived events are always JSON; for another format, implement \
+                 `Event` manually",
+            ));
         }
-        Err(meta.error("unknown option; expected `topic`, `kind`, `key`, `unordered` or `codec`"))
+        Err(meta.error("unknown option; expected `topic`, `kind`, `key` or `unordered`"))
     }
 
     fn finish(self, input: &DeriveInput) -> Result<Options> {
@@ -109,10 +103,7 @@ impl Draft {
             all
         });
         match (all, self.topic, self.kind) {
-            (None, Some(topic), Some(kind)) => {
-                let codec = self.codec.unwrap_or(Codec::Json);
-                Ok(Options { topic, kind, key: self.key, codec })
-            }
+            (None, Some(topic), Some(kind)) => Ok(Options { topic, kind, key: self.key }),
             (all, ..) => Err(all.unwrap_or_else(|| missing("`topic` or `kind`"))),
         }
     }
@@ -126,14 +117,6 @@ fn once<T>(meta: &ParseNestedMeta<'_>, slot: &mut Option<T>, value: T) -> Result
     match slot.replace(value) {
         None => Ok(()),
         Some(_) => Err(meta.error("duplicate option")),
-    }
-}
-
-fn codec(name: &LitStr) -> Result<Codec> {
-    match name.value().as_str() {
-        "json" => Ok(Codec::Json),
-        "bincode" => Ok(Codec::Bincode),
-        _ => Err(Error::new(name.span(), "unknown codec; expected \"json\" or \"bincode\"")),
     }
 }
 
@@ -188,4 +171,19 @@ fn check_key(key: &KeyPath, input: &DeriveInput) -> Result<()> {
         }
     };
     Err(Error::new(first.span(), message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codec_is_refused_with_advice() {
+        let input = syn::parse_quote! {
+            #[event(topic = "jobs", kind = "job.done.v1", unordered, codec = "bincode")]
+            struct Done;
+        };
+        let error = Options::of(&input).err().map(|error| error.to_string()).unwrap_or_default();
+        assert!(error.starts_with("remove `codec`: derived events are always JSON"), "{error}");
+    }
 }

@@ -11,7 +11,7 @@ use crate::codec::EncodeError;
 /// Why publishing failed. [`PublishError::retry`] tells whether the event may have been stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PublishError {
-    /// The event cannot be encoded.
+    /// The event cannot be encoded, or would not arrive as it was sent. It is not stored.
     #[error("event of type {kind}: {source}")]
     Encode {
         /// Type of the event.

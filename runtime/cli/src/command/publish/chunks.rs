@@ -4,7 +4,9 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
+use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 
 use crate::error::CliError;
 
@@ -84,6 +86,9 @@ impl<'a> Chunks<'a> {
             let said = without_line(&error.to_string());
             return Err(self.broken(&format!("not JSON: {said}")));
         }
+        if let Some(event) = event_of_dead_letter(json) {
+            line = event.to_owned();
+        }
         if !line.ends_with('\n') {
             line.push('\n');
         }
@@ -94,6 +99,22 @@ impl<'a> Chunks<'a> {
         let reason = format!("line {}: {what}", self.n_lines);
         CliError::File { path: self.file.to_owned(), reason }
     }
+}
+
+/// The event in a line of `tidings dead export`; `None` for any other line.
+fn event_of_dead_letter(line: &str) -> Option<&str> {
+    #[derive(Deserialize)]
+    struct DeadLetter<'a> {
+        #[serde(rename = "dead_at")]
+        _dead_at: IgnoredAny,
+        #[serde(borrow)]
+        event: &'a RawValue,
+    }
+    // Most lines are events, and need no second parse.
+    if !line.starts_with('{') || !line.contains(r#""dead_at""#) {
+        return None;
+    }
+    serde_json::from_str::<DeadLetter<'_>>(line).ok().map(|dead_letter| dead_letter.event.get())
 }
 
 /// Opens the file and returns its length, if known.

@@ -1,0 +1,82 @@
+//! The payload of a request: JSON in `data`, or any bytes in `data_base64`.
+//!
+//! Both fields are accepted as the read routes write them, so that an event can be sent as it was
+//! read.
+
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+use tidings_node::json;
+
+use crate::error_codes;
+use crate::problem::Problem;
+
+/// The bytes to store.
+///
+/// # Errors
+/// If neither field is there, the two contradict each other, `data_base64` is not base64, or no
+/// consumer can decode `data`.
+pub(crate) fn payload<'a>(
+    data: Option<&'a RawValue>,
+    data_base64: Option<&str>,
+) -> Result<Cow<'a, [u8]>, Problem> {
+    let wrong_shape = |detail: &str| Problem::new(error_codes::WRONG_SHAPE, detail);
+    let data = data.map(RawValue::get);
+    let Some(encoded) = data_base64 else {
+        let data = data.ok_or_else(|| wrong_shape("missing field `data` or `data_base64`"))?;
+        json::check(data).map_err(|error| {
+            Problem::new(error_codes::BAD_EVENT, format!("data cannot be decoded: {error}"))
+        })?;
+        return Ok(data.as_bytes().into());
+    };
+    let bytes = STANDARD
+        .decode(encoded)
+        .map_err(|error| wrong_shape(&format!("data_base64 is not base64: {error}")))?;
+    // Somebody who edits `data` of an event that has both must not get the old bytes.
+    if data.is_some_and(|data| data != "null" && !tokens(data.as_bytes()).eq(tokens(&bytes))) {
+        return Err(wrong_shape("data and data_base64 differ: leave out one of them"));
+    }
+    Ok(bytes.into())
+}
+
+/// The bytes of JSON without the white space between its tokens.
+fn tokens(json: &[u8]) -> impl Iterator<Item = u8> {
+    let (mut is_string, mut is_escaped) = (false, false);
+    json.iter().copied().filter(move |&byte| {
+        is_string ^= byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        is_string || !byte.is_ascii_whitespace()
+    })
+}
+
+/// For `deserialize_with` on `data`, where `null` is a payload and not an absent field.
+pub(crate) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(from).map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stored(data: &str, bytes: &str) -> Option<Vec<u8>> {
+        let data: &RawValue = serde_json::from_str(data).unwrap();
+        payload(Some(data), Some(&STANDARD.encode(bytes))).ok().map(Cow::into_owned)
+    }
+
+    /// `data` may differ from the bytes only in white space outside of strings.
+    #[test]
+    fn edited_data_is_not_overruled_by_old_bytes() {
+        let bytes = "{\n \"a\\\\\": \"b\\\" c\"\n}\n";
+        for same in ["null", r#"{"a\\":"b\" c"}"#, r#"{ "a\\" : "b\" c" }"#] {
+            assert_eq!(stored(same, bytes), Some(bytes.into()), "{same}");
+        }
+        for edited in ["{}", r#"{"a\\":"b\"c"}"#, r#"{"a\\":"b\" d"}"#] {
+            assert_eq!(stored(edited, bytes), None, "{edited}");
+        }
+    }
+}

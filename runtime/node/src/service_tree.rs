@@ -1,0 +1,85 @@
+//! The supervision trees of this process, as clients and other nodes get them.
+
+use std::time::Duration;
+
+use tidings_delivery::supervision::{Restart, Strategy};
+use tidings_delivery::worker_batches::Delivery;
+use tidings_types::name::GroupName;
+use tidings_types::seam::millis;
+
+use crate::api::{ChildInfo, RunningInfo, ServiceInfo};
+use crate::broker_topics::shown_position;
+use crate::service_registry::{ChildState, ChildStatus, ServiceStatus};
+use crate::shared::Shared;
+
+impl Shared {
+    /// The trees of all services of this process.
+    pub(crate) fn service_trees(&self) -> Vec<ServiceInfo> {
+        let services = self.registry.all();
+        services.iter().map(|(group, service)| self.service_info(group, service)).collect()
+    }
+
+    /// The tree of the service with this name or group; `None` if it does not run in this process.
+    pub(crate) fn service_tree(&self, name: &str) -> Option<ServiceInfo> {
+        let group = self.registry.find(name, &self.name)?;
+        let services = self.registry.all();
+        Some(self.service_info(&group, services.get(&group)?))
+    }
+
+    fn service_info(&self, group: &GroupName, service: &ServiceStatus) -> ServiceInfo {
+        let now = self.clock.now();
+        ServiceInfo {
+            group: group.to_string(),
+            node: self.name.clone(),
+            state: service.state.as_str().to_owned(),
+            since_ms: millis(now.saturating_sub(service.since)),
+            workers: service.n_workers,
+            reason: service.reason.clone(),
+            strategy: match service.strategy {
+                Strategy::OneForOne => "one_for_one",
+                Strategy::OneForAll => "one_for_all",
+                Strategy::RestForOne => "rest_for_one",
+            }
+            .to_owned(),
+            restarts: service.n_restarts,
+            children: service.children.iter().map(|child| self.child_info(child, now)).collect(),
+        }
+    }
+
+    fn child_info(&self, child: &ChildStatus, now: Duration) -> ChildInfo {
+        let is_alive = matches!(child.state, ChildState::Running | ChildState::Stopping);
+        let inbox = child.inbox.as_ref().filter(|_| is_alive);
+        let running =
+            inbox.and_then(|inbox| inbox.with_batches(|batches| batches.running().cloned()));
+        ChildInfo {
+            name: child.name.clone(),
+            restart: match child.restart {
+                Restart::Permanent => "permanent",
+                Restart::Transient => "transient",
+                Restart::Temporary => "temporary",
+            }
+            .to_owned(),
+            state: child.state.as_str().to_owned(),
+            since_ms: millis(now.saturating_sub(child.since)),
+            restarts: child.n_restarts,
+            last_reason: child.last_reason.clone(),
+            in_flight: inbox
+                .map_or(0, |inbox| inbox.with_batches(|batches| batches.n_held()) as u64),
+            running: running.map(|running| {
+                let Delivery { topic, offset, event, .. } = &running.delivery;
+                let is_copy = self.topics.name(*topic).is_some_and(|name| name.copied().is_some());
+                let position = shown_position(*offset, is_copy.then_some(event));
+                RunningInfo {
+                    topic: self.topic_text(running.delivery.topic),
+                    partition: position.partition,
+                    offset: position.offset.get(),
+                    id: running.delivery.event.id().to_owned(),
+                    kind: running.delivery.event.kind().to_owned(),
+                    attempt: running.delivery.attempt,
+                    running_ms: millis(now.saturating_sub(running.since)),
+                }
+            }),
+            blocked_ms: inbox.and_then(|inbox| inbox.blocked_for(now)).map(millis),
+        }
+    }
+}
