@@ -4,7 +4,7 @@
 //! such as `ce-id`. Other headers of an event are sent as attributes if their names allow it.
 
 use bytes::Bytes;
-use jiff::Timestamp;
+use tidings_config::quantity::parse_time_ms;
 use tidings_node::broker_topics::CopiedFrom;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
@@ -184,8 +184,7 @@ fn is_attribute(name: &str) -> bool {
 }
 
 pub(crate) fn parse_time(text: &str) -> Option<u64> {
-    let time: Timestamp = text.parse().ok()?;
-    time.as_millisecond().try_into().ok()
+    parse_time_ms(text).ok()
 }
 
 /// Replaces each byte that is not visible ASCII or not allowed by `%` and its value.

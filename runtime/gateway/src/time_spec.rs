@@ -1,7 +1,8 @@
 //! A time as people write it: `2026-01-02T03:04:05Z`, or `10m` for ten minutes ago, or from now.
 
-use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
+use tidings_config::quantity::{parse_duration, parse_time_ms};
+use tidings_types::seam::millis;
 
 /// An absolute time, or a duration before or after now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -35,12 +36,14 @@ impl TryFrom<String> for TimeSpec {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let wrong = || "expected an RFC 3339 time since 1970, or a duration such as 10m".to_owned();
-        if let Ok(at) = text.parse::<Timestamp>() {
-            return u64::try_from(at.as_millisecond()).map(Self::At).map_err(|_| wrong());
+        let starts_with_date = text.trim().split_once('-').is_some_and(|(year, _)| {
+            year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit())
+        });
+        if starts_with_date {
+            return parse_time_ms(&text).map(Self::At);
         }
-        let duration: SignedDuration = text.parse().map_err(|_| wrong())?;
-        u64::try_from(duration.as_millis()).map(Self::Duration).map_err(|_| wrong())
+        let duration = parse_duration(&text).map(millis).map(Self::Duration);
+        duration.map_err(|why| format!("{why}; a time is written as 2026-01-02T03:04:05Z"))
     }
 }
 

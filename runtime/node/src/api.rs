@@ -2,7 +2,7 @@
 //!
 //! Scripts rely on these structs: fields are added and never renamed.
 
-use jiff::Timestamp;
+use jiff::civil::date;
 use serde::{Deserialize, Serialize};
 
 mod bridges;
@@ -156,7 +156,7 @@ pub const fn is_zero(partition: &u32) -> bool {
 
 /// Formats a wall or cluster time as RFC 3339.
 pub fn time_text(ms: u64) -> String {
-    let ms = i64::try_from(ms).unwrap_or(i64::MAX);
-    let time = Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX);
-    format!("{time:.3}")
+    // Not a `Timestamp`, whose range ends a day before that of RFC 3339.
+    let time = date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(std::time::Duration::from_millis(ms));
+    format!("{time:.3}Z")
 }
