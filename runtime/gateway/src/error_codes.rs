@@ -127,6 +127,9 @@ codes! {
         "wait; the detail names what is missing";
     TOO_EARLY = "T0310" 409 SameRequest "not possible yet"
         "send the same request again when the detail no longer applies; nothing was done";
+    INCOMPLETE = "T0311" 504 Unknown "search is incomplete"
+        "the event may exist: ask for its position with `tidings event TOPIC@OFFSET`, or search \
+         one topic with GET /v1/topics/TOPIC/events?text=ID";
 }
 
 #[cfg(test)]

@@ -19,11 +19,12 @@ const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz
 /// Metrics label of requests to reserved paths without a route.
 const NONE: &str = "none";
 
-fn table() -> [(&'static str, AnsweredBy, MethodRouter<Api>); 40] {
+fn table() -> [(&'static str, AnsweredBy, MethodRouter<Api>); 41] {
     use AnsweredBy::{AnyNode, Leader, UpToDateNode};
     [
         ("/v1/topics/{topic}/events", AnyNode, post(publish::publish)),
         ("/v1/topics/{topic}/events", UpToDateNode, get(events::read)),
+        ("/v1/topics/{topic}/events/{offset}", Leader, get(events::history_at)),
         ("/livez", AnyNode, get(probes::live)),
         ("/readyz", AnyNode, get(probes::ready)),
         ("/startupz", AnyNode, get(probes::live)),

@@ -191,6 +191,9 @@ pub enum FindError {
         /// Kind and name of the missing object, such as `group mail`.
         what: String,
     },
+    /// The search ran out of time, so it may exist.
+    #[error("the search for {what} is incomplete: it read only a part of the log within {limit:?}")]
+    Incomplete { what: String, limit: Duration },
     /// The node did not reply.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -207,6 +210,7 @@ impl FindError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotFound { .. } => RetryClass::AfterRefresh,
+            Self::Incomplete { .. } => RetryClass::Unknown,
             Self::Call(call) => call.retry(),
             Self::Read(read) => read.retry(),
             Self::Command(command) => command.retry(),

@@ -1,13 +1,15 @@
 //! `tidings event`: the delivery history of one event.
 
 use crate::client::{NodeClient, segment};
+use crate::command::event_ref::EventRef;
 use crate::command::event_text;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{count, count_noun};
 use tidings::api::{
-    AttemptInfo, DeliveryHistoryInfo, EventInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs,
+    AttemptInfo, DeliveryHistoryInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs,
 };
+use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
 
 #[derive(Debug, clap::Args)]
@@ -18,17 +20,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let (server, output) = (context.client()?, &context.output);
-    let path = format!("/v1/events/{}", segment(&args.id));
-    let history: DeliveryHistoryInfo = match (server.get(&path).await, args.id.rsplit_once('@')) {
-        // Ids may contain an @ too, so the id goes first.
-        (Err(CliError::Refused(problem)), Some((topic, offset))) if problem.status == 404 => {
-            let Some(id) = id_at(&server, topic, offset).await else {
-                return Err(CliError::Refused(problem));
-            };
-            server.get(&format!("/v1/events/{}", segment(&id))).await?
-        }
-        (history, _) => history?,
-    };
+    let history = find(&server, &args.id).await?;
     output.one(&history, show)?;
     let place = format!("{}@{}", history.topic, history.event.position());
     let emitted = history.groups.iter().flat_map(|group| &group.emitted).next();
@@ -46,11 +38,17 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn id_at(server: &NodeClient, topic: &str, offset: &str) -> Option<String> {
-    let offset: u64 = offset.parse().ok()?;
-    let path = format!("/v1/topics/{}/events?from={offset}&limit=1", segment(topic));
-    let events: Vec<EventInfo> = server.lines(&path).await.ok()?;
-    events.into_iter().find(|event| event.offset == offset).map(|event| event.id)
+/// Asks for a position first, because that needs no search. An id can look like a position, too.
+async fn find(server: &NodeClient, id: &str) -> Result<DeliveryHistoryInfo, CliError> {
+    if let Ok(EventRef { topic, partition: 0, offset }) = id.parse()
+        && TopicName::new(&topic).is_ok()
+    {
+        match server.get(&format!("/v1/topics/{topic}/events/{offset}")).await {
+            Err(CliError::Refused(problem)) if problem.status == 404 => {}
+            history => return history,
+        }
+    }
+    server.get(&format!("/v1/events/{}", segment(id))).await
 }
 
 fn show(history: &DeliveryHistoryInfo) -> String {

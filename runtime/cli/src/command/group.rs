@@ -39,7 +39,8 @@ pub(crate) enum Command {
         /// Name of the topic
         #[arg(long)]
         topic: String,
-        /// start, end, an offset, a time (2026-01-02T03:04:05Z) or an age (10m)
+        /// start, end, an offset, a time (2026-01-02T03:04:05Z) or an age (10m, 7d); times refer to
+        /// when events were stored
         #[arg(long)]
         to: String,
         /// Only show how many events would be redelivered or skipped

@@ -137,6 +137,16 @@ pub(crate) async fn history(
     ok(&api.handle().delivery_history(&id, query.related.unwrap_or(true)).await?)
 }
 
+/// `GET /v1/topics/{topic}/events/{offset}`.
+pub(crate) async fn history_at(
+    State(api): State<Api>,
+    PathParams((name, offset)): PathParams<(String, u64)>,
+    QueryParams(query): QueryParams<HistoryQuery>,
+) -> ApiResult {
+    let (name, with_related) = (topic(name)?, query.related.unwrap_or(true));
+    ok(&api.handle().delivery_history_at(&name, Offset::new(offset), with_related).await?)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

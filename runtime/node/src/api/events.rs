@@ -73,7 +73,7 @@ impl EventInfo {
 /// An event that is appended to its topic later.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ScheduledEventInfo {
-    /// RFC 3339, by the wall clock of the node that leads.
+    /// RFC 3339, by the time on which the nodes agree.
     pub deliver_at: String,
     pub topic: String,
     pub id: String,
@@ -170,6 +170,8 @@ pub struct RetryInfo {
 pub struct DeliveryHistoryInfo {
     pub topic: String,
     pub event: EventInfo,
+    /// When the log stored the event, RFC 3339. Its `time` is whatever the publisher said.
+    pub stored_at: String,
     /// The event whose handler emitted this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<RelatedEventInfo>,

@@ -19,7 +19,7 @@ use crate::broker_topics::{CopiedFrom, shown_position};
 use crate::error::{CallError, CommandError, FindError};
 use crate::handle::NodeHandle;
 use crate::handle::dead_letter_filter::only_event;
-use crate::handle::delivery_history::SEARCH_MAX;
+use crate::handle::lookup::LOOKUP_MAX;
 
 impl NodeHandle {
     pub(super) fn is_copy(&self, topic: TopicId) -> bool {
@@ -76,7 +76,11 @@ impl NodeHandle {
         };
         let matches =
             |event: &Event| CopiedFrom::of(event).is_some_and(|it| it.position == position);
-        let page = self.search_back(span, matches, 1, self.shared.clock.now() + SEARCH_MAX).await?;
+        let page = self.search_back(span, matches, 1, self.shared.clock.now() + LOOKUP_MAX).await?;
+        if page.events.is_empty() && span.start < page.searched_to {
+            let what = format!("event {}@{position}", self.topic_text(topic));
+            return Err(FindError::Incomplete { what, limit: LOOKUP_MAX });
+        }
         Ok(page.events.first().map(|(offset, _)| *offset))
     }
 

@@ -1,15 +1,9 @@
 //! Delivery history of one event: where it is stored, and what each group did with it.
-//!
-//! Ids made by tidings contain a timestamp, and times in a topic are nearly sorted, so these events
-//! are found by binary search. Other ids are searched from the newest event back, with a time
-//! limit.
 
-use std::ops::Range;
 use std::time::Duration;
 
-use tidings_state::{EventState, StateMachine, TopicView};
+use tidings_state::{EventState, StateMachine};
 use tidings_types::effect::NEVER_MS;
-use tidings_types::event::id_time_ms;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Suspect;
 use tidings_types::layout::records::Event;
@@ -22,15 +16,12 @@ use crate::api::{
 };
 use crate::error::{CallError, FindError, ReadError};
 use crate::handle::NodeHandle;
+use crate::handle::lookup::LOOKUP_MAX;
+use crate::handle::read::StoredEvent;
 use crate::recent_attempts::AttemptRecord;
 
-/// How far an event's time may be out of order in a topic, because clocks differ and events are
-/// batched.
-const TIME_SLACK_MS: u64 = 60_000;
-/// The same for nearly all events, which are then found sooner.
-const TIME_SLACK_USUAL_MS: u64 = 500;
-/// Time limit of the search for an id without a timestamp.
-pub(super) const SEARCH_MAX: Duration = Duration::from_secs(3);
+/// How much earlier than its stored time an event may seem to be handled, because clocks differ.
+const CLOCK_SLACK_MS: u64 = 60_000;
 /// Time limit of the search in one copy of a broker's topic.
 const COPY_SEARCH_MAX: Duration = Duration::from_millis(500);
 /// Suspects that are logged after the death of a process.
@@ -40,39 +31,47 @@ const NOTE: &str = "state and failed attempts come from the log; single attempts
     event was handled, skipped or ignored, come from the leader, which keeps the newest 100,000 \
     attempts since its start";
 
-/// The retained events of one topic.
-#[derive(Clone, Copy)]
-pub(super) struct Span {
-    pub(super) topic: TopicId,
-    pub(super) start: Offset,
-    pub(super) end: Offset,
-}
-
-pub(super) struct FoundEvent {
-    pub(super) topic: TopicId,
-    pub(super) offset: Offset,
-    pub(super) event: Event,
-}
-
-impl FoundEvent {
-    /// The event was published after this wall time.
-    pub(super) fn published_after_ms(&self) -> u64 {
-        id_time_ms(self.event.id()).unwrap_or_default().saturating_sub(TIME_SLACK_MS)
-    }
-}
+const INCOMPLETE_NOTE: &str = "the search for related events ran out of time and is incomplete";
 
 impl NodeHandle {
     /// The delivery history of the event with this id. Without the related events it needs no search
     /// in other topics.
     ///
     /// # Errors
-    /// If the event is not found, or the node does not reply.
+    /// If the event does not exist, the search for it runs out of time, or the node does not reply.
     pub async fn delivery_history(
         &self,
         id: &str,
         with_related: bool,
     ) -> Result<DeliveryHistoryInfo, FindError> {
-        let mut found = self.find_event(id).await?;
+        self.history_of(self.find_event(id, LOOKUP_MAX).await?, with_related).await
+    }
+
+    /// The delivery history of the event at this offset, which needs no search for the event.
+    ///
+    /// # Errors
+    /// If the topic or the event does not exist, or the node does not reply.
+    pub async fn delivery_history_at(
+        &self,
+        topic: &TopicName,
+        offset: Offset,
+        with_related: bool,
+    ) -> Result<DeliveryHistoryInfo, FindError> {
+        let view = self.find_topic_view(topic).await?;
+        if offset < view.start {
+            let (name, from, start) = (topic.to_string(), offset.get(), view.start.get());
+            return Err(ReadError::BelowStart { name, from, start }.into());
+        }
+        let missing = || FindError::NotFound { what: format!("event {topic}@{}", offset.get()) };
+        let found = self.stored_event_at(view.id, offset).await?.ok_or_else(missing)?;
+        self.history_of(found, with_related).await
+    }
+
+    async fn history_of(
+        &self,
+        mut found: StoredEvent,
+        with_related: bool,
+    ) -> Result<DeliveryHistoryInfo, FindError> {
         let copies = self.find_copies(&found).await?;
         let mut groups =
             if copies.is_empty() { self.group_deliveries(&found).await? } else { Vec::new() };
@@ -86,10 +85,13 @@ impl NodeHandle {
             }
         }
         self.mark_probably_ignored(found.event.kind(), &mut groups).await?;
-        let mut caused_by = None;
+        let (mut caused_by, mut is_complete) = (None, true);
         if with_related {
-            caused_by = self.cause_of(&found.event).await?;
-            self.add_consequences(&found, &mut groups).await?;
+            is_complete = self.add_consequences(&found, &mut groups).await?;
+            match self.cause_of(&found.event).await {
+                Err(FindError::Incomplete { .. }) => is_complete = false,
+                cause => caused_by = cause?,
+            }
         }
         Ok(DeliveryHistoryInfo {
             topic: self.topic_text(found.topic),
@@ -97,9 +99,10 @@ impl NodeHandle {
                 self.position_of(found.topic, found.offset, &found.event),
                 &found.event,
             ),
+            stored_at: time_text(found.stored_ms),
             caused_by,
             groups,
-            note: NOTE.to_owned(),
+            note: if is_complete { NOTE.to_owned() } else { format!("{INCOMPLETE_NOTE}; {NOTE}") },
         })
     }
 
@@ -124,7 +127,7 @@ impl NodeHandle {
     }
 
     /// If a broker stores the event: the newest local copy of each group that has one.
-    async fn find_copies(&self, found: &FoundEvent) -> Result<Vec<FoundEvent>, FindError> {
+    async fn find_copies(&self, found: &StoredEvent) -> Result<Vec<StoredEvent>, FindError> {
         // A dead letter on its way to the broker has the id of its event.
         let spans = self.spans().await?;
         let found_in = self.shared.topics.name(found.topic);
@@ -139,101 +142,11 @@ impl NodeHandle {
             let deadline = self.shared.clock.now() + COPY_SEARCH_MAX;
             let is_copy = |event: &Event| event.id() == found.event.id();
             let page = self.search_back(span, is_copy, 1, deadline).await?;
-            let copy = |(offset, event)| FoundEvent { topic: span.topic, offset, event };
-            copies.extend(page.events.into_iter().map(copy));
+            if let Some(&(offset, _)) = page.events.first() {
+                copies.extend(self.stored_event_at(span.topic, offset).await?);
+            }
         }
         Ok(copies)
-    }
-
-    /// Finds an event by its id.
-    pub(super) async fn find_event(&self, id: &str) -> Result<FoundEvent, FindError> {
-        let deadline = self.shared.clock.now() + SEARCH_MAX;
-        let spans = self.spans().await?;
-        let event_in = |topic| move |(offset, event)| FoundEvent { topic, offset, event };
-        let time_ms = id_time_ms(id);
-        if let Some(time_ms) = time_ms {
-            for slack_ms in [TIME_SLACK_USUAL_MS, TIME_SLACK_MS] {
-                for &span in &spans {
-                    let found = self.find_by_time(span, id, time_ms, slack_ms).await?;
-                    if let Some(found) = found.map(event_in(span.topic)) {
-                        return Ok(found);
-                    }
-                }
-            }
-        }
-        // What a handler emits for an event at a broker gets an id with the time of that event, which can
-        // be old.
-        if time_ms.is_none() || self.shared.broker.is_some() {
-            for &span in &spans {
-                let page = self.search_back(span, |event| event.id() == id, 1, deadline).await?;
-                if let Some(found) = page.events.into_iter().next().map(event_in(span.topic)) {
-                    return Ok(found);
-                }
-            }
-        }
-        let what = match self.shared.clock.now() < deadline {
-            true => format!("event {id}"),
-            false => {
-                format!("event {id} in the part of the log that was read within {SEARCH_MAX:?}")
-            }
-        };
-        Err(FindError::NotFound { what })
-    }
-
-    /// The retained events of all topics.
-    pub(super) async fn spans(&self) -> Result<Vec<Span>, CallError> {
-        let span = |topic: TopicView| Span { topic: topic.id, start: topic.start, end: topic.end };
-        self.inspect(move |core| core.state().topics().map(span).collect()).await
-    }
-
-    async fn find_by_time(
-        &self,
-        span: Span,
-        id: &str,
-        time_ms: u64,
-        slack_ms: u64,
-    ) -> Result<Option<(Offset, Event)>, ReadError> {
-        let earliest = time_ms.saturating_sub(slack_ms);
-        let first = self.first_since(span.topic, span.start..span.end, earliest).await?;
-        let found = self.scan(span.topic, first, |offset, event| {
-            let is_too_late = time_ms + slack_ms < event.time_ms;
-            let is_it = event.id() == id;
-            (is_it || is_too_late).then(|| is_it.then_some((offset, event)))
-        });
-        Ok(found.await?.flatten())
-    }
-
-    /// The first event that was published at `time_ms` or later, by binary search.
-    pub(super) async fn first_since(
-        &self,
-        topic: TopicId,
-        events: Range<Offset>,
-        time_ms: u64,
-    ) -> Result<Offset, ReadError> {
-        let (mut low, mut high) = (events.start, events.end);
-        while low < high {
-            let middle = low.plus(high.since(low) / 2);
-            match self.event_at(topic, middle).await? {
-                Some(event) if event.time_ms < time_ms => low = middle.next(),
-                _ => high = middle,
-            }
-        }
-        Ok(low)
-    }
-
-    /// The first event in the topic that was published at `time_ms` or later. Unlike
-    /// [`Self::first_since`], it allows for times that are out of order by up to [`TIME_SLACK_MS`].
-    pub(super) async fn first_at_or_after(
-        &self,
-        topic: TopicId,
-        events: Range<Offset>,
-        time_ms: u64,
-    ) -> Result<Offset, ReadError> {
-        let earliest = time_ms.saturating_sub(TIME_SLACK_MS);
-        let first = self.first_since(topic, events.clone(), earliest).await?;
-        let is_due = |offset, event: Event| (time_ms <= event.time_ms).then_some(offset);
-        let found = self.scan(topic, first, is_due).await?;
-        Ok(found.unwrap_or(events.end).min(events.end))
     }
 
     /// Logs the events that ran when the last process died, once the log has them. By then, the names
@@ -269,15 +182,21 @@ impl NodeHandle {
         attempts_of(group, &self.shared.recent_attempts.of(topic, offset, 0))
     }
 
+    /// Recent attempts of all groups on an event, as recorded by this process.
+    pub(super) fn attempts_on(&self, found: &StoredEvent) -> Vec<AttemptRecord> {
+        let since_ms = found.stored_ms.saturating_sub(CLOCK_SLACK_MS);
+        self.shared.recent_attempts.of(found.topic, found.offset, since_ms)
+    }
+
     /// The state of an event in each group, with the attempts that this process remembers.
     async fn group_deliveries(
         &self,
-        found: &FoundEvent,
+        found: &StoredEvent,
     ) -> Result<Vec<GroupDeliveryInfo>, CallError> {
-        let &FoundEvent { topic, offset, .. } = found;
+        let &StoredEvent { topic, offset, .. } = found;
         let event_states =
             self.inspect(move |core| event_states(core.state(), topic, offset)).await?;
-        let attempts = self.shared.recent_attempts.of(topic, offset, found.published_after_ms());
+        let attempts = self.attempts_on(found);
         let groups = event_states.into_iter().map(|(group, name, event_state, error)| {
             let attempts = attempts_of(group, &attempts);
             GroupDeliveryInfo { error, ..self.group_delivery_info(name, &event_state, attempts) }

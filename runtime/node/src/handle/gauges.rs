@@ -93,7 +93,8 @@ impl NodeHandle {
         }
     }
 
-    /// Age of the oldest unsettled event, 0 if all events are settled, `None` if it cannot be read.
+    /// The time since the oldest unsettled event was stored: 0 if all events are settled, `None` if
+    /// it cannot be read.
     pub(super) async fn oldest(&self, group: &GroupView) -> Option<Duration> {
         let now_ms = self.shared.clock.wall_ms();
         let (mut oldest_ms, mut is_settled) = (None, true);
@@ -109,8 +110,8 @@ impl NodeHandle {
     }
 
     async fn first_unsettled_ms(&self, subscription: &SubscriptionView) -> Option<u64> {
-        let event = self.event_at(subscription.topic, subscription.floor).await.ok()??;
-        Some(event.time_ms)
+        let first = self.stored_event_at(subscription.topic, subscription.floor).await.ok()??;
+        Some(first.stored_ms)
     }
 }
 

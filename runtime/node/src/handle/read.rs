@@ -1,6 +1,8 @@
-//! Reads events of a topic from any offset: new ones from memory, older ones from disk.
+//! Reads events of a topic from any offset or stored time: new ones from memory, older ones from disk.
 
-use tidings_log::{Block, TailRead};
+use std::ops::Range;
+
+use tidings_log::{Block, Reader, TailRead};
 use tidings_state::TopicView;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
@@ -13,6 +15,15 @@ use crate::handle::NodeHandle;
 
 /// Size limit of a page. A larger event gets a page of its own.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// An event, its place in the log, and when it was stored there.
+pub(super) struct StoredEvent {
+    pub(super) topic: TopicId,
+    pub(super) offset: Offset,
+    /// Wall time in milliseconds since 1970. Unlike the event's `time`, no publisher chooses it.
+    pub(super) stored_ms: u64,
+    pub(super) event: Event,
+}
 
 impl NodeHandle {
     /// Events starting at `from`: at most `limit` events and about 4 MiB. Empty at the end of the
@@ -33,7 +44,7 @@ impl NodeHandle {
         }
         let (mut events, mut n_bytes) = (Vec::new(), 0);
         if from < view.end && 0 < limit {
-            let add = |offset, event: Event| {
+            let add = |StoredEvent { offset, event, .. }| {
                 n_bytes += event.encoded_bytes();
                 events.push((offset, event));
                 (events.len() == limit || PAGE_BYTES_MAX <= n_bytes).then_some(())
@@ -65,15 +76,15 @@ impl NodeHandle {
         &self,
         topic: TopicId,
         from: Offset,
-        mut each: impl FnMut(Offset, Event) -> Option<T>,
+        mut each: impl FnMut(StoredEvent) -> Option<T>,
     ) -> Result<Option<T>, ReadError> {
         let mut next = from;
         loop {
             let blocks = self.blocks(topic, next, READ_STEP_BYTES).await?;
             let before = next;
-            for (offset, event) in events_from(&blocks, next) {
-                next = offset.next();
-                if let Some(found) = each(offset, event) {
+            for stored in events_from(&blocks, next) {
+                next = stored.offset.next();
+                if let Some(found) = each(stored) {
                     return Ok(Some(found));
                 }
             }
@@ -89,8 +100,32 @@ impl NodeHandle {
         topic: TopicId,
         offset: Offset,
     ) -> Result<Option<Event>, ReadError> {
+        Ok(self.stored_event_at(topic, offset).await?.map(|stored| stored.event))
+    }
+
+    /// As [`Self::event_at`], with the time at which the event was stored.
+    pub(super) async fn stored_event_at(
+        &self,
+        topic: TopicId,
+        offset: Offset,
+    ) -> Result<Option<StoredEvent>, ReadError> {
         let blocks = self.blocks(topic, offset, 1).await?;
-        Ok(blocks.first().and_then(|block| block.event(offset)))
+        Ok(blocks.first().and_then(|block| {
+            let event = block.event(offset)?;
+            Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, event })
+        }))
+    }
+
+    /// The first of these events that was stored at the wall time `since_ms` or later, or their end.
+    pub(super) async fn first_stored_since(
+        &self,
+        topic: TopicId,
+        events: Range<Offset>,
+        since_ms: u64,
+    ) -> Result<Offset, ReadError> {
+        let find = move |reader: &Reader| reader.first_stored_since(topic, since_ms);
+        let first = self.read_from_disk(topic, find).await?;
+        Ok(first.unwrap_or(events.end).clamp(events.start, events.end))
     }
 
     /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.
@@ -100,20 +135,27 @@ impl NodeHandle {
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<Block>, ReadError> {
-        let reader = &self.shared.reader;
-        match reader.read_tail(topic, from, max_bytes) {
+        match self.shared.reader.read_tail(topic, from, max_bytes) {
             TailRead::Hit(blocks) => return Ok(blocks),
             TailRead::End => return Ok(Vec::new()),
             TailRead::Miss => {}
         }
+        self.read_from_disk(topic, move |reader| reader.read_disk(topic, from, max_bytes)).await
+    }
+
+    /// Runs a read of a topic that can wait for the disk.
+    async fn read_from_disk<T: Send + 'static>(
+        &self,
+        topic: TopicId,
+        read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let reader = self.shared.reader.clone();
         let failed = |error| read_error(self.topic_text(topic), error);
         if self.shared.reads_inline {
-            return reader.read_disk(topic, from, max_bytes).map_err(failed);
+            return read(&reader).map_err(failed);
         }
-        let reader = reader.clone();
-        let read = move || reader.read_disk(topic, from, max_bytes);
-        match self.shared.core.spawn_blocking(read).await {
-            Ok(blocks) => blocks.map_err(failed),
+        match self.shared.core.spawn_blocking(move || read(&reader)).await {
+            Ok(result) => result.map_err(failed),
             Err(error) => Err(ReadError::Log { reason: error.to_string() }),
         }
     }
@@ -135,12 +177,19 @@ fn read_error(name: String, error: tidings_log::ReadError) -> ReadError {
 
 /// The events of these blocks at `from` and after. The checksum was verified when the block was
 /// read, so events can always be decoded.
-fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = (Offset, Event)> {
+fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEvent> {
     let of_block = move |block: &Block| {
-        let first = block.offset_range.first;
+        let (topic, first) = (block.offset_range.topic, block.offset_range.first);
         let numbered = (0..).zip(block.records.events());
-        let numbered = numbered.map_while(move |(n, event)| Some((first.plus(n), event.ok()?)));
-        numbered.filter(move |(offset, _)| from <= *offset).collect::<Vec<_>>()
+        let numbered = numbered.map_while(move |(n, event)| {
+            Some(StoredEvent {
+                topic,
+                offset: first.plus(n),
+                stored_ms: block.stored_ms,
+                event: event.ok()?,
+            })
+        });
+        numbered.filter(move |stored| from <= stored.offset).collect::<Vec<_>>()
     };
     blocks.iter().flat_map(of_block)
 }

@@ -9,7 +9,8 @@ use tidings_types::offset::Offset;
 
 use crate::error::ReadError;
 use crate::handle::NodeHandle;
-use crate::handle::delivery_history::Span;
+use crate::handle::lookup::Span;
+use crate::handle::read::StoredEvent;
 
 /// Time limit of one search. The caller continues where it ended.
 const SEARCH_MAX: Duration = Duration::from_secs(1);
@@ -92,7 +93,7 @@ impl NodeHandle {
             }
             let start = Offset::new(end.get().saturating_sub(step)).max(oldest);
             let mut found = VecDeque::new();
-            let collect = |offset: Offset, event: Event| {
+            let collect = |StoredEvent { offset, event, .. }| {
                 if offset < end && matches(&event) {
                     n_bytes += event.encoded_bytes();
                     found.push_back((offset, event));
