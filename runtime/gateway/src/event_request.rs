@@ -6,11 +6,11 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use jiff::Timestamp;
 use serde::de::{IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::error::Category;
 use serde_json::value::RawValue;
+use tidings_config::quantity::{TIME_MS_MAX, parse_time_ms};
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 
@@ -52,6 +52,19 @@ impl EventRequest<'_> {
     pub(crate) fn time_ms(&self, now_ms: u64) -> u64 {
         let deliver_at_ms = self.deliver_at.map(|time| time.future_ms(now_ms));
         deliver_at_ms.or(self.time_ms).unwrap_or(now_ms)
+    }
+
+    /// When the event is expected to reach its topic, which is not the `time` that its sender gave it.
+    ///
+    /// # Errors
+    /// If a delay ends after the year 9999.
+    pub(crate) fn appended_ms(&self, now_ms: u64) -> Result<u64, Problem> {
+        let at_ms = self.deliver_at.map_or(now_ms, |time| time.future_ms(now_ms));
+        if TIME_MS_MAX < at_ms {
+            let detail = "deliver_at: the delay ends after the year 9999";
+            return Err(self.blame(Problem::new(error_codes::BAD_EVENT, detail)));
+        }
+        Ok(at_ms.max(now_ms))
     }
 
     /// Adds this event's line to a problem.
@@ -157,16 +170,7 @@ pub(crate) fn json_problem(error: &serde_json::Error) -> Problem {
 }
 
 fn time_ms(time: &str) -> Result<u64, Problem> {
-    let wrong = |why: &dyn fmt::Display| {
-        let detail = format!("time {:?} is not RFC 3339 since 1970: {why}", cut_short(time));
-        Problem::new(error_codes::BAD_EVENT, detail)
-    };
-    let time: Timestamp = time.parse().map_err(|error: jiff::Error| wrong(&error))?;
-    u64::try_from(time.as_millisecond()).map_err(|error| wrong(&error))
-}
-
-fn cut_short(text: &str) -> String {
-    text.chars().take(40).collect()
+    parse_time_ms(time).map_err(|why| Problem::new(error_codes::BAD_EVENT, format!("time: {why}")))
 }
 
 /// Borrows from the body unless the text has escapes. (`Option<Cow<str>>` always copies.)

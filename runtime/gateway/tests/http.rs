@@ -3,6 +3,7 @@
 
 mod cluster;
 mod common;
+mod times;
 mod values;
 
 use std::io::{Read, Write};

@@ -102,6 +102,7 @@ pub struct Metrics {
     pub(crate) term: Gauge,
     pub(crate) disk_free_bytes: Gauge,
     pub(crate) safe_to_stop: Gauge,
+    pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
     pub(crate) problem_severity: Family<ProblemLabel, Gauge>,
     pub(crate) elections_won: Counter,
     shard_leader: Family<ShardLabel, Gauge>,
@@ -151,6 +152,7 @@ impl Metrics {
             term: Gauge::default(),
             disk_free_bytes: Gauge::default(),
             safe_to_stop: Gauge::default(),
+            clock_offset_seconds: Gauge::default(),
             problem_severity: Family::default(),
             elections_won: Counter::default(),
             is_leader: shard_leader.get_or_create_owned(&ShardLabel { shard: 0 }),
@@ -218,6 +220,9 @@ impl Metrics {
         r.register("disk_free_bytes", "Free bytes on the disk", self.disk_free_bytes.clone());
         let text = "1 if publishing and delivery continue when this node stops";
         r.register("safe_to_stop", text, self.safe_to_stop.clone());
+        let text =
+            "How far the clock of this machine is ahead of the time on which the nodes agree";
+        r.register("clock_offset_seconds", text, self.clock_offset_seconds.clone());
         let text = "Severity of each problem in the status, from 1 to 5, while the problem lasts";
         r.register("problem_severity", text, self.problem_severity.clone());
         r.register("elections_won", "Elections that this node has won", self.elections_won.clone());

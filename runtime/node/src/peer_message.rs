@@ -1,9 +1,13 @@
 //! Messages between the PubSub actors of two nodes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_process::Message;
 use tidings_types::offset::LogIndex;
+
+use crate::clock_agreement::ClockReading;
 
 /// Encoded with bincode, so variants may only be added at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +26,13 @@ pub(crate) enum PeerMessage {
     ShuttingDown { is_drained: bool },
     /// The receiver was removed from the cluster for good. From version 2 on.
     Removed,
+    /// Asks for the receiver's wall time.
+    AskTime {
+        /// Monotonic time of the sender; returned in the answer.
+        asked: Duration,
+    },
+    /// The answer to `AskTime`.
+    Time { asked: Duration, reading: ClockReading },
 }
 
 /// What one node asks another one.

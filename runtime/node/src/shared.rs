@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use crate::bridge_status::BridgeStatus;
 use crate::broker_topics::{BrokerTopics, EventSource};
+use crate::clock_agreement::ClockStatus;
 use crate::cluster_time::ClusterTime;
 use crate::group_table::GroupTable;
 use crate::history::History;
@@ -44,7 +45,9 @@ pub(crate) struct Shared {
     pub(crate) data: PathBuf,
     /// Whether `tidings up` has started this node, and so its whole cluster.
     pub(crate) is_launched: bool,
+    /// Its wall time is the time on which the nodes agree.
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) clock_status: Mutex<ClockStatus>,
     pub(crate) started: Duration,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) reader: Reader,

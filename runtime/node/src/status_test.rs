@@ -176,3 +176,18 @@ async fn the_majority_counts_only_voters() {
     let detail = cluster.problems(leader).await.swap_remove(0).detail;
     assert!(detail.starts_with("1 of 3 voting nodes are up, and a majority of 2"), "{detail}");
 }
+
+/// The problem must name the node whose clock is wrong, and end when the clock is corrected.
+#[tokio::test(start_paused = true)]
+async fn a_wrong_clock_is_a_problem() {
+    let cluster = Cluster::start().await;
+    let [leader, follower, _] = cluster.roles().await;
+    cluster.nodes[&leader].set_wall_clock(-5_400_000);
+    let problem = cluster.problem(follower, "clocks_differ", leader).await;
+    assert_eq!(problem.title, format!("The clock of n{leader} is 1h 30m behind"));
+    assert_eq!(cluster.problems(follower).await.len(), 1);
+    let metrics = cluster.handle(leader).metrics().encode();
+    assert!(metrics.contains("tidings_clock_offset_seconds -5400.0\n"), "{metrics}");
+    cluster.nodes[&leader].set_wall_clock(5_400_000);
+    cluster.until_no_problem(follower).await;
+}

@@ -137,7 +137,8 @@ impl BatchCx {
         self.item_outcome(idx).failure = Some(failure.into());
     }
 
-    /// The current time. In a `TestNode` it is virtual, like that of its events.
+    /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
+    /// is virtual, like that of its events.
     pub fn now(&self) -> SystemTime {
         self.context.now()
     }

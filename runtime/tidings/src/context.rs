@@ -65,7 +65,8 @@ impl ServiceContext {
         &self.publisher
     }
 
-    /// The current time. In a `TestNode` it is virtual, like that of its events.
+    /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
+    /// is virtual, like that of its events.
     pub fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.publisher.wall_ms())
     }

@@ -75,7 +75,8 @@ impl Cx {
         time(&self.delivery)
     }
 
-    /// The current time. In a `TestNode` it is virtual, like that of its events.
+    /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
+    /// is virtual, like that of its events.
     pub fn now(&self) -> SystemTime {
         self.context.now()
     }

@@ -130,8 +130,10 @@ impl Publisher {
 
     /// Stores an event that is published at `time`, or at once if that has passed. Returns its id.
     ///
-    /// Restarts neither lose nor repeat it. `time` is compared with the wall clock of the node that
-    /// leads. `tidings scheduled ls` lists such events, and `tidings scheduled cancel` deletes them.
+    /// Restarts neither lose nor repeat it. `time` is compared with the time on which the nodes agree;
+    /// for a delay, add it to [`ServiceContext::now`](crate::context::ServiceContext::now), which
+    /// is that time. `tidings scheduled ls` lists such events, and `tidings scheduled cancel`
+    /// deletes them.
     ///
     /// # Errors
     /// The event may still be stored if [`PublishError::retry`] returns `Unknown`.
@@ -143,7 +145,7 @@ impl Publisher {
         let topic = self.topic::<E>().await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = wall_ms(time);
-        let id = self.new_id(time_ms);
+        let id = self.new_id(time_ms.max(self.wall_ms()));
         self.node.schedule(topic, &[encoded.event::<E>(&id, time_ms)]).await?;
         encoded.put_back();
         Ok(id)

@@ -185,12 +185,9 @@ impl TestNodeBuilder {
         let StoppedNode { disk, data, stopped } = stopped;
         pause();
         let path = data.path().to_owned();
-        let core = TestCore::start_as(node, network, disk, self.services, path).await;
+        let wall_ms = stopped.map(|(at, wall_ms)| wall_ms + millis(at.elapsed()));
+        let core = TestCore::start_at(wall_ms, node, network, disk, self.services, path).await;
         let core = core.unwrap_or_else(|error| panic!("node did not start: {error}"));
-        if let Some((at, wall_ms)) = stopped {
-            let wall_ms = wall_ms + millis(at.elapsed());
-            core.set_wall_clock(wall_ms.cast_signed() - core.handle.wall_ms().cast_signed());
-        }
         let publisher = Publisher::new(core.handle.publisher(), "test");
         TestNode { core, publisher, n_attempts: self.n_attempts, data }
     }
@@ -319,10 +316,12 @@ impl TestNode {
     }
 
     fn stopped(&self) -> Option<(Instant, u64)> {
-        Some((sleep(Duration::ZERO).deadline(), self.core.handle.wall_ms()))
+        Some((sleep(Duration::ZERO).deadline(), self.core.system_wall_ms()))
     }
 
-    /// Moves the node's wall clock by `by_ms` milliseconds, as an operator or NTP would.
+    /// Moves the node's wall clock by `by_ms` milliseconds, as an operator or NTP would. Like a
+    /// real node, a lone one follows the jump only after five minutes or a restart. To let time pass,
+    /// sleep instead.
     pub fn set_wall_clock(&self, by_ms: i64) {
         self.core.set_wall_clock(by_ms);
     }

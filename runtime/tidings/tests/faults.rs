@@ -14,6 +14,9 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tokio::time::{Instant, sleep};
 
+#[path = "faults/clocks.rs"]
+mod clocks;
+
 #[path = "faults/dead_letters.rs"]
 mod dead_letters;
 

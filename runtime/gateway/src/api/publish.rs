@@ -98,9 +98,9 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
 async fn publish_one(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -> ApiResult {
     let publisher = api.publisher();
     let request = read_one(body)?;
-    let now_ms = publisher.wall_ms();
+    let now_ms = now_ms(api, std::slice::from_ref(&request)).await?;
     let mut id = [0; ID_BYTES];
-    let id = new_id(publisher, &request, now_ms, &mut id);
+    let id = new_id(publisher, &request, now_ms, &mut id)?;
     let event = request.as_new(id, now_ms);
     if request.deliver_at.is_some() {
         schedule(publisher, topic, std::slice::from_ref(&event)).await?;
@@ -123,11 +123,11 @@ async fn publish_all(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
     let publisher = api.publisher();
     let request = read_lines(body)?;
     let mut buffers = vec![[0; ID_BYTES]; request.len()];
-    let now_ms = publisher.wall_ms();
+    let now_ms = now_ms(api, &request).await?;
     let ids = buffers.iter_mut().zip(&request);
     let ids = ids.map(|(buffer, event)| new_id(publisher, event, now_ms, buffer));
-    let events: Vec<_> =
-        request.iter().zip(ids).map(|(event, id)| event.as_new(id, now_ms)).collect();
+    let events = request.iter().zip(ids).map(|(event, id)| Ok(event.as_new(id?, now_ms)));
+    let events = events.collect::<Result<Vec<_>, Problem>>()?;
     check_all(&request, &events)?;
     if request.iter().any(|event| event.deliver_at.is_some()) {
         schedule(publisher, topic, &events).await?;
@@ -147,17 +147,24 @@ async fn publish_all(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
     Ok(json(StatusCode::CREATED, &published))
 }
 
-/// A new id for an event that has none, otherwise an empty text.
+/// The time from which delays count.
+async fn now_ms(api: &Api, request: &[EventRequest<'_>]) -> Result<u64, PublishError> {
+    if request.iter().any(|event| event.deliver_at.is_some()) {
+        return api.handle().agreed_wall_ms().await.map_err(|_| PublishError::Unavailable);
+    }
+    Ok(api.publisher().wall_ms())
+}
+
+/// A new id for an event that has none, otherwise an empty text. The time in the id tells a lookup
+/// where to start.
 fn new_id<'b>(
     publisher: &RawPublisher,
     event: &EventRequest<'_>,
     now_ms: u64,
     buffer: &'b mut [u8; ID_BYTES],
-) -> &'b str {
-    match event.id {
-        Some(_) => "",
-        None => publisher.new_id(event.time_ms(now_ms), buffer),
-    }
+) -> Result<&'b str, Problem> {
+    let appended_ms = event.appended_ms(now_ms)?;
+    Ok(if event.id.is_some() { "" } else { publisher.new_id(appended_ms, buffer) })
 }
 
 async fn schedule(

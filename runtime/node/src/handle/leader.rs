@@ -48,6 +48,18 @@ impl NodeHandle {
         }
     }
 
+    /// As [`NodeHandle::wall_ms`], but a node that has just started waits until it has reached the
+    /// leader. Before that, it cannot know whether its own clock is right.
+    ///
+    /// # Errors
+    /// As [`NodeHandle::catch_up`].
+    pub async fn agreed_wall_ms(&self) -> Result<u64, CommandError> {
+        if self.shared.leader() == Leader::Unknown {
+            self.catch_up().await?;
+        }
+        Ok(self.wall_ms())
+    }
+
     /// Runs a command, and waits until this node has applied it: what the caller reads next includes
     /// its effect.
     pub(super) async fn run(&self, command: Command) -> CommandResult {

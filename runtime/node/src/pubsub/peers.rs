@@ -41,6 +41,7 @@ impl PubSubActor {
                 let link = links.into_iter().flatten().find(|link| link.peer == peer);
                 let version = link.and_then(|link| link.version).unwrap_or_default();
                 state.peers.linked.insert(peer, version);
+                self.ask_for_time(peer);
                 let message = format!("{peer} is reachable");
                 self.shared.note_incident(IncidentKind::NodeReachable, None, message);
                 if let Some(is_drained) = state.peers.is_drained {
@@ -51,6 +52,7 @@ impl PubSubActor {
             }
             LinkEvent::Down(peer) => {
                 state.peers.linked.remove(&peer);
+                state.clocks.forget(peer);
                 let message = format!("{peer} is unreachable");
                 self.shared.note_incident(IncidentKind::NodeUnreachable, None, message);
                 state.peers.leaving.remove(&peer);
@@ -91,6 +93,8 @@ impl PubSubActor {
                 state.peers.leaving.remove(&from);
             }
             PeerMessage::Removed => self.removed(from),
+            PeerMessage::AskTime { asked } => self.tell_time(from, asked, state),
+            PeerMessage::Time { asked, reading } => self.time_told(from, asked, reading, state),
         }
     }
 

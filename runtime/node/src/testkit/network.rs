@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::ActorRef;
 use tidings_link::{Carrier, LinkEvent, LinkInfo};
 use tidings_types::id::NodeId;
+use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 
+use crate::clock::RuntimeClock;
 use crate::messages::ToPubSub;
 
 /// Connects the nodes of a test. Messages take no time, unless the test sets a delay.
@@ -19,6 +21,8 @@ pub struct TestNetwork {
     /// The nodes that start together. Later ones join them.
     first_nodes: Arc<[NodeId]>,
     state: Arc<Mutex<State>>,
+    /// The right time. It starts with the first node, when the test has paused its clock.
+    clock: Arc<OnceLock<RuntimeClock>>,
 }
 
 #[derive(Default)]
@@ -38,12 +42,16 @@ impl TestNetwork {
     /// The network of nodes 1 to `n_nodes`, which start together. Others can join them later.
     pub fn new(n_nodes: u16) -> Self {
         let first_nodes = (1..=n_nodes).map(|id| NodeId::new(id.into())).collect();
-        Self { first_nodes, state: Arc::default() }
+        Self { first_nodes, state: Arc::default(), clock: Arc::default() }
     }
 
     /// The voters that a node knows when it starts for the first time.
     pub(crate) fn first_voters(&self, node: NodeId) -> Vec<NodeId> {
         if self.first_nodes.contains(&node) { self.first_nodes.to_vec() } else { Vec::new() }
+    }
+
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.clock.get_or_init(RuntimeClock::start).wall_ms()
     }
 
     pub(crate) fn carrier(&self, own: NodeId) -> Arc<dyn Carrier> {
