@@ -154,7 +154,7 @@ function merge(groups) {
 /** Time grows by powers of ten, so that a handler of 2 ms and a back-off of 30 s both show. */
 function traceView(history) {
   const rows = rowsOf(history);
-  const start = Date.parse(history.event.time);
+  const start = Date.parse(history.stored_at);
   const times = rows.flatMap((row) =>
     row.related
       ? [row.related.time]
