@@ -13,18 +13,20 @@ const RELATED_MAX = 8;
 const EVENTS_MAX = 40;
 
 export function eventPage(idOrTopic, offset) {
-  const page =
-    offset === undefined ? null : get(`/v1/topics/${idOrTopic}/events?from=${offset}&limit=1`);
-  const id = page ? page.value?.events[0]?.id : idOrTopic;
-  const { value: history, error } = id ? historyOf(id) : page;
+  const isById = offset === undefined;
+  const { value: history, error } = historyAt(
+    isById
+      ? `/v1/events/${encodeURIComponent(idOrTopic)}`
+      : `/v1/topics/${idOrTopic}/events/${offset}`,
+  );
   // Ids and keys look alike.
-  if (!page && error?.status === 404) return keyPage(id, error.detail);
-  if (error || page?.value?.events.length === 0) {
+  if (isById && isNotFound(error)) return keyPage(idOrTopic, error.detail);
+  if (error) {
     return h(
       'div.empty',
       { key: 'missing' },
       h('b', 'This event was not found.'),
-      h('p', error?.detail ?? 'It is no longer stored.'),
+      h('p', error.detail),
       h('a', { href: '#/topics' }, 'All topics'),
     );
   }
@@ -34,7 +36,7 @@ export function eventPage(idOrTopic, offset) {
   const publisher = !cause && publishers.length === 1 ? `, by ${publishers[0]}` : '';
   return h(
     'div',
-    { key: `event ${id}` },
+    { key: `event ${event.id}` },
     h(
       'div.title',
       h('i.dot', { class: colour(topic) }),
@@ -81,10 +83,12 @@ export function eventPage(idOrTopic, offset) {
 }
 
 /** The search for an id that does not exist is expensive, so it is repeated seldom. */
-function historyOf(id) {
-  const path = `/v1/events/${encodeURIComponent(id)}`;
-  return get(path, get(path).error?.status === 404 ? 15e3 : 1000);
+function historyAt(path) {
+  return get(path, isNotFound(get(path).error) ? 15e3 : 1000);
 }
+
+/** The event does not exist, or the search for it ran out of time. */
+const isNotFound = (error) => error?.status === 404 || error?.code === 'T0311';
 
 const pair = (name, value) => [h('dt', name), h('dd', value)];
 
