@@ -30,7 +30,7 @@ impl Clock for SystemClock {
 
 fn elapsed(clock: ClockId) -> Duration {
     let time = rustix::time::clock_gettime(clock);
-    // A wall clock set before 1970 reads as 1970. It is used for display only.
+    // A wall clock set before 1970 reads as 1970.
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     let nanoseconds = u32::try_from(time.tv_nsec).unwrap_or_default();
     Duration::new(seconds, nanoseconds)
