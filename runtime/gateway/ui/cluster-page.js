@@ -164,7 +164,9 @@ function nodeView(node, hasOthers) {
           ),
           `: ${node.safe_to_stop_reason}.`,
         )
-      : h('code.command', `tidings logs ${node.name}\ntidings revive ${node.name}`),
+      : node.can_revive
+        ? h('code.command', `tidings logs ${node.name}\ntidings revive ${node.name}`)
+        : h('p', 'Read its log on its machine, then start it again.'),
     hasOthers && !node.drain
       ? h(
           'div.actions',

@@ -68,6 +68,9 @@ impl Acceptor {
         let identified = timeout_at(deadline, self.identify(stream, &shown, deadline)).await;
         let timed_out = || Err(Problem::TimedOut(self.network.connect_timeout));
         if let Err(problem) = identified.unwrap_or_else(|_| timed_out()) {
+            if matches!(problem, Problem::Handshake(_)) {
+                self.network.credentials.handshake_failed();
+            }
             self.refuse(from, shown.get(), &problem);
         }
     }

@@ -1,5 +1,6 @@
 //! The interface between a node and its connections to other nodes.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,6 +43,23 @@ pub trait Carrier: Send + Sync + 'static {
 
     /// The state of the links to all known peers, for status pages.
     fn links(&self) -> Vec<LinkInfo>;
+
+    /// The certificates with which this node makes new links. `None` if it needs none.
+    fn certificates(&self) -> Option<CertificateStatus>;
+}
+
+/// The certificates that a node uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateStatus {
+    /// Where they are read from.
+    pub dir: PathBuf,
+    /// When `tls.crt` expires, in milliseconds since 1970. If it has intermediate certificates, the
+    /// earliest time of all.
+    pub own_expires_ms: u64,
+    /// When the authority in `ca.crt` that has issued it expires.
+    pub authority_expires_ms: u64,
+    /// Why the node could not start with the files as they are now.
+    pub error: Option<String>,
 }
 
 /// The state of the link to one peer.

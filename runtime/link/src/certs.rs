@@ -30,7 +30,7 @@ pub const CERTIFICATE: &str = "tls.crt";
 pub const KEY: &str = "tls.key";
 
 /// Starts the first line of an authority that is younger than its cluster.
-const CLUSTER_LABEL: &str = "tidings cluster ";
+pub(crate) const CLUSTER_LABEL: &str = "tidings cluster ";
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const VALIDITY: Duration = Duration::from_secs(3_652 * DAY.as_secs());
@@ -165,6 +165,7 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
         let mut file =
             OpenOptions::new().write(true).create_new(true).mode(mode).open(&unfinished)?;
         file.write_all(text.as_bytes())?;
+        file.sync_all()?;
         fs::rename(&unfinished, path)
     };
     replace().map_err(|problem| CertsError::Write { path: path.to_owned(), problem })

@@ -36,7 +36,12 @@ pub(crate) async fn keep_dialling(network: Arc<Network>, peer: Arc<Peer>) {
                     delay = LINK_REDIAL_DELAY_MIN;
                 }
             }
-            Err(problem) => peer.fail(&problem),
+            Err(problem) => {
+                if matches!(problem, Problem::Handshake(_)) {
+                    network.credentials.handshake_failed();
+                }
+                peer.fail(&problem);
+            }
         }
         let jitter = rng.below(delay.as_micros() as u64 / 2);
         sleep(delay - Duration::from_micros(jitter)).await;

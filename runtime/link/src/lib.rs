@@ -33,6 +33,8 @@ mod link;
 
 mod tls;
 
+mod credentials;
+
 mod problem;
 
 mod log_limit;
@@ -55,6 +57,6 @@ mod accept;
 
 mod links;
 
-pub use carrier::{Carrier, LinkEvent, LinkInfo};
+pub use carrier::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
 pub use links::Links;
 pub use options::{LinkError, LinkOptions};

@@ -13,7 +13,8 @@ use tokio::task::JoinSet;
 use tracing::{Level, error, info, warn};
 
 use crate::accept::Acceptor;
-use crate::carrier::{Carrier, LinkEvent, LinkInfo};
+use crate::carrier::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
+use crate::credentials::Credentials;
 use crate::frame::Frame;
 use crate::hello::Identity;
 use crate::keeper::{keep_accepting, keep_dialling};
@@ -23,7 +24,6 @@ use crate::options::{LinkError, LinkOptions};
 use crate::peers::{NewPeer, Peers};
 use crate::remote;
 use crate::session::Sessions;
-use crate::tls::Credentials;
 
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 128;
@@ -55,7 +55,7 @@ impl Links {
     pub async fn bind(options: LinkOptions) -> Result<Arc<Self>, LinkError> {
         let LinkOptions { node, incarnation, cluster, is_relaxed, address, .. } = options;
         let LinkOptions { peers, peers_file, certs, .. } = options;
-        let credentials = Arc::new(Credentials::load(node, &certs)?);
+        let credentials = Arc::new(Credentials::load(node, cluster, &certs)?);
         let socket = bind(&address)
             .await
             .map_err(|problem| LinkError::Listen { address: address.clone(), problem })?;
@@ -114,6 +114,7 @@ impl Links {
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(keep_links(Arc::clone(&network)));
+        tasks.spawn(Arc::clone(&self.credentials).keep_fresh());
         let acceptor = Acceptor { network: Arc::clone(&network), refused: LogLimit::new() };
         tasks.spawn(acceptor.run(listener));
         *lock(&self.running) = Some(Running { network, tasks, _only: only });
@@ -163,6 +164,10 @@ impl Carrier for Links {
 
     fn links(&self) -> Vec<LinkInfo> {
         self.peers.all().iter().map(|peer| peer.info()).collect()
+    }
+
+    fn certificates(&self) -> Option<CertificateStatus> {
+        Some(self.credentials.status())
     }
 }
 

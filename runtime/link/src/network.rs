@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use aws_lc_rs::rand;
 
+use crate::credentials::Credentials;
 use crate::hello::{Hello, Identity};
 use crate::peer::Report;
 use crate::peers::Peers;
 use crate::session::Sessions;
-use crate::tls::Credentials;
 
 pub(crate) struct Network {
     pub(crate) own: Identity,

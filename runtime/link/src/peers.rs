@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use tidings_types::id::NodeId;
@@ -46,10 +47,22 @@ pub(crate) struct NewPeer {
     pub(crate) arrivals: mpsc::Receiver<Connection>,
 }
 
+/// A node can start without the file, but then knows only the addresses in its settings.
+fn read_addresses(path: &Path) -> Option<String> {
+    match fs::read_to_string(path) {
+        Ok(text) => Some(text),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(error) => {
+            warn!(path = %path.display(), %error, "cannot read the addresses of other nodes");
+            None
+        }
+    }
+}
+
 impl Peers {
     /// Knows the nodes of the settings and those in the file, which others have told of.
     pub(crate) fn new(own: (NodeId, String), settings: Addresses, file: Option<PathBuf>) -> Self {
-        let text = file.as_ref().and_then(|path| fs::read_to_string(path).ok());
+        let text = file.as_deref().and_then(read_addresses);
         let peers = Self {
             own,
             file,

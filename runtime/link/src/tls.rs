@@ -1,12 +1,8 @@
 //! TLS between nodes: version 1.3, and both sides show a certificate of the cluster.
-//!
-//! The files are read again from time to time, because cert-manager replaces them while the node
-//! runs.
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
 use tidings_types::id::NodeId;
 use tokio_rustls::TlsAcceptor;
@@ -23,60 +19,41 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, Error, RootCertStore, ServerConfig,
 };
-use tracing::warn;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::parse_x509_certificate;
 
 use crate::certs::{AUTHORITY, CERTIFICATE, CertsError, KEY};
 use crate::tls::client_verifier::ClientVerifier;
 
 mod client_verifier;
 
-/// The files are read again if they were read longer ago than this.
-const RELOAD_AFTER: Duration = Duration::from_secs(60);
-/// How long before its end a certificate is reported.
-const WARN_BEFORE_EXPIRY: Duration = Duration::from_secs(14 * 24 * 3_600);
-
-/// The certificates of this node.
-pub(crate) struct Credentials {
-    node: NodeId,
-    dir: PathBuf,
-    newest: Mutex<(Instant, Arc<Tls>)>,
-}
-
 /// What one reading of the files gives.
 pub(crate) struct Tls {
     client: Arc<ClientConfig>,
     identity: Arc<SingleCertAndKey>,
     client_verifier: Arc<dyn ClientCertVerifier>,
+    pub(crate) expiry: Expiry,
 }
 
-impl Credentials {
-    /// # Errors
-    /// If a file is missing or invalid, or if peers would refuse the certificate.
-    pub(crate) fn load(node: NodeId, dir: &Path) -> Result<Self, CertsError> {
-        let tls = Tls::load(node, dir)?;
-        Ok(Self { node, dir: dir.to_owned(), newest: Mutex::new((Instant::now(), Arc::new(tls))) })
-    }
-
-    pub(crate) fn current(&self) -> Arc<Tls> {
-        let mut newest = self.newest.lock().expect("no panic while the lock is held");
-        if newest.0.elapsed() > RELOAD_AFTER {
-            newest.0 = Instant::now();
-            match Tls::load(self.node, &self.dir) {
-                Ok(tls) => newest.1 = Arc::new(tls),
-                Err(error) => warn!(%error, "keeping the certificates that were read before"),
-            }
-        }
-        Arc::clone(&newest.1)
-    }
+/// When certificates expire, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Expiry {
+    /// The earliest time in this node's chain.
+    pub(crate) own_ms: u64,
+    /// Of the authority that has issued the chain.
+    pub(crate) authority_ms: u64,
 }
 
 impl Tls {
-    fn load(node: NodeId, dir: &Path) -> Result<Self, CertsError> {
+    /// # Errors
+    /// If a file is missing or invalid, or if peers would refuse the certificate.
+    pub(crate) fn load(node: NodeId, dir: &Path) -> Result<Self, CertsError> {
         let (authority, certificate, key) =
             (dir.join(AUTHORITY), dir.join(CERTIFICATE), dir.join(KEY));
         let mut roots = RootCertStore::empty();
-        for root in certificates(&authority)? {
-            roots.add(root).map_err(|error| invalid(&authority, &error))?;
+        let authorities = certificates(&authority)?;
+        for root in &authorities {
+            roots.add(root.clone()).map_err(|error| invalid(&authority, &error))?;
         }
         let roots = Arc::new(roots);
         let chain = certificates(&certificate)?;
@@ -95,7 +72,8 @@ impl Tls {
                 .build()
                 .map_err(|error| invalid(&authority, &error))?;
         check_own(node, &chain, &*client_verifier, &*server_verifier)
-            .map_err(|problem| CertsError::Invalid { path: certificate, problem })?;
+            .map_err(|problem| CertsError::Invalid { path: certificate.clone(), problem })?;
+        let expiry = expiry(&parse(&chain, &certificate)?, &parse(&authorities, &authority)?);
 
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
@@ -104,7 +82,7 @@ impl Tls {
             .with_client_cert_resolver(Arc::clone(&identity) as _);
         // A resumed session would skip the certificates.
         client.resumption = Resumption::disabled();
-        Ok(Self { client: Arc::new(client), identity, client_verifier })
+        Ok(Self { client: Arc::new(client), identity, client_verifier, expiry })
     }
 
     pub(crate) fn client(&self) -> Arc<ClientConfig> {
@@ -194,23 +172,37 @@ fn check_own(
     as_server: &dyn ServerCertVerifier,
 ) -> Result<(), String> {
     let (own, rest) = chain.split_first().ok_or("it is empty")?;
-    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let verify = |time: Duration| {
-        let time = UnixTime::since_unix_epoch(time);
-        as_server.verify_server_cert(own, rest, &server_name(node), &[], time)?;
-        as_client.verify_client_cert(own, rest, time)
-    };
-    verify(since_1970).map_err(|error| match error {
+    let now = UnixTime::now();
+    let verified = as_server.verify_server_cert(own, rest, &server_name(node), &[], now);
+    let verified = verified.and_then(|_| as_client.verify_client_cert(own, rest, now));
+    verified.map(drop).map_err(|error| match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
             format!("{AUTHORITY} in the same directory has not issued it")
         }
         Error::InvalidCertificate(error) => explain_certificate(&error),
         error => error.to_string(),
-    })?;
-    if verify(since_1970 + WARN_BEFORE_EXPIRY).is_err() {
-        warn!(%node, "the certificate of this node expires within two weeks; issue a new one");
-    }
-    Ok(())
+    })
+}
+
+/// While the authority changes, `ca.crt` has several certificates. Only an issuer of the chain counts.
+fn expiry(chain: &[X509Certificate<'_>], authorities: &[X509Certificate<'_>]) -> Expiry {
+    let end_ms = |certificate: &X509Certificate<'_>| {
+        u64::try_from(certificate.validity().not_after.timestamp()).map_or(0, |end| end * 1_000)
+    };
+    let is_issuer = |authority: &&X509Certificate<'_>| {
+        chain.iter().any(|issued| issued.issuer().as_raw() == authority.subject().as_raw())
+    };
+    let own_ms = chain.iter().map(end_ms).min().expect("the chain was verified");
+    let authority_ms = authorities.iter().filter(is_issuer).map(end_ms).max().unwrap_or(own_ms);
+    Expiry { own_ms, authority_ms }
+}
+
+fn parse<'a>(
+    certificates: &'a [CertificateDer<'static>],
+    path: &Path,
+) -> Result<Vec<X509Certificate<'a>>, CertsError> {
+    let parsed = certificates.iter().map(|der| parse_x509_certificate(der).map(|(_, it)| it));
+    parsed.collect::<Result<_, _>>().map_err(|error| invalid(path, &error))
 }
 
 fn provider() -> Arc<CryptoProvider> {

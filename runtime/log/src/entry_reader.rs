@@ -23,14 +23,28 @@ fn failed(number: u64) -> impl FnOnce(std::io::Error) -> ReadError {
 }
 
 impl Reader {
-    /// Reads consecutive entries from `first`, blocking on the disk. Returns at least one entry if
-    /// `first` is durable and not purged, about `max_bytes` at most, and only entries of one
-    /// segment. An entry that is being replaced may be returned in its old version; callers must
-    /// check its term.
-    ///
-    /// # Errors
-    /// If the entries are damaged or cannot be read.
-    pub fn read_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
+    /// [`Reader::read_entries`], without noting damage.
+    pub(crate) fn entries_on_disk(
+        &self,
+        first: LogIndex,
+        max_bytes: usize,
+    ) -> Result<Vec<Entry>, ReadError> {
+        let entries = self.find_entries(first, max_bytes)?;
+        if !entries.is_empty() || first <= self.shared.purged() {
+            return Ok(entries);
+        }
+        // A scan ends at a damaged frame, and so does not find the entries from there on.
+        let segments: Vec<Segment> = self.shared.events().index.segments().collect();
+        let is_kept = |number| segments.iter().any(|segment| segment.number == number);
+        match self.shared.scans().iter().find(|scan| scan.is_damaged && is_kept(scan.number)) {
+            Some(&SegmentScan { number: segment, end: position, .. }) => {
+                Err(ReadError::Damaged { segment, position, why: "invalid frame" })
+            }
+            None => Ok(entries),
+        }
+    }
+
+    fn find_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
         let segments: Vec<Segment> = self.shared.events().index.segments().collect();
         let mut end = LogIndex::new(u64::MAX);
         for segment in segments.iter().rev() {
@@ -121,12 +135,19 @@ impl Reader {
                 number: segment.number,
                 entries: SegmentEntries::default(),
                 end: segment.first_frame(),
+                is_damaged: false,
             },
         };
         let mut frames = self.frames(segment, SCAN_STEP_BYTES)?;
+        scan.is_damaged = false;
         while scan.end < durable.min(segment.end()) {
             let frame = frames.read(scan.end).map_err(failed(segment.number))?;
-            let Some(frame) = frame else { break };
+            let Some(frame) = frame else {
+                // Only zeros follow the last frame of a closed segment.
+                scan.is_damaged = durable < segment.end()
+                    || !frames.is_zero_from(scan.end).map_err(failed(segment.number))?;
+                break;
+            };
             let (index, term) = (frame.header.index, frame.header.term);
             match frame.header.kind {
                 FrameKind::Entry => {

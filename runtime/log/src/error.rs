@@ -11,6 +11,10 @@ use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::offset::{LogIndex, Offset, Position};
 use tidings_types::retry::RetryClass;
 
+/// A node that goes back to an older copy forgets what it has acknowledged and for whom it has voted.
+const REPLACE: &str = "replace this node with one that has a new id. Go back to a backup of the \
+                       directory only if this is a lone node";
+
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, Error)]
 pub enum OpenError {
@@ -25,7 +29,9 @@ pub enum OpenError {
     )]
     OtherVersion { file: String, found: u32, ours: u32 },
     #[error(
-        "the data directory belongs to cluster {found}, not to {expected}; choose another directory"
+        "the data directory belongs to cluster {found}, not to {expected}; choose another \
+         directory, or, if the cluster has a new authority, make `tidings cluster {found}` the \
+         first line of ca.crt"
     )]
     OtherCluster { found: ClusterId, expected: ClusterId },
     #[error(
@@ -38,16 +44,13 @@ pub enum OpenError {
          that were copied into the directory"
     )]
     Foreign { segment: u64, found: NodeId },
-    #[error(
-        "segment {segment} is damaged at position {position}: {why}; restore the directory, or \
-         replace this node"
-    )]
+    #[error("segment {segment} is damaged at position {position}: {why}; {REPLACE}")]
     Damaged { segment: u64, position: Position, why: &'static str },
-    #[error("segment {segment} is missing or truncated; restore its file, or replace this node")]
+    #[error("segment {segment} is missing or truncated; {REPLACE}")]
     MissingSegment { segment: u64 },
     #[error(
         "the log ends at position {end} in segment {segment}, but was durable up to position \
-         {known} in segment {known_segment}; restore the missing files, or replace this node"
+         {known} in segment {known_segment}; {REPLACE}"
     )]
     EndLost { segment: u64, end: Position, known_segment: u64, known: Position },
     #[error("the log ends at index {last}, but {what} refers to index {index}; replace this node")]
@@ -57,9 +60,9 @@ pub enum OpenError {
          this node"
     )]
     MissingCheckpoint { purged: LogIndex },
-    #[error("{file} is damaged: {why}; restore it, or replace this node")]
+    #[error("{file} is damaged: {why}; {REPLACE}")]
     DamagedFile { file: String, why: &'static str },
-    #[error("{file} is missing, but {beside} is not empty; restore the file, or replace this node")]
+    #[error("{file} is missing, but {beside} is not empty; {REPLACE}")]
     MissingFile { file: String, beside: &'static str },
     #[error(
         "this node has lost entries, or was removed from its cluster: {why}; it must not vote again. \
@@ -102,6 +105,8 @@ pub enum ReadError {
     Damaged { segment: u64, position: Position, why: &'static str },
     #[error("the index of segment {segment} is damaged: {why}; it is rebuilt at the next start")]
     DamagedIndex { segment: u64, why: &'static str },
+    #[error("checkpoint {index} is damaged: {why}")]
+    DamagedCheckpoint { index: LogIndex, why: &'static str },
     #[error("offset {offset} was purged; the topic starts at {start}")]
     Purged { offset: Offset, start: Offset },
     #[error("{what} failed: {source}")]
@@ -112,7 +117,9 @@ impl ReadError {
     /// Whether the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::Damaged { .. } | Self::DamagedIndex { .. } => RetryClass::Never,
+            Self::Damaged { .. } | Self::DamagedIndex { .. } | Self::DamagedCheckpoint { .. } => {
+                RetryClass::Never
+            }
             Self::Purged { .. } => RetryClass::AfterRefresh,
             Self::Io { .. } => RetryClass::SameRequest,
         }
@@ -126,6 +133,8 @@ pub enum WriteError {
     Io { what: String, source: io::Error },
     #[error("disk full: all prepared segments are used; free some space and restart the node")]
     StorageFull,
+    #[error("a thread of the log has panicked")]
+    Panicked,
 }
 
 impl WriteError {

@@ -123,7 +123,8 @@ pub(crate) fn write(
     small_file::replace(disk, segment::DIR, &segment::index_name(segment.number), &[&start, &a, &b])
 }
 
-fn path(number: u64) -> String {
+/// Path of a segment's index file.
+pub(crate) fn path(number: u64) -> String {
     format!("{}/{}", segment::DIR, segment::index_name(number))
 }
 

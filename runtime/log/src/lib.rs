@@ -50,11 +50,15 @@ pub mod block;
 
 mod event_tail;
 
+mod damage;
+
 mod shared;
 
 pub mod reader;
 
 mod entry_reader;
+
+mod checked_reads;
 
 mod terms;
 

@@ -98,6 +98,7 @@ impl Log {
             marks: VecDeque::new(),
             checkpoints: start.checkpoints,
         };
+        log.shared.set_purged(log.purged().0);
         log.queue_index_files();
         log
     }
@@ -167,6 +168,7 @@ impl Log {
         self.closed.clear();
         self.shared.events().tail.evict(LogIndex::new(u64::MAX));
         self.terms = Terms::new((index, term));
+        self.shared.set_purged(index);
         self.applied = index;
         let mut job = self.next_job();
         job.reset = Some(Reset { index, term, digest });
@@ -205,6 +207,7 @@ impl Log {
             }
             self.shared.events().tail.evict(index);
             self.terms.purge((index, term));
+            self.shared.set_purged(index);
             job.purge = Some((index, term));
         }
         job

@@ -133,6 +133,32 @@ fn index_file_that_contradicts_the_log_is_rebuilt() {
     }
 }
 
+/// A start does not read old segments. It must not make the node forget their damage, and a purge of
+/// the segment ends the damage.
+#[test]
+fn damage_outlasts_a_restart_and_ends_with_its_segment() {
+    let disk = MemoryDisk::new();
+    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    publish(&mut model, &mut log, &mut writer, 500);
+    model.checkpoint(&disk, &mut log).unwrap();
+    assert!(disk.flip(&path(0), 8 * SEGMENT / 2));
+    let reader = log.reader();
+    assert!(reader.read_entries(index(1), usize::MAX).is_err());
+    reader.recheck_damage().unwrap();
+    let found = reader.damage();
+    assert!(matches!(&*found, [error] if error.starts_with("segment 0 is damaged")), "{found:?}");
+
+    drop((log, writer));
+    let (_, mut log, mut writer) = Model::resume(&disk);
+    let reader = log.reader();
+    reader.recheck_damage().unwrap();
+    assert_eq!(reader.damage(), found);
+    let purge = log.purge(index(500));
+    log.persisted(&writer.write(vec![purge]).unwrap());
+    reader.recheck_damage().unwrap();
+    assert!(!reader.is_damaged());
+}
+
 /// A damaged index file must be rebuilt, from an older checkpoint or by a full replay.
 #[test]
 fn f26_damaged_index_file_is_rebuilt() {
@@ -148,6 +174,7 @@ fn f26_damaged_index_file_is_rebuilt() {
 
     disk.put(&newest, 30, &[0xEE]);
     let opened = start(&disk).unwrap();
+    assert_eq!(opened.log.reader().repaired_files(), std::slice::from_ref(&newest));
     assert_eq!(opened.checkpoint.unwrap().index, index(200));
     let (again, log, mut writer) = Model::resume(&disk);
     assert_eq!(again.ids, model.ids);
@@ -164,6 +191,7 @@ fn f26_damaged_index_file_is_rebuilt() {
     let failed =
         (0..2000).map(|at| reader.read_disk(topic, Offset::new(at), 1)).find_map(|read| read.err());
     assert!(matches!(failed, Some(ReadError::DamagedIndex { .. })));
+    assert!(reader.is_damaged());
     drop(log);
     let (_, log, _) = Model::resume(&disk);
     model.check(&log, true);

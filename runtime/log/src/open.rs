@@ -20,6 +20,7 @@ use crate::entry::HardState;
 use crate::error::OpenError;
 use crate::fill_throttle::FillThrottle;
 use crate::identity::{Identity, IdentityFile, KnownEnd};
+use crate::index_file;
 use crate::log::{Log, LogStart};
 use crate::options::LogOptions;
 use crate::recovery::{EarlierSegment, RecoveryPlan, RecoveryStart, plan_recovery};
@@ -203,6 +204,7 @@ fn reopen(
     };
     let RecoveryPlan { earlier, mut start, terms, entries } = plan;
     let shared = Arc::new(Shared::new(disk.clone()));
+    shared.failed_reads.repaired.get_or_init(|| repaired_files(&*disk, &earlier, &start));
     let segments: Vec<Segment> = scan.used.iter().map(|used| used.segment).collect();
     let (mut retained, mut closed) = (VecDeque::new(), VecDeque::new());
     for (segment, earlier) in segments.iter().zip(earlier) {
@@ -256,6 +258,19 @@ fn reopen(
     let replay = Replay::new(disk, segments, entries, applied.next());
     let checkpoint = start.checkpoint;
     Ok(OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay })
+}
+
+/// The damaged checkpoints that the start drops, and the damaged index files that it builds again.
+fn repaired_files(
+    disk: &dyn Disk,
+    earlier: &[EarlierSegment],
+    start: &RecoveryStart,
+) -> Vec<String> {
+    let unused = earlier.iter().filter_map(|earlier| match earlier {
+        EarlierSegment::Unindexed(closed) => Some(index_file::path(closed.segment.number)),
+        EarlierSegment::Indexed(_) => None,
+    });
+    unused.filter(|path| disk.open(path).is_ok()).chain(start.damaged.iter().cloned()).collect()
 }
 
 /// The checkpoints that a new replica could start from. A snapshot without its Reset is not valid.

@@ -47,12 +47,8 @@ impl Reader {
         }
     }
 
-    /// Reads from disk, blocking. The first block contains the event at `from`, even if it exceeds
-    /// `max_bytes`. The result is empty if there are no events at or after `from`.
-    ///
-    /// # Errors
-    /// If the events are purged, damaged or cannot be read.
-    pub fn read_disk(
+    /// [`Reader::read_disk`], without noting damage.
+    pub(crate) fn events_on_disk(
         &self,
         topic: TopicId,
         from: Offset,
@@ -68,30 +64,8 @@ impl Reader {
         self.blocks(topic, &sections.from(topic, from, max_bytes))
     }
 
-    /// Reads from memory if possible, otherwise as [`Reader::read_disk`].
-    ///
-    /// # Errors
-    /// As [`Reader::read_disk`].
-    pub fn read(
-        &self,
-        topic: TopicId,
-        from: Offset,
-        max_bytes: usize,
-    ) -> Result<Vec<Block>, ReadError> {
-        match self.read_tail(topic, from, max_bytes) {
-            TailRead::Hit(blocks) => Ok(blocks),
-            TailRead::End => Ok(Vec::new()),
-            TailRead::Miss => self.read_disk(topic, from, max_bytes),
-        }
-    }
-
-    /// The offset of the first event that was stored at `since_ms` or later, in milliseconds of wall
-    /// time; `None` if there is no such event. Later events can have earlier times. Blocks if an index
-    /// file must be read.
-    ///
-    /// # Errors
-    /// If the index file is damaged or cannot be read.
-    pub fn first_stored_since(
+    /// [`Reader::first_stored_since`], without noting damage.
+    pub(crate) fn find_stored_since(
         &self,
         topic: TopicId,
         since_ms: u64,
@@ -115,13 +89,13 @@ impl Reader {
         let disk = &*self.shared.disk;
         let damaged = |why| {
             // The next start rebuilds a missing index file.
-            tracing::error!(segment = number, why, "removing a damaged index file");
-            let _ = disk.remove(&format!("{}/{}", segment::DIR, segment::index_name(number)));
+            // If the file cannot be removed, the node stays damaged, and says so.
+            let _ = disk.remove(&index_file::path(number));
             ReadError::DamagedIndex { segment: number, why }
         };
         let head = index_file::read_head(disk, segment);
         let head = head.map_err(failed("reading the index", number))?;
-        let head = head.ok_or_else(|| damaged("invalid header"))?;
+        let head = head.ok_or_else(|| damaged("it is missing, or its header is invalid"))?;
         let rest = head.read_rest(disk, number).map_err(failed("reading the index", number))?;
         let (sections, _) = rest.ok_or_else(|| damaged("crc does not match"))?;
         let sections = Arc::new(sections);

@@ -34,6 +34,8 @@ pub(crate) struct SegmentScan {
     pub(crate) entries: SegmentEntries,
     /// Position of the next frame.
     pub(crate) end: Position,
+    /// Whether the scan has ended there because that frame is damaged.
+    pub(crate) is_damaged: bool,
 }
 
 /// A segment that accepts no more frames.

@@ -6,9 +6,10 @@
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tidings_types::offset::Position;
+use tidings_types::offset::{LogIndex, Position};
 
 use crate::block::DiskSpace;
+use crate::damage::FailedReads;
 use crate::disk::Disk;
 use crate::event_index::EventIndex;
 use crate::event_tail::EventTail;
@@ -32,9 +33,12 @@ pub(crate) struct Shared {
     /// blocking reads may take it.
     scans: Mutex<Vec<SegmentScan>>,
     durable: AtomicU64,
+    /// Index of the last purged entry.
+    purged: AtomicU64,
     log_bytes: AtomicU64,
     space: AtomicU8,
     pub(crate) gauge: WriterGauge,
+    pub(crate) failed_reads: FailedReads,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -50,9 +54,11 @@ impl Shared {
             index_queue: Mutex::default(),
             scans: Mutex::default(),
             durable: AtomicU64::new(0),
+            purged: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
             space: AtomicU8::new(DiskSpace::Available as u8),
             gauge: WriterGauge::default(),
+            failed_reads: FailedReads::default(),
         }
     }
 
@@ -79,6 +85,14 @@ impl Shared {
     /// Only called after an fdatasync has returned.
     pub(crate) fn set_durable(&self, position: Position) {
         self.durable.store(position.get(), Ordering::Release);
+    }
+
+    pub(crate) fn purged(&self) -> LogIndex {
+        LogIndex::new(self.purged.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_purged(&self, index: LogIndex) {
+        self.purged.store(index.get(), Ordering::Release);
     }
 
     pub(crate) fn log_bytes(&self) -> u64 {

@@ -16,6 +16,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{Builder, JoinHandle};
@@ -65,6 +66,11 @@ fn abort(error: &WriteError) {
     std::process::abort();
 }
 
+/// Without its log threads a node would keep running, and never acknowledge anything again.
+fn fail_on_panic<T>(work: impl FnOnce() -> Result<T, WriteError>) -> Result<T, WriteError> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or(Err(WriteError::Panicked))
+}
+
 pub(crate) fn spawn(
     mut writer: Writer,
     on_persisted: OnPersisted,
@@ -76,7 +82,8 @@ pub(crate) fn spawn(
     let results = sender.clone();
     let maintenance_thread = Builder::new().name("tidings-maint".to_owned()).spawn(move || {
         for task in task_queue {
-            let message = match task.run(&shared, &FillThrottle::background(&shared.gauge)) {
+            let run = || task.run(&shared, &FillThrottle::background(&shared.gauge));
+            let message = match fail_on_panic(run) {
                 Ok(done) => Message::Done(done),
                 Err(error) => Message::Failed(error),
             };
@@ -88,7 +95,8 @@ pub(crate) fn spawn(
     let thread = Builder::new().name("tidings-log".to_owned()).spawn(move || {
         let (jobs, retry_at, is_stopping) = (VecDeque::new(), None, false);
         let mut queue = Queue { messages, jobs, retry_at, is_stopping };
-        if let Err(error) = drive(&mut writer, &mut queue, &tasks, &on_persisted) {
+        if let Err(error) = fail_on_panic(|| drive(&mut writer, &mut queue, &tasks, &on_persisted))
+        {
             on_fatal(&error);
         }
         drop(tasks);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::block::DiskSpace;
 use crate::disk::{Disk, MemoryDisk, RealDisk};
-use crate::error::OpenError;
+use crate::error::{OpenError, WriteError};
 use crate::open::{OpenedLog, open};
 use crate::options::LogOptions;
 use crate::support_test::{SEGMENT, hard_state, identity, index, plain, start, start_with};
@@ -215,4 +215,15 @@ fn brief_lock_does_not_prevent_a_start() {
         is_over.store(true, Ordering::Relaxed);
         assert!(failed.is_none(), "{failed:?}");
     });
+}
+
+/// A node whose log thread has died must not keep running as if its disk were merely slow.
+#[test]
+fn a_panic_of_the_writer_is_fatal() {
+    let OpenedLog { mut log, writer, .. } = start(&MemoryDisk::new()).unwrap();
+    let (sender, errors) = channel();
+    let on_fatal = Box::new(move |error: &WriteError| sender.send(error.to_string()).unwrap());
+    let handle = spawn(writer, Box::new(|_| panic!("meant to happen")), on_fatal).unwrap();
+    handle.submit(log.append(vec![plain(1, 1, 400)], None));
+    assert_eq!(errors.recv_timeout(PATIENCE).unwrap(), "a thread of the log has panicked");
 }

@@ -2,20 +2,35 @@
 //! shows them, and each one has a metric and log lines.
 
 use std::sync::PoisonError;
+use std::time::Duration;
 
 use jiff::SignedDuration;
+use tidings_link::CertificateStatus;
+use tidings_link::certs::{AUTHORITY, CERTIFICATE};
 use tidings_log::DiskSpace;
 
-use crate::api::ProblemInfo;
+use crate::api::{ProblemInfo, time_text};
 use crate::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
 use crate::problems::problem;
 use crate::shared::Shared;
+
+const DAY_MS: u64 = 24 * 3_600 * 1_000;
+/// A certificate is a problem from this many days before it expires.
+const EXPIRY_WARNING_DAYS: u64 = 30;
+/// How long after a start the files that it has repaired are reported.
+const REPAIRED_FOR: Duration = Duration::from_millis(DAY_MS);
 
 /// What is wrong with this node now. It is called for every view, so it only reads memory.
 pub(crate) fn local_problems(shared: &Shared) -> Vec<ProblemInfo> {
     let mut problems = Vec::new();
     problems.extend(disk_full(shared));
     problems.extend(clocks_differ(shared));
+    problems.extend(damaged(shared));
+    problems.extend(repaired(shared));
+    problems.extend(checkpoint_failed(shared));
+    if let Some(status) = shared.carrier.as_ref().and_then(|carrier| carrier.certificates()) {
+        problems.extend(certificates(&shared.name, &status, shared.clock.wall_ms()));
+    }
     for problem in &mut problems {
         problem.node = Some(shared.name.clone());
     }
@@ -80,4 +95,127 @@ fn disk_full(shared: &Shared) -> Option<ProblemInfo> {
         command: "tidings group ls".to_owned(),
         ..problem(5, "disk_full", format!("{} is low on disk space", shared.name))
     })
+}
+
+fn damaged(shared: &Shared) -> Option<ProblemInfo> {
+    let (name, errors) = (&shared.name, shared.reader.damage());
+    if errors.is_empty() {
+        return None;
+    }
+    let (severity, detail, command) = match shared.carrier {
+        Some(_) => (
+            3,
+            "It still stores new events, and leads only if no healthy node can. Keep it running \
+             until a new node has replaced it: it may not start again.",
+            format!("tidings node replace {name} --with NEW"),
+        ),
+        None => (
+            4,
+            "Some stored events cannot be read, and no other node has a copy. Check the disk. A \
+             group that waits for these events goes on once you seek past them.",
+            "tidings group ls".to_owned(),
+        ),
+    };
+    Some(ProblemInfo {
+        detail: detail.to_owned(),
+        error: Some(errors.join("; ")),
+        command,
+        ..problem(severity, "damaged", format!("The data of {name} is damaged"))
+    })
+}
+
+fn repaired(shared: &Shared) -> Option<ProblemInfo> {
+    let files = shared.reader.repaired_files();
+    let is_recent = shared.clock.now() < shared.started + REPAIRED_FOR;
+    (is_recent && !files.is_empty()).then(|| ProblemInfo {
+        detail: "It has built them again from its log, and no event is lost. Check its disk."
+            .to_owned(),
+        error: Some(format!("damaged: {}", files.join(", "))),
+        command: "tidings node ls".to_owned(),
+        ..problem(2, "repaired", format!("{} found damaged files at its start", shared.name))
+    })
+}
+
+fn checkpoint_failed(shared: &Shared) -> Option<ProblemInfo> {
+    let error = shared.checkpoint_error.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+    Some(ProblemInfo {
+        detail: "Until it can, retention frees no disk space there, and its next start takes \
+                 longer. Check the directory ckpt in its data directory."
+            .to_owned(),
+        error: Some(error),
+        command: "tidings node ls".to_owned(),
+        ..problem(3, "checkpoint_failed", format!("{} cannot write checkpoints", shared.name))
+    })
+}
+
+fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<ProblemInfo> {
+    let expiry = |kind, what, file, advice, expires_ms: u64| {
+        let left_ms = expires_ms.saturating_sub(now_ms);
+        let (severity, kind, expires) = match left_ms.div_ceil(DAY_MS) {
+            0 => (4, format!("{kind}_expired"), "has expired".to_owned()),
+            1 => (3, format!("{kind}_expires"), "expires within a day".to_owned()),
+            n @ ..=7 => (3, format!("{kind}_expires"), format!("expires within {n} days")),
+            n @ ..=EXPIRY_WARNING_DAYS => {
+                (2, format!("{kind}_expires"), format!("expires within {n} days"))
+            }
+            _ => return None,
+        };
+        let (path, until) = (status.dir.join(file), time_text(expires_ms));
+        Some(ProblemInfo {
+            detail: format!("{} is valid until {until}. {advice}", path.display()),
+            command: "tidings certs show".to_owned(),
+            ..problem(severity, &kind, format!("The {what} of {name} {expires}"))
+        })
+    };
+    let renew = "Without a valid certificate, the node cannot start or connect again. Renew it with \
+                 `tidings certs dev --renew` or your own authority; the node reads new files by \
+                 itself.";
+    let change = "Change to a new authority, as described under Certificates in docs/cluster.md.";
+    let own = expiry("certificate", "certificate", CERTIFICATE, renew, status.own_expires_ms);
+    let authority = expiry(
+        "authority",
+        "certificate authority",
+        AUTHORITY,
+        change,
+        status.authority_expires_ms,
+    );
+    // Once the certificate has expired, that is also the error of reading it again.
+    let error = status.error.clone().filter(|_| now_ms < status.own_expires_ms);
+    let invalid = error.map(|error| ProblemInfo {
+        detail: "The node keeps working, but cannot start again with these files.".to_owned(),
+        error: Some(error),
+        command: "tidings certs show".to_owned(),
+        ..problem(3, "certificate_invalid", format!("The certificate files of {name} are wrong"))
+    });
+    let own = own.map(|own| ProblemInfo { error: status.error.clone(), ..own });
+    [own, authority, invalid].into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificates_are_a_problem_from_30_days_before_they_expire() {
+        let found = |day, error: Option<&str>| {
+            let status = CertificateStatus {
+                dir: "certs".into(),
+                own_expires_ms: 100 * DAY_MS,
+                authority_expires_ms: 125 * DAY_MS,
+                error: error.map(str::to_owned),
+            };
+            let found = certificates("n2", &status, day * DAY_MS).into_iter();
+            found.map(|it| format!("{} {}: {}", it.severity, it.kind, it.title)).collect::<Vec<_>>()
+        };
+        assert_eq!(found(69, None), [""; 0]);
+        let own = "2 certificate_expires: The certificate of n2 expires within 30 days";
+        assert_eq!(found(70, None), [own]);
+        let expired = [
+            "4 certificate_expired: The certificate of n2 has expired",
+            "2 authority_expires: The certificate authority of n2 expires within 25 days",
+        ];
+        assert_eq!(found(100, Some("tls.crt has expired")), expired);
+        let invalid = "3 certificate_invalid: The certificate files of n2 are wrong";
+        assert_eq!(found(1, Some("tls.key is missing")), [invalid]);
+    }
 }

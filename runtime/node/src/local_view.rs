@@ -1,4 +1,4 @@
-//! What a node reports about itself, and how it compares with the other nodes.
+//! What a node reports about itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_log::DiskSpace;
-use tidings_replica::{ReplicaStatus, Role};
+use tidings_replica::{MemberStatus, ReplicaStatus, Role};
 use tidings_types::id::NodeId;
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
@@ -30,8 +30,10 @@ pub(crate) struct LocalView {
     /// By group. Only the leader knows all of it.
     pub(crate) deliveries: BTreeMap<String, DeliverySummary>,
     pub(crate) bridges: Vec<BridgeInfo>,
-    /// Nodes that lack more of the log than they get within a moment. Only the leader knows them.
-    pub(crate) lagging: Vec<String>,
+    /// How each member of the cluster is doing. Only the leader knows that.
+    pub(crate) members: Vec<MemberStatus>,
+    /// The nodes to which it has a link.
+    pub(crate) linked: Vec<NodeId>,
 }
 
 /// The last view that a peer has sent. It is kept while the peer is unreachable.
@@ -59,7 +61,7 @@ pub(crate) struct ServiceSummary {
 }
 
 impl LocalView {
-    pub(crate) fn new(shared: &Shared, status: &ReplicaStatus, lagging: &[NodeId]) -> Self {
+    pub(crate) fn new(shared: &Shared, status: &ReplicaStatus, members: Vec<MemberStatus>) -> Self {
         let (now, wall_ms) = (shared.clock.now(), shared.clock.wall_ms());
         let uptime_ms = millis(now.saturating_sub(shared.started));
         let syncs = shared.syncs.lock().unwrap_or_else(PoisonError::into_inner);
@@ -80,6 +82,7 @@ impl LocalView {
                 },
             )
         };
+        let links = shared.carrier.iter().flat_map(|carrier| carrier.links());
         Self {
             node: NodeInfo {
                 name: shared.name.clone(),
@@ -104,7 +107,8 @@ impl LocalView {
             publishers: shared.topics.publishers(),
             deliveries: shared.groups.deliveries(now),
             bridges: shared.bridges.values().map(|bridge| bridge.info(wall_ms)).collect(),
-            lagging: lagging.iter().map(ToString::to_string).collect(),
+            members,
+            linked: links.filter(|link| link.is_up).map(|link| link.peer).collect(),
         }
     }
 
@@ -145,99 +149,5 @@ pub(crate) fn space_text(space: DiskSpace) -> &'static str {
         DiskSpace::Available => "ok",
         DiskSpace::PublishPaused => "publish_paused",
         DiskSpace::DeliveryPaused => "delivery_paused",
-    }
-}
-
-/// Fills in how far each node is behind, and whether it can be stopped. The leader says which ones are
-/// lagging.
-pub(crate) fn compare(nodes: &mut [NodeInfo], lagging: &[String]) {
-    let newest = nodes.iter().map(|node| node.applied_index).max().unwrap_or_default();
-    for node in &mut *nodes {
-        node.entries_behind = newest - node.applied_index;
-    }
-    let verdicts: Vec<_> = nodes.iter().map(|node| safe_to_stop(node, nodes, lagging)).collect();
-    for (node, (is_safe, reason)) in nodes.iter_mut().zip(verdicts) {
-        (node.safe_to_stop, node.safe_to_stop_reason) = (is_safe, reason);
-    }
-}
-
-/// Whether the other nodes can go on without this one, and why.
-fn safe_to_stop(node: &NodeInfo, nodes: &[NodeInfo], lagging: &[String]) -> (bool, String) {
-    let votes = |node: &&NodeInfo| node.member == "voter";
-    let n_voters = nodes.iter().filter(votes).count();
-    let majority = n_voters / 2 + 1;
-    let others = || nodes.iter().filter(votes).filter(|other| other.name != node.name);
-    let names = |nodes: Vec<&NodeInfo>| {
-        nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(" and ")
-    };
-    let up: Vec<_> = others().filter(|other| other.state == "up").collect();
-    let (ready, full): (Vec<_>, Vec<_>) =
-        up.iter().copied().partition(|other| other.disk_space == space_text(DiskSpace::Available));
-    let (behind, current): (Vec<_>, Vec<_>) =
-        ready.iter().copied().partition(|other| lagging.contains(&other.name));
-    if nodes.len() == 1 {
-        (false, "it is the only node".to_owned())
-    } else if node.state != "up" {
-        (true, "it is down".to_owned())
-    } else if !votes(&node) {
-        (true, "it does not vote".to_owned())
-    } else if majority <= current.len() {
-        (true, format!("{} of {n_voters} nodes remain, which is a majority", up.len()))
-    } else if majority <= ready.len() {
-        (false, format!("{} must catch up first", names(behind)))
-    } else if majority <= up.len() {
-        (false, format!("{} must have disk space first", names(full)))
-    } else {
-        let remain = format!("only {} of {n_voters} nodes would remain, and {majority}", up.len());
-        (false, format!("{remain} are needed"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn cluster(n_nodes: u64) -> Vec<NodeInfo> {
-        let node = |n| NodeInfo {
-            name: format!("n{n}"),
-            state: "up".to_owned(),
-            member: "voter".to_owned(),
-            applied_index: 50_000 + n,
-            disk_space: "ok".to_owned(),
-            ..NodeInfo::default()
-        };
-        (1..=n_nodes).map(node).collect()
-    }
-
-    fn verdicts(nodes: Vec<NodeInfo>) -> Vec<(bool, String)> {
-        verdicts_with(nodes, &[])
-    }
-
-    fn verdicts_with(mut nodes: Vec<NodeInfo>, lagging: &[String]) -> Vec<(bool, String)> {
-        compare(&mut nodes, lagging);
-        nodes.into_iter().map(|node| (node.safe_to_stop, node.safe_to_stop_reason)).collect()
-    }
-
-    /// Operators stop nodes because of this: it must never promise a majority that is not there.
-    #[test]
-    fn a_node_is_safe_to_stop_if_the_others_are_a_majority() {
-        assert_eq!(verdicts(cluster(1)), [(false, "it is the only node".to_owned())]);
-        let all = verdicts(cluster(3));
-        assert!(all.iter().all(|(is_safe, _)| *is_safe), "{all:?}");
-
-        let mut one_down = cluster(3);
-        one_down[2].state = "unreachable".to_owned();
-        let reason = "only 1 of 3 nodes would remain, and 2 are needed".to_owned();
-        assert_eq!(verdicts(one_down)[..2], [(false, reason.clone()), (false, reason)]);
-
-        let verdict = verdicts_with(cluster(3), &["n3".to_owned()]);
-        assert_eq!(verdict[0], (false, "n3 must catch up first".to_owned()));
-        assert!(verdict[2].0, "{verdict:?}");
-
-        let mut one_full = cluster(3);
-        one_full[2].disk_space = "publish_paused".to_owned();
-        let verdict = verdicts(one_full);
-        assert_eq!(verdict[0], (false, "n3 must have disk space first".to_owned()));
-        assert!(verdict[2].0, "{verdict:?}");
     }
 }

@@ -55,6 +55,12 @@ pub(crate) struct ProblemLabel {
     pub(crate) subject: String,
 }
 
+/// Label of a certificate: `node` or `authority`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct CertificateLabel {
+    pub(crate) certificate: &'static str,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ShardLabel {
     shard: u32,
@@ -104,6 +110,7 @@ pub struct Metrics {
     pub(crate) safe_to_stop: Gauge,
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
     pub(crate) problem_severity: Family<ProblemLabel, Gauge>,
+    pub(crate) certificate_expiry: Family<CertificateLabel, Gauge>,
     pub(crate) elections_won: Counter,
     shard_leader: Family<ShardLabel, Gauge>,
     /// Of `shard_leader`: there is one shard.
@@ -154,6 +161,7 @@ impl Metrics {
             safe_to_stop: Gauge::default(),
             clock_offset_seconds: Gauge::default(),
             problem_severity: Family::default(),
+            certificate_expiry: Family::default(),
             elections_won: Counter::default(),
             is_leader: shard_leader.get_or_create_owned(&ShardLabel { shard: 0 }),
             shard_leader,
@@ -225,6 +233,8 @@ impl Metrics {
         r.register("clock_offset_seconds", text, self.clock_offset_seconds.clone());
         let text = "Severity of each problem in the status, from 1 to 5, while the problem lasts";
         r.register("problem_severity", text, self.problem_severity.clone());
+        let text = "When the certificate in use expires, in seconds since 1970";
+        r.register("certificate_expiry_timestamp_seconds", text, self.certificate_expiry.clone());
         r.register("elections_won", "Elections that this node has won", self.elections_won.clone());
         let text = "1 while this node leads the shard";
         r.register("shard_leader", text, self.shard_leader.clone());

@@ -35,6 +35,7 @@ pub(crate) struct RunningFile {
     /// `None` if the events are not written, as in tests in memory.
     file: Option<File>,
     n_slots: AtomicU64,
+    has_failed: AtomicBool,
 }
 
 impl RunningFile {
@@ -44,7 +45,7 @@ impl RunningFile {
         let file = options.open(data.join(NAME))?;
         let mut bytes = Vec::new();
         io::Read::read_to_end(&mut &file, &mut bytes)?;
-        Ok((Self { file: Some(file), n_slots: AtomicU64::new(0) }, parse(&bytes)))
+        Ok((Self { file: Some(file), ..Self::default() }, parse(&bytes)))
     }
 
     /// Forgets the events of the last process. Those of this one follow.
@@ -52,6 +53,13 @@ impl RunningFile {
         let Some(file) = &self.file else { return };
         let written = file.set_len(0).and_then(|()| file.write_all_at(&MAGIC, 0));
         if let Err(error) = written {
+            self.failed(&error);
+        }
+    }
+
+    /// Logs the first failure. Workers write for every batch.
+    fn failed(&self, error: &io::Error) {
+        if !self.has_failed.swap(true, Ordering::Relaxed) {
             warn!(%error, "cannot record running events; after a crash, its cause cannot be identified");
         }
     }
@@ -87,9 +95,10 @@ impl RunningSlot {
     }
 
     fn put(&self, slot: &[u8]) {
-        if let Some(file) = &self.file.file {
-            // Without the note, the events are not suspected after a crash.
-            let _ = file.write_all_at(slot, self.at);
+        if let Some(file) = &self.file.file
+            && let Err(error) = file.write_all_at(slot, self.at)
+        {
+            self.file.failed(&error);
         }
     }
 }

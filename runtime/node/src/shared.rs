@@ -72,6 +72,8 @@ pub(crate) struct Shared {
     pub(crate) recent_attempts: RecentAttempts,
     pub(crate) incidents: Incidents,
     pub(crate) problem_log: Mutex<ProblemLog>,
+    /// Why the last checkpoint or snapshot could not be written.
+    pub(crate) checkpoint_error: Mutex<Option<String>>,
     pub(crate) history: Mutex<History>,
     /// Of recent syncs of the log.
     pub(crate) syncs: Mutex<RecentDurations>,

@@ -1,5 +1,7 @@
 //! Tasks: disk work that a process requests and its driver runs on another thread.
 
+use std::io;
+
 use bytes::Bytes;
 use tidings_delivery::dispatcher::ReadResult;
 use tidings_log::disk::Disk;
@@ -64,7 +66,17 @@ pub struct TaskResult(pub(crate) Done);
 #[derive(Debug)]
 pub(crate) enum Done {
     Replica(replica::Input),
-    EventsRead { group: GroupId, topic: TopicId, from: Offset, result: ReadResult },
+    /// A checkpoint or snapshot was written, or was not, with the reason.
+    Written {
+        input: replica::Input,
+        error: Option<String>,
+    },
+    EventsRead {
+        group: GroupId,
+        topic: TopicId,
+        from: Offset,
+        result: ReadResult,
+    },
     ScheduledRead(ReadScheduled),
 }
 
@@ -81,38 +93,42 @@ impl TaskResult {
     pub const fn is_ok(&self) -> bool {
         !matches!(
             self.0,
-            Done::Replica(
-                replica::Input::CheckpointFailed { .. } | replica::Input::SnapshotFailed { .. }
-            ) | Done::EventsRead { result: ReadResult::Failed(_), .. }
+            Done::Written { error: Some(_), .. }
+                | Done::EventsRead { result: ReadResult::Failed(_), .. }
                 | Done::ScheduledRead(ReadScheduled { has_failed: true, .. })
         )
+    }
+
+    /// Whether a checkpoint or snapshot was written, or the error. `None` for the other tasks.
+    pub fn checkpoint_written(&self) -> Option<Result<(), &str>> {
+        let Done::Written { error, .. } = &self.0 else { return None };
+        Some(error.as_deref().map_or(Ok(()), Err))
     }
 }
 
 impl Task {
-    /// Runs the task, which can take a long time. After an error, the process tries again.
+    /// Runs the task, which can take a long time. After an error, the process tries again. The
+    /// reader logs and remembers every read that fails because of damage.
     pub fn run(self, disk: &dyn Disk, reader: &Reader) -> TaskResult {
         TaskResult(match self {
             Self::WriteCheckpoint { index, term, membership, state, local, keep } => {
                 let made = Checkpoint { index, term, membership, state: state.encode(), local };
-                Done::Replica(match checkpoint::write_keeping(disk, &made, &keep) {
-                    Ok(()) => replica::Input::CheckpointWritten { index },
-                    Err(_) => replica::Input::CheckpointFailed { index },
-                })
+                let written = checkpoint::write_keeping(disk, &made, &keep);
+                let done = written.map(|()| replica::Input::CheckpointWritten { index });
+                written_or(done, replica::Input::CheckpointFailed { index })
             }
             Self::WriteSnapshot(snapshot) => {
                 let index = snapshot.index;
-                Done::Replica(match checkpoint::write_installed(disk, &snapshot) {
-                    Ok(digest) => replica::Input::SnapshotWritten { index, digest },
-                    Err(_) => replica::Input::SnapshotFailed { index },
-                })
+                let written = checkpoint::write_installed(disk, &snapshot);
+                let done = written.map(|digest| replica::Input::SnapshotWritten { index, digest });
+                written_or(done, replica::Input::SnapshotFailed { index })
             }
             Self::ReadEntries { first, max_bytes } => {
                 let entries = reader.read_entries(first, max_bytes).unwrap_or_default();
                 Done::Replica(replica::Input::EntriesRead(entries))
             }
             Self::ReadCheckpoint { index, at, max_bytes } => {
-                let part = checkpoint::read_part(disk, index, at, max_bytes).ok().flatten();
+                let part = reader.read_snapshot(index, at, max_bytes);
                 let (bytes, total) =
                     part.map_or((None, 0), |(bytes, total)| (Some(Bytes::from(bytes)), total));
                 Done::Replica(replica::Input::CheckpointRead { index, at, bytes, total })
@@ -130,6 +146,13 @@ impl Task {
     }
 }
 
+fn written_or(done: io::Result<replica::Input>, failed: replica::Input) -> Done {
+    match done {
+        Ok(input) => Done::Written { input, error: None },
+        Err(error) => Done::Written { input: failed, error: Some(error.to_string()) },
+    }
+}
+
 fn read_scheduled(reader: &Reader, wanted: &[(Offset, TopicId)]) -> ReadScheduled {
     let mut read = ReadScheduled::default();
     // Events of one batch often have the same time.
@@ -142,7 +165,10 @@ fn read_scheduled(reader: &Reader, wanted: &[(Offset, TopicId)]) -> ReadSchedule
             }
         };
         last = found.unwrap_or_else(|error| {
-            error!(%topic, %error, "cannot read a scheduled event; trying again");
+            // Damage has its own log line, and lasts.
+            if !read.has_failed && !reader.is_damaged() {
+                error!(%topic, %error, "cannot read a scheduled event; trying again");
+            }
             None
         });
         let event = last.as_ref().and_then(|block| block.event(offset));

@@ -151,7 +151,7 @@ pub enum Output {
         /// [`tidings_log::checkpoint::write_keeping`].
         keep: Vec<LogIndex>,
     },
-    /// Read a part of a checkpoint file with [`tidings_log::checkpoint::read_part`] on another
+    /// Read a part of a checkpoint file with [`tidings_log::Reader::read_snapshot`] on another
     /// thread. It returns as [`Input::CheckpointRead`]. One read at a time.
     ReadCheckpoint {
         index: LogIndex,

@@ -33,6 +33,8 @@ mod first_election;
 
 mod leader_lease;
 
+mod followers;
+
 mod ready;
 
 mod snapshot_sender;
@@ -55,6 +57,7 @@ mod status;
 
 mod replica;
 
+pub use followers::MemberStatus;
 pub use interface::{Damage, Input, Output, Proposal, ProposeRefused, StepTime};
 pub use membership::{MembershipChange, MembershipStep};
 pub use membership_plan::RemovalRefused;

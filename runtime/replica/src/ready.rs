@@ -16,7 +16,7 @@
 //!   wins.
 //! - Election timeouts come from our own generator, so that a seed repeats a run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use tidings_types::offset::{LogIndex, Term};
 
 use crate::election_timeouts::ElectionTimeouts;
 use crate::first_election::FirstElection;
+use crate::followers::Followers;
 use crate::interface::{Damage, Output};
 use crate::leader_lease::LeaderLease;
 use crate::membership::{encode, is_lone_voter};
@@ -36,7 +37,7 @@ use crate::message_check::{LocalState, MessageRejection, check};
 use crate::options::{ReplicaOptions, TimeoutProfile};
 use crate::ready::pending_writes::{PendingWrite, PendingWrites};
 use crate::storage::RaftStorage;
-use crate::wire;
+use crate::wire::{self, DiskHealth};
 
 mod disk;
 
@@ -67,8 +68,11 @@ pub(crate) struct Consensus {
     last_heartbeat: Option<(u64, u64, Duration)>,
     /// The last committed entry that each follower has acknowledged to this node.
     acked: BTreeMap<u64, u64>,
-    /// Followers whose disk is full.
-    full: BTreeSet<u64>,
+    /// What each follower has said last about its disk.
+    disks: BTreeMap<u64, DiskHealth>,
+    followers: Followers,
+    /// Ticks for which a damaged replica has put off its election.
+    n_deferred_ticks: usize,
     is_reading: bool,
     /// A follower that needs a snapshot, and the index and term of that snapshot.
     wanted_snapshot: Option<(u64, (LogIndex, Term))>,
@@ -104,7 +108,9 @@ impl Consensus {
             n_ticks: 0,
             last_heartbeat: None,
             acked: BTreeMap::new(),
-            full: BTreeSet::new(),
+            disks: BTreeMap::new(),
+            followers: Followers::new(options.timeouts),
+            n_deferred_ticks: 0,
             is_reading: false,
             wanted_snapshot: None,
             last_change: LogIndex::ZERO,
@@ -125,11 +131,14 @@ impl Consensus {
     pub(crate) fn tick(&mut self) {
         self.n_ticks += 1;
         self.remember_acks();
-        if !self.is_leader() && self.has_unwritten() {
+        self.watch_followers();
+        if !self.is_leader() && self.has_unwritten() || self.defers_election() {
             return;
         }
         let state = (self.raft.raft.term, self.raft.raft.state, self.raft.raft.leader_id);
-        let n_ticks = self.elections.timeout(state);
+        // A damaged replica must reach the minimum without campaigning, so that it can defer.
+        let n_ticks_min = self.timeouts.election_ticks_min() + usize::from(self.is_damaged());
+        let n_ticks = self.elections.timeout(state).max(n_ticks_min);
         self.raft.raft.set_randomized_election_timeout(n_ticks);
         if self.raft.tick() && !self.is_leader() {
             self.elections.redraw();
@@ -183,6 +192,9 @@ impl Consensus {
             }
             return;
         }
+        if self.is_leader() && self.term().get() == term {
+            self.followers.answered((term, from), sent, self.now);
+        }
         match message.get_msg_type() {
             MessageType::MsgHeartbeat => {
                 if let Some(sent) = sent.filter(|_| self.raft.raft.term <= term) {
@@ -191,7 +203,7 @@ impl Consensus {
             }
             MessageType::MsgAppend if !self.has_space_for(&message) => return,
             MessageType::MsgHeartbeatResponse => {
-                self.note_space(&message);
+                self.disks.insert(from, wire::disk_health(&message));
                 message.context = Bytes::new();
                 if let Some(sent) = sent.filter(|_| self.is_leader() && self.term().get() == term) {
                     self.leader_lease.replied(term, from, sent);

@@ -227,13 +227,8 @@ impl Replica {
         }
         self.ticked_at = Some(now.mono);
         self.consensus.tick();
-        if self.is_leader && self.consensus.should_not_lead() {
-            let successor = self.consensus.successor(&[]);
-            let has_space = |node: &NodeId| !self.consensus.is_full(node.get().into());
-            if let Some(successor) = successor.filter(has_space) {
-                tracing::warn!(%successor, "this disk is full or stalls; passing leadership on");
-                self.consensus.transfer(successor);
-            }
+        if self.is_leader {
+            self.consensus.hand_over_from_bad_disk();
         }
         self.snapshots.tick(&mut self.consensus, out);
     }

@@ -4,6 +4,8 @@
 //! and learns how the transfer has ended. A received snapshot is given to raft-rs like any other
 //! message.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use tidings_state::StateMachine;
 use tidings_types::id::NodeId;
@@ -23,6 +25,9 @@ pub(crate) struct SnapshotTransfers {
     /// A part is being read. It may belong to a transfer that was given up.
     is_reading: bool,
     receiver: Option<SnapshotReceiver>,
+    /// The peer and the snapshot of each failure that was logged. A transfer that fails is repeated
+    /// ten times a second.
+    logged: BTreeSet<(NodeId, LogIndex)>,
 }
 
 impl SnapshotTransfers {
@@ -82,8 +87,15 @@ impl SnapshotTransfers {
     fn fail(&mut self, consensus: &mut Consensus, reason: &'static str) {
         let Some(sender) = self.sender.take() else { return };
         let (to, index) = (wire::node(sender.to), sender.position.0);
-        tracing::warn!(%to, %index, reason, "snapshot transfer failed; it will be repeated");
+        if self.is_first_failure(to, index) {
+            tracing::warn!(%to, %index, reason, "snapshot transfer failed; it will be repeated");
+        }
         consensus.snapshot_ended(Some(sender.to));
+    }
+
+    fn is_first_failure(&mut self, peer: NodeId, index: LogIndex) -> bool {
+        self.logged.retain(|(_, logged)| index == *logged);
+        self.logged.insert((peer, index))
     }
 
     pub(crate) fn message(
@@ -116,7 +128,10 @@ impl SnapshotTransfers {
                 SnapshotPayload::Refused => {
                     self.fail(consensus, "the follower refused the snapshot")
                 }
-                _ => sender.received(message.at),
+                _ => {
+                    sender.received(message.at);
+                    consensus.snapshot_received(sender.to, message.at);
+                }
             }
         }
         Ok(())
@@ -148,18 +163,21 @@ impl SnapshotTransfers {
         }
         let Some(receiver) = &mut self.receiver else { return };
         receiver.leader = (from, message.term);
-        let payload = match receiver.add_part(message.at, bytes) {
+        let added = receiver.add_part(message.at, bytes);
+        let at = receiver.n_received().unwrap_or(total);
+        let payload = match added {
             Ok(contents) => {
                 out.extend(contents.map(|checkpoint| Output::WriteSnapshot { checkpoint }));
                 SnapshotPayload::Received
             }
             Err(reason) => {
                 let index = position.0;
-                tracing::warn!(from = %message.from, %index, reason, "snapshot refused");
+                if self.is_first_failure(message.from, index) {
+                    tracing::warn!(from = %message.from, %index, reason, "snapshot refused");
+                }
                 SnapshotPayload::Refused
             }
         };
-        let at = receiver.n_received().unwrap_or(total);
         if payload == SnapshotPayload::Refused {
             self.receiver = None;
         }

@@ -39,6 +39,8 @@ const FLAG_TRANSFER: u8 = 2;
 pub(crate) const FLAG_VOTER: u8 = 4;
 /// The disk of a follower that replies to a heartbeat is full.
 const FLAG_FULL: u8 = 8;
+/// A follower that replies to a heartbeat has found damage in its data.
+const FLAG_DAMAGED: u8 = 16;
 /// Maximum of terms and indexes. Below it, counting up never overflows.
 pub(crate) const COUNT_MAX: u64 = 1 << 62;
 
@@ -67,9 +69,9 @@ pub(crate) fn encode(message: &Message) -> Option<Bytes> {
     let mut bytes = BytesMut::with_capacity(n_bytes);
     let voter =
         if is_from_leader(message.get_msg_type()) && message.priority > 0 { FLAG_VOTER } else { 0 };
-    let full = if is_from_full_disk(message) { FLAG_FULL } else { 0 };
+    let disk = disk_health(message).flags();
     let hint = stamp(message).map_or(message.reject_hint, micros);
-    bytes.put_slice(&[VERSION, kind, reject | transfer | voter | full, 0]);
+    bytes.put_slice(&[VERSION, kind, reject | transfer | voter | disk, 0]);
     bytes.put_u32_le(node_number(message.from));
     bytes.put_u32_le(node_number(message.to));
     bytes.put_u32_le(SHARD);
@@ -133,8 +135,8 @@ pub(crate) fn decode(bytes: Bytes) -> Result<Message, Malformed> {
     if flags & FLAG_VOTER != 0 && is_from_leader(kind) {
         put_voter(&mut message, true);
     }
-    if flags & FLAG_FULL != 0 && kind == MessageType::MsgHeartbeatResponse {
-        put_full(&mut message, true);
+    if kind == MessageType::MsgHeartbeatResponse {
+        put_disk_health(&mut message, DiskHealth::of_flags(flags));
     }
     if message.term == 0 {
         return Err(reader.malformed("there is no term 0"));
@@ -181,13 +183,34 @@ pub(crate) fn put_voter(message: &mut Message, is_voter: bool) {
     message.priority = i64::from(is_voter);
 }
 
-/// Adds whether the disk of the sender is full, to the reply to a heartbeat.
-pub(crate) fn put_full(message: &mut Message, is_full: bool) {
-    message.priority = i64::from(is_full);
+/// What a follower says about its disk when it replies to a heartbeat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DiskHealth {
+    pub(crate) is_full: bool,
+    pub(crate) is_damaged: bool,
 }
 
-pub(crate) fn is_from_full_disk(message: &Message) -> bool {
-    message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.priority > 0
+impl DiskHealth {
+    const fn of_flags(flags: u8) -> Self {
+        Self { is_full: flags & FLAG_FULL != 0, is_damaged: flags & FLAG_DAMAGED != 0 }
+    }
+
+    const fn flags(self) -> u8 {
+        let full = if self.is_full { FLAG_FULL } else { 0 };
+        full | if self.is_damaged { FLAG_DAMAGED } else { 0 }
+    }
+}
+
+/// Adds the health of the sender's disk to the reply to a heartbeat.
+pub(crate) fn put_disk_health(message: &mut Message, health: DiskHealth) {
+    message.priority = i64::from(health.flags());
+}
+
+pub(crate) fn disk_health(message: &Message) -> DiskHealth {
+    match message.get_msg_type() {
+        MessageType::MsgHeartbeatResponse => DiskHealth::of_flags(message.priority as u8),
+        _ => DiskHealth::default(),
+    }
 }
 
 pub(crate) fn is_to_voter(message: &Message) -> bool {

@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use tidings_link::certs;
+use tidings_types::id::NodeId;
 
 use crate::process::Cluster;
 
@@ -68,4 +70,21 @@ fn nodes_that_are_paused_together_stay_linked() {
     nodes.iter().for_each(|node| node.signal(Signal::CONT));
     nodes[0].is_quiet_for(Duration::from_millis(1_500));
     nodes[1].is_quiet_for(Duration::ZERO);
+}
+
+/// Both roles. The new files must be read because of the failed handshakes, before the timer of 10 s.
+#[test]
+fn new_certificates_are_read_after_a_failed_handshake() {
+    for wrong in [1, 2] {
+        let cluster = Cluster::new(2);
+        let (authority, other) = (cluster.dir.path(), cluster.dir.path().join("other"));
+        let dir = cluster.settings(wrong, 1).certs;
+        certs::create_authority(&other, Some(certs::cluster_id(authority).unwrap())).unwrap();
+        certs::issue(&other, NodeId::new(wrong), &dir).unwrap();
+        let mut nodes = [cluster.start(1, 1), cluster.start(2, 1)];
+        nodes[0].is_quiet_for(Duration::from_millis(200));
+        certs::issue(authority, NodeId::new(wrong), &dir).unwrap();
+        let waited = nodes[0].wait_for("up n2");
+        assert!(waited < Duration::from_secs(7), "{waited:?}");
+    }
 }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use crate::api::{BridgeInfo, OverviewInfo};
 use crate::bridge_status::bridge_name;
 use crate::handle::NodeHandle;
-use crate::metrics::{BridgeLabel, GroupLabel, PeerLabel};
+use crate::metrics::{BridgeLabel, CertificateLabel, GroupLabel, PeerLabel};
 
 impl NodeHandle {
     /// Updates lag and age of each group, the admitted bytes, and the state of this node and its links.
@@ -26,6 +26,14 @@ impl NodeHandle {
             if let Some(round_trip) = link.round_trip {
                 let seconds = round_trip.as_secs_f64();
                 metrics.link_round_trip_seconds.get_or_create(&label).set(seconds);
+            }
+        }
+        if let Some(status) = self.shared.carrier.as_ref().and_then(|it| it.certificates()) {
+            let ends =
+                [("node", status.own_expires_ms), ("authority", status.authority_expires_ms)];
+            for (certificate, expires_ms) in ends {
+                let label = CertificateLabel { certificate };
+                metrics.certificate_expiry.get_or_create(&label).set(gauge(expires_ms / 1_000));
             }
         }
         self.refresh_bridges();
@@ -64,7 +72,9 @@ impl NodeHandle {
         let metrics = &self.shared.metrics;
         metrics.entries_behind.set(gauge(node.entries_behind));
         metrics.term.set(gauge(node.term));
-        metrics.disk_free_bytes.set(gauge(node.disk_free_bytes.unwrap_or_default()));
+        if let Some(n_bytes) = node.disk_free_bytes {
+            metrics.disk_free_bytes.set(gauge(n_bytes));
+        }
         metrics.safe_to_stop.set(node.safe_to_stop.into());
     }
 

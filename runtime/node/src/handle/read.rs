@@ -1,7 +1,9 @@
 //! Reads events of a topic from any offset or stored time: new ones from memory, older ones from disk.
 
 use std::ops::Range;
+use std::time::Duration;
 
+use ractor::ActorStatus;
 use tidings_log::{Block, Reader, TailRead};
 use tidings_state::TopicView;
 use tidings_types::id::TopicId;
@@ -9,12 +11,15 @@ use tidings_types::layout::records::Event;
 use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
+use tracing::warn;
 
 use crate::error::ReadError;
 use crate::handle::NodeHandle;
 
 /// Size limit of a page. A larger event gets a page of its own.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How often reads that have failed are repeated.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event, its place in the log, and when it was stored there.
 pub(super) struct StoredEvent {
@@ -157,6 +162,29 @@ impl NodeHandle {
         match self.shared.core.spawn_blocking(move || read(&reader)).await {
             Ok(result) => result.map_err(failed),
             Err(error) => Err(ReadError::Log { reason: error.to_string() }),
+        }
+    }
+
+    /// Repeats the reads that have found damage, until the node stops.
+    pub(crate) async fn watch_damage(self) {
+        let mut has_failed = false;
+        while self.pubsub.get_status() < ActorStatus::Draining {
+            let reader = self.shared.reader.clone();
+            let recheck = move || reader.recheck_damage();
+            let result = match self.shared.reads_inline {
+                true => recheck(),
+                false => self
+                    .shared
+                    .core
+                    .spawn_blocking(recheck)
+                    .await
+                    .unwrap_or_else(|it| Err(it.into())),
+            };
+            if let (Err(error), false) = (&result, has_failed) {
+                warn!(%error, "cannot load or save which data is damaged; a restart may forget it");
+            }
+            has_failed = result.is_err();
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 

@@ -11,18 +11,22 @@ use tidings_replica::Role;
 use tidings_types::id::NodeId;
 use tidings_types::seam::millis;
 use tokio::time::timeout;
+use tracing::warn;
 
 use crate::api::{BridgeInfo, GroupInfo, IncidentInfo, NodeInfo, NodeWorkersInfo, time_text};
 use crate::error::CallError;
 use crate::group_table::DeliverySummary;
 use crate::handle::NodeHandle;
 use crate::incidents::merge;
-use crate::local_view::{LocalView, PeerView, ServiceSummary, compare, role_text};
+use crate::leader_view::judge;
+use crate::local_view::{LocalView, PeerView, ServiceSummary, role_text};
 use crate::messages::ToPubSub;
 use crate::peer_message::{PeerReply, PeerRequest};
 
 /// A node that needs longer is shown as it was.
 const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest round trip that is waited for in addition.
+const ROUND_TRIP_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A linked node that has sent no view for so long does not respond.
 const SILENT_MAX: Duration = Duration::from_secs(3);
 
@@ -32,13 +36,13 @@ pub(super) struct ClusterView(Vec<LocalView>);
 impl NodeHandle {
     /// The state of all nodes as they report it, and the last known state of those that do not answer.
     pub(super) async fn cluster_view(&self) -> Result<ClusterView, CallError> {
-        let (status, lagging, members, removed) = self
+        let (status, statuses, members, removed) = self
             .inspect(|core| {
                 let removed: Vec<_> = core.removed().collect();
-                (core.status(), core.lagging(), core.members(), removed)
+                (core.status(), core.member_statuses(), core.members(), removed)
             })
             .await?;
-        let own = (self.shared.identity.node, LocalView::new(&self.shared, &status, &lagging));
+        let own = (self.shared.identity.node, LocalView::new(&self.shared, &status, statuses));
         let links = self.shared.carrier.as_ref().map(|carrier| carrier.links()).unwrap_or_default();
         let answers = self.ask_peers::<LocalView>(&PeerRequest::View, VIEW_TIMEOUT).await;
         let now = self.shared.clock.now();
@@ -86,11 +90,8 @@ impl NodeHandle {
                 view.node.problems.clear();
             }
         }
-        let mut nodes: Vec<_> = views.values().map(|view| view.node.clone()).collect();
-        let leader = views.values().find(|view| view.leads());
-        compare(&mut nodes, leader.map(|view| &*view.lagging).unwrap_or_default());
-        let compared = |(view, node)| LocalView { node, ..view };
-        Ok(ClusterView(views.into_values().zip(nodes).map(compared).collect()))
+        judge(&mut views);
+        Ok(ClusterView(views.into_values().collect()))
     }
 
     /// Incidents of all nodes, the newest first.
@@ -108,6 +109,7 @@ impl NodeHandle {
         wait_max: Duration,
     ) -> BTreeMap<NodeId, T> {
         let links = self.shared.carrier.as_ref().map(|carrier| carrier.links()).unwrap_or_default();
+        let round_trip = links.iter().filter_map(|link| link.round_trip).max().unwrap_or_default();
         let mut pending = Vec::new();
         for link in links.into_iter().filter(|link| link.is_up) {
             let (port, reply) = tokio::sync::oneshot::channel();
@@ -115,21 +117,22 @@ impl NodeHandle {
             let _ = self.pubsub.cast(ToPubSub::AskPeer(link.peer, request.clone(), port.into()));
             pending.push((link.peer, reply));
         }
-        let deadline = self.shared.clock.now() + wait_max;
+        let deadline = self.shared.clock.now() + wait_max + round_trip.min(ROUND_TRIP_WAIT_MAX);
         let mut answers = BTreeMap::new();
         for (peer, reply) in pending {
             // After the deadline, replies that have arrived still count.
             let left = deadline.saturating_sub(self.shared.clock.now());
             if let Ok(Ok(Ok(PeerReply::Part { part, .. }))) = timeout(left, reply).await {
-                answers.extend(parse(&part).map(|answer| (peer, answer)));
+                answers.extend(parse(peer, &part).map(|answer| (peer, answer)));
             }
         }
         answers
     }
 }
 
-fn parse<T: DeserializeOwned>(answer: &Bytes) -> Option<T> {
-    serde_json::from_slice(answer).ok()
+fn parse<T: DeserializeOwned>(peer: NodeId, answer: &Bytes) -> Option<T> {
+    let parsed = serde_json::from_slice(answer);
+    parsed.inspect_err(|error| warn!(%peer, %error, "cannot decode the answer of a node")).ok()
 }
 
 impl ClusterView {

@@ -176,9 +176,9 @@ impl PubSubActor {
                 let Some(replica) = state.process.replica() else {
                     return shared.send(from, &PeerMessage::Reply { id, reply: None });
                 };
-                let (status, lagging) = (replica.status(), replica.lagging());
+                let (status, members) = (replica.status(), replica.member_statuses());
                 self.shared.core.spawn(async move {
-                    send_json(&shared, from, id, &LocalView::new(&shared, &status, &lagging));
+                    send_json(&shared, from, id, &LocalView::new(&shared, &status, members));
                 });
             }
             PeerRequest::Incidents => {

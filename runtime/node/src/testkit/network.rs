@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::ActorRef;
-use tidings_link::{Carrier, LinkEvent, LinkInfo};
+use tidings_link::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use tidings_types::id::NodeId;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
@@ -206,5 +206,9 @@ impl Carrier for TestCarrier {
             last_error: None,
         };
         others.map(info).collect()
+    }
+
+    fn certificates(&self) -> Option<CertificateStatus> {
+        None
     }
 }

@@ -1,4 +1,4 @@
-//! Full and slow disks: when a follower takes no entries, and when a leader should give up.
+//! Full, slow and damaged disks: when a follower takes no entries, and when a leader should give up.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tidings_types::limits::TICK;
 
 use crate::membership::is_majority;
 use crate::ready::Consensus;
-use crate::wire;
+use crate::wire::{self, DiskHealth};
 
 /// Room for the header of an entry.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
@@ -28,33 +28,54 @@ impl Consensus {
         n_bytes == 0 || 2 * (self.writes.n_bytes() + n_bytes) as u64 <= n_left
     }
 
-    /// Notes whether the disk of a follower is full.
-    pub(super) fn note_space(&mut self, message: &Message) {
-        if wire::is_from_full_disk(message) {
-            self.full.insert(message.from);
-        } else {
-            self.full.remove(&message.from);
+    /// The health of this node's disk, or what a follower has said last about its own.
+    pub(super) fn disk_health(&self, node: u64) -> DiskHealth {
+        if node != self.raft.raft.id {
+            return self.disks.get(&node).copied().unwrap_or_default();
         }
-    }
-
-    /// Whether the disk of another node is full.
-    pub(crate) fn is_full(&self, node: u64) -> bool {
-        self.full.contains(&node)
+        let reader = self.log().reader();
+        DiskHealth { is_full: reader.bytes_left().is_some(), is_damaged: reader.is_damaged() }
     }
 
     /// Whether there is a majority of voters whose disks are not full.
     pub(crate) fn has_space(&self) -> bool {
-        is_majority(self.conf(), |node| match node == self.raft.raft.id {
-            true => self.bytes_left().is_none(),
-            false => !self.is_full(node),
-        })
+        is_majority(self.conf(), |node| !self.disk_health(node).is_full)
     }
 
-    /// Whether another node should lead: the disk of this one is full, or has not completed a write for
-    /// longer than two elections take.
-    pub(crate) fn should_not_lead(&self) -> bool {
+    /// Passes leadership on if the disk of this leader is full, is damaged, or has not completed a
+    /// write for longer than two elections take.
+    pub(crate) fn hand_over_from_bad_disk(&mut self) {
         let stalled_max = 2 * TICK * self.timeouts.election_ticks_min() as u32;
         let is_stalled = |since: Duration| stalled_max < self.now.saturating_sub(since);
-        self.bytes_left().is_some() || self.writes.since().is_some_and(is_stalled)
+        let own = self.disk_health(self.raft.raft.id);
+        let cannot_write = own.is_full || self.writes.since().is_some_and(is_stalled);
+        if !(cannot_write || own.is_damaged) || self.raft.raft.lead_transferee.is_some() {
+            return;
+        }
+        let Some(successor) = self.successor(&[]).and_then(|node| self.member(node)) else {
+            return;
+        };
+        // A damaged leader still stores new events. It could not send old ones to a successor that is
+        // behind, and refuses proposals while it tries.
+        let is_better = cannot_write || !successor.is_damaged && successor.is_caught_up;
+        if is_better && !successor.is_full {
+            let why = if cannot_write { "is full or stalls" } else { "is damaged" };
+            tracing::warn!(successor = %successor.node, "this disk {why}; passing leadership on");
+            self.transfer(successor.node);
+        }
+    }
+
+    /// Whether this tick must not count towards an election. A damaged replica lets the others try
+    /// twice before it campaigns. It still votes as soon as any other replica would.
+    pub(super) fn defers_election(&mut self) -> bool {
+        let is_overdue = !self.is_leader()
+            && self.timeouts.election_ticks_min() <= self.raft.raft.election_elapsed
+            && self.is_damaged();
+        self.n_deferred_ticks = if is_overdue { self.n_deferred_ticks + 1 } else { 0 };
+        is_overdue && self.n_deferred_ticks <= 2 * self.timeouts.election_ticks_end()
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.disk_health(self.raft.raft.id).is_damaged
     }
 }

@@ -9,9 +9,11 @@ use tidings_types::id::NodeId;
 use tidings_types::limits::LEADER_LEASE;
 use tidings_types::offset::{LogIndex, Term};
 
+use crate::followers::MemberStatus;
 use crate::membership::{MembershipChange, MembershipStep, is_majority};
 use crate::membership_plan::Nodes;
 use crate::ready::Consensus;
+use crate::wire::DiskHealth;
 use crate::{storage, wire};
 
 impl Consensus {
@@ -106,12 +108,39 @@ impl Consensus {
         0 < progress.matched && (log.last_index() < next || log.entry(next).is_some())
     }
 
-    /// Members that lack more.
-    pub(crate) fn lagging(&self) -> Vec<NodeId> {
+    /// How each member is doing, as this leader sees it.
+    pub(crate) fn member_statuses(&self) -> Vec<MemberStatus> {
+        let nodes: BTreeSet<u64> = self.raft.raft.prs().iter().map(|(&node, _)| node).collect();
+        nodes.into_iter().filter_map(|node| self.member(wire::node(node))).collect()
+    }
+
+    pub(super) fn member(&self, node: NodeId) -> Option<MemberStatus> {
         let raft = &self.raft.raft;
-        let lacks_log =
-            |&(&node, progress): &(&u64, &Progress)| node != raft.id && !self.has_log(progress);
-        raft.prs().iter().filter(lacks_log).map(|(&node, _)| wire::node(node)).collect()
+        let progress = raft.prs().get(node.get().into())?;
+        let DiskHealth { is_full, is_damaged } = self.disk_health(node.get().into());
+        if node == self.node {
+            return Some(MemberStatus { is_full, is_damaged, ..MemberStatus::healthy(node) });
+        }
+        let log = (progress.matched, raft.raft_log.committed);
+        let status = self.followers.status((raft.term, node), log, self.now);
+        let is_caught_up = status.is_caught_up && self.has_log(progress);
+        Some(MemberStatus { is_full, is_damaged, is_caught_up, ..status })
+    }
+
+    pub(super) fn watch_followers(&mut self) {
+        let raft = &self.raft.raft;
+        if !self.is_leader() {
+            return;
+        }
+        for (&node, progress) in raft.prs().iter().filter(|(node, _)| **node != raft.id) {
+            let log = (progress.matched, raft.raft_log.committed);
+            self.followers.tick((raft.term, node), log, self.now);
+        }
+    }
+
+    /// A follower has received this many bytes of a snapshot.
+    pub(crate) fn snapshot_received(&mut self, node: u64, n_bytes: u64) {
+        self.followers.snapshot_received((self.raft.raft.term, node), n_bytes, self.now);
     }
 
     /// Whether a node has replied to a recent heartbeat of this leader.
@@ -130,12 +159,13 @@ impl Consensus {
         })
     }
 
-    /// The voter that can take over leadership soonest: of those that respond and have disk space, the
-    /// one with the most entries.
+    /// The voter that can take over leadership soonest: of those that respond, have disk space and
+    /// have found no damage, the one with the most entries.
     pub(crate) fn successor(&self, except: &[NodeId]) -> Option<NodeId> {
         let raft = &self.raft.raft;
         let rank = |&&node: &&u64| {
-            (!self.is_full(node), raft.prs().get(node).map(|progress| progress.matched))
+            let DiskHealth { is_full, is_damaged } = self.disk_health(node);
+            (!is_full, !is_damaged, raft.prs().get(node).map(|progress| progress.matched))
         };
         let others =
             self.conf().voters.iter().filter(|&&node| {

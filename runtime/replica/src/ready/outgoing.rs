@@ -5,7 +5,7 @@
 //! - Vote requests: the same, from the time when this node was leader.
 //! - Heartbeats and leadership offers: when they were sent.
 //! - All messages of a leader: whether the receiver is a voter.
-//! - Replies to heartbeats: whether the disk is full.
+//! - Replies to heartbeats: whether the disk is full or damaged.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -34,7 +34,7 @@ impl Consensus {
                     self.leader_lease.offered(term, to, self.now);
                 }
                 MessageType::MsgHeartbeatResponse => {
-                    wire::put_full(&mut message, self.bytes_left().is_some());
+                    wire::put_disk_health(&mut message, self.disk_health(self.raft.raft.id));
                 }
                 MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                     message.reject_hint = self.committed_acks(to);

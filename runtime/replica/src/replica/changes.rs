@@ -6,6 +6,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::id::{NodeId, Token};
 use tidings_types::offset::{LogIndex, Term};
 
+use crate::followers::MemberStatus;
 use crate::interface::{Output, ProposeRefused};
 use crate::membership::{MembershipChange, is_member};
 use crate::membership_plan::RemovalRefused;
@@ -73,9 +74,9 @@ impl Replica {
         self.consensus.nodes().removal(nodes, successor)
     }
 
-    /// Members that lack more of the log than a moment's worth, if this replica leads.
-    pub fn lagging(&self) -> Vec<NodeId> {
-        if self.is_leader { self.consensus.lagging() } else { Vec::new() }
+    /// How each member is doing, this replica included. Empty unless it leads.
+    pub fn member_statuses(&self) -> Vec<MemberStatus> {
+        if self.is_leader { self.consensus.member_statuses() } else { Vec::new() }
     }
 
     pub(super) fn change(

@@ -240,6 +240,10 @@ fn learner_gets_no_vote_before_it_has_the_log() {
     }
     world.cuts.clear();
     let (learner, gone) = (NodeId::new(4), NodeId::new((leader as u32 + 1) % 3 + 1));
+    let lagging = |world: &World| {
+        let members = world.replica(leader).member_statuses().into_iter();
+        members.filter(|it| !it.is_caught_up).map(|it| it.node).collect::<Vec<_>>()
+    };
     let mut n_lacking = 0;
     for _ in 0..3_000 {
         world.run_for(MS);
@@ -248,10 +252,11 @@ fn learner_gets_no_vote_before_it_has_the_log() {
         if last(3) + 20 < last(leader) {
             n_lacking += 1;
             assert_eq!(removal, Err(RemovalRefused::NotCaughtUp(learner)));
-            assert_eq!(world.replica(leader).lagging(), [learner]);
+            assert_eq!(lagging(&world), [learner]);
         } else if removal.is_ok() {
             assert!(100 < n_lacking, "{n_lacking}");
-            return assert_eq!(world.replica(leader).lagging(), []);
+            world.run_for(200 * MS);
+            return assert_eq!(lagging(&world), []);
         }
     }
     panic!("the learner never catches up");

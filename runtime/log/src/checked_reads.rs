@@ -1,0 +1,165 @@
+//! The reads of the disk that a running node makes. Each one that fails is noted as damage.
+
+use std::io;
+
+use tidings_types::id::TopicId;
+use tidings_types::offset::{LogIndex, Offset};
+
+use crate::block::{Block, TailRead};
+use crate::checkpoint::{self, Origin};
+use crate::damage::Read;
+use crate::entry::Entry;
+use crate::error::ReadError;
+use crate::reader::Reader;
+
+impl Reader {
+    /// Reads from disk, blocking. The first block contains the event at `from`, even if it exceeds
+    /// `max_bytes`. The result is empty if there are no events at or after `from`.
+    ///
+    /// # Errors
+    /// If the events are purged, damaged or cannot be read.
+    pub fn read_disk(
+        &self,
+        topic: TopicId,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<Block>, ReadError> {
+        let read = Read::Events { topic, from, max_bytes };
+        self.checked(read, || self.events_on_disk(topic, from, max_bytes))
+    }
+
+    /// Reads from memory if possible, otherwise as [`Reader::read_disk`].
+    ///
+    /// # Errors
+    /// As [`Reader::read_disk`].
+    pub fn read(
+        &self,
+        topic: TopicId,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<Block>, ReadError> {
+        match self.read_tail(topic, from, max_bytes) {
+            TailRead::Hit(blocks) => Ok(blocks),
+            TailRead::End => Ok(Vec::new()),
+            TailRead::Miss => self.read_disk(topic, from, max_bytes),
+        }
+    }
+
+    /// The offset of the first event that was stored at `since_ms` or later, in milliseconds of wall
+    /// time; `None` if there is no such event. Later events can have earlier times. Blocks if an index
+    /// file must be read.
+    ///
+    /// # Errors
+    /// If the index file is damaged or cannot be read.
+    pub fn first_stored_since(
+        &self,
+        topic: TopicId,
+        since_ms: u64,
+    ) -> Result<Option<Offset>, ReadError> {
+        self.checked(Read::StoredSince { topic, since_ms }, || {
+            self.find_stored_since(topic, since_ms)
+        })
+    }
+
+    /// Reads consecutive entries from `first`, blocking on the disk. Returns at least one entry if
+    /// `first` is durable and not purged, about `max_bytes` at most, and only entries of one
+    /// segment. An entry that is being replaced may be returned in its old version; callers must
+    /// check its term.
+    ///
+    /// # Errors
+    /// If the entries are damaged or cannot be read.
+    pub fn read_entries(&self, first: LogIndex, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
+        self.checked(Read::Entries { first, max_bytes }, || self.entries_on_disk(first, max_bytes))
+    }
+
+    /// Reads a part of the checkpoint up to which the log is purged, for a peer: at most `max_bytes`
+    /// from `at`, and the size of the file. Before the last part, the whole file is verified.
+    ///
+    /// # Errors
+    /// If the checkpoint is missing, damaged or cannot be read.
+    pub fn read_snapshot(
+        &self,
+        index: LogIndex,
+        at: u64,
+        max_bytes: usize,
+    ) -> Result<(Vec<u8>, u64), ReadError> {
+        self.checked(Read::Checkpoint { index }, || {
+            let part = checkpoint::read_part(&*self.shared.disk, index, at, max_bytes);
+            let missing = ReadError::DamagedCheckpoint { index, why: "its file is missing" };
+            let (bytes, total) = part.map_err(checkpoint_failed(index))?.ok_or(missing)?;
+            if total <= at + bytes.len() as u64 {
+                self.verify_checkpoint(index)?;
+            }
+            Ok((bytes, total))
+        })
+    }
+
+    /// Whether a read has failed and has not succeeded since. Does not block.
+    pub fn is_damaged(&self) -> bool {
+        self.shared.failed_reads.is_damaged()
+    }
+
+    /// The errors of these reads, at most eight. Each names the place of the damage.
+    pub fn damage(&self) -> Vec<String> {
+        self.shared.failed_reads.errors()
+    }
+
+    /// Paths of damaged files that the start could do without, relative to the data directory.
+    pub fn repaired_files(&self) -> &[String] {
+        self.shared.failed_reads.repaired.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Repeats the reads that have failed, blocking on the disk, and saves those that still fail.
+    /// The first call after a start also repeats the saved ones.
+    ///
+    /// # Errors
+    /// If the failed reads cannot be loaded or saved. The next call tries again.
+    pub fn recheck_damage(&self) -> io::Result<()> {
+        self.shared.failed_reads.recheck(&*self.shared.disk, |read| match read {
+            Read::Events { topic, from, max_bytes } => {
+                self.events_on_disk(topic, from, max_bytes).map(drop)
+            }
+            Read::StoredSince { topic, since_ms } => {
+                self.find_stored_since(topic, since_ms).map(drop)
+            }
+            Read::Entries { first, max_bytes } => self.entries_on_disk(first, max_bytes).map(drop),
+            Read::Checkpoint { index } if index < self.shared.purged() => Ok(()),
+            Read::Checkpoint { index } => self.verify_checkpoint(index),
+        })
+    }
+
+    fn checked<T>(
+        &self,
+        read: Read,
+        run: impl FnOnce() -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        let oldest_segment = || self.shared.events().index.segments().next();
+        let oldest_before = oldest_segment();
+        run().inspect_err(|error| {
+            // A purge removes files while they are being read.
+            let is_purged = match read {
+                Read::Checkpoint { index } => index < self.shared.purged(),
+                _ => oldest_before != oldest_segment(),
+            };
+            if !is_purged {
+                self.shared.failed_reads.add(read, error);
+            }
+        })
+    }
+
+    /// Verifies the file that [`checkpoint::read_part`] reads.
+    fn verify_checkpoint(&self, index: LogIndex) -> Result<(), ReadError> {
+        let disk = &*self.shared.disk;
+        let all = checkpoint::list(disk).map_err(checkpoint_failed(index))?;
+        let origin =
+            [Origin::Own, Origin::Installed].into_iter().find(|&it| all.contains(&(index, it)));
+        let damaged = |why| ReadError::DamagedCheckpoint { index, why };
+        let origin = origin.ok_or(damaged("its file is missing"))?;
+        let found = checkpoint::read(disk, index, origin).map_err(checkpoint_failed(index))?;
+        found.map(drop).ok_or(damaged("checksum does not match"))
+    }
+}
+
+fn checkpoint_failed(index: LogIndex) -> impl FnOnce(io::Error) -> ReadError {
+    move |source| ReadError::Io { what: format!("reading checkpoint {index}"), source }
+}

@@ -1,0 +1,197 @@
+//! Damage that reads of a running node have found.
+//!
+//! Damage is a read that fails. The read is remembered and repeated, also after a restart, so the
+//! damage ends when retention has deleted the data, or when the disk returns the right bytes again.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+
+use rustix::io::Errno;
+use tidings_types::id::TopicId;
+use tidings_types::offset::{LogIndex, Offset};
+
+use crate::disk::Disk;
+use crate::error::ReadError;
+use crate::small_file;
+
+/// Located next to IDENTITY. Each line is a read that has failed.
+const FILE: &str = "UNREADABLE";
+/// Further damage is neither remembered nor logged: the node must be replaced anyway.
+const READS_MAX: usize = 8;
+
+/// A read of the disk, with everything that is needed to repeat it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Read {
+    Events { topic: TopicId, from: Offset, max_bytes: usize },
+    StoredSince { topic: TopicId, since_ms: u64 },
+    Entries { first: LogIndex, max_bytes: usize },
+    Checkpoint { index: LogIndex },
+}
+
+impl fmt::Display for Read {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Events { topic, from, max_bytes } => {
+                write!(f, "events {} {} {max_bytes}", topic.get(), from.get())
+            }
+            Self::StoredSince { topic, since_ms } => write!(f, "since {} {since_ms}", topic.get()),
+            Self::Entries { first, max_bytes } => write!(f, "entries {} {max_bytes}", first.get()),
+            Self::Checkpoint { index } => write!(f, "checkpoint {}", index.get()),
+        }
+    }
+}
+
+impl Read {
+    fn parse(line: &str) -> Option<Self> {
+        let index = |text: &str| text.parse().ok().map(LogIndex::new);
+        Some(match *line.split(' ').collect::<Vec<_>>() {
+            ["events", topic, from, max_bytes] => Self::Events {
+                topic: TopicId::new(topic.parse().ok()?),
+                from: Offset::new(from.parse().ok()?),
+                max_bytes: max_bytes.parse().ok()?,
+            },
+            ["since", topic, since_ms] => Self::StoredSince {
+                topic: TopicId::new(topic.parse().ok()?),
+                since_ms: since_ms.parse().ok()?,
+            },
+            ["entries", first, max_bytes] => {
+                Self::Entries { first: index(first)?, max_bytes: max_bytes.parse().ok()? }
+            }
+            ["checkpoint", at] => Self::Checkpoint { index: index(at)? },
+            _ => return None,
+        })
+    }
+}
+
+/// The reads that have failed and have not succeeded since.
+#[derive(Default)]
+pub(crate) struct FailedReads {
+    /// By the text of their error, which names the place of the damage.
+    reads: Mutex<BTreeMap<String, Read>>,
+    /// Whether there are any. The replica asks at every heartbeat.
+    is_damaged: AtomicBool,
+    /// The contents of the file; `None` until it is loaded. Held during I/O.
+    saved: Mutex<Option<String>>,
+    /// Damaged files that the start has dropped, because it could do without them.
+    pub(crate) repaired: OnceLock<Vec<String>>,
+}
+
+impl FailedReads {
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn errors(&self) -> Vec<String> {
+        lock(&self.reads).keys().cloned().collect()
+    }
+
+    /// Remembers a failed read and logs it, unless its error is known or is no damage.
+    pub(crate) fn add(&self, read: Read, error: &ReadError) {
+        if !is_damage(error) {
+            return;
+        }
+        let (mut reads, error) = (lock(&self.reads), error.to_string());
+        if reads.len() < READS_MAX && !reads.contains_key(&error) {
+            tracing::error!(error, "a read has found damage");
+            reads.insert(error, read);
+            self.is_damaged.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Repeats all failed reads, forgets those that succeed, and saves the others. The first call
+    /// also repeats the reads that an earlier process has saved.
+    pub(crate) fn recheck(
+        &self,
+        disk: &dyn Disk,
+        repeat: impl Fn(Read) -> Result<(), ReadError>,
+    ) -> io::Result<()> {
+        let mut saved = lock(&self.saved);
+        let known = lock(&self.reads).clone();
+        for (error, read) in known {
+            if matches!(repeat(read), Ok(()) | Err(ReadError::Purged { .. })) {
+                let mut reads = lock(&self.reads);
+                reads.remove(&error);
+                self.is_damaged.store(!reads.is_empty(), Ordering::Relaxed);
+            }
+        }
+        if saved.is_none() {
+            let bytes = small_file::read(disk, FILE)?.unwrap_or_default();
+            let text = saved.insert(String::from_utf8_lossy(&bytes).into_owned());
+            for read in text.lines().filter_map(Read::parse) {
+                if let Err(error) = repeat(read) {
+                    self.add(read, &error);
+                }
+            }
+        }
+        let text: String = lock(&self.reads).values().map(|read| format!("{read}\n")).collect();
+        if saved.as_ref() != Some(&text) {
+            match text.is_empty() {
+                true => small_file::remove(disk, FILE).map(drop)?,
+                false => small_file::replace(disk, "", FILE, &[text.as_bytes()])?,
+            }
+            *saved = Some(text);
+        }
+        Ok(())
+    }
+}
+
+/// A bad sector or a lost file is damage. A process without file descriptors or memory is not.
+fn is_damage(error: &ReadError) -> bool {
+    match error {
+        ReadError::Damaged { .. }
+        | ReadError::DamagedIndex { .. }
+        | ReadError::DamagedCheckpoint { .. } => true,
+        ReadError::Purged { .. } => false,
+        ReadError::Io { source, .. } => !matches!(
+            Errno::from_io_error(source),
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::INTR | Errno::AGAIN)
+        ),
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Each change is one operation, so a panic leaves nothing half-changed.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::MemoryDisk;
+
+    fn failure(errno: Errno) -> ReadError {
+        ReadError::Io { what: "reading".to_owned(), source: errno.into() }
+    }
+
+    /// A node that is short of file descriptors must not be declared damaged, nor a damaged one
+    /// healthy.
+    #[test]
+    fn a_lack_of_resources_neither_begins_nor_ends_damage() {
+        let (failed, disk) = (FailedReads::default(), MemoryDisk::new());
+        let read = Read::Checkpoint { index: LogIndex::new(7) };
+        failed.add(read, &failure(Errno::MFILE));
+        assert!(!failed.is_damaged());
+        failed.add(read, &failure(Errno::IO));
+        failed.recheck(&disk, |_| Err(failure(Errno::MFILE))).unwrap();
+        assert!(failed.is_damaged());
+        let (offset, start) = (Offset::new(0), Offset::new(9));
+        failed.recheck(&disk, |_| Err(ReadError::Purged { offset, start })).unwrap();
+        assert!(!failed.is_damaged());
+        assert_eq!(disk.bytes(FILE), None);
+    }
+
+    #[test]
+    fn every_kind_of_read_can_be_saved() {
+        let (first, max_bytes) = (LogIndex::new(7), 9);
+        let events = Read::Events { topic: TopicId::new(3), from: Offset::new(5), max_bytes };
+        let since = Read::StoredSince { topic: TopicId::new(3), since_ms: 5 };
+        for read in
+            [events, since, Read::Entries { first, max_bytes }, Read::Checkpoint { index: first }]
+        {
+            assert_eq!(Read::parse(&read.to_string()), Some(read));
+        }
+    }
+}

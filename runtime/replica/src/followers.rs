@@ -1,0 +1,226 @@
+//! How the followers are doing, as their leader sees it: who answers, how fast, and who keeps up.
+//!
+//! A number of entries says little about being behind, so time is used, as in Kafka: a follower has
+//! caught up if it has everything that was committed a moment ago.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::id::NodeId;
+use tidings_types::limits::LEADER_LEASE;
+
+use crate::options::TimeoutProfile;
+
+/// A follower that was silent for longer does not respond. Times the timeout factor.
+const SILENT_MAX: Duration = Duration::from_secs(1);
+/// A follower that lacks older entries has not caught up. Times the timeout factor.
+const BEHIND_MAX: Duration = Duration::from_secs(2);
+/// A follower that is behind must come closer within this time, and a silent one must answer.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// A round trip counts as too long if every one within this time was.
+const SLOW_AFTER: Duration = Duration::from_secs(3);
+
+/// What the leader knows about one member of the cluster, which can be the leader itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberStatus {
+    pub node: NodeId,
+    /// It has answered within the last second, or three with relaxed timeouts.
+    pub responds: bool,
+    /// It has everything that was committed two seconds ago, or six with relaxed timeouts.
+    pub is_caught_up: bool,
+    /// For five seconds it has not answered, or has been behind without coming closer.
+    pub is_stuck: bool,
+    /// Committed entries that it has not acknowledged.
+    pub entries_behind: u64,
+    /// The round trip of heartbeats, if it has been too long for the timeouts for three seconds.
+    pub long_round_trip: Option<Duration>,
+    /// Its disk is full.
+    pub is_full: bool,
+    /// A read has found damage in its data.
+    pub is_damaged: bool,
+}
+
+impl MemberStatus {
+    /// A member with nothing wrong.
+    pub const fn healthy(node: NodeId) -> Self {
+        Self {
+            node,
+            responds: true,
+            is_caught_up: true,
+            is_stuck: false,
+            entries_behind: 0,
+            long_round_trip: None,
+            is_full: false,
+            is_damaged: false,
+        }
+    }
+}
+
+impl TimeoutProfile {
+    /// The longest round trip between nodes that these timeouts allow. The leader lease starts when
+    /// a heartbeat is sent and is usable only once the reply is back. Without the lease, nothing is
+    /// delivered or read.
+    pub fn round_trip_max(self) -> Duration {
+        LEADER_LEASE * self.factor() * 4 / 5
+    }
+}
+
+/// The followers of one term.
+#[derive(Debug)]
+pub(crate) struct Followers {
+    timeouts: TimeoutProfile,
+    term: u64,
+    all: BTreeMap<u64, Follower>,
+}
+
+#[derive(Debug, Default)]
+struct Follower {
+    /// When the leader began to watch it.
+    since: Duration,
+    answered_at: Option<Duration>,
+    /// Since when all round trips were too long, and the newest one.
+    slow: Option<(Duration, Duration)>,
+    /// The commit index at an earlier time, which it has not reached yet.
+    target: (u64, Duration),
+    /// It has everything that was committed at this time.
+    caught_up_at: Option<Duration>,
+    /// The most bytes of a snapshot that it has had. A transfer that starts over is no progress.
+    snapshot_bytes: u64,
+    /// Set while it answers and is behind.
+    interval: Option<Interval>,
+    is_stuck: bool,
+}
+
+/// How far a follower was at the start of a [`PROGRESS_INTERVAL`].
+#[derive(Clone, Copy, Debug)]
+struct Interval {
+    start: Duration,
+    entries_behind: u64,
+    snapshot_bytes: u64,
+}
+
+impl Followers {
+    pub(crate) const fn new(timeouts: TimeoutProfile) -> Self {
+        Self { timeouts, term: 0, all: BTreeMap::new() }
+    }
+
+    fn follower(&mut self, (term, node): (u64, u64), now: Duration) -> &mut Follower {
+        if self.term != term {
+            self.term = term;
+            self.all.clear();
+        }
+        self.all.entry(node).or_insert_with(|| Follower { since: now, ..Follower::default() })
+    }
+
+    /// A follower has answered in this term. `sent` is the send time of the heartbeat, if the answer
+    /// was to one.
+    pub(crate) fn answered(&mut self, of: (u64, u64), sent: Option<Duration>, now: Duration) {
+        let round_trip_max = self.timeouts.round_trip_max();
+        let follower = self.follower(of, now);
+        follower.answered_at = Some(now);
+        if let Some(round_trip) = sent.map(|sent| now.saturating_sub(sent)) {
+            let since = follower.slow.map_or(now, |(since, _)| since);
+            follower.slow = (round_trip_max < round_trip).then_some((since, round_trip));
+        }
+    }
+
+    /// A follower has received this many bytes of a snapshot.
+    pub(crate) fn snapshot_received(&mut self, of: (u64, u64), n_bytes: u64, now: Duration) {
+        let follower = self.follower(of, now);
+        follower.snapshot_bytes = follower.snapshot_bytes.max(n_bytes);
+    }
+
+    /// To be called at each tick, with the last entry that the follower has and the commit index.
+    pub(crate) fn tick(&mut self, of: (u64, u64), (matched, commit): (u64, u64), now: Duration) {
+        let timeouts = self.timeouts;
+        let follower = self.follower(of, now);
+        if commit <= matched {
+            follower.caught_up_at = Some(now);
+            follower.snapshot_bytes = 0;
+            follower.target = (commit, now);
+        } else if follower.target.0 <= matched {
+            if 0 < follower.target.0 {
+                follower.caught_up_at = Some(follower.target.1);
+            }
+            follower.target = (commit, now);
+        }
+        if follower.is_caught_up(now, timeouts) || !follower.responds(now, timeouts) {
+            (follower.interval, follower.is_stuck) = (None, false);
+            return;
+        }
+        let (entries_behind, snapshot_bytes) = (commit - matched, follower.snapshot_bytes);
+        let next = Interval { start: now, entries_behind, snapshot_bytes };
+        let interval = follower.interval.get_or_insert(next);
+        if interval.start + PROGRESS_INTERVAL <= now {
+            follower.is_stuck = interval.entries_behind <= entries_behind
+                && snapshot_bytes <= interval.snapshot_bytes;
+            *interval = next;
+        }
+    }
+
+    /// The status of a follower, except for its disk.
+    pub(crate) fn status(
+        &self,
+        (term, node): (u64, NodeId),
+        (matched, commit): (u64, u64),
+        now: Duration,
+    ) -> MemberStatus {
+        let new = Follower { since: now, ..Follower::default() };
+        let known = self.all.get(&node.get().into()).filter(|_| self.term == term);
+        let follower = known.unwrap_or(&new);
+        let silent = now.saturating_sub(follower.answered_at.unwrap_or(follower.since));
+        let responds = follower.responds(now, self.timeouts);
+        let slow = follower.slow.filter(|(since, _)| responds && *since + SLOW_AFTER <= now);
+        MemberStatus {
+            responds,
+            is_caught_up: commit <= matched || follower.is_caught_up(now, self.timeouts),
+            is_stuck: follower.is_stuck || PROGRESS_INTERVAL <= silent,
+            entries_behind: commit.saturating_sub(matched),
+            long_round_trip: slow.map(|(_, round_trip)| round_trip),
+            ..MemberStatus::healthy(node)
+        }
+    }
+}
+
+impl Follower {
+    fn responds(&self, now: Duration, timeouts: TimeoutProfile) -> bool {
+        self.answered_at.is_some_and(|at| now < at + SILENT_MAX * timeouts.factor())
+    }
+
+    fn is_caught_up(&self, now: Duration, timeouts: TimeoutProfile) -> bool {
+        self.caught_up_at.is_some_and(|at| now < at + BEHIND_MAX * timeouts.factor())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a follower that answers has caught up, and whether it is stuck, after 20 s in which
+    /// 10 entries are committed per tick. It gets `matched` entries and `snapshot_bytes` by a tick.
+    fn after_load(matched: fn(u64) -> u64, snapshot_bytes: fn(u64) -> u64) -> (bool, bool) {
+        let mut followers = Followers::new(TimeoutProfile::Normal);
+        let at = |tick| Duration::from_millis(50 * tick);
+        let log = |tick| (matched(tick), 100_000 + 10 * tick);
+        for tick in 0..=400 {
+            followers.answered((1, 2), None, at(tick));
+            followers.snapshot_received((1, 2), snapshot_bytes(tick), at(tick));
+            followers.tick((1, 2), log(tick), at(tick));
+        }
+        let status = followers.status((1, NodeId::new(2)), log(400), at(400));
+        (status.is_caught_up, status.is_stuck)
+    }
+
+    /// Under load, no follower ever has the last entry, and a new one is far behind for long. Neither
+    /// is a problem.
+    #[test]
+    fn a_follower_is_stuck_only_if_it_does_not_come_closer() {
+        assert_eq!(after_load(|tick| 99_950 + 10 * tick, |_| 0), (true, false), "keeps up");
+        assert_eq!(after_load(|tick| 20 * tick, |_| 0), (false, false), "comes closer");
+        assert_eq!(after_load(|_| 0, |tick| tick), (false, false), "gets a snapshot");
+        assert_eq!(after_load(|_| 0, |tick| tick % 7), (false, true), "the snapshot starts over");
+        assert_eq!(after_load(|_| 100_000, |_| 0), (false, true), "gets nothing");
+        assert_eq!(after_load(|tick| 100_000 + 5 * tick, |_| 0), (false, true), "is too slow");
+    }
+}
