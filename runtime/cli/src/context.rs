@@ -158,7 +158,7 @@ impl Context {
         let loaded = self.load()?;
         let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);
         let mut config = loaded.config;
-        if !is_configured && let Some(nodes) = cluster_nodes(dir) {
+        if !is_configured && let Some(nodes) = cluster_nodes(dir)? {
             let urls: Vec<_> = nodes.iter().flat_map(Config::server_urls).collect();
             config.client.server = urls.join(",");
             if let (true, Some(node)) = (config.client_token().is_empty(), nodes.first()) {
@@ -169,11 +169,20 @@ impl Context {
     }
 }
 
-/// Settings of the nodes of `tidings up`, if there are any.
-fn cluster_nodes(dir: &Path) -> Option<Vec<Config>> {
-    let cluster = Cluster::open(dir).ok()??;
-    let nodes: Option<Vec<_>> = cluster.nodes().iter().map(|node| node.config().ok()).collect();
-    nodes.filter(|nodes| !nodes.is_empty())
+/// Settings of the nodes of `tidings up`, if there are any. A node whose settings are missing or wrong
+/// is left out, because the others can answer. If all are, the command must not go to whatever node
+/// has the default port.
+fn cluster_nodes(dir: &Path) -> Result<Option<Vec<Config>>, CliError> {
+    let Some(cluster) = Cluster::open(dir)? else { return Ok(None) };
+    let prepared = cluster.nodes().into_iter().filter(|node| node.settings_file().exists());
+    let (mut nodes, mut failure) = (Vec::new(), None);
+    for node in prepared {
+        match node.config() {
+            Ok(config) => nodes.push(config),
+            Err(error) => failure = Some(error),
+        }
+    }
+    if nodes.is_empty() { failure.map_or(Ok(None), Err) } else { Ok(Some(nodes)) }
 }
 
 fn read_token(path: PathBuf) -> Result<String, CliError> {

@@ -177,3 +177,39 @@ fn certificates_are_made_and_shown() {
     assert_eq!(certs(&["show"]), made);
     assert_eq!(certs(&["show", ".tidings/certs/n3"])[0], made[2]);
 }
+
+/// The steps under "Certificates" in docs/cluster.md, and a machine with only its own certificate.
+#[test]
+fn certificates_are_renewed_and_get_a_new_authority() {
+    let cluster = Cluster::new();
+    let config = concat!(env!("CARGO_MANIFEST_DIR"), "/../../cluster-config/three-node.toml");
+    let run = |args: &[&str]| {
+        cluster.run(&[&["certs"], args, &["--config", config, "-o", "json"]].concat())
+    };
+    let certs = |args: &[&str]| {
+        let output = run(args);
+        assert!(output.status.success(), "{args:?}: {}", stderr(&output));
+        serde_json::from_slice::<Vec<Value>>(&output.stdout).expect("it prints a list")
+    };
+    let dir = cluster.dir.path().join(".tidings/certs");
+    let read = |path: &str| std::fs::read(dir.join(path)).unwrap();
+    let made = certs(&["dev"]);
+    let (authority, first) = (read("ca.crt"), read("n2/tls.crt"));
+    certs(&["dev", "--renew"]);
+    assert!(read("n2/ca.crt") == authority && read("n2/tls.crt") != first);
+
+    let id = made[0]["cluster"].as_str().unwrap();
+    assert_eq!(certs(&["dev", "--dir", "new", "--cluster", id])[1]["cluster"], id);
+    assert!(read("../../new/n2/ca.crt") != authority);
+    assert_eq!(
+        run(&["dev", "--cluster", id]).status.code(),
+        Some(2),
+        "an authority is never replaced"
+    );
+
+    ["n1", "n3"].iter().for_each(|node| std::fs::remove_dir_all(dir.join(node)).unwrap());
+    ["ca.crt", "ca.key"].iter().for_each(|file| std::fs::remove_file(dir.join(file)).unwrap());
+    let shown = certs(&["show"]);
+    assert_eq!(shown.iter().map(|row| &row["node"]).collect::<Vec<_>>(), ["n2"]);
+    assert_eq!(run(&["dev"]).status.code(), Some(2), "n2 would not accept another authority");
+}

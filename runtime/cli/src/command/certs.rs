@@ -1,5 +1,6 @@
 //! `tidings certs`: makes and shows the certificates by which the nodes of a cluster know each other.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,8 +8,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Subcommand;
 use serde::Serialize;
 use tidings::api::time_text;
-use tidings_link::certs::{AUTHORITY_KEY, CERTIFICATE, CertsError, cluster_id};
-use tidings_types::id::NodeId;
+use tidings_link::certs::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, CertsError, cluster_id};
+use tidings_types::id::{ClusterId, NodeId};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 
@@ -21,7 +22,8 @@ const ABOUT_DEV: &str = "\
 Make certificates for the nodes of cluster.nodes
 
 Each node gets a directory with ca.crt, tls.crt and tls.key. The directory above has the certificate \
-authority; keep its ca.key, which makes certificates for more nodes. Certificates that exist stay.";
+authority; keep its ca.key, which makes certificates for more nodes. Certificates that exist stay, \
+unless you pass --renew.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -31,10 +33,16 @@ pub(crate) enum Command {
         /// Directory for those of all nodes; by default the directories of cluster.certs
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
+        /// Also replace the certificates that exist; running nodes read them within seconds
+        #[arg(long)]
+        renew: bool,
+        /// Make a new authority for the existing cluster with this id, as `tidings status` shows it
+        #[arg(long, value_name = "ID", value_parser = parse_cluster, conflicts_with = "renew")]
+        cluster: Option<ClusterId>,
     },
     /// Show node, cluster and validity of certificates
     Show {
-        /// Directories with certificates; by default those of the configured nodes
+        /// Directories with certificates; by default those of the configured nodes that exist here
         #[arg(value_name = "DIR")]
         dirs: Vec<PathBuf>,
     },
@@ -54,19 +62,25 @@ struct Certificate {
 pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let output = &context.output;
     match command {
-        Command::Dev { dir } => {
+        Command::Dev { dir, renew, cluster } => {
             let nodes = configured_dirs(context, dir.as_deref())?;
             let authority = authority_dir(&nodes)?;
-            create_authority(&authority, None)?;
+            check_authority(&authority, &nodes, renew, cluster)?;
+            create_authority(&authority, cluster)?;
             for (node, dir) in &nodes {
-                issue(&authority, *node, dir)?;
+                if !issue(&authority, *node, dir)? && renew {
+                    certs::issue(&authority, *node, dir)?;
+                }
             }
             show(context, nodes.iter().map(|(_, dir)| dir.as_path()))?;
             output.hint(&format!(
                 "keep {} secret: anyone who has it can add nodes",
                 authority.join(AUTHORITY_KEY).display()
             ));
-            output.next_here(&["tidings serve --config FILE --node 1"]);
+            match renew || cluster.is_some() {
+                true => output.hint("\"Certificates\" in docs/cluster.md says how to install them"),
+                false => output.next_here(&["tidings serve --config FILE --node 1"]),
+            }
             Ok(())
         }
         Command::Show { dirs } if dirs.is_empty() => {
@@ -74,7 +88,7 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
                 Some(cluster) if context.load()?.config.cluster.nodes.is_empty() => {
                     cluster.nodes().into_iter().map(|node| node.dir).collect()
                 }
-                _ => configured_dirs(context, None)?.into_iter().map(|(_, dir)| dir).collect(),
+                _ => dirs_on_this_machine(context)?,
             };
             show(context, dirs.iter().map(PathBuf::as_path))
         }
@@ -99,6 +113,41 @@ fn configured_dirs(
         None => Ok((*node, context.load_as(*node)?.config.cluster.certs)),
     };
     nodes.keys().map(dir_of).collect()
+}
+
+/// A machine usually has only the certificate of its own node. If it has none, that is an error.
+fn dirs_on_this_machine(context: &Context) -> Result<Vec<PathBuf>, CliError> {
+    let own = context.load()?.config.cluster.certs;
+    let all = configured_dirs(context, None)?.into_iter().map(|(_, dir)| dir).chain([own.clone()]);
+    let found: BTreeSet<_> = all.filter(|dir| dir.join(CERTIFICATE).exists()).collect();
+    Ok(if found.is_empty() { vec![own] } else { found.into_iter().collect() })
+}
+
+fn parse_cluster(text: &str) -> Result<ClusterId, String> {
+    let id = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
+    id.map(|id| ClusterId::new(id.to_be_bytes()))
+        .ok_or("it must be 32 hexadecimal digits".to_owned())
+}
+
+/// Refuses what would make certificates that the nodes of the cluster do not accept.
+fn check_authority(
+    authority: &Path,
+    nodes: &[(NodeId, PathBuf)],
+    renew: bool,
+    cluster: Option<ClusterId>,
+) -> Result<(), CliError> {
+    let (has_authority, dir) = (authority.join(AUTHORITY).exists(), authority.display());
+    let has_certificates = nodes.iter().any(|(_, dir)| dir.join(CERTIFICATE).exists());
+    if cluster.is_some() && (has_authority || has_certificates) {
+        let what = format!("{dir} already has an authority or certificates");
+        return Err(CliError::Usage { what, help: "name a new directory with --dir" });
+    }
+    if !has_authority && (renew || has_certificates) {
+        let what = format!("{dir} does not have the authority that has issued the certificates");
+        let help = "run this where ca.crt and ca.key are, or name their directory with --dir";
+        return Err(CliError::Usage { what, help });
+    }
+    Ok(())
 }
 
 /// The directory above those of the nodes.
