@@ -1,5 +1,7 @@
-//! Problems that a node finds in itself. They are part of its view, so the status of every node
-//! shows them, and each one has a metric and log lines.
+//! Problems that a node finds in itself.
+//!
+//! They are part of its view, so the status of every node shows them, and each one has a metric and
+//! log lines.
 
 use std::sync::PoisonError;
 use std::time::Duration;

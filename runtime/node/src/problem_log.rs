@@ -10,10 +10,12 @@ use crate::metrics::{Metrics, ProblemLabel};
 
 /// A problem that returns within this time is not logged again.
 const ENDED_AFTER: Duration = Duration::from_secs(5);
+/// A node that has just started has no links and no leader yet. It logs that only after this time.
+const STARTING: Duration = Duration::from_secs(5);
 /// Less severe problems are logged as information: events that are retried come and go all day.
 const WARN_SEVERITY_MIN: u8 = 2;
 
-/// The problems that were logged and have not ended.
+/// The problems that have not ended.
 #[derive(Debug, Default)]
 pub(crate) struct ProblemLog {
     open: BTreeMap<ProblemLabel, OpenProblem>,
@@ -22,34 +24,37 @@ pub(crate) struct ProblemLog {
 #[derive(Debug)]
 struct OpenProblem {
     title: String,
-    /// Monotonic time when it was last seen.
+    /// The uptime at which it was last seen.
     seen: Duration,
+    is_logged: bool,
 }
 
 impl ProblemLog {
-    /// Takes all problems that exist now, the most severe first.
+    /// Takes all problems that exist now, the most severe first. `now` is the node's uptime.
     pub(crate) fn update(&mut self, now: Duration, problems: &[ProblemInfo], metrics: &Metrics) {
         let mut current = BTreeMap::new();
         for problem in problems {
             current.entry(label(problem)).or_insert(problem);
         }
-        self.open.retain(|label, OpenProblem { title, seen }| {
+        self.open.retain(|label, OpenProblem { title, seen, is_logged }| {
             if current.contains_key(label) {
                 return true;
             }
             metrics.problem_severity.remove(label);
             let has_ended = *seen + ENDED_AFTER <= now;
-            if has_ended {
+            if has_ended && *is_logged {
                 info!(kind = label.kind, subject = label.subject, "problem has ended: {title}");
             }
             !has_ended
         });
         for (label, problem) in current {
             metrics.problem_severity.get_or_create(&label).set(problem.severity.into());
-            if !self.open.contains_key(&label) {
+            let is_expected = now < STARTING && matches!(&*label.kind, "unavailable" | "node_down");
+            if !is_expected && !self.open.get(&label).is_some_and(|open| open.is_logged) {
                 log(&label, problem);
             }
-            self.open.insert(label, OpenProblem { title: problem.title.clone(), seen: now });
+            let title = problem.title.clone();
+            self.open.insert(label, OpenProblem { title, seen: now, is_logged: !is_expected });
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Tests of several nodes in memory: what a node knows to be wrong is a problem in the status, a
-//! metric and a log line.
+//! Tests that what a node knows to be wrong is a problem in the status, a metric and a log line.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -34,7 +34,8 @@ impl NodeHandle {
         let bridges = merge(view.bridges(), &groups);
         let problems = problems(&nodes, &groups, &bridges);
         let mut log = self.shared.problem_log.lock().unwrap_or_else(PoisonError::into_inner);
-        log.update(self.shared.clock.now(), &problems, &self.shared.metrics);
+        let uptime = self.shared.clock.now().saturating_sub(self.shared.started);
+        log.update(uptime, &problems, &self.shared.metrics);
         Ok(OverviewInfo { time_ms: self.wall_ms(), problems, nodes, topics, groups, bridges })
     }
 
