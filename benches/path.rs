@@ -390,7 +390,7 @@ impl Delivered {
         self.index = LogIndex::new(self.index.get() + 1);
         let offset_range = OffsetRange { topic: TOPIC, first: self.next, n_events: N };
         let accepted =
-            Accepted { offset_range, index: self.index, at: 32, records: records.clone() };
+            Accepted { offset_range, index: self.index, at: 40, records: records.clone() };
         self.next = self.next.plus(N.into());
         self.step(Input::Effects(&[Effect::Accepted(accepted)]));
         let mut n_removals = N;

@@ -57,6 +57,7 @@ fn table() -> [(&'static str, AnsweredBy, MethodRouter<Api>); 41] {
         ("/v1/live", AnyNode, get(cluster::live)),
         ("/v1/nodes", AnyNode, get(cluster::nodes)),
         ("/v1/nodes/remove", Leader, post(cluster::remove)),
+        ("/v1/nodes/continue-without", AnyNode, post(cluster::continue_without)),
         ("/v1/nodes/{node}/drain", AnyNode, post(cluster::drain)),
         ("/v1/history", AnyNode, get(cluster::history)),
         ("/v1/incidents", AnyNode, get(cluster::incidents)),

@@ -8,7 +8,7 @@ use tidings_types::offset::{LogIndex, Position};
 use crate::directory_scan::{DirectoryScan, LogEnd, read_segment, scan};
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::identity::Identity;
+use crate::identity::{Identity, TailCut};
 use crate::recovery::plan_recovery;
 
 /// Result of checking a data directory.
@@ -16,6 +16,8 @@ use crate::recovery::plan_recovery;
 pub struct LogReport {
     /// Identity of the node as of its last start.
     pub identity: Option<Identity>,
+    /// The last time that a start cut off an invalid tail.
+    pub tail_cut: Option<TailCut>,
     /// All segments with frames that could be identified.
     pub segments: Vec<SegmentReport>,
     /// Index of the last entry.
@@ -47,9 +49,9 @@ pub enum Diagnosis {
     Empty,
     /// Continue the log.
     Sound,
-    /// Remove an unfinished write, then continue the log.
+    /// Cut off an unfinished write or a damaged last batch, then continue the log.
     Torn {
-        /// Position of the unfinished write.
+        /// Position of the first invalid byte.
         cut: Position,
     },
     /// Refuse to start.
@@ -71,7 +73,10 @@ impl fmt::Display for Diagnosis {
         match self {
             Self::Empty => write!(f, "empty"),
             Self::Sound => write!(f, "sound"),
-            Self::Torn { cut } => write!(f, "sound up to an unfinished write at position {cut}"),
+            Self::Torn { cut } => write!(
+                f,
+                "sound up to an unfinished write or a damaged last batch at position {cut}"
+            ),
             Self::Refused { why } => write!(f, "refused: {why}"),
         }
     }
@@ -81,6 +86,7 @@ impl fmt::Display for Diagnosis {
 pub fn check(disk: &dyn Disk) -> LogReport {
     let mut report = LogReport {
         identity: None,
+        tail_cut: None,
         segments: Vec::new(),
         last_index: LogIndex::ZERO,
         purged: LogIndex::ZERO,
@@ -96,9 +102,10 @@ pub fn check(disk: &dyn Disk) -> LogReport {
 
 fn inspect(disk: &dyn Disk, report: &mut LogReport) -> Result<(), OpenError> {
     let mut scan = scan(disk)?;
-    report.identity = scan.identity;
+    report.identity = scan.identity.as_ref().map(|file| file.identity);
+    report.tail_cut = scan.identity.as_ref().and_then(|file| file.tail_cut);
     let Some(log_end) = scan.log_end.take() else {
-        let had_log = scan.identity.is_some_and(|id| id.incarnation > Incarnation::new(0));
+        let had_log = report.identity.is_some_and(|id| id.incarnation > Incarnation::new(0));
         return if had_log { Err(OpenError::MissingSegment { segment: 0 }) } else { Ok(()) };
     };
     report.last_index = log_end.head.last.0;

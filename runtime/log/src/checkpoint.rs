@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!    0 magic u32       4 format u32      8 xxh3 u64 over the rest   16 shard u32   20 0 u32
-//!   24 index u64      32 term u64       40 membership length u64    48 state length u64
-//!   56 local length u64                 64 membership · state · local
+//!   24 index u64      32 term u64       40 consensus length u64     48 state length u64
+//!   56 local length u64                 64 consensus · state · local
 //! ```
 
 use std::io;
@@ -26,8 +26,8 @@ const HEADER_BYTES: usize = 64;
 pub struct Checkpoint {
     pub index: LogIndex,
     pub term: Term,
-    /// The Raft membership, as encoded by the replica.
-    pub membership: Vec<u8>,
+    /// The membership and the history of the log, as encoded by the replica.
+    pub consensus: Vec<u8>,
     /// The encoded state machine; equal on all replicas.
     pub state: Vec<u8>,
     /// Event index of this node's segments that have no index file yet; see
@@ -111,16 +111,16 @@ fn write_as(disk: &dyn Disk, checkpoint: &Checkpoint, origin: Origin) -> io::Res
     fields.extend([0; 8]);
     fields.extend(checkpoint.index.get().to_le_bytes());
     fields.extend(checkpoint.term.get().to_le_bytes());
-    let content = [&checkpoint.membership, &checkpoint.state, &checkpoint.local];
+    let content = [&checkpoint.consensus, &checkpoint.state, &checkpoint.local];
     for part in content {
         fields.extend((part.len() as u64).to_le_bytes());
     }
-    let [membership, state, local] = content.map(Vec::as_slice);
-    let digest = digest(&[&fields, membership, state, local]);
+    let [consensus, state, local] = content.map(Vec::as_slice);
+    let digest = digest(&[&fields, consensus, state, local]);
     let mut start = MAGIC.to_le_bytes().to_vec();
     start.extend(FORMAT.to_le_bytes());
     start.extend(digest.to_le_bytes());
-    let parts = [&start, fields.as_slice(), membership, state, local];
+    let parts = [&start, fields.as_slice(), consensus, state, local];
     small_file::replace(disk, DIR, &name(checkpoint.index, origin), &parts)?;
     Ok(digest)
 }
@@ -203,7 +203,7 @@ fn decode(bytes: &[u8]) -> Option<Checkpoint> {
         return None;
     }
     let length = |at| usize::try_from(u64_at(at)?).ok();
-    let (membership, rest) = bytes.get(HEADER_BYTES..)?.split_at_checked(length(40)?)?;
+    let (consensus, rest) = bytes.get(HEADER_BYTES..)?.split_at_checked(length(40)?)?;
     let (state, local) = rest.split_at_checked(length(48)?)?;
     if local.len() != length(56)? {
         return None;
@@ -211,7 +211,7 @@ fn decode(bytes: &[u8]) -> Option<Checkpoint> {
     Some(Checkpoint {
         index: LogIndex::new(u64_at(24)?),
         term: Term::new(u64_at(32)?),
-        membership: membership.to_vec(),
+        consensus: consensus.to_vec(),
         state: state.to_vec(),
         local: local.to_vec(),
     })

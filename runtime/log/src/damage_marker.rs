@@ -1,7 +1,7 @@
-//! Marks a data directory that lost acknowledged entries, so that no node starts from it again.
+//! Marks a data directory that contradicts its cluster, so that no node starts from it again.
 //!
-//! The remaining log may be intact and only too short. Without the marker, a restarted node would
-//! not notice the loss and would vote again.
+//! Its log may be intact, and only lack acknowledged entries or have other ones. Without the marker,
+//! a restarted node would not notice that and would vote again.
 
 use std::io;
 

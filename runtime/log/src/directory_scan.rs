@@ -13,7 +13,8 @@
 //! ```
 //!
 //! Data after the newest durable mark may only be in the page cache. Recovery must write it again
-//! before it counts as durable.
+//! before it counts as durable. A damaged last batch looks like a torn write, so every truncation is
+//! recorded as a [`TailCut`](crate::identity::TailCut).
 
 use std::io;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ const HEAD_STEP_BYTES: usize = 16 << 10;
 
 /// Everything that recovery needs to know about a data directory.
 pub(crate) struct DirectoryScan {
-    pub(crate) identity: Option<Identity>,
+    pub(crate) identity: Option<IdentityFile>,
     /// The segments with frames, without gaps.
     pub(crate) used: Vec<UsedSegment>,
     /// The end of the last one; `None` if no segment has frames.
@@ -63,7 +64,7 @@ pub(crate) struct LogEnd {
     pub(crate) cut: Position,
     /// The newest durable mark.
     pub(crate) mark: Position,
-    /// Whether anything except zeros follows.
+    /// Whether anything except zeros follows, in this segment or a later one.
     pub(crate) is_torn: bool,
 }
 
@@ -104,12 +105,11 @@ pub(crate) fn frames(disk: &dyn Disk, segment: Segment) -> Result<Frames, OpenEr
 
 pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
     damage_marker::check(disk)?;
-    let identity_file = IdentityFile::read(disk)?;
-    let identity = identity_file.map(|identity_file| identity_file.identity);
+    let identity = IdentityFile::read(disk)?;
     let reading = |source| OpenError::Io { what: "listing the segments".to_owned(), source };
     let names = disk.list(segment::DIR).map_err(reading)?;
     let numbers: Vec<u64> = names.iter().filter_map(|name| segment::number_of(name)).collect();
-    let Some(IdentityFile { identity: known, known: reached }) = identity_file else {
+    let Some(IdentityFile { identity: known, known: reached, .. }) = identity else {
         check_fresh(disk)?;
         let (used, spare, stale) = (Vec::new(), Vec::new(), Vec::new());
         return Ok(DirectoryScan { identity, used, log_end: None, spare, stale });
@@ -130,6 +130,8 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
         Some(last) => Some(find_end(disk, last)?),
         None => None,
     };
+    // So far, only segments with a torn Head are stale.
+    let log_end = log_end.map(|end| LogEnd { is_torn: end.is_torn || !stale.is_empty(), ..end });
     if let (Some(last), Some(log_end)) = (used.last(), &log_end) {
         check_end(last.segment.number, log_end.cut, &reached)?;
     }

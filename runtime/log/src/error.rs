@@ -24,8 +24,8 @@ pub enum OpenError {
     )]
     InUse { pid: String },
     #[error(
-        "{file} has format version {found}, but this program reads version {ours}; use the \
-         program version that wrote it"
+        "{file} has format version {found}, but this program reads only version {ours}; use the \
+         program version that wrote it, or start with a new data directory"
     )]
     OtherVersion { file: String, found: u32, ours: u32 },
     #[error(
@@ -65,8 +65,8 @@ pub enum OpenError {
     #[error("{file} is missing, but {beside} is not empty; {REPLACE}")]
     MissingFile { file: String, beside: &'static str },
     #[error(
-        "this node has lost entries, or was removed from its cluster: {why}; it must not vote again. \
-         Replace it by a node with a new id; a copy of its old directory would lose events"
+        "this node has halted, or was removed from its cluster, and must not vote again: {why}. \
+         Replace it by a node with a new id"
     )]
     MustBeReplaced { why: String },
     #[error("not enough disk space to start: {free} bytes free, {needed} needed; free some space")]

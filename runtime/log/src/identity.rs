@@ -1,34 +1,35 @@
-//! The IDENTITY file: the owner of a data directory, its number of starts and its last known end.
+//! The IDENTITY file: the owner of a data directory, and what its log cannot say about itself.
 //!
 //! ```text
 //!    0 magic u32      4 crc32c u32 over the rest     8 format u32    12 node u32
 //!   16 cluster 16 B  32 incarnation u64             40 segment u64   48 durable position u64
+//!   56 tail cut: incarnation u64 (0 if there was none) · last kept index u64 · is pending u32
+//!   76 first voters: n u32 · node u32 (n times)
 //! ```
 //!
 //! It is the first file in a new directory, with incarnation 0, and is rewritten at each start
 //! after the log was checked. So a directory without frames is new if the incarnation is 0;
 //! otherwise its log was lost.
 //!
-//! The last two fields are a low watermark of the durable end of the log. It is updated at each
+//! Segment and position are a low watermark of the durable end of the log. It is updated at each
 //! start, at each clean stop, and at the first acknowledgement in a new segment. A log that ends
-//! earlier has lost data. Format 1 has no watermark and can still be read.
+//! earlier has lost data.
 
 use std::io;
 
+use bytes::{BufMut, Bytes};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
-use tidings_types::offset::Position;
+use tidings_types::layout::{ByteReader, Malformed};
+use tidings_types::offset::{LogIndex, Position};
 
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::small_file;
 
 pub(crate) const FILE: &str = "IDENTITY";
-/// Format version of all other files in the directory.
-pub(crate) const FORMAT: u32 = 1;
-/// Format version of this file.
-const OWN_FORMAT: u32 = 2;
+/// Format version of all files in the directory. Other versions are refused.
+pub(crate) const FORMAT: u32 = 3;
 const MAGIC: u32 = 0x4E44_4954; // "TIDN"
-const BYTES: usize = 56;
 
 /// Owner of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,28 +58,47 @@ pub(crate) struct KnownEnd {
     pub(crate) durable: Position,
 }
 
-/// Contents of the file.
+/// The last time that a start found invalid bytes at the end of the log, and cut them off.
+///
+/// They are an unfinished write or a damaged last batch, and the log cannot tell which. In the
+/// second case the node has forgotten entries or a vote that it had acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TailCut {
+    /// The start that made the cut.
+    pub incarnation: Incarnation,
+    /// The last entry that was kept.
+    pub last: LogIndex,
+    /// Whether the replica has yet to make up for it; see
+    /// [`Log::tail_recovered`](crate::log::Log::tail_recovered).
+    pub is_pending: bool,
+}
+
+/// Contents of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IdentityFile {
     pub(crate) identity: Identity,
     pub(crate) known: KnownEnd,
+    pub(crate) tail_cut: Option<TailCut>,
+    /// Never changes once the log exists.
+    pub(crate) first_voters: Vec<NodeId>,
 }
 
 impl IdentityFile {
     fn encode(&self) -> Vec<u8> {
-        let Self { identity, known } = self;
-        let mut bytes = Vec::with_capacity(BYTES);
-        bytes.extend(OWN_FORMAT.to_le_bytes());
-        bytes.extend(identity.node.get().to_le_bytes());
-        bytes.extend(identity.cluster.get());
-        bytes.extend(identity.incarnation.get().to_le_bytes());
-        bytes.extend(known.segment.to_le_bytes());
-        bytes.extend(known.durable.get().to_le_bytes());
-        let crc = crc32c::crc32c(&bytes);
-        let mut whole = MAGIC.to_le_bytes().to_vec();
-        whole.extend(crc.to_le_bytes());
-        whole.extend(bytes);
-        whole
+        let Self { identity, known, tail_cut, first_voters } = self;
+        let mut bytes = Vec::new();
+        bytes.put_u32_le(FORMAT);
+        bytes.put_u32_le(identity.node.get());
+        bytes.put_slice(&identity.cluster.get());
+        bytes.put_u64_le(identity.incarnation.get());
+        bytes.put_u64_le(known.segment);
+        bytes.put_u64_le(known.durable.get());
+        bytes.put_u64_le(tail_cut.map_or(0, |cut| cut.incarnation.get()));
+        bytes.put_u64_le(tail_cut.map_or(0, |cut| cut.last.get()));
+        bytes.put_u32_le(tail_cut.is_some_and(|cut| cut.is_pending).into());
+        bytes.put_u32_le(u32::try_from(first_voters.len()).expect("node ids have 32 bits"));
+        first_voters.iter().for_each(|voter| bytes.put_u32_le(voter.get()));
+        [&MAGIC.to_le_bytes()[..], &crc32c::crc32c(&bytes).to_le_bytes(), &bytes].concat()
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, OpenError> {
@@ -93,28 +113,30 @@ impl IdentityFile {
         }
         let (found, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
         let found = u32::from_le_bytes(*found);
-        let (node, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
-        let (cluster, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
-        let number = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes);
-        let numbers: Result<Vec<u64>, _> = rest.chunks(8).map(number).collect();
-        let numbers = numbers.map_err(|_| damaged("wrong length"))?;
-        let (incarnation, known) = match (found, numbers.as_slice()) {
-            (1, &[incarnation]) => (incarnation, KnownEnd::default()),
-            (OWN_FORMAT, &[incarnation, segment, durable]) => {
-                (incarnation, KnownEnd { segment, durable: Position::new(durable) })
-            }
-            (1 | OWN_FORMAT, _) => return Err(damaged("wrong length")),
-            _ => {
-                let (file, ours) = (FILE.to_owned(), OWN_FORMAT);
-                return Err(OpenError::OtherVersion { file, found, ours });
-            }
-        };
+        if found != FORMAT {
+            return Err(OpenError::OtherVersion { file: FILE.to_owned(), found, ours: FORMAT });
+        }
+        Self::decode_fields(Bytes::copy_from_slice(rest)).map_err(|_| damaged("wrong length"))
+    }
+
+    fn decode_fields(bytes: Bytes) -> Result<Self, Malformed> {
+        let mut reader = ByteReader::new("identity", bytes);
         let identity = Identity {
-            cluster: ClusterId::new(*cluster),
-            node: NodeId::new(u32::from_le_bytes(*node)),
-            incarnation: Incarnation::new(incarnation),
+            node: NodeId::new(reader.u32()?),
+            cluster: ClusterId::new(reader.array()?),
+            incarnation: Incarnation::new(reader.u64()?),
         };
-        Ok(Self { identity, known })
+        let known = KnownEnd { segment: reader.u64()?, durable: Position::new(reader.u64()?) };
+        let cut = TailCut {
+            incarnation: Incarnation::new(reader.u64()?),
+            last: LogIndex::new(reader.u64()?),
+            is_pending: reader.u32()? != 0,
+        };
+        let tail_cut = (cut.incarnation.get() != 0).then_some(cut);
+        let voters = (0..reader.u32()?).map(|_| reader.u32().map(NodeId::new));
+        let first_voters = voters.collect::<Result<_, _>>()?;
+        reader.end()?;
+        Ok(Self { identity, known, tail_cut, first_voters })
     }
 
     /// Reads the file; `None` if it does not exist.
@@ -134,37 +156,40 @@ mod tests {
     use super::*;
     use crate::disk::MemoryDisk;
 
-    /// Both formats must be read, so that directories of older versions still work. Any other byte,
-    /// length or format must be rejected.
+    /// The file must keep its layout. Any other byte, length or format must be rejected.
     #[test]
-    fn both_formats_are_read_and_others_rejected() {
+    fn identity_has_its_golden_bytes_and_others_are_rejected() {
         let (cluster, node) = (ClusterId::new([7; 16]), NodeId::new(3));
         let identity = Identity { cluster, node, incarnation: Incarnation::new(5) };
         let known = KnownEnd { segment: 2, durable: Position::new(999) };
+        let cut =
+            TailCut { incarnation: Incarnation::new(4), last: LogIndex::new(8), is_pending: true };
+        let first_voters = vec![NodeId::new(1), node];
         let disk = MemoryDisk::new();
         assert_eq!(IdentityFile::read(&disk).unwrap(), None);
-        let identity_file = IdentityFile { identity, known };
+        let identity_file = IdentityFile { identity, known, tail_cut: Some(cut), first_voters };
         identity_file.write(&disk).unwrap();
         assert_eq!(IdentityFile::read(&disk).unwrap(), Some(identity_file));
         let bytes = disk.bytes(FILE).unwrap();
-        let mut golden = b"\x02\0\0\0\x03\0\0\0".to_vec();
+        let mut golden = b"\x03\0\0\0\x03\0\0\0".to_vec();
         golden.extend([7; 16]);
-        [5_u64, 2, 999].iter().for_each(|n| golden.extend(n.to_le_bytes()));
+        [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
+        [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         assert_eq!(bytes[8..], golden);
 
-        let with_form = |form: u8, len: usize| {
+        let with_format = |format: u8, len: usize| {
             let mut rest = bytes[8..len].to_vec();
-            rest[0] = form;
+            rest[0] = format;
             [&MAGIC.to_le_bytes()[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
         };
-        let first = IdentityFile { identity, known: KnownEnd::default() };
-        assert_eq!(IdentityFile::decode(&with_form(1, 40)).unwrap(), first);
-        for (form, len) in [(1, 48), (2, 40), (2, 48), (1, 56), (1, 36), (2, 20), (1, 9), (1, 12)] {
-            let refused = IdentityFile::decode(&with_form(form, len)).unwrap_err();
-            assert!(matches!(refused, OpenError::DamagedFile { .. }), "{form} {len}: {refused}");
+        for len in [9, 12, 20, 56, 84] {
+            let refused = IdentityFile::decode(&with_format(3, len)).unwrap_err();
+            assert!(matches!(refused, OpenError::DamagedFile { .. }), "{len}: {refused}");
         }
-        let newer = IdentityFile::decode(&with_form(3, 56));
-        assert!(matches!(newer, Err(OpenError::OtherVersion { found: 3, ours: 2, .. })));
+        for (format, len) in [(1, 40), (2, 56), (4, 88)] {
+            let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();
+            assert!(matches!(refused, OpenError::OtherVersion { ours: 3, .. }), "{refused}");
+        }
         for at in 0..bytes.len() {
             let mut other = bytes.clone();
             other[at] ^= 0x10;

@@ -107,7 +107,7 @@ pub use checkpoint::Checkpoint;
 pub use disk::{Disk, MemoryDisk, RealDisk};
 pub use entry::{Entry, HardState};
 pub use error::{OpenError, ReadError, WriteError};
-pub use identity::Identity;
+pub use identity::{Identity, TailCut};
 pub use log::Log;
 pub use open::{OpenedLog, open};
 pub use options::LogOptions;

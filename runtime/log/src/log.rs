@@ -12,12 +12,14 @@ use std::sync::Arc;
 
 use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::Accepted;
+use tidings_types::id::NodeId;
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::layout::records::Records;
 use tidings_types::offset::{LogIndex, Position, Term};
 
 use crate::block::Block;
 use crate::entry::{Entry, HardState};
+use crate::identity::TailCut;
 use crate::queue::pop_front_if;
 use crate::reader::Reader;
 use crate::section_index::SectionLocation;
@@ -54,6 +56,8 @@ pub(crate) struct LogStart {
     /// Indexes of the checkpoints on disk.
     pub(crate) checkpoints: Vec<LogIndex>,
     pub(crate) tail_bytes_max: usize,
+    pub(crate) first_voters: Vec<NodeId>,
+    pub(crate) tail_cut: Option<TailCut>,
 }
 
 /// The log as the replica sees it.
@@ -75,6 +79,8 @@ pub struct Log {
     marks: VecDeque<(LogIndex, u64)>,
     /// Indexes of the checkpoints on disk at the last start.
     checkpoints: Vec<LogIndex>,
+    first_voters: Vec<NodeId>,
+    tail_cut: Option<TailCut>,
 }
 
 fn entry_bytes(entry: &Entry) -> usize {
@@ -97,6 +103,8 @@ impl Log {
             checkpoint_bytes: 0,
             marks: VecDeque::new(),
             checkpoints: start.checkpoints,
+            first_voters: start.first_voters,
+            tail_cut: start.tail_cut,
         };
         log.shared.set_purged(log.purged().0);
         log.queue_index_files();
@@ -130,7 +138,14 @@ impl Log {
     fn next_job(&mut self) -> WriteJob {
         let id = self.next_job;
         self.next_job += 1;
-        WriteJob { id, reset: None, entries: Vec::new(), hard_state: None, purge: None }
+        WriteJob {
+            id,
+            reset: None,
+            entries: Vec::new(),
+            hard_state: None,
+            purge: None,
+            is_tail_recovered: false,
+        }
     }
 
     /// Removes the entries from this index on.
@@ -340,6 +355,22 @@ impl Log {
     /// Indexes of the checkpoints on disk at the last start.
     pub fn checkpoints(&self) -> &[LogIndex] {
         &self.checkpoints
+    }
+
+    /// The voters while the log is empty, as stored when the directory was created.
+    pub fn first_voters(&self) -> &[NodeId] {
+        &self.first_voters
+    }
+
+    /// The last cut of an invalid tail, as of the start of this process.
+    pub fn tail_cut(&self) -> Option<TailCut> {
+        self.tail_cut
+    }
+
+    /// Records that the jobs so far make up for the [tail cut](Log::tail_cut). Until this job is
+    /// written, each start reports the cut as pending.
+    pub fn tail_recovered(&mut self) -> WriteJob {
+        WriteJob { is_tail_recovered: true, ..self.next_job() }
     }
 
     /// The event index of all segments without an index file, for a checkpoint at the applied

@@ -1,9 +1,10 @@
 //! Opens a data directory: checks it, repairs the end of the log, and returns the parts of the log.
 //!
-//! Nothing is changed before all checks have passed. Then everything after the newest durable mark
-//! is written again, because it may only be in the page cache. The space after the end of the log
-//! is zeroed, so that no frame of an unfinished write reappears. Both are synced before any entry
-//! counts as persisted. Finally the incarnation is incremented durably.
+//! Nothing is changed before all checks have passed. An invalid tail is recorded in IDENTITY before
+//! it is cut off. Then everything after the newest durable mark is written again, because it may
+//! only be in the page cache. The space after the end of the log is zeroed, so that no frame of an
+//! unfinished write reappears. Both are synced before any entry counts as persisted. Finally the
+//! incarnation is incremented durably.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -19,7 +20,7 @@ use crate::disk::{Disk, File};
 use crate::entry::HardState;
 use crate::error::OpenError;
 use crate::fill_throttle::FillThrottle;
-use crate::identity::{Identity, IdentityFile, KnownEnd};
+use crate::identity::{Identity, IdentityFile, KnownEnd, TailCut};
 use crate::index_file;
 use crate::log::{Log, LogStart};
 use crate::options::LogOptions;
@@ -69,7 +70,13 @@ pub fn open(
         return Err(OpenError::NotEnoughSpace { free, needed: options.free_bytes_min });
     }
     let mut scan = scan(&*disk)?;
-    let identity = scan.identity.unwrap_or(Identity { incarnation: Incarnation::new(0), ..fresh });
+    let file = scan.identity.take().unwrap_or_else(|| IdentityFile {
+        identity: Identity { incarnation: Incarnation::new(0), ..fresh },
+        known: KnownEnd::default(),
+        tail_cut: None,
+        first_voters: options.first_voters.clone(),
+    });
+    let identity = file.identity;
     if let Some(expected) = options.expect_cluster
         && identity.cluster != expected
     {
@@ -79,10 +86,8 @@ pub fn open(
         return Err(OpenError::OtherNode { found: identity.node, expected: fresh.node });
     }
     match scan.log_end.take() {
-        Some(log_end) => reopen(disk, &options, identity, &scan, log_end),
-        None if identity.incarnation == Incarnation::new(0) => {
-            create(disk, &options, identity, &scan)
-        }
+        Some(log_end) => reopen(disk, &options, file, &scan, log_end),
+        None if identity.incarnation == Incarnation::new(0) => create(disk, &options, file, &scan),
         None => Err(OpenError::MissingSegment { segment: 0 }),
     }
 }
@@ -91,18 +96,32 @@ fn next_incarnation(identity: Identity) -> Identity {
     Identity { incarnation: Incarnation::new(identity.incarnation.get() + 1), ..identity }
 }
 
-fn write_identity(disk: &dyn Disk, identity: Identity, known: KnownEnd) -> Result<(), OpenError> {
-    IdentityFile { identity, known }.write(disk).map_err(io_failed("writing the identity"))
+fn write_identity(disk: &dyn Disk, file: &IdentityFile) -> Result<(), OpenError> {
+    file.write(disk).map_err(io_failed("writing the identity"))
+}
+
+/// Records that the end of the log is about to be cut off. Afterwards the log shows no trace of it.
+fn record_cut(disk: &dyn Disk, file: &mut IdentityFile, log_end: &LogEnd) -> Result<(), OpenError> {
+    let (last, incarnation) = (log_end.head.last.0, next_incarnation(file.identity).incarnation);
+    tracing::warn!(
+        last_entry = %last,
+        position = %log_end.cut,
+        "cutting off the end of the log: it is an unfinished write or a damaged last batch"
+    );
+    file.tail_cut = Some(TailCut { incarnation, last, is_pending: true });
+    write_identity(disk, file)
 }
 
 /// Creates the log in a new directory.
 fn create(
     disk: Arc<dyn Disk>,
     options: &LogOptions,
-    identity: Identity,
+    mut identity_file: IdentityFile,
     scan: &DirectoryScan,
 ) -> Result<OpenedLog, OpenError> {
-    write_identity(&*disk, identity, KnownEnd::default())?;
+    write_identity(&*disk, &identity_file)?;
+    let identity = next_incarnation(identity_file.identity);
+    identity_file.identity = identity;
     disk.make_dir(segment::DIR).map_err(io_failed("creating the log directory"))?;
     let spare = scan.spare.iter().map(|segment| segment::path(segment.number));
     let mut unused: Vec<String> = spare.chain(scan.stale.iter().cloned()).collect();
@@ -121,13 +140,12 @@ fn create(
         node: identity.node,
     };
     let file = segment.prepare(&*disk, &FillThrottle::Off).map_err(failed("preparing", 0))?;
-    let identity = next_incarnation(identity);
     let shared = Arc::new(Shared::new(disk.clone()));
     shared.events().index.add_segment(segment, SectionIndex::default());
     let head = SegmentHead { incarnation: identity.incarnation, ..SegmentHead::default() };
     let mut writer = Writer::new(WriterStart {
         shared: shared.clone(),
-        identity,
+        identity: identity_file.clone(),
         segment_bytes: options.segment_bytes,
         free_bytes_kept: options.free_bytes_kept,
         writer: SegmentWriter::new(segment, file, segment.first_frame()),
@@ -142,7 +160,8 @@ fn create(
         source: io::Error::other(error),
     })?;
     // From here on, a directory without frames means that the log was lost.
-    write_identity(&*disk, identity, KnownEnd { segment: 0, durable: writer.durable() })?;
+    identity_file.known = KnownEnd { segment: 0, durable: writer.durable() };
+    write_identity(&*disk, &identity_file)?;
     let entries = Arc::new(Vec::new());
     let first = LogIndex::ZERO.next();
     let log = Log::new(LogStart {
@@ -154,6 +173,8 @@ fn create(
         closed: VecDeque::new(),
         checkpoints: Vec::new(),
         tail_bytes_max: options.tail_bytes_max,
+        first_voters: identity_file.first_voters,
+        tail_cut: identity_file.tail_cut,
     });
     Ok(OpenedLog {
         identity,
@@ -181,23 +202,23 @@ fn sync_dirs(disk: &dyn Disk) -> Result<(), OpenError> {
 fn reopen(
     disk: Arc<dyn Disk>,
     options: &LogOptions,
-    identity: Identity,
+    mut identity_file: IdentityFile,
     scan: &DirectoryScan,
     log_end: LogEnd,
 ) -> Result<OpenedLog, OpenError> {
     let plan = plan_recovery(&*disk, &scan.used, &log_end)?;
-    sync_dirs(&*disk)?;
     let last = scan.used.last().expect("a log with an end has a last segment").segment;
+    sync_dirs(&*disk)?;
+    if log_end.is_torn {
+        record_cut(&*disk, &mut identity_file, &log_end)?;
+    }
     let file = repair(&*disk, options, &last, &log_end)?;
     remove_stale(&*disk, scan, &plan.start)?;
-    let mut prepared = VecDeque::new();
-    for segment in &scan.spare {
-        let file = disk.open(&segment::path(segment.number));
-        prepared.push_back((*segment, file.map_err(failed("opening", segment.number))?));
-    }
-    let identity = next_incarnation(identity);
-    let known = KnownEnd { segment: last.number, durable: log_end.cut };
-    write_identity(&*disk, identity, known)?;
+    let prepared = open_spares(&*disk, &scan.spare)?;
+    let identity = next_incarnation(identity_file.identity);
+    identity_file.identity = identity;
+    identity_file.known = KnownEnd { segment: last.number, durable: log_end.cut };
+    write_identity(&*disk, &identity_file)?;
 
     let newest = |segment: &Segment, earlier: &EarlierSegment| {
         if log_end.is_replaced(segment) { LogIndex::ZERO } else { earlier.max_index() }
@@ -227,16 +248,13 @@ fn reopen(
 
     let (hard_state, purged) = (head.hard_state, head.purged);
     head.incarnation = identity.incarnation;
-    if let Some(checkpoint) = &start.checkpoint {
-        head.membership.clone_from(&checkpoint.membership);
-    }
     let applied = start.checkpoint.as_ref().map_or(purged.0, |checkpoint| checkpoint.index);
     let checkpoints = usable_checkpoints(&*disk, purged.0)?;
     let entries = Arc::new(entries);
     let replayed_bytes = entries.first().map_or(0, |&(_, first)| cut.since(first));
     let writer = Writer::new(WriterStart {
         shared: shared.clone(),
-        identity,
+        identity: identity_file.clone(),
         segment_bytes: options.segment_bytes,
         free_bytes_kept: options.free_bytes_kept,
         writer: SegmentWriter::new(last, file, cut),
@@ -254,6 +272,8 @@ fn reopen(
         closed,
         checkpoints,
         tail_bytes_max: options.tail_bytes_max,
+        first_voters: identity_file.first_voters,
+        tail_cut: identity_file.tail_cut,
     });
     let replay = Replay::new(disk, segments, entries, applied.next());
     let checkpoint = start.checkpoint;
@@ -271,6 +291,17 @@ fn repaired_files(
         EarlierSegment::Indexed(_) => None,
     });
     unused.filter(|path| disk.open(path).is_ok()).chain(start.damaged.iter().cloned()).collect()
+}
+
+/// A prepared segment and its file.
+type Spare = (Segment, Arc<dyn File>);
+
+fn open_spares(disk: &dyn Disk, spares: &[Segment]) -> Result<VecDeque<Spare>, OpenError> {
+    let open = |segment: &Segment| {
+        let file = disk.open(&segment::path(segment.number));
+        Ok((*segment, file.map_err(failed("opening", segment.number))?))
+    };
+    spares.iter().map(open).collect()
 }
 
 /// The checkpoints that a new replica could start from. A snapshot without its Reset is not valid.
@@ -297,7 +328,11 @@ fn repair(
     }
     let cut = last.at(log_end.cut);
     if !is_planted(Bug::SkipTruncateSync) {
-        zero(&*file, cut, last.size.min(cut + options.zero_bytes)).map_err(repairing())?;
+        // No write reaches beyond `zero_bytes`, but damage can, and every start would find it again.
+        let beyond = log_end.cut.plus(options.zero_bytes).min(last.end());
+        let is_damaged = log_end.is_torn && !frames.is_zero_from(beyond).map_err(repairing())?;
+        let end = if is_damaged { last.size } else { last.size.min(cut + options.zero_bytes) };
+        zero(&*file, cut, end).map_err(repairing())?;
     }
     file.sync().map_err(repairing())?;
     Ok(file)

@@ -1,6 +1,6 @@
 //! Settings of a log: sizes, and checks when it is opened.
 
-use tidings_types::id::ClusterId;
+use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::limits::{
     DISK_FREE_BYTES_MIN, FIRST_SEGMENT_BYTES, FREE_BYTES_KEPT, RECOVERY_ZERO_BYTES, SEGMENT_BYTES,
     TAIL_BYTES_MAX,
@@ -23,6 +23,10 @@ pub struct LogOptions {
     pub free_bytes_kept: u64,
     /// If set, a directory of another cluster is rejected.
     pub expect_cluster: Option<ClusterId>,
+    /// The voters with which a new cluster begins, this node among them; none if the node joins a
+    /// cluster. A new directory stores them, and an existing one keeps its own: see
+    /// [`Log::first_voters`](crate::log::Log::first_voters).
+    pub first_voters: Vec<NodeId>,
 }
 
 impl Default for LogOptions {
@@ -35,6 +39,7 @@ impl Default for LogOptions {
             free_bytes_min: DISK_FREE_BYTES_MIN,
             free_bytes_kept: FREE_BYTES_KEPT,
             expect_cluster: None,
+            first_voters: Vec::new(),
         }
     }
 }

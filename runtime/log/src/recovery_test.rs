@@ -98,6 +98,60 @@ fn f25_torn_batch_is_truncated_at_the_first_incomplete_frame() {
     }
 }
 
+/// A flipped bit in the last batch looks like a torn write. The cut must stay on record through
+/// crashes at any point of the start and through later starts, until the replica has made up for it.
+#[test]
+fn cut_tail_is_pending_until_it_is_recovered() {
+    let disk = MemoryDisk::new();
+    log_of(&disk, &[3]);
+    let OpenedLog { mut log, mut writer, replay, .. } = start(&disk).unwrap();
+    assert_eq!(log.tail_cut(), None);
+    log.restore(replay.map(Result::unwrap).collect());
+    let at = writer.durable().get();
+    write(&mut log, &mut writer, vec![plain(4, 1, 16)], None).unwrap();
+    assert!(disk.flip(&first_segment(), 8 * (at + 50)));
+
+    for n_changes in 0..20 {
+        let interrupted = disk.durable_copy();
+        interrupted.fail_after(n_changes);
+        drop(start(&interrupted));
+        interrupted.heal();
+        interrupted.crash();
+        let cut = start(&interrupted).unwrap().log.tail_cut().unwrap();
+        assert_eq!((cut.last, cut.is_pending), (index(3), true), "after {n_changes} changes");
+    }
+
+    let OpenedLog { mut log, mut writer, .. } = start(&disk).unwrap();
+    writer.write(vec![log.tail_recovered()]).unwrap();
+    disk.crash();
+    let cut = start(&disk).unwrap().log.tail_cut().unwrap();
+    assert_eq!((cut.incarnation.get(), cut.last, cut.is_pending), (3, index(3), false));
+    assert_eq!(check(&disk).tail_cut, Some(cut));
+}
+
+/// Damage far behind the end of the log must be found once, not at every start.
+#[test]
+fn damage_in_unused_space_is_removed() {
+    let disk = MemoryDisk::new();
+    log_of(&disk, &[3]);
+    assert!(disk.flip(&first_segment(), 8 * (SEGMENT - 1)));
+    let options = LogOptions { zero_bytes: 4096, ..LogOptions::small(SEGMENT) };
+    assert_eq!(replayed(start_with(&disk, options).unwrap()), upto(3));
+    assert_eq!(check(&disk).diagnosis, Diagnosis::Sound);
+}
+
+/// Other settings at a later start must not change the voters with which the log began.
+#[test]
+fn first_voters_are_stored_with_the_directory() {
+    let disk = MemoryDisk::new();
+    let voters = [1, 2, 3].map(NodeId::new);
+    for first_voters in [voters.to_vec(), vec![NodeId::new(1)], Vec::new()] {
+        let options = LogOptions { first_voters, ..LogOptions::small(SEGMENT) };
+        assert_eq!(start_with(&disk, options).unwrap().log.first_voters(), voters);
+        disk.crash();
+    }
+}
+
 /// The disk stored the last frames of an unfinished batch, but not its first. These stale frames
 /// are intact and have no mark beyond the gap, so they are removed. They must never reappear, even
 /// if the log grows up to them before another power failure.
@@ -332,8 +386,8 @@ fn f05_checkpoint_that_a_start_found_survives_a_power_failure() {
     for n_changes in 0..8 {
         let disk = MemoryDisk::new();
         log_of(&disk, &[9]);
-        let (membership, state, local) = (b"m".to_vec(), b"s".to_vec(), Vec::new());
-        let checkpoint = Checkpoint { index: index(5), term: term(1), membership, state, local };
+        let (consensus, state, local) = (b"m".to_vec(), b"s".to_vec(), Vec::new());
+        let checkpoint = Checkpoint { index: index(5), term: term(1), consensus, state, local };
         disk.fail_after(n_changes);
         let is_whole = checkpoint::write(&disk, &checkpoint).is_ok();
         disk.end_process();
@@ -356,8 +410,8 @@ fn checkpoint_keeps_the_partial_snapshot_of_a_newer_entry() {
     for number in [3, 9] {
         disk.put(&half(number), 0, b"half");
     }
-    let (membership, state, local) = (b"m".to_vec(), b"s".to_vec(), Vec::new());
-    let checkpoint = Checkpoint { index: index(5), term: term(2), membership, state, local };
+    let (consensus, state, local) = (b"m".to_vec(), b"s".to_vec(), Vec::new());
+    let checkpoint = Checkpoint { index: index(5), term: term(2), consensus, state, local };
     checkpoint::write(&disk, &checkpoint).unwrap();
     assert_eq!([3, 9].map(|number| disk.bytes(&half(number)).is_some()), [false, true]);
 }
@@ -370,7 +424,7 @@ fn reset_replaces_all_earlier_entries() {
     let checkpoint = Checkpoint {
         index: index(5),
         term: term(2),
-        membership: b"m".to_vec(),
+        consensus: b"m".to_vec(),
         state: b"s".to_vec(),
         local: Vec::new(),
     };
@@ -409,8 +463,8 @@ fn reset_beyond_the_end_survives_a_crash() {
     writer.prepare().unwrap();
     write(&mut log, &mut writer, open, None).unwrap();
     let (index, state) = (index(last + 1), b"s".to_vec());
-    let (membership, local) = (Vec::new(), Vec::new());
-    let snapshot = Checkpoint { index, term: term(2), membership, state, local };
+    let (consensus, local) = (Vec::new(), Vec::new());
+    let snapshot = Checkpoint { index, term: term(2), consensus, state, local };
     let digest = checkpoint::write_installed(&disk, &snapshot).unwrap();
     let reset = log.reset(index, term(2), digest);
     writer.write(vec![reset]).unwrap();
@@ -529,9 +583,9 @@ fn f27_lost_end_of_the_log_is_refused() {
     drop(start(&disk).unwrap());
 }
 
-/// F27: a directory whose IDENTITY has no watermark must work, and have one after the next start.
+/// A directory of an older format must be refused by its version, and stay as it is.
 #[test]
-fn f27_directory_without_a_watermark_gets_one() {
+fn older_directory_is_refused() {
     let disk = MemoryDisk::new();
     log_over_segments(&disk, 1);
     let bytes = disk.bytes("IDENTITY").unwrap();
@@ -540,10 +594,7 @@ fn f27_directory_without_a_watermark_gets_one() {
     let old = [&bytes[..4], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat();
     disk.put("IDENTITY", 0, &old);
     disk.cut("IDENTITY", 40);
-    let n_entries = replayed(start(&disk).unwrap()).len();
-    assert!(n_entries > 0);
-    (1..4).for_each(|number| disk.lose(&path(number)));
-    assert!(matches!(refused(&disk), OpenError::EndLost { segment: 0, known_segment: 1, .. }));
+    assert!(matches!(refused(&disk), OpenError::OtherVersion { found: 1, .. }));
 }
 
 /// A checkpoint or a commit index beyond the end proves that durable entries are missing.
@@ -554,7 +605,7 @@ fn f27_log_that_ends_before_its_commit_is_refused() {
     let checkpoint = Checkpoint {
         index: index(4),
         term: term(1),
-        membership: Vec::new(),
+        consensus: Vec::new(),
         state: Vec::new(),
         local: Vec::new(),
     };
@@ -615,7 +666,7 @@ fn f31_damage_is_marked_on_a_full_disk_too() {
     disk.crash();
     disk.set_free_bytes(1 << 30);
     let said = refused(&disk).to_string();
-    assert!(said.contains("lost entries") && said.contains("Replace"), "{said}");
+    assert!(said.contains("has halted") && said.contains("Replace"), "{said}");
 }
 
 /// F31: the node is killed before the marker is durable. A start that finds the marker must make it

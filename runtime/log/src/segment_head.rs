@@ -4,7 +4,6 @@
 //!   Head       header: term and index of the last entry before this segment
 //!              version u8 · 0 ×3 · vote u32 · term u64 · commit u64 · purge index u64
 //!              purge term u64 · reset at u64 · closed at u64 · incarnation u64
-//!              membership len u32 · 0 u32 · membership
 //!   HardState  header: term and commit;  body: vote u32 · 0 u32
 //!   Purge      header: term and index;   no body
 //!   Reset      header: term and index;   body: digest of the checkpoint u64
@@ -32,9 +31,6 @@ pub(crate) struct SegmentHead {
     /// End of the frames in the previous segment.
     pub(crate) closed_at: Position,
     pub(crate) incarnation: Incarnation,
-    /// The Raft membership as of the newest checkpoint, as encoded by the replica. Only for manual
-    /// repairs.
-    pub(crate) membership: Vec<u8>,
 }
 
 fn vote_number(vote: Option<NodeId>) -> u32 {
@@ -65,7 +61,7 @@ pub(crate) fn parse_vote(body: Bytes) -> Result<Option<NodeId>, Malformed> {
 impl SegmentHead {
     /// Encodes the body of a Head frame.
     pub(crate) fn encode(&self) -> Bytes {
-        let mut bytes = Vec::with_capacity(72 + self.membership.len());
+        let mut bytes = Vec::with_capacity(64);
         bytes.extend([VERSION, 0, 0, 0]);
         bytes.extend(vote_number(self.hard_state.vote).to_le_bytes());
         let numbers = [
@@ -78,9 +74,6 @@ impl SegmentHead {
             self.incarnation.get(),
         ];
         numbers.iter().for_each(|number| bytes.extend(number.to_le_bytes()));
-        let n_membership = u32::try_from(self.membership.len()).expect("it fits into a frame");
-        bytes.extend(u64::from(n_membership).to_le_bytes());
-        bytes.extend(&self.membership);
         bytes.into()
     }
 
@@ -99,12 +92,9 @@ impl SegmentHead {
         let reset_at = Position::new(reader.u64()?);
         let closed_at = Position::new(reader.u64()?);
         let incarnation = Incarnation::new(reader.u64()?);
-        let n_membership = reader.u32()?;
-        reader.u32()?;
-        let membership = reader.bytes(n_membership as usize)?.to_vec();
         reader.end()?;
         let hard_state = HardState { term, vote, commit };
-        Ok(Self { hard_state, purged, last, reset_at, closed_at, incarnation, membership })
+        Ok(Self { hard_state, purged, last, reset_at, closed_at, incarnation })
     }
 }
 
@@ -125,11 +115,9 @@ mod tests {
             reset_at: Position::new(7),
             closed_at: Position::new(8),
             incarnation: Incarnation::new(1),
-            membership: b"mm".to_vec(),
         };
         let mut golden = b"\x01\0\0\0\x02\0\0\0".to_vec();
-        [3_u64, 4, 5, 6, 7, 8, 1, 2].iter().for_each(|n| golden.extend(n.to_le_bytes()));
-        golden.extend(b"mm");
+        [3_u64, 4, 5, 6, 7, 8, 1].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         assert_eq!(head.encode(), golden);
         assert_eq!(SegmentHead::parse(number(9), golden.into()), Ok(head));
         assert_eq!(encode_vote(vote), &b"\x02\0\0\0\0\0\0\0"[..]);

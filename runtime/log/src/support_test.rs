@@ -140,7 +140,7 @@ impl Model {
         let checkpoint = Checkpoint {
             index: self.applied,
             term: log.term(self.applied).unwrap(),
-            membership: vec![1],
+            consensus: vec![1],
             state: ids.join("\n").into_bytes(),
             local: log.local_part(),
         };

@@ -17,6 +17,8 @@ pub struct WriteJob {
     pub(crate) entries: Vec<Entry>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) purge: Option<(LogIndex, Term)>,
+    /// Once the frames are durable, IDENTITY records that the tail cut is no longer pending.
+    pub(crate) is_tail_recovered: bool,
 }
 
 /// An installed snapshot.

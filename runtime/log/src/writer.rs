@@ -24,7 +24,7 @@ use crate::disk::File;
 use crate::entry::{Entry, HardState};
 use crate::error::WriteError;
 use crate::fill_throttle::FillThrottle;
-use crate::identity::{Identity, IdentityFile, KnownEnd};
+use crate::identity::{IdentityFile, KnownEnd};
 use crate::maintenance::{MaintenanceResult, MaintenanceTask, check_free_space, is_no_space};
 use crate::queue::pop_front_if;
 use crate::section_index::SectionIndex;
@@ -38,8 +38,8 @@ use crate::write_job::{Persisted, WriteJob};
 /// Initial state of a [`Writer`].
 pub(crate) struct WriterStart {
     pub(crate) shared: Arc<Shared>,
-    /// Written to IDENTITY together with the known end of the log.
-    pub(crate) identity: Identity,
+    /// Written again when the known end of the log moves.
+    pub(crate) identity: IdentityFile,
     pub(crate) segment_bytes: u64,
     pub(crate) free_bytes_kept: u64,
     pub(crate) writer: SegmentWriter,
@@ -61,7 +61,7 @@ pub(crate) struct RetainedSegment {
 /// Owns the segment files and makes jobs durable.
 pub struct Writer {
     shared: Arc<Shared>,
-    identity: Identity,
+    identity: IdentityFile,
     /// The segment that IDENTITY records as the end of the log.
     known_segment: u64,
     segment_bytes: u64,
@@ -144,14 +144,18 @@ impl Writer {
     pub fn write(&mut self, jobs: Vec<WriteJob>) -> Result<Persisted, WriteError> {
         let last = jobs.last().expect("a batch has at least one job").id;
         let is_vote = jobs.iter().all(WriteJob::is_hard_state);
+        let is_tail_recovered = jobs.iter().any(|job| job.is_tail_recovered);
         for job in jobs {
             self.push_job(job)?;
         }
         if !(is_vote && is_planted(Bug::VoteNotSynced)) {
             self.writer.flush()?;
         }
-        if self.known_segment != self.writer.segment().number {
-            // Otherwise a missing last segment would not be detected.
+        if let Some(cut) = self.identity.tail_cut.as_mut().filter(|_| is_tail_recovered) {
+            cut.is_pending = false;
+        }
+        // Without the number of a new segment, its loss would not be detected.
+        if is_tail_recovered || self.known_segment != self.writer.segment().number {
             self.record_end()?;
         }
         self.drop_purged();
@@ -246,9 +250,9 @@ impl Writer {
     /// Records the durable end of the log in IDENTITY.
     fn record_end(&mut self) -> Result<(), WriteError> {
         let (segment, durable) = (self.writer.segment().number, self.writer.durable());
-        let known = KnownEnd { segment, durable };
+        self.identity.known = KnownEnd { segment, durable };
         self.known_segment = segment;
-        match (IdentityFile { identity: self.identity, known }).write(&*self.shared.disk) {
+        match self.identity.write(&*self.shared.disk) {
             // A full disk must not stop a log that still has prepared segments. The old watermark
             // stays valid.
             Err(error) if is_no_space(&error) => {

@@ -16,6 +16,7 @@ const REPEAT_AFTER_MS: u64 = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IncidentKind {
     NodeStarted,
+    TailCut,
     Crash,
     ServiceStopped,
     ServiceRestarted,
@@ -30,6 +31,7 @@ impl IncidentKind {
     const fn as_str(self) -> &'static str {
         match self {
             Self::NodeStarted => "node_started",
+            Self::TailCut => "tail_cut",
             Self::Crash => "crash",
             Self::ServiceStopped => "service_stopped",
             Self::ServiceRestarted => "service_restarted",

@@ -33,6 +33,8 @@ pub(crate) fn local_problems(shared: &Shared) -> Vec<ProblemInfo> {
     if let Some(status) = shared.carrier.as_ref().and_then(|carrier| carrier.certificates()) {
         problems.extend(certificates(&shared.name, &status, shared.clock.wall_ms()));
     }
+    let halted: Vec<_> = shared.lock_halted().keys().copied().collect();
+    problems.extend(shared.lock_history_findings().problems(&shared.name, &halted));
     for problem in &mut problems {
         problem.node = Some(shared.name.clone());
     }

@@ -5,6 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_process::Message;
+use tidings_replica::CommitMark;
+use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
 use crate::clock_agreement::ClockReading;
@@ -33,13 +35,16 @@ pub(crate) enum PeerMessage {
     },
     /// The answer to `AskTime`.
     Time { asked: Duration, reading: ClockReading },
+    /// The sender has halted and is about to exit. It will not start on its data directory again.
+    Halted { reason: String },
 }
 
 /// What one node asks another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
-    /// The last committed log entry. Only the leader knows it.
-    CommitIndex,
+    /// The last committed log entry. Only the leader knows it, and tells it only to a node whose
+    /// committed entries it has. Otherwise that node would answer reads from another history.
+    CommitIndex(CommitMark),
     /// An HTTP request for the leader, in the layout of the gateway.
     Http(Bytes),
     /// How the node and its services are doing.
@@ -52,6 +57,8 @@ pub(crate) enum PeerRequest {
     Drain,
     /// The supervision tree of the service with this name, or `null` if the node does not run it.
     ServiceTree(String),
+    /// Stops waiting for these nodes after a cut of the log. The reply says whether it has waited.
+    ContinueWithout(Vec<NodeId>),
 }
 
 impl PeerRequest {
@@ -59,8 +66,9 @@ impl PeerRequest {
     /// link.
     pub(crate) const fn since(&self) -> u16 {
         match self {
-            Self::Drain | Self::ServiceTree(_) => 2,
-            Self::CommitIndex
+            Self::Drain => 2,
+            Self::ServiceTree(_) | Self::ContinueWithout(_) => 3,
+            Self::CommitIndex(_)
             | Self::Http(_)
             | Self::View
             | Self::Incidents
@@ -89,6 +97,7 @@ mod tests {
     #[test]
     fn layout_is_pinned() {
         let part = Bytes::from_static(b"ab");
+        let mark = CommitMark { index: LogIndex::new(9), timeline: None };
         let restart = PeerRequest::RestartService("a".to_owned());
         let messages: [(PeerMessage, &[u8]); 8] = [
             (PeerMessage::Removed, &[4, 0, 0, 0]),
@@ -98,8 +107,8 @@ mod tests {
             ),
             (PeerMessage::Process(Message::FindLeader), &[0, 0, 0, 0, 1, 0, 0, 0]),
             (
-                PeerMessage::Request { id: 7, request: PeerRequest::CommitIndex },
-                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+                PeerMessage::Request { id: 7, request: PeerRequest::CommitIndex(mark) },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0],
             ),
             (PeerMessage::Reply { id: 7, reply: None }, &[2, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0]),
             (

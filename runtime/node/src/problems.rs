@@ -117,6 +117,19 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
         Ordering::Equal => format!("{majority}. Publishing stops if one more fails."),
         Ordering::Less => format!("{majority}. It is needed for a majority."),
     };
+    if node.halt_reason.is_some() {
+        return ProblemInfo {
+            detail: format!(
+                "{consequence} Its log contradicts the cluster, so it will not start again. Keep its \
+                 data directory, start a new node, and let that one take over."
+            ),
+            error: node.halt_reason.clone(),
+            since: node.state_since.clone(),
+            node: Some(node.name.clone()),
+            command: format!("tidings node replace {} --with NEW", node.name),
+            ..problem(4, "node_halted", format!("{} has halted", node.name))
+        };
+    }
     let is_down = match node.state.as_str() {
         "not_responding" => "does not respond",
         _ => "is down",

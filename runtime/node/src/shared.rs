@@ -28,6 +28,7 @@ use crate::clock_agreement::ClockStatus;
 use crate::cluster_time::ClusterTime;
 use crate::group_table::GroupTable;
 use crate::history::History;
+use crate::history_problems::HistoryFindings;
 use crate::incidents::Incidents;
 use crate::metrics::Metrics;
 use crate::peer_message::PeerMessage;
@@ -74,6 +75,9 @@ pub(crate) struct Shared {
     pub(crate) problem_log: Mutex<ProblemLog>,
     /// Why the last checkpoint or snapshot could not be written.
     pub(crate) checkpoint_error: Mutex<Option<String>>,
+    pub(crate) history_findings: Mutex<HistoryFindings>,
+    /// Other nodes that have said that they halt, with their reasons.
+    pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) history: Mutex<History>,
     /// Of recent syncs of the log.
     pub(crate) syncs: Mutex<RecentDurations>,
@@ -106,6 +110,14 @@ pub(crate) type HttpHandler =
 impl Shared {
     pub(crate) fn leader(&self) -> Leader {
         *self.leader.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn lock_history_findings(&self) -> MutexGuard<'_, HistoryFindings> {
+        self.history_findings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn lock_halted(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
+        self.halted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn lock_history(&self) -> MutexGuard<'_, History> {

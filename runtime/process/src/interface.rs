@@ -48,6 +48,8 @@ pub enum Input<R> {
     },
     /// Transfers leadership to another replica, because this node is about to stop.
     TransferLeadership { to: NodeId },
+    /// The replica has cut off the end of its log, and stops waiting for these nodes.
+    RecoverWithout(Vec<NodeId>),
     /// The log thread has written and synced an [`Output::Write`].
     Written(Persisted),
     /// An [`Output::Run`] has finished.

@@ -22,8 +22,8 @@ pub enum Task {
         index: LogIndex,
         /// The term of that entry.
         term: Term,
-        /// The replicas, as of that entry.
-        membership: Vec<u8>,
+        /// The membership and the history of the log, as of that entry.
+        consensus: Vec<u8>,
         /// The state after that entry.
         state: Box<StateMachine>,
         /// The log's own part.
@@ -111,8 +111,8 @@ impl Task {
     /// reader logs and remembers every read that fails because of damage.
     pub fn run(self, disk: &dyn Disk, reader: &Reader) -> TaskResult {
         TaskResult(match self {
-            Self::WriteCheckpoint { index, term, membership, state, local, keep } => {
-                let made = Checkpoint { index, term, membership, state: state.encode(), local };
+            Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
+                let made = Checkpoint { index, term, consensus, state: state.encode(), local };
                 let written = checkpoint::write_keeping(disk, &made, &keep);
                 let done = written.map(|()| replica::Input::CheckpointWritten { index });
                 written_or(done, replica::Input::CheckpointFailed { index })

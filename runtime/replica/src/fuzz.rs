@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{snapshot_wire, wire};
+use crate::{recovery_wire, snapshot_wire, wire};
 
 /// Decodes a message of a peer. If it is valid, it must survive encoding.
 pub fn wire(bytes: Bytes) {
@@ -11,7 +11,12 @@ pub fn wire(bytes: Bytes) {
         assert_eq!(snapshot_wire::decode(snapshot_wire::encode(&message)), Ok(message));
         return;
     }
-    let Ok(message) = wire::decode(bytes) else { return };
-    let sent = wire::encode(&message).expect("a message that was decoded can be encoded");
-    assert_eq!(wire::decode(sent).as_ref(), Ok(&message));
+    if recovery_wire::is_recovery_message(&bytes) {
+        let Ok(message) = recovery_wire::decode(bytes) else { return };
+        assert_eq!(recovery_wire::decode(recovery_wire::encode(&message)), Ok(message));
+        return;
+    }
+    let Ok((message, lineage)) = wire::decode(bytes) else { return };
+    let sent = wire::encode(&message, &lineage).expect("a message that was decoded can be encoded");
+    assert_eq!(wire::decode(sent), Ok((message, lineage)));
 }

@@ -82,6 +82,9 @@ pub enum Input {
         /// The new leader.
         to: NodeId,
     },
+    /// A replica that has cut off the end of its log stops waiting for these nodes; see
+    /// [`Replica::awaited`](crate::Replica::awaited). Entries that only they have may be lost.
+    RecoverWithout(Vec<NodeId>),
 }
 
 /// A section for the log.
@@ -141,8 +144,8 @@ pub enum Output {
         index: LogIndex,
         /// The term of that entry.
         term: Term,
-        /// The membership as of that entry.
-        membership: Vec<u8>,
+        /// The membership and the history of the log as of that entry.
+        consensus: Vec<u8>,
         /// The state after that entry.
         state: Box<StateMachine>,
         /// The log's own part.
@@ -201,21 +204,30 @@ impl ProposeRefused {
     }
 }
 
-/// Proof that this replica has lost data that it had acknowledged. It must not vote any more:
-/// replace the node with one that has a new id.
+/// Proof that the log of this replica contradicts its cluster. It must not vote any more: replace the
+/// node with one that has a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Damage {
     /// The leader has seen more of this replica's log than there is.
     #[error(
-        "{leader} has seen entry {known} in this replica's log, which now ends at {last}: \
-         acknowledged entries are lost"
+        "this node has acknowledged entry {known} to {leader}, but its log does not have that \
+         entry: its data directory is an old copy, or has lost data"
     )]
     TailLost {
         leader: NodeId,
         /// The last entry that the leader has seen.
         known: LogIndex,
-        /// The last entry of the log.
-        last: LogIndex,
+    },
+    /// The leader's log has another history. Either of the two may be the original one.
+    #[error(
+        "the log of this node has another history than that of the leader {leader}, at entry \
+         {index} or before: data directories were restored from old copies, or nodes have lost \
+         data. Keep this data directory: it may hold acknowledged events that the other nodes lack"
+    )]
+    Forked {
+        leader: NodeId,
+        /// An entry at which the logs differ.
+        index: LogIndex,
     },
     /// A peer counts this replica as a voter, but its directory is new.
     #[error(
@@ -232,7 +244,7 @@ impl Damage {
     /// Whether acknowledged data is lost. Otherwise another version of the program may be able to
     /// read the log.
     pub const fn is_loss(&self) -> bool {
-        matches!(self, Self::TailLost { .. } | Self::Wiped { .. })
+        matches!(self, Self::TailLost { .. } | Self::Forked { .. } | Self::Wiped { .. })
     }
 
     /// What the caller can do.

@@ -19,11 +19,19 @@ mod wire;
 
 mod snapshot_wire;
 
+mod tail_recovery;
+
+mod recovery_wire;
+
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
 
+mod history;
+
 mod message_check;
+
+mod fork_check;
 
 mod storage;
 
@@ -64,4 +72,4 @@ pub use membership_plan::RemovalRefused;
 pub use open::{OpenError, RecoveredLog};
 pub use options::{ReplicaOptions, TimeoutProfile};
 pub use replica::Replica;
-pub use status::{ReplicaStatus, Role};
+pub use status::{CommitMark, ReplicaStatus, Role};

@@ -1,9 +1,8 @@
 //! Membership: the voters and learners as bytes in checkpoints, and changes to them in the log.
 //!
 //! ```text
-//!   membership   version u8 · auto leave u8 · 0 u16 · 4 × { n u32 · node u32 (n times) }
-//!                in the order: voters, learners, outgoing voters, learners to be
-//!                version 2, once a node was removed: and the removed nodes
+//!   membership   version u8 · auto leave u8 · 0 u16 · 5 × { n u32 · node u32 (n times) }
+//!                in the order: voters, learners, outgoing voters, learners to be, removed nodes
 //!   change       version u8 · n u8 · n members u8 · 0 u8 · steps (n) · members (n)
 //!                each: kind u8 · 0 u8 · 0 u16 · node u32
 //! ```
@@ -24,10 +23,7 @@ use raft::{Config, RawNode};
 use tidings_types::id::NodeId;
 use tidings_types::layout::{ByteReader, Malformed};
 
-/// Version of a membership without removed nodes, and of changes without the members before them.
-const VERSION: u8 = 1;
-/// Version of a membership with removed nodes, and of changes with the members before them.
-const NEW_VERSION: u8 = 2;
+const VERSION: u8 = 2;
 /// Maximum number of steps in one change.
 const STEPS_MAX: usize = 16;
 /// Maximum number of nodes of one kind.
@@ -81,8 +77,7 @@ impl MembershipChange {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let count = |steps: &[_]| u8::try_from(steps.len()).expect("a cluster has few nodes");
-        let version = if self.members.is_empty() { VERSION } else { NEW_VERSION };
-        let mut bytes = vec![version, count(&self.steps), count(&self.members), 0];
+        let mut bytes = vec![VERSION, count(&self.steps), count(&self.members), 0];
         for &(step, node) in self.steps.iter().chain(&self.members) {
             bytes.put_u8(step as u8);
             bytes.put_bytes(0, 3);
@@ -96,7 +91,7 @@ impl MembershipChange {
         if reader.n_left() == 0 {
             return Ok(Self::default());
         }
-        if !(VERSION..=NEW_VERSION).contains(&reader.u8()?) {
+        if reader.u8()? != VERSION {
             return Err(reader.malformed("unknown version"));
         }
         let (n_steps, n_members) = (reader.u8()?, reader.u8()?);
@@ -203,12 +198,10 @@ pub(crate) fn with_learner(conf: &ConfState, node: NodeId) -> ConfState {
 
 /// Encodes the membership and the removed nodes for a checkpoint.
 pub(crate) fn encode(conf: &ConfState, removed: &BTreeSet<u64>) -> Vec<u8> {
-    let version = if removed.is_empty() { VERSION } else { NEW_VERSION };
-    let mut bytes = vec![version, u8::from(conf.auto_leave), 0, 0];
+    let mut bytes = vec![VERSION, u8::from(conf.auto_leave), 0, 0];
     let removed: Vec<u64> = removed.iter().copied().collect();
     let all = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next, &removed];
-    let n_lists = if removed.is_empty() { all.len() - 1 } else { all.len() };
-    for nodes in all.into_iter().take(n_lists) {
+    for nodes in all {
         let mut nodes = nodes.clone();
         nodes.sort_unstable();
         bytes.put_u32_le(u32::try_from(nodes.len()).expect("node ids have 32 bits"));
@@ -220,25 +213,21 @@ pub(crate) fn encode(conf: &ConfState, removed: &BTreeSet<u64>) -> Vec<u8> {
 }
 
 /// Decodes the membership and the removed nodes.
-pub(crate) fn decode(bytes: &[u8]) -> Result<(ConfState, BTreeSet<u64>), Malformed> {
-    let mut reader = ByteReader::new("membership", Bytes::copy_from_slice(bytes));
-    let version = reader.u8()?;
-    if !(VERSION..=NEW_VERSION).contains(&version) {
+pub(crate) fn decode(reader: &mut ByteReader) -> Result<(ConfState, BTreeSet<u64>), Malformed> {
+    if reader.u8()? != VERSION {
         return Err(reader.malformed("unknown version"));
     }
     let auto_leave = reader.u8()? == 1;
     reader.u16()?;
     let conf = ConfState {
-        voters: take_nodes(&mut reader)?,
-        learners: take_nodes(&mut reader)?,
-        voters_outgoing: take_nodes(&mut reader)?,
-        learners_next: take_nodes(&mut reader)?,
+        voters: take_nodes(reader)?,
+        learners: take_nodes(reader)?,
+        voters_outgoing: take_nodes(reader)?,
+        learners_next: take_nodes(reader)?,
         auto_leave,
         ..ConfState::default()
     };
-    let removed = if version == NEW_VERSION { take_nodes(&mut reader)? } else { Vec::new() };
-    reader.end()?;
-    Ok((conf, removed.into_iter().collect()))
+    Ok((conf, take_nodes(reader)?.into_iter().collect()))
 }
 
 /// The membership after a change that is replayed from the disk, when there is no [`RawNode`] yet.
@@ -289,6 +278,10 @@ mod tests {
 
     use super::*;
 
+    fn decode(bytes: &[u8]) -> Result<(ConfState, BTreeSet<u64>), Malformed> {
+        super::decode(&mut ByteReader::new("membership", Bytes::copy_from_slice(bytes)))
+    }
+
     fn change(steps: &[(MembershipStep, u32)]) -> MembershipChange {
         let steps = steps.iter().map(|&(step, node)| (step, NodeId::new(node)));
         MembershipChange::new(steps.collect())
@@ -297,27 +290,25 @@ mod tests {
     #[test]
     fn layouts_have_their_golden_bytes() {
         let add = change(&[(MembershipStep::Learner, 4), (MembershipStep::Gone, 3)]);
-        assert_eq!(add.encode(), b"\x01\x02\0\0\x02\0\0\0\x04\0\0\0\x03\0\0\0\x03\0\0\0");
+        assert_eq!(add.encode(), b"\x02\x02\0\0\x02\0\0\0\x04\0\0\0\x03\0\0\0\x03\0\0\0");
         assert_eq!(MembershipChange::decode(add.encode().into()), Ok(add));
         assert_eq!(MembershipChange::decode(Bytes::new()), Ok(MembershipChange::default()));
 
         let mut conf = of_voters(&[NodeId::new(2), NodeId::new(1)]);
         conf.learners = vec![3];
         let golden =
-            b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x02\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0";
+            b"\x02\0\0\0\x02\0\0\0\x01\0\0\0\x02\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(encode(&conf, &BTreeSet::new()), golden);
         let (again, removed) = decode(golden).unwrap();
         assert_eq!((again.voters, again.learners), (vec![1, 2], vec![3]));
         assert!(removed.is_empty());
 
-        // The additions of version 2.
         let add = change(&[(MembershipStep::Learner, 4)]).with_members(&conf);
         let golden = b"\x02\x01\x03\0\x02\0\0\0\x04\0\0\0\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x02\0\0\0\x03\0\0\0";
         assert_eq!(add.encode(), golden);
         assert_eq!(MembershipChange::decode(add.encode().into()), Ok(add));
         let removed = BTreeSet::from([7, 9]);
         let bytes = encode(&conf, &removed);
-        assert_eq!(bytes[0], 2);
         assert_eq!(bytes[bytes.len() - 12..], *b"\x02\0\0\0\x07\0\0\0\x09\0\0\0");
         assert_eq!(decode(&bytes).unwrap().1, removed);
     }

@@ -18,10 +18,13 @@ use crate::wire;
 pub(crate) struct LocalState {
     pub(crate) node: u64,
     pub(crate) term: u64,
-    /// Durable or not.
+    /// Term and index of the last entry, durable or not.
+    pub(crate) last_term: u64,
     pub(crate) last_index: u64,
+    pub(crate) committed: u64,
     pub(crate) has_unwritten: bool,
-    /// As of the last applied entry, or as in the options before that.
+    pub(crate) is_leader: bool,
+    /// As of the last applied entry, or one of the first voters before that.
     pub(crate) is_voter: bool,
     pub(crate) has_voted: bool,
     /// It started less than one minimum election timeout ago.
@@ -35,12 +38,14 @@ pub(crate) struct LocalState {
 pub(crate) enum MessageRejection {
     /// It is ignored.
     Drop(&'static str),
-    /// It proves lost data.
+    /// It is ignored, because its sender has committed an entry that this log will never have.
+    Fork,
+    /// It proves that this replica has lost data, or has another history than its leader.
     Damage(Damage),
 }
 
-/// Compares a message of the peer `from` with the state of this replica.
-pub(crate) fn check(
+/// Checks that a message of the peer `from` names that sender, and this replica as its receiver.
+pub(crate) fn check_addresses(
     local_state: &LocalState,
     from: u64,
     message: &Message,
@@ -48,14 +53,18 @@ pub(crate) fn check(
     if message.from != from || message.to != local_state.node || from == local_state.node {
         return Err(MessageRejection::Drop("wrong sender or receiver"));
     }
+    Ok(())
+}
+
+/// Compares a message with the state of this replica.
+pub(crate) fn check(local_state: &LocalState, message: &Message) -> Result<(), MessageRejection> {
     if local_state.last_index == 0 {
         check_empty(local_state, message)?;
     }
     let is_current = local_state.term <= message.term;
     let tail_lost = |known: u64| {
-        let (leader, known) = (wire::node(from), LogIndex::new(known));
-        let last = LogIndex::new(local_state.last_index);
-        Err(MessageRejection::Damage(Damage::TailLost { leader, known, last }))
+        let (leader, known) = (wire::node(message.from), LogIndex::new(known));
+        Err(MessageRejection::Damage(Damage::TailLost { leader, known }))
     };
     match message.get_msg_type() {
         // What this replica has acknowledged in this term, and what is committed, cannot have left
@@ -68,8 +77,10 @@ pub(crate) fn check(
         MessageType::MsgAppend if is_current && local_state.last_index < message.reject_hint => {
             tail_lost(message.reject_hint)
         }
+        // If this log has a later term, the cluster has gone on without the candidate's entries.
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-            if local_state.last_index < message.reject_hint =>
+            if local_state.last_index < message.reject_hint
+                && local_state.last_term <= message.log_term =>
         {
             tail_lost(message.reject_hint)
         }
@@ -112,8 +123,7 @@ pub(crate) fn check_snapshot(
     let (is_to_voter, acked) = known;
     check_wiped(local_state, peer, is_to_voter)?;
     if local_state.term <= term && local_state.last_index < acked {
-        let (known, last) = (LogIndex::new(acked), LogIndex::new(local_state.last_index));
-        return Err(Damage::TailLost { leader: peer, known, last });
+        return Err(Damage::TailLost { leader: peer, known: LogIndex::new(acked) });
     }
     Ok(())
 }
@@ -163,13 +173,16 @@ fn is_offer_fresh(local_state: &LocalState, message: &Message) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    const LOCAL_STATE: LocalState = LocalState {
+    pub(crate) const LOCAL_STATE: LocalState = LocalState {
         node: 2,
         term: 5,
+        last_term: 5,
         last_index: 9,
+        committed: 0,
+        is_leader: false,
         has_unwritten: true,
         is_voter: true,
         has_voted: true,
@@ -177,7 +190,7 @@ mod tests {
         last_heartbeat: None,
     };
 
-    fn message(kind: MessageType) -> Message {
+    pub(crate) fn message(kind: MessageType) -> Message {
         let mut message = Message::default();
         message.set_msg_type(kind);
         (message.from, message.to, message.term) = (1, 2, 5);
@@ -188,12 +201,12 @@ mod tests {
     fn lost_tail_is_distinguished_from_a_late_message() {
         let mut heartbeat = message(MessageType::MsgHeartbeat);
         heartbeat.commit = 9;
-        assert_eq!(check(&LOCAL_STATE, 1, &heartbeat), Ok(()));
+        assert_eq!(check(&LOCAL_STATE, &heartbeat), Ok(()));
         heartbeat.commit = 10;
-        let result = check(&LOCAL_STATE, 1, &heartbeat);
+        let result = check(&LOCAL_STATE, &heartbeat);
         assert!(matches!(result, Err(MessageRejection::Damage(Damage::TailLost { .. }))));
         heartbeat.term = 4;
-        assert_eq!(check(&LOCAL_STATE, 1, &heartbeat), Ok(()));
+        assert_eq!(check(&LOCAL_STATE, &heartbeat), Ok(()));
     }
 
     #[test]
@@ -201,23 +214,23 @@ mod tests {
         let local_state = LocalState { is_new: true, ..LOCAL_STATE };
         let mut request = message(MessageType::MsgRequestVote);
         request.term = 6;
-        assert!(check(&local_state, 1, &request).is_err());
+        assert!(check(&local_state, &request).is_err());
         request.context = raft::CAMPAIGN_TRANSFER.to_vec().into();
-        assert_eq!(check(&local_state, 1, &request), Ok(()));
+        assert_eq!(check(&local_state, &request), Ok(()));
     }
 
     #[test]
     fn impossible_messages_are_dropped() {
         let mut ack = message(MessageType::MsgAppendResponse);
         ack.index = 10;
-        assert!(check(&LOCAL_STATE, 1, &ack).is_err());
+        assert!(check(&LOCAL_STATE, &ack).is_err());
         ack.index = 9;
-        assert_eq!(check(&LOCAL_STATE, 1, &ack), Ok(()));
-        assert!(check(&LOCAL_STATE, 3, &ack).is_err(), "wrong sender");
+        assert_eq!(check(&LOCAL_STATE, &ack), Ok(()));
+        assert!(check_addresses(&LOCAL_STATE, 3, &ack).is_err(), "wrong sender");
         ack.to = 3;
-        assert!(check(&LOCAL_STATE, 1, &ack).is_err(), "wrong receiver");
+        assert!(check_addresses(&LOCAL_STATE, 1, &ack).is_err(), "wrong receiver");
         let vote = message(MessageType::MsgRequestVoteResponse);
-        assert!(check(&LOCAL_STATE, 1, &vote).is_err());
-        assert_eq!(check(&LocalState { has_unwritten: false, ..LOCAL_STATE }, 1, &vote), Ok(()));
+        assert!(check(&LOCAL_STATE, &vote).is_err());
+        assert_eq!(check(&LocalState { has_unwritten: false, ..LOCAL_STATE }, &vote), Ok(()));
     }
 }

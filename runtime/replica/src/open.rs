@@ -1,27 +1,26 @@
 //! Opening a replica: rebuilds its state from the checkpoint and the log.
 //!
 //! ```text
-//!   checkpoint                         ──▶ state and membership
+//!   checkpoint                         ──▶ state, membership and history; without one, the first voters
 //!   entries up to the stored commit    ──▶ applied, membership changes, too
 //!   entries after it                   ──▶ kept in the log; the next leader decides about them
 //! ```
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
-use raft::eraftpb::{ConfState, EntryType};
+use raft::eraftpb::EntryType;
 use thiserror::Error;
 use tidings_log::{Checkpoint, Entry, HardState, Log, ReadError, Replay};
 use tidings_state::StateMachine;
+use tidings_types::id::NodeId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::entry::EntryData;
 use tidings_types::offset::{LogIndex, Term};
 use tidings_types::retry::RetryClass;
 
 use crate::apply::Applier;
+use crate::history::is_chained;
 use crate::membership::{self, MembershipChange};
-use crate::options::ReplicaOptions;
-use crate::storage::{self, RaftStorage};
+use crate::storage::{self, ConsensusState, RaftStorage};
 use crate::wire;
 
 /// What [`tidings_log::open()`] has returned, without the writer.
@@ -54,6 +53,12 @@ pub enum OpenError {
         /// The last entry that is known to be committed.
         commit: LogIndex,
     },
+    /// An entry is intact, but was not appended after the previous one.
+    #[error(
+        "entry {index} does not continue the checksum chain of the log: the data directory has \
+         files of different copies; replace this node"
+    )]
+    BrokenChain { index: LogIndex },
     /// Entries are missing in the middle of the log.
     #[error("entry {found} follows entry {after} in the log; replace this node")]
     Gap {
@@ -69,17 +74,19 @@ impl OpenError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::Read(error) => error.retry(),
-            Self::State(_) | Self::Malformed(_) | Self::LogTooShort { .. } | Self::Gap { .. } => {
-                RetryClass::Never
-            }
+            Self::State(_)
+            | Self::Malformed(_)
+            | Self::LogTooShort { .. }
+            | Self::BrokenChain { .. }
+            | Self::Gap { .. } => RetryClass::Never,
         }
     }
 }
 
 const UNKNOWN_KIND: Malformed = Malformed { what: "entry", why: "unknown kind" };
 
-/// Checks an entry that may be committed later. A replica that could not apply it then must not
-/// start now.
+/// Checks an entry, also one that is not committed yet. A replica that could not apply it later must
+/// not start now.
 fn check(entry: &Entry) -> Result<(), Malformed> {
     match wire::entry_type(entry.kind) {
         Some(EntryType::EntryNormal) if entry.data.is_empty() => Ok(()),
@@ -90,11 +97,13 @@ fn check(entry: &Entry) -> Result<(), Malformed> {
 }
 
 pub(crate) fn open(
-    options: &ReplicaOptions,
+    node: NodeId,
     recovered: RecoveredLog,
 ) -> Result<(RaftStorage, Applier), OpenError> {
     let RecoveredLog { mut log, checkpoint, hard_state, purged, replay } = recovered;
-    let (mut applier, (mut conf, mut removed)) = start(options, checkpoint.as_ref())?;
+    let (mut applier, state) = start(log.first_voters(), checkpoint.as_ref())?;
+    let ConsensusState { mut conf, mut removed, mut history } = state;
+    history.begin_with(node, log.first_voters());
     let (started_at, _) = applier.applied();
     // A purge refers to a checkpoint, so everything up to it was committed.
     let commit = hard_state.commit.max(purged.0).max(started_at);
@@ -107,8 +116,13 @@ pub(crate) fn open(
             return Err(OpenError::Gap { after: last, found: entry.index });
         }
         last = entry.index;
+        check(&entry)?;
+        let of_raft = storage::of_log(entry.clone());
+        if !history.checksum(history.last()).is_some_and(|it| is_chained(it, &of_raft)) {
+            return Err(OpenError::BrokenChain { index: entry.index });
+        }
+        history.append(&of_raft);
         if commit < entry.index {
-            check(&entry)?;
             rest.push(entry);
             continue;
         }
@@ -127,6 +141,7 @@ pub(crate) fn open(
         };
         // The effects of a replay are not used.
         drop(applier.take_effects());
+        history.applied(last.get());
     }
     if last < commit {
         return Err(OpenError::LogTooShort { last, commit });
@@ -137,16 +152,17 @@ pub(crate) fn open(
     let term = hard_state.term.max(purged.1).max(Term::new(1));
     let vote = hard_state.vote.filter(|_| term == hard_state.term.max(Term::new(1)));
     let hard_state = storage::hard_state(term, vote, commit);
-    Ok((RaftStorage::new(log, (conf, removed), hard_state), applier))
+    Ok((RaftStorage::new(log, ConsensusState { conf, removed, history }, hard_state), applier))
 }
 
 fn start(
-    options: &ReplicaOptions,
+    first_voters: &[NodeId],
     checkpoint: Option<&Checkpoint>,
-) -> Result<(Applier, (ConfState, BTreeSet<u64>)), OpenError> {
+) -> Result<(Applier, ConsensusState), OpenError> {
     let Some(checkpoint) = checkpoint else {
         let applier = Applier::new(StateMachine::new(), Term::ZERO);
-        return Ok((applier, (membership::of_voters(&options.voters), BTreeSet::new())));
+        let conf = membership::of_voters(first_voters);
+        return Ok((applier, ConsensusState { conf, ..ConsensusState::default() }));
     };
     let state = StateMachine::decode(&checkpoint.state)?;
     if state.applied() != checkpoint.index {
@@ -154,18 +170,20 @@ fn start(
             Malformed { what: "checkpoint", why: "its state belongs to another entry" }.into()
         );
     }
-    let membership = membership::decode(&checkpoint.membership)?;
-    Ok((Applier::new(state, checkpoint.term), membership))
+    Ok((Applier::new(state, checkpoint.term), ConsensusState::decode(checkpoint)?))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::sync::Arc;
 
     use tidings_log::{Identity, LogOptions, MemoryDisk};
-    use tidings_types::id::{ClusterId, Incarnation, NodeId};
+    use tidings_types::id::{ClusterId, Incarnation};
 
     use super::*;
+    use crate::history::History;
+    use crate::history::tests::{history_of, next_entry};
 
     fn recovered(disk: &MemoryDisk) -> (RecoveredLog, tidings_log::Writer) {
         let (cluster, node) = (ClusterId::new([7; 16]), NodeId::new(1));
@@ -187,7 +205,6 @@ mod tests {
     /// a malformed entry and a malformed membership change, all uncommitted.
     #[test]
     fn entries_of_another_version_are_refused() {
-        let options = ReplicaOptions::new(NodeId::new(1), vec![NodeId::new(1)], 1);
         for (kind, data, is_known) in
             [(9, &b""[..], false), (0, b"\x09", false), (2, b"\x09", false), (0, b"", true)]
         {
@@ -197,9 +214,28 @@ mod tests {
             let entry = Entry { index, term, kind, data: Bytes::from_static(data) };
             writer.write(vec![first.log.append(vec![entry], None)]).unwrap();
             let (second, _) = recovered(&disk);
-            let opened = open(&options, second);
+            let opened = open(NodeId::new(1), second);
             assert_eq!(opened.is_ok(), is_known, "kind {kind}");
             assert!(is_known || matches!(opened, Err(OpenError::Malformed(_))));
+        }
+    }
+
+    /// Both entries are intact, but the second one was appended to another log.
+    #[test]
+    fn entry_of_another_log_is_refused() {
+        for (first_term, is_chained) in [(2, true), (1, false)] {
+            let first = next_entry(&History::default(), first_term, None);
+            let second = next_entry(&history_of(&[(2, None)]), 2, Some(5));
+            let entries = [first, second].map(|entry| {
+                let (index, term) = (LogIndex::new(entry.index), Term::new(entry.term));
+                Entry { index, term, kind: 0, data: entry.data }
+            });
+            let disk = MemoryDisk::new();
+            let (mut written, mut writer) = recovered(&disk);
+            writer.write(vec![written.log.append(entries.into(), None)]).unwrap();
+            let opened = open(NodeId::new(1), recovered(&disk).0);
+            assert_eq!(opened.is_ok(), is_chained);
+            assert!(is_chained || matches!(opened, Err(OpenError::BrokenChain { .. })));
         }
     }
 
@@ -207,13 +243,13 @@ mod tests {
     #[test]
     fn checkpoint_of_another_entry_is_refused() {
         let (index, term) = (LogIndex::new(7), Term::new(1));
-        let membership =
+        let mut consensus =
             membership::encode(&membership::of_voters(&[NodeId::new(1)]), &BTreeSet::new());
+        History::default().encode(0, &mut consensus);
         let (state, local) = (StateMachine::new().encode(), Vec::new());
-        let checkpoint = Checkpoint { index, term, membership, state, local };
-        let options = ReplicaOptions::new(NodeId::new(1), Vec::new(), 1);
-        assert!(matches!(start(&options, Some(&checkpoint)), Err(OpenError::Malformed(_))));
+        let checkpoint = Checkpoint { index, term, consensus, state, local };
+        assert!(matches!(start(&[], Some(&checkpoint)), Err(OpenError::Malformed(_))));
         let checkpoint = Checkpoint { index: LogIndex::ZERO, ..checkpoint };
-        assert!(start(&options, Some(&checkpoint)).is_ok());
+        assert!(start(&[], Some(&checkpoint)).is_ok());
     }
 }

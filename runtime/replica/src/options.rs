@@ -1,4 +1,4 @@
-//! Replica options: node id, first voters, timeouts and limits.
+//! Replica options: node id, timeouts and limits.
 
 use tidings_state::Retention;
 use tidings_types::id::NodeId;
@@ -16,11 +16,7 @@ const APPLY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 #[derive(Clone, Debug)]
 pub struct ReplicaOptions {
     pub node: NodeId,
-    /// The voters while the log is empty. Later the log has them. Include this node only when a new
-    /// cluster starts: then all of its voters must be running at the same time once. A node that is
-    /// added later starts with the existing voters, without itself, or with none.
-    pub voters: Vec<NodeId>,
-    /// Seed of the election timeouts. Nodes must have different ones.
+    /// Seed of the election timeouts and of nonces. Each start of a node must have another one.
     pub seed: u64,
     /// Heartbeat and election timeouts.
     pub timeouts: TimeoutProfile,
@@ -69,11 +65,11 @@ impl TimeoutProfile {
 
 impl ReplicaOptions {
     /// Options with normal timeouts and the usual limits.
-    pub const fn new(node: NodeId, voters: Vec<NodeId>, seed: u64) -> Self {
+    pub const fn new(node: NodeId, seed: u64) -> Self {
         let (timeouts, uncommitted_bytes_max) =
             (TimeoutProfile::Normal, SHARD_UNCOMMITTED_BYTES_MAX);
         let retention = Retention::FOREVER;
-        Self { node, voters, seed, timeouts, uncommitted_bytes_max, retention }
+        Self { node, seed, timeouts, uncommitted_bytes_max, retention }
     }
 
     /// Settings of raft-rs. Its defaults are one entry per message, no limit for uncommitted

@@ -30,20 +30,25 @@ use tidings_types::offset::{LogIndex, Term};
 use crate::election_timeouts::ElectionTimeouts;
 use crate::first_election::FirstElection;
 use crate::followers::Followers;
-use crate::interface::{Damage, Output};
+use crate::history::{History, checksum_after};
+use crate::interface::Output;
 use crate::leader_lease::LeaderLease;
-use crate::membership::{encode, is_lone_voter};
-use crate::message_check::{LocalState, MessageRejection, check};
+use crate::membership::is_lone_voter;
 use crate::options::{ReplicaOptions, TimeoutProfile};
 use crate::ready::pending_writes::{PendingWrite, PendingWrites};
 use crate::storage::RaftStorage;
+use crate::tail_recovery::{LogEnd, TailRecovery};
 use crate::wire::{self, DiskHealth};
 
 mod disk;
 
+mod incoming;
+
 mod membership;
 
 mod outgoing;
+
+mod recovery;
 
 mod snapshot;
 
@@ -51,6 +56,8 @@ mod pending_writes;
 
 /// Size of one read for a follower that is behind the log's tail.
 const FETCH_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Ticks without a write after which a new commit index is written by itself.
+const COMMIT_DELAY_TICKS: usize = 2;
 
 /// raft-rs with its log and its timeouts.
 pub(crate) struct Consensus {
@@ -78,6 +85,16 @@ pub(crate) struct Consensus {
     wanted_snapshot: Option<(u64, (LogIndex, Term))>,
     /// The last applied membership change.
     last_change: LogIndex,
+    /// Peers with another history, and an entry that each of them has committed.
+    forks: BTreeMap<NodeId, LogIndex>,
+    /// Set until the replica has made up for a cut of its log.
+    recovery: Option<TailRecovery>,
+    /// Identifies the reports that this start has asked for.
+    nonce: u64,
+    /// The most up-to-date log that a voter has reported.
+    newest_reported: LogEnd,
+    /// Ticks since a write was pending.
+    n_idle_ticks: usize,
 }
 
 /// What remains to be done after a Ready.
@@ -94,12 +111,13 @@ impl Consensus {
     /// If the parts of the storage are inconsistent. They are checked when they are opened.
     pub(crate) fn new(options: &ReplicaOptions, storage: RaftStorage) -> Self {
         let config = options.config(storage.hard_state.commit);
+        let writes = PendingWrites::new(LogIndex::new(storage.hard_state.commit));
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raft = RawNode::new(&config, storage, &logger).expect("the parts were checked");
-        Self {
+        let mut consensus = Self {
             raft,
             node: options.node,
-            writes: PendingWrites::default(),
+            writes,
             elections: ElectionTimeouts::new(options),
             first_election: FirstElection::default(),
             leader_lease: LeaderLease::default(),
@@ -114,7 +132,14 @@ impl Consensus {
             is_reading: false,
             wanted_snapshot: None,
             last_change: LogIndex::ZERO,
-        }
+            forks: BTreeMap::new(),
+            recovery: None,
+            nonce: options.seed,
+            newest_reported: LogEnd::default(),
+            n_idle_ticks: 0,
+        };
+        consensus.start_recovery();
+        consensus
     }
 
     pub(crate) fn begin_step(&mut self, now: Duration) {
@@ -123,15 +148,20 @@ impl Consensus {
 
     /// Starts an election. A lone voter wins it at once.
     pub(crate) fn campaign(&mut self) {
-        if !self.has_unwritten() {
+        if !self.has_unwritten() && self.may_campaign() {
             self.raft.campaign().expect("only proposals are refused");
         }
     }
 
-    pub(crate) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self, out: &mut Vec<Output>) {
         self.n_ticks += 1;
         self.remember_acks();
         self.watch_followers();
+        self.write_commit(out);
+        self.ask_for_reports(out);
+        if !self.is_leader() && !self.may_campaign() {
+            return self.tick_without_election();
+        }
         if !self.is_leader() && self.has_unwritten() || self.defers_election() {
             return;
         }
@@ -145,85 +175,29 @@ impl Consensus {
         }
     }
 
-    /// Takes a message from another replica, unless it is impossible.
-    pub(crate) fn message(&mut self, from: NodeId, bytes: Bytes) -> Result<(), Damage> {
-        let message = match wire::decode(bytes) {
-            Ok(message) => message,
-            Err(malformed) => {
-                tracing::warn!(%from, %malformed, "invalid message dropped");
-                return Ok(());
-            }
-        };
-        let local_state = self.local_state();
-        match check(&local_state, u64::from(from.get()), &message) {
-            Err(MessageRejection::Damage(damage)) => return Err(damage),
-            Err(MessageRejection::Drop(reason)) => {
-                tracing::debug!(%from, reason, "message dropped")
-            }
-            Ok(()) => self.accept(message),
-        }
-        Ok(())
-    }
-
-    fn local_state(&self) -> LocalState {
-        let raft = &self.raft.raft;
-        LocalState {
-            node: raft.id,
-            term: raft.term,
-            last_index: raft.raft_log.last_index(),
-            has_unwritten: self.has_unwritten(),
-            is_voter: self.is_voter(raft.id),
-            has_voted: raft.term > 1 || raft.vote != INVALID_ID,
-            is_new: self.n_ticks < self.timeouts.election_ticks_min(),
-            last_heartbeat: self.last_heartbeat,
+    /// Writes the commit index of an idle cluster. Otherwise a restart would forget that the last
+    /// entries are committed, and a leader with another history could replace them unnoticed.
+    fn write_commit(&mut self, out: &mut Vec<Output>) {
+        self.n_idle_ticks += 1;
+        let commit = self.committed();
+        let is_due = COMMIT_DELAY_TICKS <= self.n_idle_ticks && self.writes.since().is_none();
+        let is_useful = self.writes.stored_commit() < commit && !self.is_lone_voter();
+        if is_due && is_useful && self.bytes_left().is_none() {
+            let job = self.raft.mut_store().append(Vec::new());
+            self.write(job, out);
+            self.writes.newest().expect("a write was just added").commit = commit;
         }
     }
 
-    fn accept(&mut self, mut message: Message) {
-        let (from, term) = (message.from, message.term);
-        let sent = wire::stamp(&message);
-        let is_grant = matches!(
-            message.get_msg_type(),
-            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
-        ) && !message.reject;
-        if is_grant && self.last_index() == LogIndex::ZERO {
-            for grant in self.first_election.grant(message, &self.raft.store().conf) {
-                self.step(grant);
-            }
-            return;
-        }
-        if self.is_leader() && self.term().get() == term {
-            self.followers.answered((term, from), sent, self.now);
-        }
-        match message.get_msg_type() {
-            MessageType::MsgHeartbeat => {
-                if let Some(sent) = sent.filter(|_| self.raft.raft.term <= term) {
-                    self.last_heartbeat = Some((from, term, sent));
-                }
-            }
-            MessageType::MsgAppend if !self.has_space_for(&message) => return,
-            MessageType::MsgHeartbeatResponse => {
-                self.disks.insert(from, wire::disk_health(&message));
-                message.context = Bytes::new();
-                if let Some(sent) = sent.filter(|_| self.is_leader() && self.term().get() == term) {
-                    self.leader_lease.replied(term, from, sent);
-                }
-            }
-            _ => {}
-        }
-        self.step(message);
-    }
-
-    fn step(&mut self, message: Message) {
-        if let Err(error) = self.raft.step(message) {
-            tracing::debug!(%error, "message refused by raft-rs");
-        }
-    }
-
-    /// Appends an entry to the leader's log and returns its position. `None` if that is not
-    /// possible now.
-    pub(crate) fn propose(&mut self, data: Bytes) -> Option<(LogIndex, Term)> {
-        self.propose_entry(Entry { data, ..Entry::default() })
+    /// Adds the checksum to the data of an entry, and appends the entry to the leader's log. Returns
+    /// its position and its final data, or `None` if that is not possible now.
+    pub(crate) fn propose(&mut self, data: Bytes) -> Option<((LogIndex, Term), Bytes)> {
+        let history = self.history();
+        let unstable = &self.raft.raft.raft_log.unstable;
+        let stable = history.checksum(unstable.offset - 1).expect("unstable entries are unapplied");
+        let previous = unstable.entries.iter().fold(stable, checksum_after);
+        let data = previous.chain((self.last_index().next(), self.term()), data);
+        Some((self.propose_entry(Entry { data: data.clone(), ..Entry::default() })?, data))
     }
 
     fn propose_entry(&mut self, entry: Entry) -> Option<(LogIndex, Term)> {
@@ -242,6 +216,7 @@ impl Consensus {
 
     /// The writer has synced a job: sends the messages that have waited for it.
     pub(crate) fn persisted(&mut self, done: &Persisted, out: &mut Vec<Output>) {
+        self.n_idle_ticks = 0;
         self.log_mut().persisted(done);
         self.written(done.job, out);
     }
@@ -298,6 +273,8 @@ impl Consensus {
             return None;
         }
         let mut ready = self.raft.ready();
+        // Messages refer to the history, so it comes first.
+        ready.entries().iter().for_each(|entry| self.raft.mut_store().history.append(entry));
         self.send(ready.take_messages(), out);
         let mut messages = ready.take_persisted_messages();
         let committed = ready.take_committed_entries();
@@ -351,7 +328,12 @@ impl Consensus {
     }
 
     pub(crate) fn applied(&mut self, index: LogIndex) {
+        self.raft.mut_store().history.applied(index.get());
         self.raft.advance_apply_to(index.get());
+    }
+
+    pub(crate) fn history(&self) -> &History {
+        &self.raft.store().history
     }
 
     pub(crate) fn log(&self) -> &Log {
@@ -362,10 +344,9 @@ impl Consensus {
         &mut self.raft.mut_store().log
     }
 
-    /// The membership, encoded for a checkpoint.
-    pub(crate) fn membership(&self) -> Vec<u8> {
-        let store = self.raft.store();
-        encode(&store.conf, &store.removed)
+    /// Membership and history, encoded for a checkpoint at the entry that is being applied.
+    pub(crate) fn encode(&self, index: LogIndex) -> Vec<u8> {
+        self.raft.store().encode_consensus(index)
     }
 
     pub(crate) fn is_lone_voter(&self) -> bool {

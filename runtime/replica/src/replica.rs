@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
-use tidings_log::{DiskSpace, Reader};
+use tidings_log::{DiskSpace, Reader, TailCut};
 use tidings_state::{Retention, ScheduledEvent, StateMachine};
 use tidings_types::effect::Effect;
 use tidings_types::id::{NodeId, Token};
@@ -38,8 +38,8 @@ use crate::proposal_queue::ProposalQueue;
 use crate::proposal_results;
 use crate::ready::Consensus;
 use crate::snapshot_transfers::SnapshotTransfers;
-use crate::snapshot_wire;
-use crate::status::{ReplicaStatus, Role};
+use crate::status::{CommitMark, ReplicaStatus, Role};
+use crate::{recovery_wire, snapshot_wire};
 
 /// One replica of the log and its state machine.
 pub struct Replica {
@@ -76,7 +76,7 @@ impl Replica {
         now: StepTime,
         out: &mut Vec<Output>,
     ) -> Result<Self, OpenError> {
-        let (store, applier) = open(&options, recovered)?;
+        let (store, applier) = open(options.node, recovered)?;
         let reader = store.log.reader();
         let checkpoints = CheckpointSchedule::new(store.log.checkpoints(), now.mono);
         let mut replica = Self {
@@ -98,6 +98,7 @@ impl Replica {
             replies: Vec::new(),
         };
         replica.consensus.begin_step(now.mono);
+        replica.consensus.settle_recovery(out);
         if replica.consensus.is_lone_voter() {
             replica.consensus.campaign();
         }
@@ -145,6 +146,7 @@ impl Replica {
             }
             Input::SnapshotFailed { index } => self.snapshots.write_failed(index),
             Input::TransferLeadership { to } => self.consensus.transfer(to),
+            Input::RecoverWithout(nodes) => self.consensus.recover_without(&nodes),
         }
         self.settle(now, out);
     }
@@ -210,11 +212,48 @@ impl Replica {
         self.consensus.successor(except).filter(|_| self.is_leader)
     }
 
+    /// The last cut of the log's end, as of the start of this replica.
+    pub fn tail_cut(&self) -> Option<TailCut> {
+        self.consensus.log().tail_cut()
+    }
+
+    /// `Some` while the replica makes up for a cut of its log, and neither campaigns nor votes freely.
+    /// It then waits for a leader or for these nodes, which may have entries that it has lost.
+    pub fn awaited(&self) -> Option<Vec<NodeId>> {
+        self.consensus.awaited()
+    }
+
+    /// Identifies the entries that this replica has committed.
+    pub fn commit_mark(&self) -> CommitMark {
+        let index = self.consensus.committed();
+        CommitMark { index, timeline: self.consensus.history().timeline(index.get()) }
+    }
+
+    /// Whether this log has the entries that another replica has committed.
+    pub fn contains(&self, mark: CommitMark) -> bool {
+        !self.consensus.history().lacks(mark.index.get(), mark.timeline)
+    }
+
+    /// Peers whose log has another history, each with an entry that it has committed and that this
+    /// log lacks. Index 0 means that the two nodes were created with different first voters.
+    pub fn forks(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
+        self.consensus.forks()
+    }
+
     fn message(&mut self, from: NodeId, bytes: Bytes, out: &mut Vec<Output>) -> Result<(), Damage> {
-        if snapshot_wire::is_snapshot_message(&bytes) {
+        let result = if recovery_wire::is_recovery_message(&bytes) {
+            self.consensus.recovery_message(from, bytes, out);
+            Ok(())
+        } else if self.consensus.ignores(from) {
+            Ok(())
+        } else if snapshot_wire::is_snapshot_message(&bytes) {
             self.snapshots.message(from, bytes, &mut self.consensus, out)
         } else {
-            self.consensus.message(from, bytes)
+            self.consensus.message(from, bytes, out)
+        };
+        match result {
+            Err(Damage::TailLost { .. }) if self.consensus.request_resend(from, out) => Ok(()),
+            result => result,
         }
     }
 
@@ -226,7 +265,7 @@ impl Replica {
             return;
         }
         self.ticked_at = Some(now.mono);
-        self.consensus.tick();
+        self.consensus.tick(out);
         if self.is_leader {
             self.consensus.hand_over_from_bad_disk();
         }
@@ -268,6 +307,7 @@ impl Replica {
                 }
             }
             self.emit(out);
+            self.consensus.settle_recovery(out);
             self.settle_role(now, out);
             self.settle_change(out);
             self.snapshots.settle(&mut self.consensus, out);
@@ -343,7 +383,7 @@ impl Replica {
         while let Some(sealed) = self.proposals.seal(now.mono) {
             let data = sealed.entry.finish(self.node, self.clock.read_ms(now), now.wall_ms);
             let n_bytes = data.len();
-            let Some(position) = self.consensus.propose(data.clone()) else {
+            let Some((position, data)) = self.consensus.propose(data) else {
                 // Leadership is being transferred.
                 proposal_results::refused(sealed.recipients, ProposeRefused::Busy, out);
                 self.checkpoints.leadership_lost();
@@ -357,10 +397,7 @@ impl Replica {
     }
 
     fn halt(&mut self, damage: Damage, out: &mut Vec<Output>) {
-        tracing::error!(
-            %damage,
-            "replica halted because of damage: replace this node with one that has a new id"
-        );
+        tracing::error!("replica halted: {damage}. Replace this node with one that has a new id");
         self.emit(out);
         self.damage = Some(damage);
         self.leadership_lost(out);

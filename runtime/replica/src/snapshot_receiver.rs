@@ -7,15 +7,13 @@
 //! The replica changes nothing before raft-rs has accepted the snapshot. Until then a crash,
 //! another leader or a damaged part only costs time.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
-use raft::eraftpb::ConfState;
 use tidings_log::{Checkpoint, checkpoint};
 use tidings_state::StateMachine;
 use tidings_types::offset::{LogIndex, Term};
 
 use crate::membership;
+use crate::storage::ConsensusState;
 
 /// A snapshot that is being received.
 pub(crate) struct SnapshotReceiver {
@@ -33,11 +31,10 @@ enum Phase {
     Installed(SnapshotContents, u64),
 }
 
-/// State and membership of a snapshot.
+/// The decoded parts of a snapshot.
 pub(crate) struct SnapshotContents {
     pub(crate) state: StateMachine,
-    pub(crate) conf: ConfState,
-    pub(crate) removed: BTreeSet<u64>,
+    pub(crate) consensus: ConsensusState,
 }
 
 impl SnapshotReceiver {
@@ -98,8 +95,8 @@ impl SnapshotReceiver {
 
     pub(crate) const fn contents(&self) -> Option<&SnapshotContents> {
         match &self.phase {
-            Phase::Installed(contents, _) => Some(contents),
-            Phase::Collecting(_) | Phase::Installing(_) => None,
+            Phase::Installing(contents) | Phase::Installed(contents, _) => Some(contents),
+            Phase::Collecting(_) => None,
         }
     }
 
@@ -124,11 +121,10 @@ fn validate(
     if state.applied() != sent.index {
         return Err("its state belongs to another entry".to_owned());
     }
-    let (conf, removed) =
-        membership::decode(&sent.membership).map_err(|error| error.to_string())?;
-    if !membership::is_valid(&conf) {
+    let consensus = ConsensusState::decode(&sent).map_err(|error| error.to_string())?;
+    if !membership::is_valid(&consensus.conf) {
         return Err("its membership is invalid".to_owned());
     }
     // The local part describes files of the sender.
-    Ok((SnapshotContents { state, conf, removed }, Checkpoint { local: Vec::new(), ..sent }))
+    Ok((SnapshotContents { state, consensus }, Checkpoint { local: Vec::new(), ..sent }))
 }

@@ -117,8 +117,7 @@ impl SnapshotTransfers {
         }
         if let SnapshotPayload::Part { total, acked, ref bytes, is_voter } = message.payload {
             consensus.check_snapshot_from(from, message.term, (is_voter, acked))?;
-            self.receive_part(&message, total, bytes, consensus, out);
-            return Ok(());
+            return self.receive_part(&message, total, bytes, consensus, out);
         }
         let is_it = |sender: &&mut SnapshotSender| {
             sender.to == u64::from(from.get()) && sender.position == message.position
@@ -144,30 +143,34 @@ impl SnapshotTransfers {
         bytes: &Bytes,
         consensus: &mut Consensus,
         out: &mut Vec<Output>,
-    ) {
+    ) -> Result<(), Damage> {
         let (from, position) = (u64::from(message.from.get()), message.position);
         if message.term < consensus.term().get() {
-            return;
+            return Ok(());
         }
         if consensus.has_entry(position) {
             // The replica only needs to learn that this entry is committed.
             self.receiver = self.receiver.take().filter(SnapshotReceiver::is_being_written);
-            return consensus.commit_known_snapshot((from, message.term), position);
+            consensus.commit_known_snapshot((from, message.term), position);
+            return Ok(());
         }
         let known = self.receiver.as_ref();
         if !known.is_some_and(|known| known.continues_with(from, position, total)) {
             if known.is_some_and(SnapshotReceiver::is_being_written) {
-                return;
+                return Ok(());
             }
             self.receiver = Some(SnapshotReceiver::new((from, message.term), position, total));
         }
-        let Some(receiver) = &mut self.receiver else { return };
+        let Some(receiver) = &mut self.receiver else { return Ok(()) };
         receiver.leader = (from, message.term);
         let added = receiver.add_part(message.at, bytes);
         let at = receiver.n_received().unwrap_or(total);
         let payload = match added {
-            Ok(contents) => {
-                out.extend(contents.map(|checkpoint| Output::WriteSnapshot { checkpoint }));
+            Ok(complete) => {
+                if let Some(contents) = receiver.contents() {
+                    consensus.check_history_of(message.from, &contents.consensus)?;
+                }
+                out.extend(complete.map(|checkpoint| Output::WriteSnapshot { checkpoint }));
                 SnapshotPayload::Received
             }
             Err(reason) => {
@@ -185,6 +188,7 @@ impl SnapshotTransfers {
         let reply = SnapshotMessage { from: me, to: message.from, term, position, at, payload };
         out.push(Output::Send { to: message.from, bytes: snapshot_wire::encode(&reply) });
         self.restore(consensus);
+        Ok(())
     }
 
     /// The received snapshot is durable.
@@ -211,7 +215,7 @@ impl SnapshotTransfers {
         if receiver.leader.1 < consensus.term().get() {
             return;
         }
-        if !consensus.restore(receiver.leader, receiver.position, contents, digest) {
+        if !consensus.restore(receiver.leader, receiver.position, &contents.consensus, digest) {
             self.receiver = None;
         }
     }

@@ -61,7 +61,7 @@ pub(crate) enum SnapshotPayload {
 
 /// Whether this is a snapshot message, valid or not.
 pub(crate) fn is_snapshot_message(bytes: &[u8]) -> bool {
-    bytes.get(1).is_some_and(|&kind| PART <= kind)
+    bytes.get(1).is_some_and(|kind| (PART..=REFUSED).contains(kind))
 }
 
 pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {

@@ -18,11 +18,13 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
-use tidings_log::{Log, WriteJob};
+use tidings_log::{Checkpoint, Log, WriteJob};
 use tidings_types::id::NodeId;
+use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Term};
 
-use crate::wire;
+use crate::history::History;
+use crate::{membership, wire};
 
 /// Size of an entry without its data.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
@@ -30,12 +32,32 @@ const ENTRY_OVERHEAD_BYTES: u64 = 32;
 /// Requests that wait for one read of the disk.
 const REQUESTS_MAX: usize = 32;
 
+/// The part of a checkpoint that belongs to the consensus.
+#[derive(Debug, Default)]
+pub(crate) struct ConsensusState {
+    pub(crate) conf: ConfState,
+    pub(crate) removed: BTreeSet<u64>,
+    pub(crate) history: History,
+}
+
+impl ConsensusState {
+    /// Decodes the result of [`RaftStorage::encode_consensus`].
+    pub(crate) fn decode(checkpoint: &Checkpoint) -> Result<Self, Malformed> {
+        let mut reader = ByteReader::new("checkpoint", checkpoint.consensus.clone().into());
+        let (conf, removed) = membership::decode(&mut reader)?;
+        let history = History::decode(checkpoint.index, &mut reader)?;
+        reader.end()?;
+        Ok(Self { conf, removed, history })
+    }
+}
+
 /// The storage of one replica.
 pub(crate) struct RaftStorage {
     pub(crate) log: Log,
     pub(crate) conf: ConfState,
     /// Nodes that were members. Their ids are never used again.
     pub(crate) removed: BTreeSet<u64>,
+    pub(crate) history: History,
     /// State that raft-rs needs after a restart. A new commit index alone is not worth a write: it
     /// is written with the next job.
     pub(crate) hard_state: HardState,
@@ -49,13 +71,17 @@ pub(crate) struct RaftStorage {
 }
 
 impl RaftStorage {
-    pub(crate) fn new(
-        log: Log,
-        (conf, removed): (ConfState, BTreeSet<u64>),
-        hard_state: HardState,
-    ) -> Self {
-        let (requests, fetched) = (RefCell::default(), VecDeque::new());
-        Self { log, conf, removed, hard_state, requests, fetched, sending: Cell::default() }
+    pub(crate) fn new(log: Log, state: ConsensusState, hard_state: HardState) -> Self {
+        let ConsensusState { conf, removed, history } = state;
+        let (requests, fetched, sending) = Default::default();
+        Self { log, conf, removed, history, hard_state, requests, fetched, sending }
+    }
+
+    /// Encodes membership and history, for a checkpoint at the entry that is being applied.
+    pub(crate) fn encode_consensus(&self, index: LogIndex) -> Vec<u8> {
+        let mut bytes = membership::encode(&self.conf, &self.removed);
+        self.history.encode(index.get(), &mut bytes);
+        bytes
     }
 
     /// Replaces everything by an installed snapshot.
@@ -123,7 +149,7 @@ impl RaftStorage {
 }
 
 /// Converts an entry for raft-rs.
-fn of_log(entry: tidings_log::Entry) -> Entry {
+pub(crate) fn of_log(entry: tidings_log::Entry) -> Entry {
     let kind = wire::entry_type(entry.kind).expect("only known kinds are appended");
     let mut of_raft = wire::entry(kind, entry.term.get(), entry.data);
     of_raft.index = entry.index.get();

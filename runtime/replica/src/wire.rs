@@ -4,7 +4,8 @@
 //!    0 version u8   1 kind u8   2 flags u8   3 0 u8   4 from u32   8 to u32   12 shard u32
 //!   16 term u64    24 log term u64   32 index u64    40 commit u64   48 commit term u64
 //!   56 hint u64    64 n_entries u32  68 0 u32
-//!   72 entries, each:
+//!   72 committed u64   80 its timeline u64   88 timeline of the index u64
+//!   96 entries, each:
 //!        kind u8 · 0 u8 · 0 u16 · len u32 · term u64 · body
 //! ```
 //!
@@ -23,7 +24,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use tidings_types::id::NodeId;
-use tidings_types::layout::entry::EntryData;
+use tidings_types::layout::entry::{Checksum, EntryData};
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::limits::FRAME_BYTES_MAX;
 
@@ -31,7 +32,7 @@ use crate::membership::MembershipChange;
 
 pub(crate) const VERSION: u8 = 1;
 pub(crate) const SHARD: u32 = 0;
-const HEADER_BYTES: usize = 72;
+const HEADER_BYTES: usize = 96;
 const ENTRY_HEADER_BYTES: usize = 16;
 const FLAG_REJECT: u8 = 1;
 const FLAG_TRANSFER: u8 = 2;
@@ -41,10 +42,12 @@ pub(crate) const FLAG_VOTER: u8 = 4;
 const FLAG_FULL: u8 = 8;
 /// A follower that replies to a heartbeat has found damage in its data.
 const FLAG_DAMAGED: u8 = 16;
+/// See [`Lineage::is_forked`].
+const FLAG_FORKED: u8 = 32;
 /// Maximum of terms and indexes. Below it, counting up never overflows.
 pub(crate) const COUNT_MAX: u64 = 1 << 62;
 
-/// Message kinds by number. 10 and above are reserved for snapshots and reads.
+/// Message kinds by number. 10 and above are those of snapshots and recovery.
 const KINDS: [(u8, MessageType); 9] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),
@@ -57,8 +60,21 @@ const KINDS: [(u8, MessageType); 9] = [
     (9, MessageType::MsgTimeoutNow),
 ];
 
+/// What a message says about the history of its sender's log; see [`history`](crate::history). A
+/// timeline is `None` if the sender does not know it, which is 0 on the wire.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Lineage {
+    /// The last entry that the sender has committed.
+    pub(crate) committed: u64,
+    pub(crate) committed_timeline: Option<Checksum>,
+    /// The timeline of the entry at the message's index.
+    pub(crate) index_timeline: Option<Checksum>,
+    /// From a leader: its log lacks the entry that the receiver has committed at the message's index.
+    pub(crate) is_forked: bool,
+}
+
 /// Encodes a message. `None` for a kind that is never sent.
-pub(crate) fn encode(message: &Message) -> Option<Bytes> {
+pub(crate) fn encode(message: &Message, lineage: &Lineage) -> Option<Bytes> {
     let (kind, _) = KINDS.into_iter().find(|&(_, kind)| kind == message.get_msg_type())?;
     let entries_bytes = |entry: &Entry| ENTRY_HEADER_BYTES + body(entry).len();
     let n_bytes = HEADER_BYTES + message.entries.iter().map(entries_bytes).sum::<usize>();
@@ -70,8 +86,9 @@ pub(crate) fn encode(message: &Message) -> Option<Bytes> {
     let voter =
         if is_from_leader(message.get_msg_type()) && message.priority > 0 { FLAG_VOTER } else { 0 };
     let disk = disk_health(message).flags();
+    let forked = if lineage.is_forked { FLAG_FORKED } else { 0 };
     let hint = stamp(message).map_or(message.reject_hint, micros);
-    bytes.put_slice(&[VERSION, kind, reject | transfer | voter | disk, 0]);
+    bytes.put_slice(&[VERSION, kind, reject | transfer | voter | disk | forked, 0]);
     bytes.put_u32_le(node_number(message.from));
     bytes.put_u32_le(node_number(message.to));
     bytes.put_u32_le(SHARD);
@@ -83,6 +100,10 @@ pub(crate) fn encode(message: &Message) -> Option<Bytes> {
     bytes.put_u64_le(hint);
     bytes.put_u32_le(u32::try_from(message.entries.len()).expect("a message is below 2 MiB"));
     bytes.put_u32_le(0);
+    bytes.put_u64_le(lineage.committed);
+    for timeline in [lineage.committed_timeline, lineage.index_timeline] {
+        bytes.put_u64_le(timeline.unwrap_or_default().get());
+    }
     for entry in &message.entries {
         let body = body(entry);
         bytes.put_u8(kind_number(entry.get_entry_type()));
@@ -96,7 +117,7 @@ pub(crate) fn encode(message: &Message) -> Option<Bytes> {
 }
 
 /// Decodes a message. Its entries share the memory of the message.
-pub(crate) fn decode(bytes: Bytes) -> Result<Message, Malformed> {
+pub(crate) fn decode(bytes: Bytes) -> Result<(Message, Lineage), Malformed> {
     let is_too_long = bytes.len() > FRAME_BYTES_MAX;
     let mut reader = ByteReader::new("raft message", bytes);
     if is_too_long {
@@ -146,9 +167,15 @@ pub(crate) fn decode(bytes: Bytes) -> Result<Message, Malformed> {
     }
     let n_entries = reader.u32()?;
     reader.u32()?;
+    let lineage = Lineage {
+        committed: take_count(&mut reader)?,
+        committed_timeline: take_timeline(&mut reader)?,
+        index_timeline: take_timeline(&mut reader)?,
+        is_forked: flags & FLAG_FORKED != 0,
+    };
     take_entries(&mut reader, &mut message, n_entries)?;
     reader.end()?;
-    Ok(message)
+    Ok((message, lineage))
 }
 
 const fn is_stamped(kind: MessageType) -> bool {
@@ -159,7 +186,7 @@ const fn is_stamped(kind: MessageType) -> bool {
 }
 
 /// Whether only a leader sends messages of this kind.
-const fn is_from_leader(kind: MessageType) -> bool {
+pub(crate) const fn is_from_leader(kind: MessageType) -> bool {
     matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgTimeoutNow)
 }
 
@@ -252,14 +279,18 @@ fn take_entry(reader: &mut ByteReader) -> Result<Entry, Malformed> {
     Ok(entry(kind, term, body))
 }
 
-fn take_node(reader: &mut ByteReader) -> Result<u64, Malformed> {
+fn take_timeline(reader: &mut ByteReader) -> Result<Option<Checksum>, Malformed> {
+    Ok(Some(Checksum::new(reader.u64()?)).filter(|id| *id != Checksum::default()))
+}
+
+pub(crate) fn take_node(reader: &mut ByteReader) -> Result<u64, Malformed> {
     match reader.u32()? {
         0 => Err(reader.malformed("there is no node 0")),
         node => Ok(u64::from(node)),
     }
 }
 
-fn take_count(reader: &mut ByteReader) -> Result<u64, Malformed> {
+pub(crate) fn take_count(reader: &mut ByteReader) -> Result<u64, Malformed> {
     let count = reader.u64()?;
     if count <= COUNT_MAX { Ok(count) } else { Err(reader.malformed("number out of range")) }
 }
@@ -320,6 +351,21 @@ mod tests {
     use super::*;
     use crate::membership::MembershipStep;
 
+    const LINEAGE: Lineage = Lineage {
+        committed: 8,
+        committed_timeline: Some(Checksum::new(11)),
+        index_timeline: None,
+        is_forked: false,
+    };
+
+    fn encode(message: &Message) -> Option<Bytes> {
+        super::encode(message, &LINEAGE)
+    }
+
+    fn decode(bytes: Bytes) -> Result<Message, Malformed> {
+        super::decode(bytes).map(|(message, _)| message)
+    }
+
     fn data() -> Bytes {
         let mut builder = EntryBuilder::with_capacity(0);
         builder.push(SectionKind::Acks, b"abc");
@@ -348,16 +394,16 @@ mod tests {
     fn message_has_its_golden_bytes() {
         let bytes = encode(&append()).unwrap();
         let mut golden = b"\x01\x01\0\0\x01\0\0\0\x02\0\0\0\0\0\0\0".to_vec();
-        for count in [7_u64, 5, 9, 8, 0, 0, 3] {
+        for count in [7_u64, 5, 9, 8, 0, 0, 3, 8, 11, 0] {
             golden.extend(count.to_le_bytes());
         }
-        golden.extend(b"\0\0\0\0\x23\0\0\0\x06\0\0\0\0\0\0\0");
+        golden.extend(b"\0\0\0\0\x2b\0\0\0\x06\0\0\0\0\0\0\0");
         golden.extend(data());
         golden.extend(b"\x02\0\0\0\x0c\0\0\0\x07\0\0\0\0\0\0\0");
-        golden.extend(b"\x01\x01\0\0\x02\0\0\0\x04\0\0\0");
+        golden.extend(b"\x02\x01\0\0\x02\0\0\0\x04\0\0\0");
         golden.extend(b"\0\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0");
         assert_eq!(bytes, golden);
-        assert_eq!(decode(bytes).unwrap(), append());
+        assert_eq!(super::decode(bytes).unwrap(), (append(), LINEAGE));
     }
 
     /// A heartbeat must carry its send time, and whether its receiver is a voter.
@@ -370,7 +416,7 @@ mod tests {
         put_stamp(&mut message, Duration::from_micros(0x0102));
         put_voter(&mut message, true);
         let mut golden = b"\x01\x07\x04\0\x01\0\0\0\x02\0\0\0\0\0\0\0".to_vec();
-        for count in [7_u64, 0, 9, 8, 0, 0x0102, 0] {
+        for count in [7_u64, 0, 9, 8, 0, 0x0102, 0, 8, 11, 0] {
             golden.extend(count.to_le_bytes());
         }
         assert_eq!(encode(&message).unwrap(), golden);

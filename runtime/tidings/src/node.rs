@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tidings_config::config::{
     BridgeConfig, BrokerConfig, Config, LogConfig, RetentionConfig, TimeoutProfile,
 };
+use tidings_config::error::ConfigError;
 use tidings_node::broker_topics::BrokerTopics;
 use tidings_node::handle::NodeHandle;
 use tidings_node::node::{ClusterOptions, NodeOptions, Retention, RunningNode, start};
@@ -211,8 +212,12 @@ impl Node {
     /// The process ends at the latest 2 s after `node.drain_timeout`, even if a handler blocks all
     /// threads. A second signal ends it at once.
     ///
+    /// A node that contradicts its cluster ends the process with exit code 78, which tells a service
+    /// manager not to restart it: it has halted or was removed, or it is a member of a cluster and has
+    /// no `[cluster]` settings.
+    ///
     /// # Errors
-    /// If the node cannot start.
+    /// If the node cannot start for another reason.
     pub async fn run(self) -> Result<()> {
         // Listens first, so that a signal during the start is not lost.
         let drain_timeout = self.config.node.drain_timeout;
@@ -222,7 +227,13 @@ impl Node {
             logging::start(level, *format).map_err(Error::LogLevel)?;
         }
         let data = self.data_dir();
-        let running = self.start().await?;
+        let running = self.start().await.inspect_err(|error| {
+            if matches!(error, Error::Start(error) if error.contradicts_cluster()) {
+                // The exit code says the same, if nothing can be written.
+                let _ = writeln!(io::stderr(), "Error: {error}");
+                std::process::exit(ConfigError::EXIT.into());
+            }
+        })?;
         #[cfg(feature = "http")]
         let started = {
             let routes = running.routes_addr();

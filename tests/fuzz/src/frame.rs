@@ -22,14 +22,14 @@ const FILE: &str = "log/0000000000000000.seg";
 pub fn run(bytes: &[u8]) {
     header(bytes);
     let disk = with_frames(bytes);
-    let Some(opened) = open_log(&disk, 1) else { return };
+    let Some(opened) = open_log(&disk, 1, &[1]) else { return };
     let hard_state = opened.hard_state;
     let entries: Vec<_> = opened.replay.collect();
     let mut writer = opened.writer;
     if writer.close().is_err() {
         return;
     }
-    let again = open_log(&disk, 1).expect("what opened once opens again");
+    let again = open_log(&disk, 1, &[1]).expect("what opened once opens again");
     assert_eq!(again.hard_state, hard_state);
     let again: Vec<_> = again.replay.collect();
     assert_eq!(again.len(), entries.len());
@@ -57,7 +57,11 @@ fn with_frames(bytes: &[u8]) -> MemoryDisk {
     static EMPTY: OnceLock<MemoryDisk> = OnceLock::new();
     let empty = EMPTY.get_or_init(|| {
         let disk = MemoryDisk::new();
-        open_log(&disk, 1).expect("a fresh directory opens").writer.close().expect("no faults");
+        open_log(&disk, 1, &[1])
+            .expect("a fresh directory opens")
+            .writer
+            .close()
+            .expect("no faults");
         disk
     });
     let disk = empty.durable_copy();

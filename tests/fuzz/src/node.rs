@@ -32,19 +32,21 @@ pub struct Node {
 }
 
 /// Opens the log in a directory as node 1 of a cluster.
-pub fn open_log(disk: &MemoryDisk, node: u32) -> Option<tidings_log::OpenedLog> {
+pub fn open_log(disk: &MemoryDisk, node: u32, voters: &[u32]) -> Option<tidings_log::OpenedLog> {
     let identity = tidings_log::Identity {
         cluster: ClusterId::new([7; 16]),
         node: NodeId::new(node),
         incarnation: Incarnation::new(0),
     };
-    tidings_log::open(Arc::new(disk.clone()), LogOptions::small(SEGMENT), identity).ok()
+    let first_voters = voters.iter().copied().map(NodeId::new).collect();
+    let options = LogOptions { first_voters, ..LogOptions::small(SEGMENT) };
+    tidings_log::open(Arc::new(disk.clone()), options, identity).ok()
 }
 
 impl Node {
     /// Starts with a directory; `None` if its content was refused.
     pub fn open(disk: &MemoryDisk, node: u32, voters: &[u32]) -> Option<Self> {
-        let opened = open_log(disk, node)?;
+        let opened = open_log(disk, node, voters)?;
         let recovered = RecoveredLog {
             log: opened.log,
             checkpoint: opened.checkpoint,
@@ -52,9 +54,7 @@ impl Node {
             purged: opened.purged,
             replay: opened.replay,
         };
-        let voters = voters.iter().copied().map(NodeId::new).collect();
-        let options =
-            tidings_replica::ReplicaOptions::new(NodeId::new(node), voters, u64::from(node));
+        let options = tidings_replica::ReplicaOptions::new(NodeId::new(node), u64::from(node));
         let now = StepTime { mono: Duration::ZERO, wall_ms: 1_000 };
         let mut out = Vec::new();
         let replica = Replica::open(options, recovered, now, &mut out).ok()?;
@@ -121,9 +121,9 @@ impl Node {
                     let entries = self.replica.reader().read_entries(first, max_bytes);
                     Input::EntriesRead(entries.unwrap_or_default())
                 }
-                Output::WriteCheckpoint { index, term, membership, state, local, keep } => {
+                Output::WriteCheckpoint { index, term, consensus, state, local, keep } => {
                     let state = state.encode();
-                    let whole = Checkpoint { index, term, membership, state, local };
+                    let whole = Checkpoint { index, term, consensus, state, local };
                     let written = checkpoint::write_keeping(&self.disk, &whole, &keep);
                     written.expect("a disk without faults");
                     Input::CheckpointWritten { index }

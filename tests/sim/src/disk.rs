@@ -37,7 +37,6 @@ impl SimDisk {
     }
 
     /// Copies the durable content to another disk.
-    #[cfg(test)]
     pub(crate) fn copy(&self) -> Self {
         Self { memory: self.memory.durable_copy(), synced: Arc::default() }
     }

@@ -73,12 +73,15 @@ pub(crate) enum Fault {
     Shrink(FaultTarget),
     /// The next write fails.
     WriteFails(FaultTarget, u64),
+    /// Power failure, after which a bit in the log is flipped. The node restarts after this time.
+    Flip(FaultTarget, u64),
     /// Copies the disk, like a backup.
-    #[cfg(test)]
     Copy(FaultTarget),
     /// Power failure, after which the disk is replaced by its last copy or by an empty one.
-    #[cfg(test)]
     RollBack(FaultTarget, u64),
+    /// Power failure of all nodes, after which these disks are replaced by their last copies. Each
+    /// node restarts within this time.
+    Restore(FaultTarget, u64),
 }
 
 impl Fault {
@@ -115,6 +118,13 @@ pub(crate) fn schedule(rng: &mut SimRng, n_stores: usize, load_us: u64) -> Vec<(
             faults.push((at + 5 * SECOND, Fault::Shrink(FaultTarget::Follower)));
         }
     }
+    // A damaged last batch loses an event only if one node lacks it and its other copy is away.
+    if n_stores == 3 && rng.percent(8) {
+        let at = rng.between(3 * SECOND, load_us - 5 * SECOND);
+        faults.push((at - SECOND, Fault::Cut(Cut::Alone(FaultTarget::Follower), SECOND)));
+        faults.push((at, Fault::Cut(Cut::Alone(FaultTarget::Leader), 3 * SECOND)));
+        faults.push((at, Fault::Flip(FaultTarget::Follower, 50 * MS)));
+    }
     if n_stores == 1 && rng.percent(20) {
         faults.push((rng.between(SECOND, load_us / 2), Fault::Grow));
     }
@@ -122,7 +132,42 @@ pub(crate) fn schedule(rng: &mut SimRng, n_stores: usize, load_us: u64) -> Vec<(
     faults
 }
 
-const N_KINDS: u64 = 15;
+/// One disk is restored from a copy. The other nodes must be reachable when it starts, because one of
+/// them may be the only one with an event. So there are no other faults.
+pub(crate) fn one_rollback(rng: &mut SimRng, load_us: u64) -> Vec<(u64, Fault)> {
+    let target =
+        rng.pick(&[FaultTarget::Leader, FaultTarget::Follower]).unwrap_or(FaultTarget::Any);
+    let copied = rng.between(3 * SECOND, load_us / 2);
+    let rollback = match rng.percent(50) {
+        true => Fault::RollBack(target, rng.between(30 * MS, 2 * SECOND)),
+        false => Fault::Restore(target, 50 * MS),
+    };
+    vec![(copied, Fault::Copy(FaultTarget::All)), (rng.between(copied, load_us - SECOND), rollback)]
+}
+
+/// Adds the restore of most or all disks, from copies of different times. Faults that lose further
+/// disks or change the membership are left out.
+pub(crate) fn with_majority_rollback(
+    mut faults: Vec<(u64, Fault)>,
+    rng: &mut SimRng,
+    load_us: u64,
+) -> Vec<(u64, Fault)> {
+    faults.retain(|(_, fault)| {
+        !matches!(fault, Fault::Flip(..) | Fault::Replace(_) | Fault::Grow | Fault::Shrink(_))
+    });
+    let copied = rng.between(3 * SECOND, load_us / 2);
+    let restored = rng.between(copied, load_us - SECOND);
+    let target = if rng.percent(70) { FaultTarget::Majority } else { FaultTarget::All };
+    faults.extend([
+        (copied, Fault::Copy(FaultTarget::All)),
+        (rng.between(copied, restored), Fault::Copy(FaultTarget::Any)),
+        (restored, Fault::Restore(target, rng.between(50 * MS, 8 * SECOND))),
+    ]);
+    faults.sort_by_key(|(at, _)| *at);
+    faults
+}
+
+const N_KINDS: u64 = 16;
 
 fn fault(kind: u64, rng: &mut SimRng, n_stores: usize) -> Option<Fault> {
     let target = rng.pick(&[
@@ -164,6 +209,7 @@ fn fault(kind: u64, rng: &mut SimRng, n_stores: usize) -> Option<Fault> {
         13 if rng.percent(50) => Fault::SyncFails(target, down),
         13 => Fault::WriteFails(target, down),
         14 => Fault::Restart(target, down),
+        15 if n_stores > 1 => Fault::Flip(target, down),
         _ => return None,
     })
 }

@@ -206,6 +206,36 @@ fn f31_rolled_back_replica_stops() {
     }
 }
 
+/// A bit in the log of a follower is flipped, while the other follower lags and the leader is cut off.
+#[test]
+fn f26_flipped_bit_loses_nothing() {
+    let round = |at: u64| {
+        [
+            (at - 300 * MS, Fault::Cut(Cut::Alone(FaultTarget::Follower), 300 * MS)),
+            (at, Fault::Cut(Cut::Alone(FaultTarget::Leader), 1_500 * MS)),
+            (at, Fault::Flip(FaultTarget::Follower, 50 * MS)),
+        ]
+    };
+    let stats = run_faults(3, unchanged, &[round(2 * SECOND), round(7 * SECOND)].concat());
+    assert!(stats.flips >= 6 && stats.tail_cuts >= 2, "{stats:?}");
+}
+
+/// Two of three disks are restored. Events may be lost, but then the third node must halt.
+#[test]
+fn f31_rollback_of_a_majority_is_detected() {
+    let restore = Fault::Restore(FaultTarget::Majority, 6 * SECOND);
+    let faults = vec![(2 * SECOND, Fault::Copy(FaultTarget::All)), (3 * SECOND, restore)];
+    let mut stats = Stats::default();
+    for seed in 0..16 {
+        let plan = Plan::of(3, seed, faults.clone());
+        let report =
+            run(Plan { groups: Vec::new(), serving: Vec::new(), later_percent: 0, ..plan });
+        assert_eq!(report.violation, None, "seed {seed}");
+        stats += report.stats;
+    }
+    assert!(stats.rollbacks == 32 && stats.damages > 0, "{stats:?}");
+}
+
 /// Wall clocks jump by an hour in both directions. No retry may be early, late or repeated.
 #[test]
 fn f34_wall_clocks_jump() {

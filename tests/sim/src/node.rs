@@ -10,7 +10,7 @@ use tidings_process::{Input, Process, Task};
 use tidings_replica::Replica;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Suspect;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::sync::{BatchCell, ByteGate};
 
 use crate::disk::SimDisk;
@@ -28,10 +28,13 @@ pub(crate) struct Node {
     /// `None` if the node has no replica.
     pub(crate) disk: Option<SimDisk>,
     /// An older copy of the disk, like a backup.
-    #[cfg(test)]
     pub(crate) copy: Option<SimDisk>,
-    /// Whether the disk was replaced by an older copy. The replica must then report damage.
+    /// Whether the disk was replaced by an older copy. The replica may then report damage.
     pub(crate) is_rolled_back: bool,
+    /// Whether a bit of the disk was flipped, and the replica has not made up for it yet.
+    pub(crate) is_flipped: bool,
+    /// Entry and hash of the batches that the replica knows to be committed, by their first event.
+    pub(crate) batches: BTreeMap<(TopicId, Offset), (LogIndex, u64)>,
     pub(crate) running: Option<Running>,
     /// Number of the current or next start. Events for an earlier one are ignored.
     pub(crate) start: u32,
@@ -57,9 +60,10 @@ impl Node {
             id,
             voters,
             disk: has_store.then(SimDisk::new),
-            #[cfg(test)]
             copy: None,
             is_rolled_back: false,
+            is_flipped: false,
+            batches: BTreeMap::new(),
             running: None,
             start: 0,
             paused_until: 0,
@@ -154,4 +158,11 @@ pub(crate) struct Store {
     pub(crate) leads: bool,
     /// Events that this start has reported as settled: group, topic, offset.
     pub(crate) settled: BTreeSet<(u32, u32, u64)>,
+}
+
+impl Store {
+    /// Whether no write is pending.
+    pub(crate) fn is_written(&self) -> bool {
+        self.writing.is_empty() && self.queued.is_empty()
+    }
 }

@@ -94,6 +94,24 @@ impl Plan {
     /// Creates the plan of a seed.
     pub fn random(n_stores: usize, seed: u64) -> Self {
         let rng = &mut SimRng::new(seed ^ (n_stores as u64).rotate_left(40) ^ 0x7469_6469_6E67);
+        let plan = Self::without_rollback(n_stores, seed, rng);
+        match rng.below(100) {
+            0..4 if n_stores > 1 => {
+                // The incarnations of a restored node repeat, so its workers could handle events
+                // again before it finds that out. Only a node without a replica runs workers.
+                let serving = plan.groups.iter().map(|_| vec![n_stores]).collect();
+                let faults = fault::one_rollback(rng, plan.load_us);
+                Self { n_services: 1, serving, faults, ..plan }
+            }
+            4..10 if n_stores > 1 => {
+                let faults = fault::with_majority_rollback(plan.faults, rng, plan.load_us);
+                Self { groups: Vec::new(), serving: Vec::new(), later_percent: 0, faults, ..plan }
+            }
+            _ => plan,
+        }
+    }
+
+    fn without_rollback(n_stores: usize, seed: u64, rng: &mut SimRng) -> Self {
         let load_us = 20 * SECOND;
         let is_noisy = rng.percent(60) && n_stores > 1;
         let noise = Noise {

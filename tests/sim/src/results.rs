@@ -22,6 +22,8 @@ pub fn line(commit: &str, nodes: usize, seeds: &Range<u64>, summary: &Summary) -
         + stats.pauses
         + stats.cuts
         + stats.disk_errors
+        + stats.flips
+        + stats.rollbacks
         + stats.other_faults;
     let failure = summary.failure.as_ref();
     let failure =

@@ -59,7 +59,8 @@ pub fn run(plan: Plan) -> RunReport {
         RunFailure { what: "panic".to_owned(), witness: text.unwrap_or_default() }
     });
     let broken = end.broken.map(|witness| RunFailure { what: "simulator".to_owned(), witness });
-    let violation = panicked.or(broken).or_else(|| check_history(&history));
+    let violation = panicked.or(broken);
+    let violation = violation.or_else(|| if end.may_fork { None } else { check_history(&history) });
     let hash = end.trace.hash();
     RunReport { stats, history, hash, trace: end.trace.into_text(), violation }
 }

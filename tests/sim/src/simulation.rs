@@ -6,6 +6,8 @@ mod connect;
 
 mod crash;
 
+mod disk_damage;
+
 mod drive;
 
 mod finish;
@@ -90,6 +92,8 @@ pub(crate) struct Simulation {
     /// The newest entry that a replica has included in a checkpoint.
     checkpoint: Option<LogIndex>,
     next_checkpoint_us: u64,
+    /// Whether several disks were rolled back, so that nodes may have different histories.
+    pub(crate) may_fork: bool,
     /// Whether all faults have ended.
     pub(crate) is_calm: bool,
     /// Whether the run is finished.
@@ -108,6 +112,7 @@ pub(crate) struct SimulationEnd {
     pub(crate) record: Record,
     pub(crate) trace: Trace,
     pub(crate) broken: Option<String>,
+    pub(crate) may_fork: bool,
 }
 
 impl Simulation {
@@ -147,6 +152,7 @@ impl Simulation {
             has_jumped: false,
             checkpoint: None,
             next_checkpoint_us: plan.checkpoint_every_us,
+            may_fork: false,
             is_calm: false,
             is_done: false,
             has_final_calls: false,
@@ -195,8 +201,8 @@ impl Simulation {
 
     /// Returns the result.
     pub(crate) fn simulation_end(self) -> SimulationEnd {
-        let Self { stats, record, trace, broken, .. } = self;
-        SimulationEnd { stats, record, trace, broken }
+        let Self { stats, record, trace, broken, may_fork, .. } = self;
+        SimulationEnd { stats, record, trace, broken, may_fork }
     }
 
     fn handle_event(&mut self, event: SimEvent) {
@@ -330,8 +336,9 @@ impl Simulation {
         self.broken.get_or_insert(what);
     }
 
+    /// Reports a failed check of the promises of Raft, unless they no longer hold.
     pub(crate) fn require(&mut self, result: Result<(), String>) {
-        if let Err(what) = result {
+        if let (Err(what), false) = (result, self.may_fork) {
             self.fail(what);
         }
     }

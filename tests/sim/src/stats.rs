@@ -58,6 +58,12 @@ counts! {
     cuts,
     /// Injected disk errors.
     disk_errors,
+    /// Flipped bits.
+    flips,
+    /// Disks that were replaced by an old copy.
+    rollbacks,
+    /// Starts that cut off the end of a log.
+    tail_cuts,
     /// Other faults.
     other_faults,
     /// Terms with a leader.

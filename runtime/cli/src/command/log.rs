@@ -32,6 +32,15 @@ struct Checked {
     last_index: u64,
     end: u64,
     checkpoint: Option<u64>,
+    tail_cut: Option<Cut>,
+}
+
+/// The last time that a start cut off the end of the log.
+#[derive(Serialize)]
+struct Cut {
+    start: u64,
+    after_index: u64,
+    is_pending: bool,
 }
 
 #[derive(Serialize)]
@@ -85,6 +94,11 @@ fn checked(data_dir: String, report: &LogReport) -> Checked {
         last_index: report.last_index.get(),
         end: report.end.get(),
         checkpoint: report.checkpoint.map(|index| index.get()),
+        tail_cut: report.tail_cut.map(|cut| Cut {
+            start: cut.incarnation.get(),
+            after_index: cut.last.get(),
+            is_pending: cut.is_pending,
+        }),
     }
 }
 
@@ -102,9 +116,13 @@ fn show(checked: &Checked) -> String {
     });
     let segments = table(&["SEGMENT", "FIRST-POSITION", "FRAMES", "DAMAGED-AT"], rows);
     let checkpoint = checkpoint.map_or("none".to_owned(), |index| format!("at index {index}"));
+    let cut = checked.tail_cut.as_ref().map_or_else(String::new, |cut| {
+        let pending = if cut.is_pending { "; the node has not caught up since" } else { "" };
+        format!("\n  start {} cut off the log after index {}{pending}", cut.start, cut.after_index)
+    });
     format!(
         "{segments}\n\n{data_dir}: {detail}\n  {}, last index {last_index}, end at position \
-         {end}, checkpoint {checkpoint}",
+         {end}, checkpoint {checkpoint}{cut}",
         count_noun(*frames, "frame")
     )
 }

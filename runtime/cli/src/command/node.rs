@@ -49,6 +49,13 @@ pub(crate) enum Command {
         #[arg(long, value_name = "NODE")]
         with: NodeId,
     },
+    /// Stop waiting for lost nodes, if `tidings status` says that a node waits for them before it
+    /// votes. Acknowledged events that only they have are lost
+    ContinueWithout {
+        /// Name of a node that will not come back, such as n1
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<NodeId>,
+    },
     /// Let a node finish its events and hand over its work, before it is stopped
     Drain {
         /// The node, for example n2
@@ -64,7 +71,7 @@ pub(crate) enum Command {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Removed {
+struct Affected {
     nodes: Vec<String>,
 }
 
@@ -80,6 +87,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Add { cluster } => add(context, &cluster).await,
         Command::Remove { nodes } => remove(context, &nodes, None).await,
         Command::Replace { node, with } => remove(context, &[node], Some(with)).await,
+        Command::ContinueWithout { nodes } => continue_without(context, &nodes).await,
         Command::Drain { node } => {
             let server = context.client()?;
             if find(&server, node).await?.state != "up" {
@@ -111,6 +119,22 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             Err(CliError::Node { exit: 3, code: "T0620", what: text, help })
         }
     }
+}
+
+async fn continue_without(context: &Context, nodes: &[NodeId]) -> Result<(), CliError> {
+    let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+    let body = json!({ "nodes": names }).to_string();
+    let waiting: Affected =
+        context.client()?.post("/v1/nodes/continue-without", JSON, body).await?;
+    let lost = names.join(" and ");
+    context
+        .output
+        .one(&waiting, |it| format!("{} stopped waiting for {lost}", it.nodes.join(" and ")))?;
+    context.output.hint(
+        "a node that comes back with events that the cluster has lost halts; keep its data directory",
+    );
+    context.output.next(&["tidings status -w", "tidings node replace NODE --with NEW"]);
+    Ok(())
 }
 
 /// Prepares the directory of a new node. It joins when it starts.
@@ -173,14 +197,14 @@ async fn request_removal(
     server: &NodeClient,
     (nodes, successor): (&[NodeId], Option<NodeId>),
     dry_run: bool,
-) -> Result<Removed, CliError> {
+) -> Result<Affected, CliError> {
     let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
     let successor = successor.map(|node| node.to_string());
     let body = json!({ "nodes": names, "successor": successor, "dry_run": dry_run }).to_string();
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut has_told = false;
     loop {
-        match server.post::<Removed>("/v1/nodes/remove", JSON, body.clone()).await {
+        match server.post::<Affected>("/v1/nodes/remove", JSON, body.clone()).await {
             Err(CliError::Refused(problem))
                 if problem.retry == "same" && Instant::now() < deadline =>
             {
@@ -193,7 +217,7 @@ async fn request_removal(
             }
             // A node that is removed ends, also if it was the one that was asked.
             Err(CliError::Lost { .. }) if !dry_run && are_gone(server, &names).await => {
-                return Ok(Removed { nodes: names });
+                return Ok(Affected { nodes: names });
             }
             result => return result,
         }

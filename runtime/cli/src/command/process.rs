@@ -95,6 +95,11 @@ pub(crate) fn not_started(error: Error) -> CliError {
             "T0108",
             "run `tidings log check DIR`, or choose another directory with --data",
         ),
+        Error::Start(StartError::NoClusterSettings { .. }) => (
+            ConfigError::EXIT,
+            "T0115",
+            "start it with the settings of its cluster: `tidings serve --config FILE`",
+        ),
         Error::Start(StartError::StoredHere { .. }) => {
             (ConfigError::EXIT, "T0114", "choose a new directory with --data")
         }

@@ -61,6 +61,19 @@ pub(crate) async fn remove(State(api): State<Api>, request: Request) -> ApiResul
     ok(&Done { nodes: names, done })
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LostNodes {
+    nodes: Vec<NodeName>,
+}
+
+/// Lets nodes that have cut off the end of their log vote without these nodes.
+pub(crate) async fn continue_without(State(api): State<Api>, request: Request) -> ApiResult {
+    let LostNodes { nodes } = api.read_json(request).await?;
+    let waiting = api.handle().continue_without(nodes.iter().map(|name| name.0).collect()).await?;
+    ok(&Done { nodes: waiting.iter().map(ToString::to_string).collect(), done: "continued" })
+}
+
 #[derive(Serialize)]
 struct Done {
     nodes: Vec<String>,

@@ -53,6 +53,8 @@ pub struct NodeInfo {
     pub bytes_in_flight: u64,
     /// Why there is no link to it, or why the last one ended.
     pub link_error: Option<String>,
+    /// Why it has halted for good, if it could tell the node that was asked.
+    pub halt_reason: Option<String>,
     /// 99 % of the recent writes of the log were synced within this time.
     pub fsync_p99_us: Option<u64>,
     /// Size of the log on disk.

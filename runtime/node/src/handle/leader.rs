@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_process::Leader;
+use tidings_replica::CommitMark;
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{CALL_TIMEOUT, LEADER_WAIT_MAX};
 use tokio::time::sleep;
@@ -36,7 +37,8 @@ impl NodeHandle {
         }
         let deadline = self.shared.clock.now() + LEADER_WAIT_MAX;
         loop {
-            match self.ask_leader(PeerRequest::CommitIndex).await {
+            // The actor fills in the mark.
+            match self.ask_leader(PeerRequest::CommitIndex(CommitMark::default())).await {
                 Ok(PeerReply::CommitIndex(index)) => {
                     let wait = |port| ToPubSub::WaitUntilApplied(index, port);
                     return Ok(call(&self.pubsub, wait).await?);

@@ -1,4 +1,4 @@
-//! Draining nodes, and removing them from the cluster.
+//! Draining nodes, removing them from the cluster, and going on without them.
 
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use crate::peer_message::PeerRequest;
 
 /// A transfer of leadership takes a few round trips.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node that is linked answers from memory.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl NodeHandle {
@@ -37,6 +39,28 @@ impl NodeHandle {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Tells every node that has cut off the end of its log to stop waiting for `nodes` before it
+    /// votes. Acknowledged events that only `nodes` have may be lost. Needs no leader. Returns the
+    /// nodes that have waited; after a restart, a node that has not caught up waits again.
+    ///
+    /// # Errors
+    /// [`FindError::NotFound`] if no node that can be reached waits for any of `nodes`.
+    pub async fn continue_without(&self, nodes: Vec<NodeId>) -> Result<Vec<NodeId>, FindError> {
+        let request = PeerRequest::ContinueWithout(nodes.clone());
+        let mut has_waited = self.ask_peers::<bool>(&request, ANSWER_TIMEOUT).await;
+        let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+        if self.shared.lock_history_findings().awaits(&nodes) {
+            let input = ToPubSub::Input(Input::RecoverWithout(nodes));
+            has_waited.insert(self.shared.identity.node, self.pubsub.cast(input).is_ok());
+        }
+        has_waited.retain(|_, has_waited| *has_waited);
+        if has_waited.is_empty() {
+            let what = format!("a node that waits for {}", names.join(" or "));
+            return Err(FindError::NotFound { what });
+        }
+        Ok(has_waited.into_keys().collect())
     }
 
     /// Removes nodes from the cluster for good. `successor` takes over a vote. Only the leader can do

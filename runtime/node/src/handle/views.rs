@@ -62,6 +62,7 @@ impl NodeHandle {
             node.name = link.peer.to_string();
             node.address.clone_from(&link.address);
             node.link_error = link.last_error;
+            node.halt_reason = self.shared.lock_halted().get(&link.peer).cloned();
             node.bytes_in_flight = link.bytes_in_flight;
             node.round_trip_us = link.round_trip.map(|time| time.as_micros() as u64);
             (node.state, node.state_since) = match link.is_up {

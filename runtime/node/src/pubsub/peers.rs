@@ -9,8 +9,10 @@ use serde::Serialize;
 use tidings_link::LinkEvent;
 use tidings_log::damage_marker::mark;
 use tidings_process::{Input, Leader};
+use tidings_replica::CommitMark;
 use tidings_types::codec::decode;
 use tidings_types::id::NodeId;
+use tidings_types::layout::acks::cut_message;
 use tracing::{error, warn};
 
 use crate::call::send_reply;
@@ -42,6 +44,7 @@ impl PubSubActor {
                 let version = link.and_then(|link| link.version).unwrap_or_default();
                 state.peers.linked.insert(peer, version);
                 self.ask_for_time(peer);
+                self.shared.lock_halted().remove(&peer);
                 let message = format!("{peer} is reachable");
                 self.shared.note_incident(IncidentKind::NodeReachable, None, message);
                 if let Some(is_drained) = state.peers.is_drained {
@@ -84,6 +87,13 @@ impl PubSubActor {
                 self.drain(myself, state);
                 send_json(&self.shared, from, id, &true);
             }
+            PeerMessage::Request { id, request: PeerRequest::ContinueWithout(nodes) } => {
+                let has_waited = state.history.awaits(&nodes);
+                if has_waited {
+                    self.step(myself, Input::RecoverWithout(nodes), state);
+                }
+                send_json(&self.shared, from, id, &has_waited);
+            }
             PeerMessage::Request { id, request } => self.answer(from, id, request, state),
             PeerMessage::Reply { id, reply } => state.peers.requests.replied(from, id, reply),
             PeerMessage::ShuttingDown { is_drained: false } => {
@@ -95,22 +105,30 @@ impl PubSubActor {
             PeerMessage::Removed => self.removed(from),
             PeerMessage::AskTime { asked } => self.tell_time(from, asked, state),
             PeerMessage::Time { asked, reading } => self.time_told(from, asked, reading, state),
+            PeerMessage::Halted { reason } => {
+                self.shared.lock_halted().insert(from, cut_message(&reason).to_owned());
+            }
         }
     }
 
     pub(super) fn ask_leader(
         &self,
-        request: PeerRequest,
+        mut request: PeerRequest,
         port: RpcReplyPort<PeerResult>,
         state: &mut State,
     ) {
+        if let (PeerRequest::CommitIndex(mark), Some(replica)) =
+            (&mut request, state.process.replica())
+        {
+            *mark = replica.commit_mark();
+        }
         match (state.process.leader(), &request) {
             (Leader::Peer(leader), _) => {
                 let id = state.peers.requests.add(leader, port);
                 self.shared.send(leader, &PeerMessage::Request { id, request });
             }
-            (Leader::This, PeerRequest::CommitIndex) => {
-                send_reply(port, self.commit_index(state).ok_or(CommandError::NotProposed));
+            (Leader::This, PeerRequest::CommitIndex(mark)) => {
+                send_reply(port, self.commit_index(*mark, state).ok_or(CommandError::NotProposed));
             }
             // This node has just become the leader, and its caller finds that out.
             (Leader::This | Leader::Unknown, _) => {
@@ -167,8 +185,8 @@ impl PubSubActor {
     fn answer(&self, from: NodeId, id: u64, request: PeerRequest, state: &State) {
         let shared = Arc::clone(&self.shared);
         match request {
-            PeerRequest::CommitIndex => {
-                let reply = self.commit_index(state);
+            PeerRequest::CommitIndex(mark) => {
+                let reply = self.commit_index(mark, state);
                 shared.send(from, &PeerMessage::Reply { id, reply });
             }
             PeerRequest::Http(request) => self.answer_http(from, id, request, state),
@@ -184,8 +202,8 @@ impl PubSubActor {
             PeerRequest::Incidents => {
                 send_json(&shared, from, id, &shared.incidents.list(&shared.name));
             }
-            // Needs the actor, and was answered before.
-            PeerRequest::Drain => {}
+            // These need the actor, and were answered before.
+            PeerRequest::Drain | PeerRequest::ContinueWithout(_) => {}
             PeerRequest::ServiceTree(name) => {
                 self.shared.core.spawn(async move {
                     send_json(&shared, from, id, &shared.service_tree(&name));
@@ -214,9 +232,10 @@ impl PubSubActor {
         });
     }
 
-    /// The last committed entry. `None` unless it is certain that no other node leads.
-    fn commit_index(&self, state: &State) -> Option<PeerReply> {
-        let replica = state.process.replica()?;
+    /// The last committed entry. `None` unless it is certain that no other node leads, and that
+    /// the asking node has the same history.
+    fn commit_index(&self, asker: CommitMark, state: &State) -> Option<PeerReply> {
+        let replica = state.process.replica().filter(|replica| replica.contains(asker))?;
         let has_lease = replica.has_leader_lease(self.now());
         has_lease.then(|| PeerReply::CommitIndex(replica.status().commit))
     }

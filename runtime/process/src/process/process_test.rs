@@ -49,11 +49,12 @@ impl Node {
             incarnation: Incarnation::default(),
         };
         let disk = Arc::new(MemoryDisk::new());
-        let opened = tidings_log::open(disk, LogOptions::small(1 << 20), fresh).unwrap();
+        let options = LogOptions { first_voters: vec![NODE], ..LogOptions::small(1 << 20) };
+        let opened = tidings_log::open(disk, options, fresh).unwrap();
         let OpenedLog { log, writer, checkpoint, hard_state, purged, replay, .. } = opened;
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
         let mut opened = Vec::new();
-        let options = ReplicaOptions::new(NODE, vec![NODE], 1);
+        let options = ReplicaOptions::new(NODE, 1);
         let replica = Replica::open(options, recovered, at(Duration::ZERO), &mut opened).unwrap();
         let mut node = Self::with(Some((Box::new(replica), opened)), Some(writer));
         node.step(Input::Wake);

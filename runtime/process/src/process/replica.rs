@@ -94,8 +94,8 @@ impl<R> Process<R> {
                 self.role_changed(now, is_leader, groups, out);
             }
             ReplicaOutput::SnapshotInstalled => out.push(Output::Note(Note::SnapshotInstalled)),
-            ReplicaOutput::WriteCheckpoint { index, term, membership, state, local, keep } => {
-                let task = Task::WriteCheckpoint { index, term, membership, state, local, keep };
+            ReplicaOutput::WriteCheckpoint { index, term, consensus, state, local, keep } => {
+                let task = Task::WriteCheckpoint { index, term, consensus, state, local, keep };
                 out.push(Output::Run(task));
             }
             ReplicaOutput::WriteSnapshot { checkpoint } => {

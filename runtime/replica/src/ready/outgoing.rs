@@ -6,12 +6,14 @@
 //! - Heartbeats and leadership offers: when they were sent.
 //! - All messages of a leader: whether the receiver is a voter.
 //! - Replies to heartbeats: whether the disk is full or damaged.
+//! - All messages: the [`Lineage`] of this log.
 
 use raft::eraftpb::{Message, MessageType};
+use tidings_types::id::NodeId;
 
 use crate::interface::Output;
 use crate::ready::Consensus;
-use crate::wire;
+use crate::wire::{self, Lineage};
 
 impl Consensus {
     pub(super) fn send(&mut self, messages: Vec<Message>, out: &mut Vec<Output>) {
@@ -41,11 +43,26 @@ impl Consensus {
                 }
                 _ => {}
             }
+            // The term has ended while the message waited for the disk. Its receiver would take
+            // entries that were committed since then for a fork.
+            if term < self.raft.raft.term {
+                continue;
+            }
+            let lineage = self.history().lineage(self.committed().get(), &message);
             // A snapshot is not sent as one message. Its parts are sent separately.
-            if let Some(bytes) = wire::encode(&message) {
+            if let Some(bytes) = wire::encode(&message, &lineage) {
                 out.push(Output::Send { to: wire::node(to), bytes });
             }
         }
+    }
+
+    /// Tells a follower that this leader's log lacks the entry that it has committed at this index.
+    pub(super) fn send_fork_notice(&self, to: NodeId, index: u64, out: &mut Vec<Output>) {
+        let (from, term) = (self.raft.raft.id, self.raft.raft.term);
+        let mut notice = Message { from, to: to.get().into(), term, index, ..Message::default() };
+        notice.set_msg_type(MessageType::MsgHeartbeat);
+        let lineage = Lineage { is_forked: true, ..Lineage::default() };
+        out.extend(wire::encode(&notice, &lineage).map(|bytes| Output::Send { to, bytes }));
     }
 
     /// The last entry that a follower must have: in this term, everything that it has acknowledged.

@@ -50,6 +50,10 @@ pub(super) struct PendingWrites {
 }
 
 impl PendingWrites {
+    pub(super) fn new(stored_commit: LogIndex) -> Self {
+        Self { stored_commit, ..Self::default() }
+    }
+
     pub(super) fn push(&mut self, pending: PendingWrite) {
         self.pending.push_back(pending);
     }

@@ -11,7 +11,7 @@ use crate::interface::{Damage, Output};
 use crate::membership;
 use crate::message_check::check_snapshot;
 use crate::ready::Consensus;
-use crate::snapshot_receiver::SnapshotContents;
+use crate::storage::ConsensusState;
 
 impl Consensus {
     /// raft-rs wants to send a snapshot to a follower. It knows only the position of the snapshot.
@@ -52,6 +52,18 @@ impl Consensus {
         check_snapshot(&self.local_state(), from, term, known)
     }
 
+    /// Checks that a snapshot contains the committed entries of this log, which it would replace.
+    pub(crate) fn check_history_of(
+        &self,
+        leader: NodeId,
+        snapshot: &ConsensusState,
+    ) -> Result<(), Damage> {
+        let index = self.committed();
+        let timeline = self.history().timeline(index.get());
+        let is_forked = snapshot.history.differs(index.get(), timeline);
+        if is_forked { Err(Damage::Forked { leader, index }) } else { Ok(()) }
+    }
+
     /// Whether the log has this entry, or has had it.
     pub(crate) fn has_entry(&self, (index, term): (LogIndex, Term)) -> bool {
         let log = &self.raft.raft.raft_log;
@@ -72,7 +84,7 @@ impl Consensus {
         &mut self,
         leader: (u64, u64),
         position: (LogIndex, Term),
-        SnapshotContents { conf, removed, .. }: &SnapshotContents,
+        ConsensusState { conf, removed, history }: &ConsensusState,
         digest: u64,
     ) -> bool {
         // raft-rs refuses a snapshot without this node among its members. A node that was added
@@ -83,6 +95,7 @@ impl Consensus {
         let is_accepted = self.raft.snap().is_some();
         if is_accepted {
             self.raft.mut_store().removed.clone_from(removed);
+            self.raft.mut_store().history.restore(history);
         }
         is_accepted
     }

@@ -21,7 +21,7 @@ impl Replica {
         out.push(Output::WriteCheckpoint {
             index,
             term,
-            membership: self.consensus.membership(),
+            consensus: self.consensus.encode(index),
             state: Box::new(self.applier.state().clone()),
             local: self.consensus.log_mut().local_part(),
             keep,

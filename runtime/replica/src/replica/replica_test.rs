@@ -29,9 +29,11 @@ use crate::options::ReplicaOptions;
 use crate::replica::Replica;
 use crate::snapshot_wire;
 use crate::status::Role;
-use crate::wire;
+use crate::wire::{self, Lineage};
 
 mod faults_test;
+
+mod history_test;
 
 mod snapshot_test;
 
@@ -229,7 +231,12 @@ impl World {
             incarnation: Incarnation::new(0),
         };
         let disk: Arc<dyn Disk> = Arc::new(node.disk.clone());
-        let options = LogOptions { tail_bytes_max: TAIL_BYTES, ..LogOptions::small(SEGMENT_BYTES) };
+        let first_voters = node.voters.iter().copied().map(NodeId::new).collect();
+        let options = LogOptions {
+            tail_bytes_max: TAIL_BYTES,
+            first_voters,
+            ..LogOptions::small(SEGMENT_BYTES)
+        };
         let opened = tidings_log::open(disk, options, fresh);
         let opened = opened.unwrap_or_else(|error| panic!("seed {seed}: n{}: {error}", node.id));
         let recovered = RecoveredLog {
@@ -239,9 +246,7 @@ impl World {
             purged: opened.purged,
             replay: opened.replay,
         };
-        let voters = node.voters.iter().copied().map(NodeId::new).collect();
-        let options =
-            ReplicaOptions::new(NodeId::new(node.id), voters, seed ^ u64::from(node.start));
+        let options = ReplicaOptions::new(NodeId::new(node.id), seed ^ u64::from(node.start));
         let mut out = Vec::new();
         let replica = Replica::open(options, recovered, now, &mut out);
         let replica = replica.unwrap_or_else(|error| panic!("seed {seed}: n{}: {error}", node.id));
@@ -352,9 +357,9 @@ impl World {
                     self.checkpoints_to_fail -= 1;
                     self.after(5 * MS, SimEvent::CheckpointFailed(idx, start, index));
                 }
-                Output::WriteCheckpoint { index, term, membership, state, local, keep } => {
+                Output::WriteCheckpoint { index, term, consensus, state, local, keep } => {
                     let state = state.encode();
-                    let written = Checkpoint { index, term, membership, state, local };
+                    let written = Checkpoint { index, term, consensus, state, local };
                     let disk = &self.nodes[idx].disk;
                     checkpoint::write_keeping(disk, &written, &keep).unwrap();
                     self.newest_checkpoint = self.newest_checkpoint.max(index);
@@ -1010,7 +1015,7 @@ fn any_message(rng: &mut SplitMix, last: u64, term: u64) -> Option<Bytes> {
         }
         message.set_entries(entries.into());
     }
-    wire::encode(&message)
+    wire::encode(&message, &Lineage::default())
 }
 
 /// Correct peers vote for the replica, and acknowledge what it sends then.
@@ -1031,7 +1036,7 @@ fn elect(world: &mut World) {
             MessageType::MsgAppendResponse => message.index = status.last_index.get(),
             _ => {}
         }
-        let bytes = wire::encode(&message).unwrap();
+        let bytes = wire::encode(&message, &Lineage::default()).unwrap();
         world.step(0, Input::Message { from: wire::node(from), bytes });
         world.run_for(20 * MS);
     }
@@ -1067,7 +1072,8 @@ fn messages_of_peers_never_cause_a_panic() {
                 }
                 _ => {
                     let Some(bytes) = any_message(&mut rng, last, term) else { continue };
-                    let Ok(from) = wire::decode(bytes.clone()).map(|message| message.from) else {
+                    let Ok(from) = wire::decode(bytes.clone()).map(|(message, _)| message.from)
+                    else {
                         continue;
                     };
                     world.may_halt = true;

@@ -1,27 +1,81 @@
 //! Data of a log entry: the proposing leader, its times and the sections.
 //!
 //! ```text
-//!   version u8 · 0 u8 · n_sections u16 · leader u32 · ts_ms u64 · stored_ms u64
+//!   version u8 · 0 u8 · n_sections u16 · leader u32 · ts_ms u64 · stored_ms u64 · checksum u64
 //!   kind u8 · flags u8 · 0 u16 · len u32 · section                  (n_sections times)
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::byte_reader::{ByteReader, Malformed};
 use crate::id::NodeId;
+use crate::offset::{LogIndex, Term};
 
 /// Size of the header before the first section.
-pub const ENTRY_HEADER_BYTES: usize = 24;
+pub const ENTRY_HEADER_BYTES: usize = 32;
 /// Size of the header of each section.
 pub const SECTION_HEADER_BYTES: usize = 8;
 const VERSION: u8 = 1;
 /// Position of the stored time in the header.
 const STORED_MS_AT: usize = 16;
+/// The checksum is the last field of the header.
+const CHECKSUM_AT: usize = ENTRY_HEADER_BYTES - size_of::<u64>();
 
 /// [`EntryData::stored_ms`] of an entry's data, without parsing the rest. 0 if it has no header.
 pub fn stored_ms(data: &[u8]) -> u64 {
     let bytes = data.get(STORED_MS_AT..).and_then(<[u8]>::first_chunk);
     bytes.copied().map_or(0, u64::from_le_bytes)
+}
+
+/// A link of the log's checksum chain: an XXH3 hash of an entry's index, term and bytes, seeded with
+/// the checksum of the previous entry. The default value comes before the first entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checksum(u64);
+
+impl Checksum {
+    pub const fn new(value: u64) -> Self {
+        Self(value)
+    }
+
+    pub const fn get(self) -> u64 {
+        self.0
+    }
+
+    /// The checksum in the header of an entry's data; the default value if there is no header.
+    pub fn stored_in(data: &[u8]) -> Self {
+        let field = data.get(CHECKSUM_AT..).and_then(|rest| rest.first_chunk());
+        Self(field.copied().map_or(0, u64::from_le_bytes))
+    }
+
+    /// The checksum of the next entry, if its bytes have no header that could store it.
+    #[must_use]
+    pub fn next(self, (index, term): (LogIndex, Term), bytes: &[u8]) -> Self {
+        let position = [index.get().to_le_bytes(), term.get().to_le_bytes()];
+        Self(xxh3_64_with_seed(bytes, xxh3_64_with_seed(position.as_flattened(), self.0)))
+    }
+
+    /// Writes the checksum of the next entry into its data, which is copied only if it is shared.
+    ///
+    /// # Panics
+    /// If the data is not from [`EntryBuilder::finish`].
+    pub fn chain(self, position: (LogIndex, Term), data: Bytes) -> Bytes {
+        let checksum = self.of_data(position, &data).expect("the data has a header");
+        let mut data = BytesMut::from(data);
+        data.split_at_mut(CHECKSUM_AT).1.put_u64_le(checksum.0);
+        data.freeze()
+    }
+
+    /// Whether the data is that of the next entry, as [`Checksum::chain`] has returned it.
+    pub fn is_followed_by(self, position: (LogIndex, Term), data: &[u8]) -> bool {
+        self.of_data(position, data) == Some(Self::stored_in(data))
+    }
+
+    fn of_data(self, position: (LogIndex, Term), data: &[u8]) -> Option<Self> {
+        let (header, sections) = (data.get(..CHECKSUM_AT)?, data.get(ENTRY_HEADER_BYTES..)?);
+        Some(Self(xxh3_64_with_seed(sections, self.next(position, header).0)))
+    }
 }
 
 /// Type of a section. The numbers are persisted.
@@ -89,7 +143,7 @@ impl EntryBuilder {
         self.n_sections
     }
 
-    /// Completes the header and returns the entry's data.
+    /// Completes the header except for the [checksum](Checksum::chain), and returns the entry's data.
     pub fn finish(mut self, leader: NodeId, ts_ms: u64, stored_ms: u64) -> Bytes {
         let (mut header, _) = self.bytes.split_at_mut(ENTRY_HEADER_BYTES);
         header.put_u8(VERSION);
@@ -136,6 +190,8 @@ impl EntryData {
         let n_sections = reader.u16()?;
         let leader = NodeId::new(reader.u32()?);
         let (ts_ms, stored_ms) = (reader.u64()?, reader.u64()?);
+        // Only the replica knows the previous entry, so it checks the checksum.
+        reader.u64()?;
         let mut sections = Vec::with_capacity(usize::from(n_sections).min(64));
         for _ in 0..n_sections {
             let kind =
@@ -164,13 +220,13 @@ mod tests {
         builder.push(SectionKind::Acks, b"abc");
         let data = builder.finish(NodeId::new(5), 6, 7);
         let golden = b"\x01\0\x01\0\x05\0\0\0\x06\0\0\0\0\0\0\0\
-            \x07\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\0abc";
+            \x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\0abc";
         assert_eq!(data, &golden[..]);
         assert_eq!(stored_ms(&data), 7);
         let entry = EntryData::parse(data).unwrap();
         assert_eq!((entry.leader, entry.ts_ms, entry.stored_ms), (NodeId::new(5), 6, 7));
         let body = Bytes::from_static(b"abc");
-        assert_eq!(entry.sections, [Section { kind: SectionKind::Acks, at: 32, body }]);
+        assert_eq!(entry.sections, [Section { kind: SectionKind::Acks, at: 40, body }]);
     }
 
     proptest! {

@@ -21,6 +21,11 @@ struct Known {
 }
 
 impl Steps {
+    /// The disk of a node was damaged, so it may go back.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.known.remove(&node);
+    }
+
     /// Records the status of a replica in this start of its node. `is_durable` means that all of it
     /// is on disk.
     pub(crate) fn record(

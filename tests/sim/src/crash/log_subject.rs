@@ -226,8 +226,8 @@ impl Running<'_> {
     }
 
     fn checkpoint_of(&mut self, index: LogIndex, term: Term) -> Checkpoint {
-        let (membership, state) = (vec![1; 9], vec![index.get() as u8; 5000]);
-        Checkpoint { index, term, membership, state, local: self.log.local_part() }
+        let (consensus, state) = (vec![1; 9], vec![index.get() as u8; 5000]);
+        Checkpoint { index, term, consensus, state, local: self.log.local_part() }
     }
 
     fn checkpoint_and_purge(&mut self) -> Result<(), Stop> {

@@ -50,8 +50,7 @@ impl<'a> Node<'a> {
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
         let now = step_time(Duration::ZERO);
         let mut opened = Vec::new();
-        let replica =
-            Replica::open(ReplicaOptions::new(NODE, vec![NODE], 1), recovered, now, &mut opened);
+        let replica = Replica::open(ReplicaOptions::new(NODE, 1), recovered, now, &mut opened);
         let replica = replica.map_err(|error| Stop::Refused(error.to_string()))?;
         let reader = replica.reader();
         let parts = Parts {

@@ -91,7 +91,9 @@ impl Starts {
         let (cluster, node) = (ClusterId::new([7; 16]), NodeId::new(1));
         let fresh = Identity { cluster, node, incarnation: Incarnation::default() };
         let disk: std::sync::Arc<dyn Disk> = std::sync::Arc::new(disk.clone());
-        let opened = tidings_log::open(disk, LogOptions::small(SEGMENT_BYTES), fresh)?;
+        let options =
+            LogOptions { first_voters: vec![fresh.node], ..LogOptions::small(SEGMENT_BYTES) };
+        let opened = tidings_log::open(disk, options, fresh)?;
         let found = opened.identity.incarnation;
         if self.last.is_some_and(|last| found <= last) {
             return Err(Stop::wrong(format!("{found} follows {:?}", self.last)));

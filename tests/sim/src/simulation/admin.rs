@@ -87,6 +87,7 @@ impl Simulation {
         self.after(50 * MS, SimEvent::Operate);
         self.request_checkpoint();
         self.operate_groups();
+        self.operate_recoveries();
         if let Some((at, start, _)) = self.admin.in_flight
             && self.node(at).start == start
         {

@@ -15,8 +15,6 @@ use tidings_types::limits::TICK;
 use tidings_types::sync::ByteGate;
 use tidings_verify::history::HistoryEvent;
 
-#[cfg(test)]
-use crate::disk::SimDisk;
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::{Running, Store};
 use crate::simulation::{MS, SECOND, Simulation};
@@ -33,7 +31,7 @@ impl Simulation {
         if node.running.is_some() || node.is_gone {
             return;
         }
-        let (id, is_rolled_back) = (node.id, node.is_rolled_back);
+        let (id, is_flipped) = (node.id, node.is_flipped);
         self.node_mut(at).start += 1;
         self.trace.note(at as u64 | 1 << 40);
         let (store, incarnation) = match self.open(at) {
@@ -43,8 +41,13 @@ impl Simulation {
                 self.trace.line(self.now_us, || format!("{id} cannot start: {error}"));
                 return self.after(SECOND, SimEvent::Start(at));
             }
-            Err(OpenError::MustBeReplaced { why }) if is_rolled_back => {
+            Err(OpenError::MustBeReplaced { why }) => {
                 return self.trace.line(self.now_us, || format!("{id} does not start: {why}"));
+            }
+            Err(error) if is_flipped => {
+                self.trace.line(self.now_us, || format!("{id} does not start: {error}"));
+                self.stats.damages += 1;
+                return self.replace_node(at);
             }
             Err(error) => return self.fail(format!("{id} does not start: {error}")),
         };
@@ -101,6 +104,7 @@ impl Simulation {
         let disk: Arc<dyn Disk> = Arc::new(disk);
         let mut options = tidings_log::LogOptions::small(self.plan.segment_bytes);
         options.tail_bytes_max = self.plan.tail_bytes_max;
+        options.first_voters.clone_from(&node.voters);
         let opened = tidings_log::open(disk, options, fresh)?;
         let tidings_log::OpenedLog {
             identity,
@@ -112,14 +116,19 @@ impl Simulation {
             replay,
         } = opened;
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
-        let (node, voters) = (self.node(at).id, self.node(at).voters.clone());
+        let node = self.node(at).id;
         let uncommitted_bytes_max = self.plan.uncommitted_bytes_max();
         let retention = self.plan.retention;
-        let options = ReplicaOptions::new(node, voters, seed);
+        let options = ReplicaOptions::new(node, seed);
         let options = ReplicaOptions { uncommitted_bytes_max, retention, ..options };
         let mut out = Vec::new();
         match Replica::open(options, recovered, now, &mut out) {
             Ok(replica) => {
+                let applied = replica.status().applied;
+                self.node_mut(at).batches.retain(|_, (index, _)| *index <= applied);
+                let is_cut =
+                    replica.tail_cut().is_some_and(|it| it.incarnation == identity.incarnation);
+                self.stats.tail_cuts += u64::from(is_cut);
                 let store = Store {
                     reader: replica.reader(),
                     writer,
@@ -167,17 +176,6 @@ impl Simulation {
         let names = survivors(&[Survivors::Nothing, Survivors::Some, Survivors::All]);
         let seed = self.rng.number();
         disk.memory().crash_as(CrashOutcome { bytes, names, seed });
-    }
-
-    /// Power failure, after which the disk is replaced by an older copy or an empty one.
-    #[cfg(test)]
-    pub(crate) fn roll_back(&mut self, at: usize) {
-        self.power_failure(at);
-        let node = self.node_mut(at);
-        if node.disk.is_some() {
-            node.disk = Some(node.copy.take().unwrap_or_else(SimDisk::new));
-            node.is_rolled_back = true;
-        }
     }
 
     /// Ends the process. Other processes notice their broken links within about

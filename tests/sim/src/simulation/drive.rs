@@ -291,7 +291,7 @@ impl Simulation {
         let node = self.node(at);
         let (id, start, is_rolled_back) = (node.id, node.start, node.is_rolled_back);
         let (Some(store), Some(replica)) = (node.store(), node.replica()) else { return };
-        let is_durable = store.writing.is_empty() && store.queued.is_empty();
+        let is_durable = store.is_written();
         let status = replica.status();
         if !is_rolled_back {
             let is_progress = self.steps.record(id, start, &status, is_durable);
@@ -314,7 +314,7 @@ impl Simulation {
     pub(crate) fn record_status(&mut self, at: usize) {
         let (Some(store), Some(status)) = (self.node(at).store(), self.status(at)) else { return };
         // A term that is not durable may be lost, but no other node knows it yet.
-        if !store.writing.is_empty() || !store.queued.is_empty() {
+        if !store.is_written() {
             return;
         }
         self.record(HistoryEvent::Status {

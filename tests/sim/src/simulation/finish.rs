@@ -10,6 +10,7 @@ use tidings_types::offset::Offset;
 use tidings_verify::history::HistoryEvent;
 
 use crate::event_queue::SimEvent;
+use crate::node::Store;
 use crate::payload;
 use crate::simulation::{DRAIN_US, MS, Simulation};
 
@@ -19,7 +20,9 @@ const READ_BYTES: usize = 64 * 1024;
 impl Simulation {
     /// Ends the run if all work is done. Otherwise checks again later, up to a time limit.
     pub(crate) fn check_finished(&mut self) {
-        match self.unfinished() {
+        let unfinished = if self.may_fork { self.unsettled_fork() } else { self.unfinished() };
+        match unfinished {
+            None if self.may_fork => self.is_done = true,
             None => self.finish(),
             Some(why) if self.plan.load_us + DRAIN_US < self.now_us => {
                 self.fail(format!("{} s after the last fault, {why}", DRAIN_US / 1_000_000));
@@ -67,6 +70,9 @@ impl Simulation {
         let status = self.status(leader)?;
         for at in stores {
             let Some(other) = self.status(at) else { continue };
+            if !self.node(at).store().is_some_and(Store::is_written) {
+                return Some(format!("{} is writing", self.id(at)));
+            }
             if other.applied != status.last_index || other.term != status.term {
                 return Some(format!("{} is behind the leader: {other:?}", self.id(at)));
             }

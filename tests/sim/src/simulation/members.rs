@@ -20,7 +20,7 @@ impl Simulation {
         if self.leaders.n_terms() == 0
             || self.node(at).disk.is_none()
             || self.node(at).is_gone
-            || self.admin.is_changing()
+            || self.has_damaged_disk()
         {
             return;
         }
@@ -30,10 +30,10 @@ impl Simulation {
     }
 
     /// A replica reports that its log is damaged, which is valid only after a rollback. It stops,
-    /// and the operator replaces it.
+    /// and the operator replaces it, unless the history may have forked.
     pub(crate) fn damaged(&mut self, at: usize, damage: &Damage) {
         let id = self.id(at);
-        if !self.node(at).is_rolled_back {
+        if !self.node(at).is_rolled_back && !self.may_fork {
             return self.fail(format!("{id} reports damage: {damage}"));
         }
         self.trace.line(self.now_us, || format!("{id} is damaged: {damage}"));
@@ -41,6 +41,10 @@ impl Simulation {
         self.kill(at);
         let disk = self.node(at).disk.as_ref();
         let marked = disk.map(|disk| mark(disk, &damage.to_string()));
+        if self.may_fork {
+            self.node_mut(at).is_gone = true;
+            return;
+        }
         assert!(matches!(marked, Some(Ok(()))), "no fault is planned for its disk");
         self.start(at);
         if self.node(at).running.is_some() {
@@ -49,7 +53,7 @@ impl Simulation {
         self.replace_node(at);
     }
 
-    fn replace_node(&mut self, at: usize) {
+    pub(crate) fn replace_node(&mut self, at: usize) {
         let old = self.id(at);
         self.node_mut(at).is_gone = true;
         self.record(HistoryEvent::DiskLost { node: old.get() });
@@ -69,7 +73,7 @@ impl Simulation {
         let is_store = self.node(at).disk.is_some() && !self.node(at).is_gone;
         let others: Vec<usize> = self.stores().into_iter().filter(|other| *other != at).collect();
         let Some(other) = self.rng.pick(&others).filter(|_| is_store) else { return };
-        if !self.admin.is_changing() {
+        if !self.has_damaged_disk() {
             let nodes = vec![self.id(at), self.id(other)];
             self.admin.request(AdminRequest::Remove(nodes, None));
         }

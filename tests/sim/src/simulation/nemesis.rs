@@ -4,8 +4,6 @@ use tidings_delivery::member;
 use tidings_process::Input;
 use tidings_verify::history::{HistoryEvent, Installed};
 
-#[cfg(test)]
-use crate::disk::SimDisk;
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::fault::{Cut, Fault, FaultTarget};
 use crate::net::Shape;
@@ -66,17 +64,17 @@ impl Simulation {
                 sim.stats.disk_errors += 1;
                 sim.with_disk(at, |disk| disk.fail_next_write());
             }),
-            #[cfg(test)]
-            Fault::Copy(target) => self.each(target, |sim, at| {
-                let node = sim.node_mut(at);
-                node.copy = node.disk.as_ref().map(SimDisk::copy);
-            }),
-            #[cfg(test)]
+            Fault::Flip(target, down_us) => self.each(target, |sim, at| sim.flip(at, down_us)),
+            Fault::Copy(target) => self.each(target, Self::copy),
             Fault::RollBack(target, down_us) => self.each(target, |sim, at| {
-                sim.stats.other_faults += 1;
                 sim.roll_back(at);
                 sim.after(down_us, SimEvent::Start(at));
             }),
+            Fault::Restore(target, down_us) => {
+                let restored = self.targets(target);
+                self.restore(&restored, down_us);
+                restored
+            }
         };
         let what = fault.text();
         let installed = if hit.is_empty() { Installed::Skipped } else { Installed::Yes };

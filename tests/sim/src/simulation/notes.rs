@@ -83,6 +83,7 @@ impl Simulation {
         self.trace.note(hash);
         let agrees = self.agreement.applied(node, position, hash);
         self.require(agrees);
+        self.remember_batch(at, accepted, hash);
         // The checker knows only topics, and the events of this one are in no topic yet.
         if !records.is_scheduled() {
             self.check_appended(accepted, &events);

@@ -14,7 +14,7 @@ fn grow_state(world: &mut World) {
 }
 
 /// The leader makes a checkpoint, and purges up to it.
-fn purge(world: &mut World) {
+pub(super) fn purge(world: &mut World) {
     for command_of in [|_| Command::Checkpoint, |index| Command::Purge { index }] {
         world.run_for(200 * MS);
         let leader = world.leader().unwrap();

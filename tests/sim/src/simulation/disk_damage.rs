@@ -1,0 +1,145 @@
+//! Disks that change behind a node's back: flipped bits, and old copies that are restored.
+//!
+//! One damaged disk must lose nothing. After a rollback of a majority, acknowledged events may be
+//! lost, so the checker does not judge such a run. Instead, every node that has applied a lost event
+//! must halt, and all others must agree.
+
+use tidings_log::Disk;
+use tidings_process::Input;
+use tidings_types::effect::Accepted;
+use tidings_types::limits::SEGMENT_HEADER_BYTES;
+
+use crate::disk::SimDisk;
+use crate::event_queue::SimEvent;
+use crate::node::Store;
+use crate::simulation::{SECOND, Simulation};
+
+/// A flip within this distance from the end of the log often hits the last batch.
+const LAST_BATCH_BYTES: u64 = 400;
+/// How long nodes may take to find a fork once all faults have ended.
+const FORK_FOUND_US: u64 = 8 * SECOND;
+
+impl Simulation {
+    /// Whether the cluster has no reserve for another damaged or lost disk.
+    pub(crate) fn has_damaged_disk(&self) -> bool {
+        self.admin.is_changing() || self.stores().iter().any(|at| self.node(*at).is_flipped)
+    }
+
+    /// Power failure, after which a bit of the newest segment is flipped.
+    pub(crate) fn flip(&mut self, at: usize, down_us: u64) {
+        let Some(disk) = self.node(at).disk.clone() else { return };
+        if self.leaders.n_terms() == 0 || self.node(at).is_gone || self.has_damaged_disk() {
+            return;
+        }
+        self.power_failure(at);
+        self.after(down_us, SimEvent::Start(at));
+        let Some((path, n_bytes)) = newest_segment(&disk) else { return };
+        let reach = if self.rng.percent(70) { LAST_BATCH_BYTES.min(n_bytes) } else { n_bytes };
+        let bit = 8 * n_bytes - 1 - self.rng.below(8 * reach);
+        self.trace.line(self.now_us, || format!("bit {bit} of {path} is flipped"));
+        disk.memory().flip(&path, bit);
+        self.stats.flips += 1;
+        self.node_mut(at).is_flipped = true;
+        self.steps.forget(self.id(at));
+    }
+
+    /// Lets replicas that have cut their log go on without nodes that are gone, as an operator would.
+    pub(crate) fn operate_recoveries(&mut self) {
+        for at in self.stores() {
+            let Some(replica) = self.node(at).replica() else { continue };
+            let Some(mut awaited) = replica.awaited() else {
+                // The record of the recovery may be lost, but not the entries before it.
+                if self.node(at).store().is_some_and(Store::is_written) {
+                    self.node_mut(at).is_flipped = false;
+                }
+                continue;
+            };
+            awaited.retain(|id| self.node_index(*id).is_some_and(|it| self.node(it).is_gone));
+            if !awaited.is_empty() && self.node(at).paused_until <= self.now_us {
+                self.send_input(at, Input::RecoverWithout(awaited));
+                self.run_process(at);
+            }
+        }
+    }
+
+    /// Copies the disk, like a backup, once the topics exist on it.
+    pub(crate) fn copy(&mut self, at: usize) {
+        let n_topics = self.plan.n_topics as usize;
+        let node = self.node_mut(at);
+        if node.replica().is_some_and(|it| n_topics <= it.state().topics().count()) {
+            node.copy = node.disk.as_ref().map(SimDisk::copy);
+        }
+    }
+
+    /// Power failure, after which the disk is replaced by its last copy or by an empty one.
+    pub(crate) fn roll_back(&mut self, at: usize) {
+        self.power_failure(at);
+        let node = self.node_mut(at);
+        if node.disk.is_some() {
+            node.disk = Some(node.copy.take().unwrap_or_else(SimDisk::new));
+            node.is_rolled_back = true;
+            self.stats.rollbacks += 1;
+        }
+    }
+
+    /// Stops all nodes, restores those of `restored` that have a copy, and starts each node after a
+    /// time of its own, at most `down_us`.
+    pub(crate) fn restore(&mut self, restored: &[usize], down_us: u64) {
+        self.may_fork = 1 < restored.len();
+        for at in 0..self.nodes.len() {
+            if restored.contains(&at) && self.node(at).copy.is_some() {
+                self.roll_back(at);
+            } else {
+                self.power_failure(at);
+            }
+            let down_us = self.rng.below(down_us);
+            self.after(down_us, SimEvent::Start(at));
+        }
+    }
+
+    /// Records a batch that a node has applied. It must never apply another one in its place.
+    pub(crate) fn remember_batch(&mut self, at: usize, accepted: &Accepted, hash: u64) {
+        let place = (accepted.offset_range.topic, accepted.offset_range.first);
+        let earlier = self.node_mut(at).batches.insert(place, (accepted.index, hash));
+        if earlier.is_some_and(|(_, earlier)| earlier != hash) {
+            self.fail(format!("{} has replaced its committed batch at {place:?}", self.id(at)));
+        }
+    }
+
+    /// Describes what contradicts the end of a run in which the history may have forked.
+    pub(crate) fn unsettled_fork(&self) -> Option<String> {
+        if self.now_us < self.plan.load_us + FORK_FOUND_US {
+            return Some("nodes may not have met yet".to_owned());
+        }
+        let replicas = || self.nodes.iter().filter_map(|node| Some((node, node.replica()?)));
+        let Some((leader, leading)) = replicas().find(|(node, _)| node.leads()) else {
+            let has_halted = self.nodes.iter().any(|node| node.is_gone);
+            let is_explained = has_halted || replicas().any(|(_, it)| it.forks().next().is_some());
+            return (!is_explained).then(|| "no replica leads, and none says why".to_owned());
+        };
+        for (node, replica) in replicas() {
+            let is_lost = |(place, (_, hash)): (&_, &(_, u64))| {
+                let &(topic, first) = place;
+                leading.state().topic(topic).is_none_or(|topic| topic.end <= first)
+                    || leader.batches.get(place).is_some_and(|(_, other)| other != hash)
+            };
+            if replica.state().digest() != leading.state().digest() {
+                return Some(format!("{} runs with another state than the leader", node.id));
+            }
+            if node.batches.iter().any(is_lost) {
+                return Some(format!("{} runs, but a batch that it has applied is lost", node.id));
+            }
+        }
+        None
+    }
+}
+
+/// The path of the newest segment with frames, and its size without the zeros at its end.
+fn newest_segment(disk: &SimDisk) -> Option<(String, u64)> {
+    let names = disk.list("log").ok()?;
+    names.iter().rev().filter(|name| name.ends_with(".seg")).find_map(|name| {
+        let path = format!("log/{name}");
+        let n_bytes = disk.memory().bytes(&path)?.iter().rposition(|byte| *byte != 0)? as u64 + 1;
+        (SEGMENT_HEADER_BYTES < n_bytes).then_some((path, n_bytes))
+    })
+}
