@@ -1,91 +1,65 @@
 #!/usr/bin/env bash
-# Acceptance of an update: three nodes are restarted one after the other with the new version, then
-# with the old one, and with the new one again, while events are published.
+# Acceptance of versions: one line a check. Until 0.1.0, files and messages change without migrations,
+# so a node must refuse an older data directory, and link only to peers with a version in common.
 #
-#   tests/accept/upgrade.sh [BINARY [OLD]]   what CI runs; without OLD it builds the last release
+#   tests/accept/upgrade.sh [BINARY]          what CI runs
 #
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"
 
-# Before the first release: the last commit whose nodes could not join or leave a running cluster.
-first=13d9d1b8e5166547cbc1e060011b231f1a0dcebf
-
-build_old() { # prints where it is; the build shares its dependencies with the new version
-    local version target
-    version=$(git describe --tags --abbrev=0 2>/dev/null || echo "$first")
-    mkdir "$work/source"
-    git archive "$version" 2>>"$work/err" | tar -x -C "$work/source" || return 1
-    target=$(realpath "${CARGO_TARGET_DIR:-target}")
-    CARGO_TARGET_DIR=$target cargo build --quiet --locked --bin tidings "${profile[@]}" \
-        --manifest-path "$work/source/Cargo.toml" 2>>"$work/err" || return 1
-    # Both builds write the same file.
-    if [ "${#profile[@]}" = 0 ]; then target+=/debug/tidings; else target+=/release/tidings; fi
-    mv "$target" "$work/old"
-    if [ ! -e "$binary" ]; then cp "$work/new" "$binary"; fi
-}
-
-cp "$binary" "$work/new"
-if [ -n "${2:-}" ]; then
-    cp "$2" "$work/old"
-elif ! build_old; then
-    skip upgrade "the old version cannot be built: $(tail -n 1 "$work/err")"
-    exit
-fi
-old="$work/old" binary="$work/new"
-
 dir="$work/cluster"
 export TIDINGS_REPLICA__TIMEOUTS=relaxed
-pids=()
 clean() {
-    kill -KILL "${pids[@]}" 2>/dev/null || true
+    "$binary" down --wipe --dir "$dir" -o none >/dev/null 2>&1 || true
     rm -rf "$work"
 }
 trap clean EXIT
 
-# The old version writes the settings, and starts the nodes for the first time.
-"$old" up -n 3 --port 0 --dir "$dir" -o none 2>>"$work/err"
-urls=$("$old" ps --dir "$dir" -o json | grep -o 'http://[^"]*' | paste -sd ,)
-for n in 1 2 3; do pids[n]=$(cat "$dir/n$n/data/LOCK"); done
-"$old" topic create t --server "$urls" -o none
-
-publish() { # until the file is removed; the numbers that were stored
-    local n=0
-    while [ -e "$work/load" ]; do
-        n=$((n + 1))
-        if "$old" publish t "{\"n\":$n}" --type a.v1 --server "$urls" -o none 2>>"$work/err"; then echo "$n" >>"$work/stored"; fi
-    done
+# The directory has the IDENTITY file of format 2, and a file in its log.
+older_directory() {
+    local data="$work/old" before code=0 said
+    mkdir -p "$data/log"
+    base64 -d >"$data/IDENTITY" <<<VElETg0X8HACAAAAAQAAAAtj0XfexG/TSn9qhhws8KwBAAAAAAAAAAAAAAAAAAAAEBEAAAAAAAA=
+    echo events >"$data/log/0000000000000000.seg"
+    before=$(cat "$data/IDENTITY" "$data"/log/* | cksum)
+    said=$(timeout 20 "$binary" serve --data "$data" --port 0 2>&1) || code=$?
+    said=$(grep -o 'IDENTITY has format version 2.*' <<<"$said" || true)
+    local line="exit code $code: $said"
+    if [ "$code" = 78 ] && [ -n "$said" ] && [ "$before" = "$(cat "$data/IDENTITY" "$data"/log/* | cksum)" ]; then ok "older directory" "$line"; else bad "older directory" "$line"; fi
 }
 
-restart() { # node, binary
-    kill -TERM "${pids[$1]}"
-    while kill -0 "${pids[$1]}" 2>/dev/null; do sleep 0.02; done
-    TIDINGS_CONFIG="$dir/n$1/node.toml" setsid "$2" serve --quiet >>"$work/n$1.log" 2>&1 &
-    pids[$1]=$!
-    disown
-    local url
-    url=$(cut -d , -f "$1" <<<"$urls")
-    "$2" status --until-healthy --timeout 20s --server "$url" -o none 2>>"$work/err"
+# Says hello to n1 as n3, with a range of versions. Prints the range of n1, or its refusal.
+hello() { # oldest, newest
+    python3 - "$dir" "$@" <<'END'
+import re, socket, ssl, struct, sys
+
+cluster, oldest, newest = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+host, port = re.search(r"n1=([^:]+):(\d+)", open(f"{cluster}/n1/node.toml").read()).groups()
+cluster_id = open(f"{cluster}/n1/data/IDENTITY", "rb").read()[16:32]
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+context.load_verify_locations(f"{cluster}/ca.crt")
+context.load_cert_chain(f"{cluster}/n3/tls.crt", f"{cluster}/n3/tls.key")
+with context.wrap_socket(socket.create_connection((host, int(port)), 10), server_hostname="n1") as link:
+    # The layout is in runtime/link/src/hello.rs. A later version may add fields.
+    hello = struct.pack("<BHH16sIQQBQQB", 0, oldest, newest, cluster_id, 3, 99, 1, 1, 1, 1, 0) + b"later"
+    link.sendall(struct.pack("<H", len(hello)) + hello)
+    stream = link.makefile("rb")
+    answer = stream.read(struct.unpack("<H", stream.read(2))[0])
+    print(answer[1:].decode() if answer[0] else "linked, versions %d to %d" % struct.unpack("<HH", answer[1:5]))
+END
 }
 
-change() { # name, binary
-    local before after
-    before=$(wc -l <"$work/stored")
-    for n in 1 2 3; do restart $n "$2"; done
-    after=$(wc -l <"$work/stored")
-    if [ "$after" -gt "$before" ]; then ok "$1" "three nodes restarted one after the other, $((after - before)) events stored meanwhile"; else bad "$1" "nothing was stored: $(tail -n 2 "$work/err")"; fi
+negotiation() {
+    local older newer later
+    cluster up -n 3 --port 0
+    cluster kill n3
+    older=$(hello 1 2) later=$(hello 900 999) newer=$(hello 1 999)
+    local refusal="n1 and n3 have no version in common; update the older one"
+    if [ "$older" = "$refusal" ]; then ok "older node" "$older"; else bad "older node" "$older"; fi
+    if [ "$later" = "$refusal" ]; then ok "much newer node" "$later"; else bad "much newer node" "$later"; fi
+    if [[ $newer = linked* ]]; then ok "newer node" "$newer"; else bad "newer node" "$newer"; fi
 }
 
-touch "$work/load" "$work/stored"
-publish &
-load=$!
-change update "$binary"
-change rollback "$old"
-change "second update" "$binary"
-rm "$work/load"
-wait "$load"
-
-"$binary" tail t --from start --no-follow -o jsonl --server "$urls" | grep -o '"n":[0-9]*' | cut -d : -f 2 >"$work/read"
-missing=$(comm -23 <(sort "$work/stored") <(sort "$work/read") | wc -l)
-line="$(wc -l <"$work/stored") events acknowledged, $missing missing"
-if [ "$missing" = 0 ] && [ -s "$work/stored" ]; then ok events "$line"; else bad events "$line"; fi
+older_directory
+if command -v python3 >/dev/null; then negotiation; else skip negotiation "needs python3"; fi
 exit "$failed"
