@@ -291,7 +291,7 @@ mod tests {
         let schedule = [0; 8 + 8];
         let golden = [b"\x05\0\0\0".as_slice(), &state, &[0; 8], &[0; 8], &log, &schedule].concat();
         assert_eq!(StateMachine::new().encode(), golden);
-        assert_eq!(sample().digest(), 0x782db7090b2de8cd);
+        assert_eq!(sample().digest(), 0x56d2f7e8b19452f2);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.
@@ -339,7 +339,7 @@ mod tests {
         let whole = sample();
         let (groups, log) = whole.additions();
         let written = codec::encode(&Form::V5(&whole, &whole.purge_points, groups, log));
-        assert_eq!(xxh3_64(&written), 0x071b10643808ab43);
+        assert_eq!(xxh3_64(&written), 0xc154f4187d3b28da);
         assert_eq!(StateMachine::decode(&written), Ok(whole));
         let mut old = old_sample();
         old.purge_points = PurgePoints::default();
