@@ -19,9 +19,9 @@ const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz
 /// Metrics label of requests to reserved paths without a route.
 const NONE: &str = "none";
 
-fn table() -> [(&'static str, AnsweredBy, MethodRouter<Api>); 41] {
+fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
     use AnsweredBy::{AnyNode, Leader, UpToDateNode};
-    [
+    vec![
         ("/v1/topics/{topic}/events", AnyNode, post(publish::publish)),
         ("/v1/topics/{topic}/events", UpToDateNode, get(events::read)),
         ("/v1/topics/{topic}/events/{offset}", Leader, get(events::history_at)),
