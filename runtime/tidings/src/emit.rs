@@ -1,5 +1,7 @@
 //! Events emitted by a handler, which are committed together with the ack or not at all.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use tidings_delivery::worker_batches::Delivery;
 use tidings_node::broker_topics::CopiedFrom;
@@ -16,6 +18,16 @@ use crate::context::ServiceContext;
 use crate::event::{Event, EventId};
 use crate::failure::Failure;
 use crate::publish::{EncodedEvent, Publisher};
+
+/// The id of an event together with its source. Programs choose their ids independently of each other, so an id
+/// alone does not identify an event. Ids have no spaces.
+pub(crate) fn unique_id(delivery: &Delivery) -> Cow<'_, str> {
+    let (id, headers) = (delivery.event.id(), headers::parse(delivery.event.headers()));
+    match headers.iter().flatten().find(|(name, _)| *name == headers::SOURCE) {
+        Some((_, source)) => format!("{source} {id}").into(),
+        None => id.into(),
+    }
+}
 
 /// Encoded events of one handler call. Allocates nothing while it is empty.
 #[derive(Debug, Default)]
@@ -62,7 +74,7 @@ impl Emitted {
             headers::put(&mut self.headers, headers::CAUSE, cause.event.id());
             headers::put(&mut self.headers, headers::SOURCE, context.group());
             let id_seeds = |_| {
-                let seed = key_hash(cause.event.id().as_bytes(), "");
+                let seed = key_hash(unique_id(cause).as_bytes(), "");
                 SplitMix::new(seed ^ key_hash(context.group().as_bytes(), ""))
             };
             self.id_seeds = CopiedFrom::of(&cause.event).map(id_seeds);

@@ -1,6 +1,6 @@
 //! Projections: tables that a service derives from events, stored in a redb file.
 //!
-//! One transaction stores what a batch changes together with the ids of its events, and is on disk
+//! One transaction stores what a batch changes together with the sources and ids of its events, and is on disk
 //! before the batch is acked. So a redelivered event changes nothing twice, and a crash between
 //! commit and ack loses nothing.
 //!
@@ -65,6 +65,7 @@ use tidings_types::limits::GROUP_IN_FLIGHT_EVENTS_MAX;
 use tokio::task::spawn_blocking;
 
 use crate::batch::{Batch, Item};
+use crate::emit::unique_id;
 use crate::event::Event;
 use crate::failure::Handled;
 
@@ -83,7 +84,8 @@ const _: () = assert!(
 
 /// Tables in a redb file. Cheap to clone; all clones share the file.
 ///
-/// It remembers the ids of the last million events or more, and applies events with the same id once.
+/// It remembers the ids of the last million events or more, and applies events with the same id and
+/// the same header `source` once.
 /// The tables `seen` and `seen_before` hold these ids; all other names are free.
 #[derive(Clone)]
 pub struct Projection {
@@ -263,8 +265,8 @@ fn new_events<E>(
     let seen_before = transaction.open_table(SEEN_BEFORE)?;
     let mut new = Vec::with_capacity(batch.len());
     for item in batch {
-        let id = item.event_id();
-        if seen_before.get(id)?.is_none() && seen.insert(id, ())?.is_none() {
+        let id = unique_id(&item.delivery);
+        if seen_before.get(&*id)?.is_none() && seen.insert(&*id, ())?.is_none() {
             new.push(item);
         }
     }

@@ -85,6 +85,26 @@ async fn redelivered_events_change_a_projection_once() {
     assert!(names.iter().all(|who| taken(&projection, who).unwrap() == Some(1)));
 }
 
+/// Programs choose their ids independently of each other. Only the same id from the same source is a repeat.
+#[tokio::test(start_paused = true)]
+async fn equal_ids_from_two_sources_both_change_a_projection() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(counter(dir.path(), AfterCommit::Ack)).await;
+    for source in ["/ward", "/pharmacy", "/ward"] {
+        let event = RawEvent {
+            id: Some("1"),
+            kind: "dose.given.v1",
+            key: "ada",
+            headers: &[("source", source)],
+            payload: br#"{"who":"ada","number":1}"#,
+        };
+        node.publisher().publish_raw("doses", &event).await.unwrap();
+    }
+    node.wait_until_settled("counter").await;
+    drop(node.stop().await);
+    assert_eq!(taken(&at(dir.path()), "ada").unwrap(), Some(2));
+}
+
 /// A crash between commit and ack must lose nothing and apply nothing twice. The power fails while
 /// the handler hangs after its commit; then a node starts with the same disk and file.
 #[tokio::test(start_paused = true)]
