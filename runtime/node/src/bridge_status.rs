@@ -1,15 +1,18 @@
 //! The status of a bridge on this node, and whether operators have paused it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
+use tracing::warn;
 
 use crate::api::{BridgeInfo, time_text};
 
 /// Seconds over which the rate is averaged.
 const RATE_SAMPLES: usize = 10;
 const RATE_INTERVAL_MS: u64 = 1_000;
+/// Failures that are closer than this have the same cause. It is longer than the pause between two attempts.
+const RECURRENCE_MS: u64 = 10_000;
 
 /// Groups of bridges begin with it.
 const PREFIX: &str = "bridge.";
@@ -36,6 +39,15 @@ struct Report {
     info: BridgeInfo,
     /// How much was copied when: one sample for each second with events.
     samples: VecDeque<(u64, u64)>,
+    /// The warnings by their cause.
+    warnings: BTreeMap<&'static str, String>,
+    /// Failures before this time are recurrences of the last one.
+    recurs_until_ms: u64,
+    /// Something has succeeded since the last failure.
+    has_succeeded: bool,
+    /// Successes do not end this failure: for example, the bridge can connect but cannot read, or only one of its
+    /// partitions fails. It ends when it no longer recurs.
+    is_recurring: bool,
 }
 
 impl BridgeStatus {
@@ -50,22 +62,45 @@ impl BridgeStatus {
     pub fn connected(&self, wall_ms: u64) {
         let mut report = self.lock();
         report.info.lag = None;
-        report.set_state("running", wall_ms);
+        report.succeed(wall_ms);
     }
 
     /// The broker cannot be reached, or does not do what it should.
     pub fn failed(&self, reason: &str, wall_ms: u64) {
         let mut report = self.lock();
-        report.info.last_error = Some(reason.to_owned());
-        report.info.last_error_at = Some(time_text(wall_ms));
+        if report.info.state != "failing" || report.info.last_error.as_deref() != Some(reason) {
+            warn!(bridge = report.info.name, reason, "bridge is failing; retrying");
+        }
+        let has_recurred = wall_ms < report.recurs_until_ms;
+        report.is_recurring = has_recurred && (report.is_recurring || report.has_succeeded);
+        (report.recurs_until_ms, report.has_succeeded) = (wall_ms + RECURRENCE_MS, false);
         report.info.lag = None;
+        report.set_error(reason, wall_ms);
         report.set_state("failing", wall_ms);
+    }
+
+    /// The broker has refused an event. The group of the bridge knows whether that event is still retried.
+    pub fn event_failed(&self, reason: &str, wall_ms: u64) {
+        self.lock().set_error(reason, wall_ms);
+    }
+
+    /// Shows a warning in place of the last one with the same cause. `None` withdraws it.
+    pub fn set_warning(&self, cause: &'static str, warning: Option<String>) {
+        let mut report = self.lock();
+        let Some(warning) = warning else {
+            report.warnings.remove(cause);
+            return;
+        };
+        if !report.warnings.contains_key(cause) {
+            warn!(bridge = report.info.name, "{warning}");
+        }
+        report.warnings.insert(cause, warning);
     }
 
     /// Counts copied events. `at` is the position of the last one at the broker, and its offset in the topic.
     pub fn copied(&self, n_events: u64, at: (Option<String>, Option<u64>), wall_ms: u64) {
         let mut report = self.lock();
-        report.set_state("running", wall_ms);
+        report.succeed(wall_ms);
         let info = &mut report.info;
         info.copied += n_events;
         info.last_copied_at = Some(time_text(wall_ms));
@@ -115,14 +150,19 @@ impl BridgeStatus {
     }
 
     pub(crate) fn info(&self, wall_ms: u64) -> BridgeInfo {
-        let report = self.lock();
+        let mut report = self.lock();
+        if report.has_succeeded {
+            report.succeed(wall_ms);
+        }
         let oldest_ms = wall_ms.saturating_sub(RATE_SAMPLES as u64 * RATE_INTERVAL_MS);
         let first = report.samples.iter().find(|(at, _)| oldest_ms <= *at);
         let per_second = first.map_or(0.0, |&(at, copied)| {
             let elapsed_ms = wall_ms.saturating_sub(at).max(RATE_INTERVAL_MS);
             (report.info.copied - copied) as f64 * 1_000.0 / elapsed_ms as f64
         });
-        let mut info = BridgeInfo { copied_per_second: per_second, ..report.info.clone() };
+        let warnings = report.warnings.values().cloned().collect();
+        let mut info =
+            BridgeInfo { copied_per_second: per_second, warnings, ..report.info.clone() };
         if *self.is_paused.borrow() {
             "paused".clone_into(&mut info.state);
         }
@@ -136,6 +176,18 @@ impl BridgeStatus {
 }
 
 impl Report {
+    fn succeed(&mut self, wall_ms: u64) {
+        self.has_succeeded = true;
+        if !self.is_recurring || self.recurs_until_ms <= wall_ms {
+            self.set_state("running", wall_ms);
+        }
+    }
+
+    fn set_error(&mut self, reason: &str, wall_ms: u64) {
+        self.info.last_error = Some(reason.to_owned());
+        self.info.last_error_at = Some(time_text(wall_ms));
+    }
+
     fn set_state(&mut self, state: &str, wall_ms: u64) {
         if self.info.state != state {
             state.clone_into(&mut self.info.state);
@@ -159,6 +211,22 @@ mod tests {
         assert!((450.0..=550.0).contains(&rate), "{rate}");
         assert!(status.info(60_000).copied_per_second.abs() < f64::EPSILON);
         assert_eq!(status.info(60_000).copied, 15_000);
+    }
+
+    /// A bridge that connects again and again, or copies another partition, has not recovered.
+    #[test]
+    fn a_recurring_failure_outlasts_successes() {
+        let status = BridgeStatus::new(BridgeInfo::default());
+        for at_ms in [0, 5_000, 10_000] {
+            status.failed("refused", at_ms);
+            status.connected(at_ms + 100);
+            status.copied(1, (None, None), at_ms + 200);
+        }
+        let info = status.info(19_999);
+        assert_eq!((info.state.as_str(), info.state_since), ("failing", Some(time_text(5_000))));
+        assert_eq!(status.info(20_000).state, "running");
+        status.failed("refused", 30_000);
+        assert_eq!(status.info(90_000).state, "failing", "nothing has succeeded since");
     }
 
     /// An error stays visible after the bridge has recovered.

@@ -36,13 +36,15 @@ pub(crate) fn problems(
     problems.extend(dead_letters(groups));
     for mut problem in bridges.iter().filter(|it| it.state == "failing").map(of_bridge) {
         let is_symptom = |known: &mut ProblemInfo| {
-            known.service == problem.service && matches!(&*known.kind, "behind" | "failing")
+            known.service == problem.service
+                && matches!(&*known.kind, "behind" | "failing" | "retrying")
         };
         for symptom in problems.extract_if(.., is_symptom) {
             problem.severity = problem.severity.max(symptom.severity);
         }
         problems.push(problem);
     }
+    problems.extend(bridges.iter().flat_map(notes_on_bridge));
     // Stable, so that the order does not change from second to second.
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     problems
@@ -330,6 +332,34 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
         command: format!("tidings bridge show {name}"),
         ..problem(3, "failing", format!("{group} is failing"))
     }
+}
+
+/// Messages that a bridge could not copy, and the risks that it has found.
+fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
+    let BridgeInfo { name, direction, refused, warnings, .. } = bridge;
+    let group = bridge_group(name);
+    let note = |kind, title: String, detail: &str| ProblemInfo {
+        detail: detail.to_owned(),
+        service: Some(group.clone()),
+        group: Some(group.clone()),
+        command: format!("tidings bridge show {name}"),
+        ..problem(1, kind, title)
+    };
+    let warning =
+        |text| note("bridge_warning", format!("{group} may lose or repeat messages"), text);
+    let mut notes: Vec<_> = warnings.iter().map(String::as_str).map(warning).collect();
+    // The events that a bridge could not write are dead letters.
+    if direction == "in" && 0 < *refused {
+        let title = format!("{group} has refused {}", count(*refused, "message", "messages"));
+        // Only the bridges that serve topics at a broker have dots in their names.
+        let place = match name.contains('.') {
+            true => "among the dead letters at the broker".to_owned(),
+            false => format!("in the topic {group}.refused"),
+        };
+        let detail = format!("They cannot become events. They are {place}, with the reason.");
+        notes.push(note("refused_messages", title, &detail));
+    }
+    notes
 }
 
 fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {

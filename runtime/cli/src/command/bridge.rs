@@ -123,8 +123,12 @@ fn show(bridge: &BridgeInfo) -> String {
     if !positions.is_empty() {
         add(format!("position: {}", positions.join(", ")));
     }
-    if let (Some(error), Some(at)) = (&bridge.last_error, &bridge.last_error_at) {
-        add(format!("last error at {at}: {error}"));
+    if let Some(error) = &bridge.last_error {
+        let at = bridge.last_error_at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
+        add(format!("last error{at}: {error}"));
+    }
+    for warning in &bridge.warnings {
+        add(format!("warning: {warning}"));
     }
     if let Some(note) = &bridge.note {
         add(format!("note: {note}"));

@@ -39,10 +39,13 @@ pub struct BridgeInfo {
     /// `in`: messages that cannot become events, which are in the topic `bridge.NAME.refused`. `out`:
     /// dead letters.
     pub refused: u64,
-    /// Why copying was last interrupted.
+    /// Why copying was last interrupted, or why the broker last refused an event.
     pub last_error: Option<String>,
     /// RFC 3339.
     pub last_error_at: Option<String>,
     /// What operators should know about this bridge.
     pub note: Option<String>,
+    /// Settings of the broker or its client that can lose or repeat messages, and losses that the bridge has
+    /// noticed. Each is a sentence.
+    pub warnings: Vec<String>,
 }

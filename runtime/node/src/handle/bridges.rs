@@ -1,6 +1,6 @@
 //! Bridges to other brokers: merged from what each node says and from their groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::{BridgeInfo, CheckInfo, GroupInfo};
 use crate::bridge_status::bridge_group;
@@ -58,15 +58,18 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
     };
     // Nodes can share the partitions of Kafka, and each one tells how long a queue of RabbitMQ is.
     let add_lags = if newer.url.starts_with("amqp") { u64::max } else { u64::saturating_add };
-    // One node that reaches the broker is enough.
+    // One node that reaches the broker can read everything. But each node has its own share of events to write.
     let rank = |bridge: &BridgeInfo| match bridge.state.as_str() {
+        "failing" if bridge.direction == "out" => 3,
         "running" => 2,
         "failing" => 1,
         _ => 0,
     };
     let stated = if rank(&newer) < rank(&older) { &older } else { &newer };
     let failed = if newer.last_error_at < older.last_error_at { &older } else { &newer };
+    let warnings: BTreeSet<_> = newer.warnings.iter().chain(&older.warnings).cloned().collect();
     BridgeInfo {
+        warnings: warnings.into_iter().collect(),
         state: stated.state.clone(),
         state_since: stated.state_since.clone(),
         last_error: failed.last_error.clone(),
@@ -91,6 +94,12 @@ fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
     if group.paused_by.as_deref() == Some("circuit_breaker") {
         bridge.state = "failing".to_owned();
     }
+    // The broker may take other keys meanwhile, and the next attempt can be minutes away.
+    if group.state == "running" && 0 < group.retrying && bridge.state != "failing" {
+        (bridge.state, bridge.state_since) = ("failing".to_owned(), None);
+    }
+    // After a restart, only the group remembers the error.
+    bridge.last_error = bridge.last_error.or_else(|| group.last_error.clone());
     if bridge.direction == "out" {
         bridge.lag = Some(group.lag);
         bridge.refused = group.dead_letters;
@@ -131,5 +140,29 @@ mod tests {
         let tripped = GroupInfo { paused_by: Some("circuit_breaker".to_owned()), ..group.clone() };
         assert_eq!(merge(nodes().into_iter(), &[group])[0].state, "paused");
         assert_eq!(merge(nodes().into_iter(), &[tripped])[0].state, "failing");
+    }
+
+    /// Events that one node cannot send, or that the broker does not take, wait while others are copied.
+    #[test]
+    fn a_bridge_that_writes_only_some_events_is_failing() {
+        let writing = |node, state| BridgeInfo {
+            direction: "out".to_owned(),
+            ..bridge(node, state, 1, "2026-01-01")
+        };
+        let nodes = [writing("n1", "running"), writing("n2", "failing")];
+        assert_eq!(merge(nodes.into_iter(), &[])[0].state, "failing");
+
+        let group = GroupInfo {
+            name: "bridge.orders".to_owned(),
+            state: "running".to_owned(),
+            retrying: 1,
+            last_error: Some("no queue takes it".to_owned()),
+            ..GroupInfo::default()
+        };
+        let found = merge([writing("n1", "running")].into_iter(), &[group]).remove(0);
+        assert_eq!(
+            (&*found.state, found.last_error.as_deref()),
+            ("failing", Some("no queue takes it"))
+        );
     }
 }

@@ -92,7 +92,11 @@ impl NodeHandle {
             let lag: u64 = group.subscriptions.iter().map(|subscription| subscription.lag).sum();
             metrics.group_lag.get_or_create(label).set(gauge(lag));
             if self.shared.bridges.contains_key(&group.name) && !group.subscriptions.is_empty() {
-                metrics.bridge_lag.get_or_create(&bridge_label(&group.name)).set(gauge(lag));
+                let label = bridge_label(&group.name);
+                metrics.bridge_lag.get_or_create(&label).set(gauge(lag));
+                if group.subscriptions.iter().any(|subscription| 0 < subscription.n_failed) {
+                    metrics.bridges_up.get_or_create(&label).set(0);
+                }
             }
         }
         // After all lags, because reading an old event may need the disk.
