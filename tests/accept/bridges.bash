@@ -116,3 +116,35 @@ restart_server() {
     end_with "$signal" "$server_pid"
     start_server
 }
+
+# For checks that have bridges of their own.
+begin_empty() { # a new broker, and the configuration of a node without bridges
+    rm -rf "$work/broker" "$work/data"
+    start_server
+    configure
+}
+add_bridge() { # name, read or write, place at the broker, topic, more settings
+    printf '[bridge.%s]\nurl = "%s"\n%s = "%s"\ntopic = "%s"\n%s\n' "$1" "$url" "$2" "$3" "$4" "${5:-}" >>"$work/node.toml"
+}
+is_ready() { curl -sf -o /dev/null "$servers/readyz"; }
+start_ready_node() {
+    start_node
+    wait_for "$node_pid" is_ready
+}
+publish() { printf '{"type":"a.v1",%s}\n' "${@:2}" | client publish "$1" --file - -o none; } # topic, the fields of each event
+of_bridge() { # name, fields; prints their values
+    client bridge show "$1" -o json | python3 -c 'import json, sys; print(*map(json.load(sys.stdin).get, sys.argv[1:]))' "${@:2}"
+}
+becomes() { # name, pattern, command; waits until all that the command prints matches. Each call gets the same input.
+    local began=$SECONDS input="" found
+    if [ "$3" = with_jetstream ] || [ "$3" = with_channel ]; then input=$(cat); fi
+    until found=$("${@:3}" <<<"$input" 2>&1 || true) && [[ $found =~ ^($2)$ ]]; do
+        if [ $((SECONDS - began)) -gt "${PATIENCE:-30}" ]; then
+            bad "$1" "found ${found:0:300}; expected $2"
+            return
+        fi
+        sleep 0.2
+    done
+    if [ "${#found}" -gt 100 ]; then found=$2; fi
+    ok "$1" "$found"
+}

@@ -39,6 +39,8 @@ read -r replays deduplicates < <("$load" properties "${broker/rabbitmq/amqp}")
 . tests/accept/brokers.bash
 # shellcheck source=tests/accept/bridges.bash
 . tests/accept/bridges.bash
+# shellcheck source=tests/accept/nats.bash
+. tests/accept/nats.bash
 # shellcheck source=tests/accept/rabbitmq.bash
 . tests/accept/rabbitmq.bash
 clean() {
@@ -339,6 +341,10 @@ rate_of() { # field, path; from its first sample above 0 until all messages are 
 	END
 }
 
-if [ $# = 0 ]; then set -- process_is_killed broker_is_killed broker_is_away reader_is_suspended new_group_replays messages_are_refused message_is_unreadable target_is_full queue_is_slow binding_comes_and_goes broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed; fi
+if [ $# = 0 ]; then
+    set -- process_is_killed broker_is_killed broker_is_away reader_is_suspended new_group_replays messages_are_refused \
+        stream_features message_is_unreadable events_are_refused target_is_full queue_is_slow binding_comes_and_goes \
+        broker_is_protected three_nodes nodes_are_restarted topics_at_broker examples_share_events speed
+fi
 for check in "$@"; do "$check"; done
 exit "$failed"

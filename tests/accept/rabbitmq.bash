@@ -72,3 +72,38 @@ binding_comes_and_goes() {
     if ((!has_error)); then bad "changing binding" "the broker returned no message"; fi
     finish "changing binding" "the target's queue is unbound and bound repeatedly" "$duplicates_per_fault"
 }
+
+# RabbitMQ closes the channel for a message that it will never take. Only that event may become a dead letter.
+events_are_refused() {
+    if [ "$broker" != rabbitmq ] || [ -n "$given_url" ]; then return; fi
+    local server_config=$work/limits.conf large
+    printf 'max_message_size = 65536\nframe_max = 8192\n' >"$server_config"
+    large=$(head -c 100000 /dev/zero | tr '\0' a)
+    begin_empty
+    # As after a crash between the creation of an exchange and its binding, and as an operator would bind a queue.
+    with_channel <<-END
+		for name in ("unbound", "chosen"): channel.exchange_declare(name, "topic", durable=True)
+		channel.queue_declare("unbound", durable=True, arguments={"x-queue-type": "quorum", "x-single-active-consumer": True, "x-delivery-limit": 2**31 - 1})
+		for name in ("chosen", "ids", "ids-out"): channel.queue_declare(name, durable=True)
+		channel.queue_bind("chosen", "chosen", "wanted")
+		for id in ("", "order 7"): channel.basic_publish("", "ids", b"{}", pika.BasicProperties(message_id=id))
+	END
+    for name in large headers copy unbound chosen; do add_bridge $name write $name $name 'create = true'; done
+    add_bridge back read copy back 'create = true'
+    add_bridge ids read ids ids
+    add_bridge ids-out write ids-out ids 'create = true'
+    start_ready_node
+    publish large "\"key\":\"k\",\"data\":\"$large\"" '"key":"k","data":1' "\"key\":\"b\",\"data\":\"$large\"" '"key":"c","data":1'
+    publish headers "\"key\":\"k\",\"headers\":[[\"A\",\"${large:0:10000}\"]],\"data\":1" "\"key\":\"k\",\"headers\":[[\"${large:0:300}\",\"a\"]],\"data\":1" '"key":"k","data":1'
+    publish copy '"key":"k","headers":[["CC","boss@example.com"],["BCC","audit@example.com"]],"data":1'
+    publish unbound '"data":1'
+    publish chosen '"key":"other","data":1'
+    becomes "messages above max_message_size are dead letters" '2 2 0 running .*larger than.*' of_bridge large copied refused lag state last_error
+    becomes "headers that do not fit are dead letters" '1 2 0' of_bridge headers copied refused lag
+    becomes "CC and BCC survive" '.*\["BCC","audit@example.com"\],\["CC","boss@example.com"\].*' client tail back --from start --no-follow -o jsonl
+    becomes "an interrupted creation is finished" 1 of_bridge unbound copied
+    becomes "the bindings of an operator stay" '0 failing .*NO_ROUTE' of_bridge chosen copied state last_error
+    becomes "an empty id, and one with a space" 2 of_bridge ids-out copied
+    becomes "the id with a space is restored" '.*order 7.*' with_channel <<<'print([channel.basic_get("ids-out")[1].message_id for _ in range(2)])'
+    end_all
+}

@@ -2,10 +2,9 @@
 
 use std::collections::btree_map::{BTreeMap, IntoValues};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use futures_util::future::join_all;
 use thiserror::Error;
 use tidings_config::config::BridgeConfig;
 use tidings_node::api::BridgeInfo;
@@ -35,6 +34,9 @@ pub(crate) struct Bridge {
     pub(crate) n_partitions: u16,
     /// The broker has refused a whole batch as too large, or has sent one with a message that cannot be read.
     pub(crate) needs_small_batches: Arc<AtomicBool>,
+    /// The highest sequence that this process has read. It outlives a position that the broker forgets.
+    #[cfg_attr(not(feature = "nats"), allow(dead_code, reason = "only NATS has one sequence"))]
+    pub(crate) last_read: Arc<AtomicU64>,
     /// What operators see.
     pub(crate) status: Arc<BridgeStatus>,
 }
@@ -58,8 +60,9 @@ impl Bridge {
             note: is_unordered.then(|| note.to_owned()),
             ..BridgeInfo::default()
         });
-        let needs_small_batches = Arc::default();
-        Self { name, config, n_partitions: 0, needs_small_batches, status: Arc::new(status) }
+        let (needs_small_batches, last_read) = Default::default();
+        let status = Arc::new(status);
+        Self { name, config, n_partitions: 0, needs_small_batches, last_read, status }
     }
 
     /// Names the bridge in lists of services and groups.
@@ -131,16 +134,26 @@ pub(crate) enum BrokerError {
     /// It cannot be reached or does not answer. That does not count as a failed attempt.
     #[error("{0}")]
     Unreachable(String),
-    /// The connection has ended because of one of the messages in flight. This is the error of that one.
-    #[cfg_attr(not(feature = "rabbitmq"), allow(dead_code, reason = "only RabbitMQ does it"))]
+    /// The connection has ended because of one of the messages in flight. This is the error of that one. It is
+    /// found by sending them one at a time.
     #[error("{0}")]
     Disconnected(Box<BrokerError>),
+    /// The connection has ended because of another message, which has the reason.
+    #[error("the connection has ended")]
+    NotSent,
     /// It does not accept the message now.
     #[error("{0}")]
     Retryable(String),
     /// It will never accept the message.
     #[error("{0}")]
     Permanent(String),
+}
+
+impl BrokerError {
+    /// Whether the next message needs a new connection.
+    pub(crate) const fn ends_connection(&self) -> bool {
+        matches!(self, Self::Unreachable(_) | Self::Disconnected(_) | Self::NotSent)
+    }
 }
 
 /// Reads messages in order, beginning with the first one that is not acknowledged. Of all readers of a
@@ -191,26 +204,13 @@ pub(crate) trait Writer: Sized + Send + Sync + 'static {
 
     fn connect(bridge: &Bridge) -> impl Future<Output = Result<Self, BrokerError>> + Send;
 
-    /// Many are sent at the same time, but never two with the same key, unless the client keeps their order.
-    /// If the broker cannot be reached, this writer is not used again.
-    fn send(&self, message: &Message) -> impl Future<Output = Result<Stored, BrokerError>> + Send;
-
-    /// Sends messages with different keys at the same time, and returns a result for each.
-    fn send_round(
-        &self,
-        messages: &[&Message],
-    ) -> impl Future<Output = Vec<Result<Stored, BrokerError>>> + Send {
-        join_all(messages.iter().map(|message| self.send(message)))
-    }
-
-    /// Sends a batch, and returns a result for each message.
+    /// Sends a batch, and returns a result for each message. Keeps the order of each key, as [`send_by_key`] does.
+    /// After an error that [ends the connection](BrokerError::ends_connection), this writer is not used again.
     fn send_all(
         &self,
         messages: &[Message],
         in_flight: InFlight,
-    ) -> impl Future<Output = Vec<Result<Stored, BrokerError>>> + Send {
-        send_by_key(self, messages, in_flight)
-    }
+    ) -> impl Future<Output = Vec<Result<Stored, BrokerError>>> + Send;
 }
 
 /// How many messages wait for their confirmation at the same time.
@@ -233,11 +233,11 @@ pub(crate) fn by_key(messages: &[Message]) -> IntoValues<&str, Vec<(usize, &Mess
 }
 
 /// Returns a result for each message. Sends in rounds of at most one message per key, because two with the
-/// same key could be stored in any order when a connection fails.
-pub(crate) async fn send_by_key<W: Writer>(
-    writer: &W,
-    messages: &[Message],
+/// same key could be stored in any order when a connection fails. `send_round` sends its messages at the same time.
+pub(crate) async fn send_by_key<'a, F: Future<Output = Vec<Result<Stored, BrokerError>>>>(
+    messages: &'a [Message],
     in_flight: InFlight,
+    send_round: impl Fn(Vec<&'a Message>) -> F,
 ) -> Vec<Result<Stored, BrokerError>> {
     let began = Instant::now();
     let round_max = match in_flight {
@@ -246,24 +246,29 @@ pub(crate) async fn send_by_key<W: Writer>(
     };
     let mut queues: Vec<_> = by_key(messages).map(Vec::into_iter).collect();
     let mut results = Vec::with_capacity(messages.len());
-    let mut unreachable = None;
+    let mut ended = None;
     while !queues.is_empty() {
         let (indexes, round): (Vec<_>, Vec<_>) =
             queues.iter_mut().take(round_max).filter_map(Iterator::next).unzip();
         if SEND_TIME_MAX <= began.elapsed() {
-            unreachable.get_or_insert_with(|| "the broker confirms too slowly".to_owned());
+            ended.get_or_insert(BrokerError::Unreachable(
+                "the broker confirms too slowly".to_owned(),
+            ));
         }
-        let sent = match &unreachable {
-            None => writer.send_round(&round).await,
-            Some(reason) => vec![Err(BrokerError::Unreachable(reason.clone())); round.len()],
+        let sent = match &ended {
+            None => send_round(round).await,
+            Some(error) => vec![Err(error.clone()); round.len()],
         };
         for ((idx, result), queue) in indexes.into_iter().zip(sent).zip(&mut queues) {
-            if let Err(BrokerError::Unreachable(reason)) = &result {
-                unreachable = Some(reason.clone());
-            }
             // Later messages of the key must not overtake a retry. They may follow a dead letter.
-            if !matches!(result, Ok(_) | Err(BrokerError::Permanent(_))) {
-                results.extend(queue.map(|(idx, _)| (idx, result.clone())));
+            let of_later = match &result {
+                Ok(_) | Err(BrokerError::Permanent(_)) => None,
+                Err(BrokerError::Disconnected(_)) => Some(BrokerError::NotSent),
+                Err(error) => Some(error.clone()),
+            };
+            if let Some(error) = of_later {
+                results.extend(queue.map(|(idx, _)| (idx, Err(error.clone()))));
+                ended = ended.or_else(|| error.ends_connection().then_some(error));
             }
             results.push((idx, result));
         }

@@ -78,7 +78,6 @@ async fn copy_for_ever<R: Reader>(bridge: &Bridge, publisher: &RawPublisher) {
 /// Reports a failure, and waits before the next attempt.
 pub(crate) async fn interrupted(bridge: &Bridge, failure: &Failure, backoff: &mut Backoff) {
     bridge.status.failed(&failure.to_string(), wall_ms());
-    warn!(bridge = bridge.name, error = %failure, "copying interrupted; retrying");
     backoff.wait().await;
 }
 
@@ -97,6 +96,7 @@ async fn copy<R: Reader>(
         "" => format!("{}.v1", bridge.config.topic),
         kind => kind.to_owned(),
     };
+    let source = bridge.group();
     loop {
         let read = tokio::select! {
             biased;
@@ -104,7 +104,7 @@ async fn copy<R: Reader>(
             read = reader.read() => read?,
         };
         let (messages, receipts): (Vec<_>, Vec<_>) = read.into_iter().unzip();
-        let mut batch = Batch::new(messages, &R::HEADERS, &kind);
+        let mut batch = Batch::new(messages, &R::HEADERS, (&kind, source.as_str()));
         let began = Instant::now();
         // A new connection would not help, and some brokers count how often they deliver a message.
         while let Err(failure) = batch.store(bridge, publisher, topic).await {
@@ -134,7 +134,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn new(messages: Vec<Message>, style: &HeaderStyle, kind: &str) -> Self {
+    fn new(messages: Vec<Message>, style: &HeaderStyle, defaults: (&str, &str)) -> Self {
         let mut batch = Self {
             events: Vec::with_capacity(messages.len()),
             refused: Vec::new(),
@@ -143,8 +143,8 @@ impl Batch {
             n_repeated: messages.iter().filter(|message| message.is_repeated).count() as u64,
             position: messages.last().map(|message| message.position.clone()),
         };
-        for message in messages {
-            let received = Received::new(message, style, kind);
+        for message in messages.into_iter().filter(|message| !message.is_instruction) {
+            let received = Received::new(message, style, defaults);
             match received.check() {
                 Ok(()) => batch.events.push(received),
                 Err(reason) => batch.refused.push((reason, received)),

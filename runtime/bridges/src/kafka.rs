@@ -1,23 +1,19 @@
 //! Kafka, and brokers that speak its protocol: settings, and what readers and writers share.
 
 use std::panic::{self, AssertUnwindSafe};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
-use rdkafka::client::{ClientContext, DefaultClientContext};
+use rdkafka::client::DefaultClientContext;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::{BorrowedMessage, Headers, Message as _};
-use rdkafka::statistics::Statistics;
 use tidings_config::config::BridgeConfig;
-use tidings_node::bridge_status::BridgeStatus;
 use tokio::task::spawn_blocking;
-use tracing::{debug, warn};
 
-use crate::broker::{Bridge, BrokerError, wall_ms};
+use crate::broker::{Bridge, BrokerError};
 use crate::message::{HeaderStyle, Message};
 
 mod buffer;
@@ -28,10 +24,13 @@ mod partitions;
 
 mod reader;
 
+mod reports;
+
 mod writer;
 
 pub(crate) use partitions::KafkaPartitions;
 pub(crate) use reader::KafkaReader;
+use reports::Reports;
 pub(crate) use writer::KafkaWriter;
 
 const HEADERS: HeaderStyle =
@@ -85,6 +84,8 @@ const PRODUCER: [(&str, &str); 8] = [
 fn client_config(config: &BridgeConfig, own: &[(&str, &str)]) -> ClientConfig {
     let BridgeConfig { url, user, password, ca_file, options, .. } = config;
     let mut client = ClientConfig::new();
+    // By default, the client would keep its warnings to itself.
+    client.set_log_level(RDKafkaLogLevel::Info);
     let servers: Vec<_> =
         url.split(',').map(|it| it.trim().trim_start_matches("kafka://")).collect();
     client.set("bootstrap.servers", servers.join(","));
@@ -129,53 +130,6 @@ pub(crate) fn check(config: &BridgeConfig) -> Result<(), String> {
         error => error.to_string(),
     })
 }
-
-/// Gets what a client reports.
-#[derive(Clone)]
-struct Reports {
-    /// Empty if it works. The client recovers by itself from most errors.
-    last_error: Arc<Mutex<String>>,
-    status: Arc<BridgeStatus>,
-}
-
-impl Reports {
-    fn new(bridge: &Bridge) -> Self {
-        Self { last_error: Arc::default(), status: Arc::clone(&bridge.status) }
-    }
-
-    fn last_error(&self) -> MutexGuard<'_, String> {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl ClientContext for Reports {
-    /// Whether the cluster can be reached, and how far the partitions of this reader are behind.
-    fn stats(&self, statistics: Statistics) {
-        if statistics.brokers.values().any(|broker| broker.state == "UP") {
-            self.status.connected(wall_ms());
-        } else {
-            self.status.failed(&self.last_error(), wall_ms());
-        }
-        let partitions = statistics.topics.values().flat_map(|topic| topic.partitions.values());
-        let lags: Vec<_> =
-            partitions.filter_map(|it| u64::try_from(it.consumer_lag_stored).ok()).collect();
-        self.status.set_lag((!lags.is_empty()).then(|| lags.iter().sum()));
-    }
-
-    fn error(&self, _: KafkaError, reason: &str) {
-        let mut last = self.last_error();
-        if last.is_empty() {
-            warn!(reason, "Kafka client error; retrying");
-        }
-        reason.clone_into(&mut last);
-    }
-
-    fn log(&self, _: RDKafkaLogLevel, facility: &str, text: &str) {
-        debug!(facility, "{text}");
-    }
-}
-
-impl ConsumerContext for Reports {}
 
 /// Creates a topic unless it exists: the user may not have the right to.
 async fn create_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
@@ -230,34 +184,6 @@ fn unreachable(error: KafkaError) -> BrokerError {
     BrokerError::Unreachable(error.to_string())
 }
 
-/// Fails if the client cannot recover by itself: it has ended, or an operator has to change something, such as
-/// a name or a permission.
-fn check_interruption(error: KafkaError) -> Result<(), BrokerError> {
-    let needs_operator = matches!(
-        error.rdkafka_error_code(),
-        Some(
-            Code::UnknownTopicOrPartition
-                | Code::TopicAuthorizationFailed
-                | Code::GroupAuthorizationFailed
-                | Code::SaslAuthenticationFailed
-                // The client would skip a message with a wrong checksum.
-                | Code::BadMessage
-        )
-    );
-    if needs_operator || matches!(error, KafkaError::MessageConsumptionFatal(_)) {
-        return Err(unreachable(error));
-    }
-    // The client tries to read them again and again, and the other partitions go on.
-    let is_unreadable =
-        matches!(error.rdkafka_error_code(), Some(Code::BadCompression | Code::NotImplemented));
-    if is_unreadable {
-        warn!(%error, "messages of a partition cannot be read; retrying");
-    } else {
-        debug!(%error, "consumer is interrupted");
-    }
-    Ok(())
-}
-
 /// A message that a bridge has written may have the header already.
 fn put_if_new(headers: &mut Vec<(String, String)>, name: &str, value: &str) {
     if !headers.iter().any(|(known, _)| known == name) {
@@ -295,6 +221,7 @@ fn to_message(message: &BorrowedMessage<'_>) -> Message {
         // The broker does not know.
         is_repeated: false,
         error,
+        is_instruction: false,
     }
 }
 

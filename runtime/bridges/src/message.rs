@@ -65,6 +65,29 @@ pub(crate) struct Message {
     pub(crate) is_repeated: bool,
     /// Why it cannot become an event, if the client has found a reason.
     pub(crate) error: Option<String>,
+    /// It is meant for the broker, such as a schedule. It is acknowledged, and becomes no event.
+    pub(crate) is_instruction: bool,
+}
+
+impl Message {
+    /// The message with which an event of this topic is sent.
+    pub(crate) fn of(event: &Event, topic: &str, style: &HeaderStyle) -> Self {
+        let mut own = headers::parse(event.headers()).unwrap_or_default();
+        let id = restore(event.id(), ID_ENCODING, &mut own);
+        let kind = restore(event.kind(), TYPE_ENCODING, &mut own);
+        Self {
+            id: Some(id.clone()),
+            key: String::from_utf8_lossy(event.key()).into_owned(),
+            headers: headers_of(event, (id, kind), own, topic, style),
+            payload: event.payload_bytes(),
+            ..Self::default()
+        }
+    }
+
+    /// The value of the first header with this name.
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+    }
 }
 
 /// What an event gets from a message. [`NewEvent`] borrows all of it.
@@ -82,11 +105,12 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    /// A message without a type gets `kind`.
-    pub(crate) fn new(message: Message, style: &HeaderStyle, kind: &str) -> Self {
+    /// A message without a type gets `kind`, and one without a source gets `source`: its id is only unique among
+    /// the messages that come from the same place. An empty id, type or source counts as none.
+    pub(crate) fn new(message: Message, style: &HeaderStyle, (kind, source): (&str, &str)) -> Self {
         let Message { position, id, key, time_ms, headers, payload, error, .. } = message;
         let mut event = Self {
-            id: id.unwrap_or_else(|| position.clone()),
+            id: id.filter(|id| !id.is_empty()).unwrap_or_else(|| position.clone()),
             position,
             error,
             kind: kind.to_owned(),
@@ -95,19 +119,35 @@ impl Received {
             headers: Vec::new(),
             payload,
         };
+        let mut has_source = false;
         for (name, value) in headers {
             let Some(attribute) = style.attribute(&name) else {
+                has_source |= name == headers::SOURCE;
                 event.put(&name, &value);
                 continue;
             };
             let value = style.decode(&value);
             match attribute.as_str() {
+                "id" | "type" | headers::SOURCE if value.is_empty() => {}
+                headers::SOURCE => {
+                    has_source = true;
+                    event.put(&attribute, &value);
+                }
                 "id" => event.id = value,
                 "type" => event.kind = value,
                 "partitionkey" => event.key = value,
                 "time" => event.time_ms = parse_time(&value).unwrap_or(time_ms),
                 "specversion" => {}
                 _ => event.put(&attribute, &value),
+            }
+        }
+        if !has_source {
+            event.put(headers::SOURCE, source);
+        }
+        for (text, encoding) in [(&mut event.id, ID_ENCODING), (&mut event.kind, TYPE_ENCODING)] {
+            if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+                *text = escape(text, |_| true);
+                headers::put(&mut event.headers, encoding, PERCENT);
             }
         }
         event
@@ -139,15 +179,26 @@ impl Received {
     }
 }
 
-/// The headers with which an event of this topic is sent.
-pub(crate) fn headers_of(event: &Event, topic: &str, style: &HeaderStyle) -> Vec<(String, String)> {
-    let mut own = headers::parse(event.headers()).unwrap_or_default();
+/// An id or a type as it arrived. Removes the header that says how it was encoded.
+fn restore(text: &str, encoding: &str, headers: &mut Vec<(&str, &str)>) -> String {
+    let n_marks = headers.extract_if(.., |header| *header == (encoding, PERCENT)).count();
+    if n_marks == 0 { text.to_owned() } else { decode(text) }
+}
+
+/// The attributes of an event, and its `own` headers.
+fn headers_of(
+    event: &Event,
+    (id, kind): (String, String),
+    mut own: Vec<(&str, &str)>,
+    topic: &str,
+    style: &HeaderStyle,
+) -> Vec<(String, String)> {
     own.retain(|(name, _)| !CopiedFrom::is_header(name));
     let find = |name: &str| own.iter().find(|(own, _)| *own == name).map(|(_, value)| *value);
     let mut attributes = vec![
         ("specversion", "1.0".to_owned()),
-        ("id", event.id().to_owned()),
-        ("type", event.kind().to_owned()),
+        ("id", id),
+        ("type", kind),
         ("source", find(headers::SOURCE).unwrap_or(topic).to_owned()),
         ("time", tidings_node::api::time_text(event.time_ms)),
     ];
@@ -174,6 +225,11 @@ pub(crate) fn headers_of(event: &Event, topic: &str, style: &HeaderStyle) -> Vec
 }
 
 const CONTENT_TYPE: &str = "datacontenttype";
+/// Ids and types of CloudEvents can be any text, but an event only takes visible ASCII. These headers say that
+/// the other characters were escaped.
+const ID_ENCODING: &str = "idencoding";
+const TYPE_ENCODING: &str = "typeencoding";
+const PERCENT: &str = "percent";
 
 /// Whether a header of an event can be an attribute. Those that an event has anyway keep their meaning.
 fn is_attribute(name: &str) -> bool {
@@ -233,6 +289,8 @@ mod tests {
     const KAFKA: HeaderStyle =
         HeaderStyle { prefix: "ce_", content_type: "content-type", is_ascii: false };
 
+    const DEFAULTS: (&str, &str) = ("orders.v1", "bridge.in");
+
     fn stored(event: &NewEvent<'_>) -> Event {
         let mut builder = RecordsBuilder::with_capacity(0);
         builder.push(event);
@@ -261,7 +319,7 @@ mod tests {
             payload: b"{\"n\":1}",
         });
         for style in [&NATS, &KAFKA] {
-            let headers = headers_of(&event, "users", style);
+            let headers = Message::of(&event, "users", style).headers;
             let is_ascii = headers.iter().all(|(name, value)| {
                 (name.to_owned() + value).bytes().all(|byte| byte.is_ascii_graphic())
             });
@@ -275,7 +333,7 @@ mod tests {
             let payload = Bytes::copy_from_slice(event.payload());
             let message =
                 Message { key: "mail.x".to_owned(), headers, payload, ..Message::default() };
-            let received = Received::new(message, style, "other.v1");
+            let received = Received::new(message, style, ("other.v1", "other"));
             let back = stored(&received.event());
             assert_eq!(
                 (back.id(), back.kind(), back.key()),
@@ -301,9 +359,10 @@ mod tests {
         let header = (name.to_owned(), value.to_owned());
         let event =
             NewEvent { id: "e", kind: "a.v1", key: b"", time_ms: 0, headers: &own, payload: b"" };
-        assert!(!headers_of(&stored(&event), "orders", &KAFKA).contains(&header));
+        assert!(!Message::of(&stored(&event), "orders", &KAFKA).headers.contains(&header));
         let message = Message { headers: vec![header], ..Message::default() };
-        assert!(Received::new(message, &KAFKA, "a.v1").headers.is_empty());
+        let received = Received::new(message, &KAFKA, DEFAULTS);
+        assert_eq!(headers::parse(&received.headers).unwrap(), [("source", "bridge.in")]);
     }
 
     /// Messages of programs that know no CloudEvents are complete events, too. If one is read twice, it
@@ -317,12 +376,34 @@ mod tests {
             payload: Bytes::from_static(b"x"),
             ..Message::default()
         };
-        let received = Received::new(message.clone(), &NATS, "orders.v1");
+        let received = Received::new(message.clone(), &NATS, DEFAULTS);
         let NewEvent { id, kind, key, time_ms, headers, .. } = received.event();
         assert_eq!((id, kind, key, time_ms), ("nats:ORDERS:7", "orders.v1", &b"orders.eu"[..], 5));
-        assert!(headers.is_empty());
+        assert_eq!(headers::parse(headers).unwrap(), [("source", "bridge.in")]);
         assert_eq!(received.check(), Ok(()));
         let known = Message { id: Some("m1".to_owned()), ..message };
-        assert_eq!(Received::new(known, &NATS, "orders.v1").event().id, "m1");
+        assert_eq!(Received::new(known, &NATS, DEFAULTS).event().id, "m1");
+    }
+
+    #[test]
+    fn any_id_and_type_are_accepted_and_leave_as_they_came() {
+        let sent_again = |id: &str, kind: &str| {
+            let headers = [("ce_id", id), ("ce_type", kind), ("ce_source", "")];
+            let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+            let (position, id) = ("kafka:a:0:7".to_owned(), Some(String::new()));
+            let message = Message { position, id, headers, ..Message::default() };
+            let received = Received::new(message, &KAFKA, DEFAULTS);
+            assert_eq!(received.check(), Ok(()));
+            let sent = Message::of(&stored(&received.event()), "orders", &KAFKA);
+            assert_eq!(
+                (sent.header("ce_idencoding"), sent.header("ce_id")),
+                (None, sent.id.as_deref())
+            );
+            ["ce_id", "ce_type", "ce_source"].map(|name| sent.header(name).unwrap().to_owned())
+        };
+        assert_eq!(sent_again("", ""), ["kafka:a:0:7", "orders.v1", "bridge.in"]);
+        for text in ["order 7", "50 %41", "50%41", "größe"] {
+            assert_eq!(sent_again(text, text), [text, text, "bridge.in"]);
+        }
     }
 }

@@ -7,11 +7,12 @@
 
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::consumer::{PullConsumer, pull};
 use async_nats::jetstream::message::Info;
+use async_nats::jetstream::stream::RetentionPolicy;
 use async_nats::jetstream::{self, stream};
 use async_nats::{HeaderMap, HeaderValue};
 use bytes::Bytes;
@@ -31,21 +32,32 @@ mod consumer;
 
 mod partitions;
 
+mod settings;
+
+mod target;
+
 mod unreadable;
 
 mod writer;
 
-use connection::{Connection, connect, create_stream, unreachable};
+use connection::{Connection, Incidents, connect, create_stream, unreachable};
 use consumer::{Source, find_consumer};
 pub(crate) use partitions::NatsPartitions;
 pub(crate) use writer::NatsWriter;
 
 const HEADERS: HeaderStyle =
     HeaderStyle { prefix: "ce-", content_type: "ce-datacontenttype", is_ascii: true };
+const EVENT_ID: &str = "ce-id";
 /// By this header, the server recognizes duplicates.
 const ID: &str = "Nats-Msg-Id";
 /// Identifies the pinned reader. It changes when another one is pinned.
 const PIN: &str = "Nats-Pin-Id";
+/// The message asks the server to publish a copy of it later, once or repeatedly.
+const SCHEDULE: &str = "Nats-Schedule";
+/// On such a copy: when the next one is due, or `purge` if this is the only one.
+const SCHEDULE_NEXT: &str = "Nats-Schedule-Next";
+/// The server has written this empty message, because it has deleted the last one of the subject.
+const MARKER: &str = "Nats-Marker-Reason";
 /// Readers that share a consumer are one group.
 const PRIORITY_GROUP: &str = "tidings";
 /// A reader that sends no request for this time loses its pin.
@@ -77,7 +89,7 @@ pub(crate) struct NatsReader {
     consumer: PullConsumer,
     /// The next messages, if the client cannot read them.
     unreadable: Vec<(Message, u64)>,
-    interruptions: Arc<AtomicU32>,
+    incidents: Arc<Incidents>,
     /// How many there were when it started.
     n_interruptions: u32,
     messages: ReadyChunks<pull::Stream>,
@@ -91,6 +103,12 @@ pub(crate) struct NatsReader {
     last: u64,
     /// Messages up to this one may have been copied already, by this reader or by the one before it.
     delivered: u64,
+    /// See [`Bridge::last_read`].
+    last_read: Arc<AtomicU64>,
+    /// The stream sequence that the next message has unless some were deleted; `None` if that is not known.
+    expected: Option<u64>,
+    /// Messages that the stream has deleted before this reader got them.
+    n_missed: u64,
     status: Arc<BridgeStatus>,
     /// The last acknowledged message when this reader was idle, if others were not acknowledged.
     idle_floor: Option<u64>,
@@ -120,12 +138,14 @@ impl Reader for NatsReader {
             pin_timeout: PIN_TIMEOUT,
             is_out_of_order: false,
         };
-        Self::open(bridge, connect(bridge).await?, source, has_failed).await
+        let connection = connect(bridge).await?;
+        let opened = Self::open(bridge, connection.clone(), source, has_failed).await;
+        opened.map_err(|error| connection.incidents.explain(error))
     }
 
     async fn read(&mut self) -> Result<Vec<(Message, Receipt)>, BrokerError> {
         loop {
-            let read = self.read_now().await?;
+            let read = self.read_now().await.map_err(|error| self.incidents.explain(error))?;
             if !read.is_empty() {
                 return Ok(read);
             }
@@ -133,7 +153,7 @@ impl Reader for NatsReader {
     }
 
     async fn acknowledge(&mut self, stored: Vec<Receipt>) -> Result<(), BrokerError> {
-        let (mut position, n_stored) = (None, stored.len());
+        let (mut skipped, n_stored) = (Vec::new(), stored.len());
         for (number, receipt) in (1..).zip(stored) {
             match receipt {
                 // The server applies acks in the background, in order. The partition must not be
@@ -143,21 +163,19 @@ impl Reader for NatsReader {
                     confirmed.map_err(unreachable)?.map_err(unreachable)?;
                 }
                 Receipt::Read(message) => message.ack().await.map_err(unreachable)?,
-                Receipt::Sequence(sequence) => position = Some(sequence + 1).max(position),
+                Receipt::Sequence(sequence) => skipped.push(sequence),
             }
         }
-        if position.is_some() {
-            self.last = 0;
-            self.consumer.reset(position).await.map_err(unreachable)?;
-        }
-        Ok(())
+        let Some(last) = skipped.iter().max() else { return Ok(()) };
+        self.remove_from_work_queue(&skipped).await?;
+        self.reset_to(Some(last + 1)).await
     }
 }
 
 impl NatsReader {
     async fn open(
         bridge: &Bridge,
-        Connection { context, interruptions }: Connection,
+        Connection { context, incidents }: Connection,
         source: Source,
         has_failed: bool,
     ) -> Result<Self, BrokerError> {
@@ -165,20 +183,29 @@ impl NatsReader {
             create_stream(&context, &source.stream, bridge).await?;
         }
         let (stream, consumer) = find_consumer(&context, &source).await?;
-        let (read, subjects, last) =
-            (&source.stream, &source.subjects, stream.cached_info().state.last_sequence);
-        let floor = consumer.cached_info().ack_floor.stream_sequence;
-        let mut unreadable = match has_failed {
-            true => unreadable::read_unreadable(&context, read, (floor, last)).await?,
+        let found = consumer.cached_info();
+        let (threshold, wanted) = (found.config.inactive_threshold, source.inactive_max);
+        let warning = settings::inactivity_warning(&source.stream, threshold, wanted);
+        bridge.status.set_warning("inactive_threshold", warning);
+        let floor = found.ack_floor.stream_sequence;
+        let unreadable = match has_failed {
+            true => unreadable::read_unreadable(&context, &source, floor).await?,
             false => Vec::new(),
         };
-        let is_wanted = |subject: &str| subject.starts_with(subjects.trim_end_matches('>'));
-        unreadable.retain(|(message, _)| is_wanted(&message.key));
+        // The server can have a limit for requests, which it gives to each consumer. Zero means none.
+        let within = |wanted: usize, limit: i64| match usize::try_from(limit) {
+            Ok(limit @ 1..) => wanted.min(limit),
+            _ => wanted,
+        };
+        // A higher sequence is from another stream that had the same name.
+        let last_read = bridge.last_read.load(Ordering::Relaxed);
+        let delivered =
+            if last_read <= stream.cached_info().state.last_sequence { last_read } else { 0 };
         let messages = consumer
             .stream()
             .group(PRIORITY_GROUP)
-            .max_messages_per_batch(PULL_MESSAGES)
-            .max_bytes_per_batch(PULL_BYTES)
+            .max_messages_per_batch(within(PULL_MESSAGES, found.config.max_batch))
+            .max_bytes_per_batch(within(PULL_BYTES, found.config.max_bytes))
             .expires(PULL_TIMEOUT)
             .messages()
             .await
@@ -189,14 +216,17 @@ impl NatsReader {
             stream,
             consumer,
             unreadable,
-            n_interruptions: interruptions.load(Ordering::Relaxed),
-            interruptions,
+            n_interruptions: incidents.n_interruptions.load(Ordering::Relaxed),
+            incidents,
             messages,
             pin: None,
             lost_pin: None,
             pinned_until: None,
             last: 0,
-            delivered: 0,
+            delivered,
+            last_read: Arc::clone(&bridge.last_read),
+            expected: None,
+            n_missed: 0,
             status: Arc::clone(&bridge.status),
             idle_floor: None,
             was_orphaned: false,
@@ -208,13 +238,17 @@ impl NatsReader {
 
     /// The next messages. There may be none for a moment.
     async fn read_now(&mut self) -> Result<Vec<(Message, Receipt)>, BrokerError> {
+        // For example, this user may read but not acknowledge.
+        if let Some(reason) = self.incidents.server_error().take() {
+            return Err(unreachable(reason));
+        }
         if !self.unreadable.is_empty() {
             let read = mem::take(&mut self.unreadable).into_iter();
             return Ok(read.map(|(message, at)| (message, Receipt::Sequence(at))).collect());
         }
         // Tokio's cooperative budget would end each batch after 128 messages, and each batch costs an fsync.
         let Ok(batch) = timeout(CHECK_INTERVAL, unconstrained(self.messages.next())).await else {
-            if self.n_interruptions != self.interruptions.load(Ordering::Relaxed) {
+            if self.n_interruptions != self.incidents.n_interruptions.load(Ordering::Relaxed) {
                 return Err(unreachable("the connection was interrupted"));
             }
             let floor = self.check_pin().await?;
@@ -232,6 +266,7 @@ impl NatsReader {
             let info = message.info().map_err(unreachable)?;
             if self.is_next(&message, &info).await? {
                 (n_pending, last_sequence) = (info.pending, info.stream_sequence);
+                self.count_missed(last_sequence);
                 let read_message = to_message(&message, &info, self.delivered);
                 let receipt = Receipt::Read(Box::new(message));
                 read.push((read_message, receipt));
@@ -239,6 +274,11 @@ impl NatsReader {
         }
         if read.is_empty() {
             return Ok(read);
+        }
+        let retention = self.stream.cached_info().config.retention;
+        if retention != RetentionPolicy::Limits && read.iter().any(|(it, _)| it.is_instruction) {
+            // Schedules can be allowed at any time.
+            settings::check_source(&self.stream.info().await.map_err(unreachable)?.config)?;
         }
         // A process that was suspended must not store what another one has read in the meantime.
         let is_late = |until: Instant| until < Instant::now() + self.hold_time() / 2;
@@ -250,7 +290,45 @@ impl NatsReader {
         }
         self.status.set_lag(Some(n_pending));
         self.delivered = self.delivered.max(last_sequence);
+        self.last_read.store(self.delivered, Ordering::Relaxed);
         Ok(read)
+    }
+
+    /// Warns if the stream has deleted the messages right before this one.
+    fn count_missed(&mut self, sequence: u64) {
+        let Some(expected) = &mut self.expected else { return };
+        let n_missed = sequence.saturating_sub(mem::replace(expected, sequence + 1));
+        if 0 < n_missed {
+            self.n_missed += n_missed;
+            let warning = format!(
+                "The stream {} has deleted {} messages before the bridge could read them, the last one at \
+                 sequence {}. See its max_age, max_msgs and max_bytes.",
+                self.stream.cached_info().config.name,
+                self.n_missed,
+                sequence - 1,
+            );
+            self.status.set_warning("deleted", Some(warning));
+        }
+    }
+
+    /// A work queue deletes a message when it is acknowledged, but not when a reset skips it.
+    async fn remove_from_work_queue(&self, sequences: &[u64]) -> Result<(), BrokerError> {
+        let stream::Config { name, retention, deny_delete, .. } = &self.stream.cached_info().config;
+        if *retention != RetentionPolicy::WorkQueue {
+            return Ok(());
+        }
+        if *deny_delete {
+            let warning = format!(
+                "The work queue {name} has deny_delete. So a message with unreadable headers stays in it, \
+                 and so do the messages that were read together with that one."
+            );
+            self.status.set_warning("deny_delete", Some(warning));
+            return Ok(());
+        }
+        for sequence in sequences {
+            self.stream.delete_message(*sequence).await.map_err(unreachable)?;
+        }
+        Ok(())
     }
 
     /// Whether this message follows the last one. Everything else is redelivered after a reset.
@@ -299,8 +377,18 @@ impl NatsReader {
     }
 
     async fn reset(&mut self) -> Result<(), BrokerError> {
+        self.reset_to(None).await
+    }
+
+    /// Continues at a stream sequence; `None`: at the first message that is not acknowledged.
+    async fn reset_to(&mut self, sequence: Option<u64>) -> Result<(), BrokerError> {
         self.last = 0;
-        self.consumer.reset(None).await.map_err(unreachable)?;
+        let info = self.consumer.reset(sequence).await.map_err(unreachable)?.info;
+        let floor = info.ack_floor.stream_sequence;
+        let reads_all = info.config.filter_subject.is_empty();
+        let is_known =
+            0 < floor && reads_all && settings::has_no_gaps(&self.stream.cached_info().config);
+        self.expected = is_known.then_some(floor + 1);
         Ok(())
     }
 
@@ -313,6 +401,10 @@ impl NatsReader {
         if self.hold_time() <= asked.elapsed() {
             asked = Instant::now();
             info = self.consumer.get_info().await.map_err(unreachable)?;
+        }
+        if info.paused {
+            let reason = format!("consumer {} is paused at the server", info.name);
+            return Err(unreachable(reason));
         }
         self.n_waiting = info.num_waiting;
         let pinned = info.priority_groups.into_iter().find_map(|group| group.pinned_client_id);
@@ -364,8 +456,15 @@ fn new_message(
     mut headers: Vec<(String, String)>,
     payload: Bytes,
 ) -> Message {
-    let id = headers.iter().find(|(name, _)| name == ID).map(|(_, id)| id.clone());
-    headers.retain(|(name, _)| !name.starts_with("Nats-"));
+    let find = |name| headers.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str());
+    let id = find(ID).map(str::to_owned);
+    let is_instruction = find(SCHEDULE).is_some_and(|when| !when.is_empty());
+    // Each firing of a repeating schedule has the same headers, but is an event of its own.
+    let repeats = find(SCHEDULE_NEXT).is_some_and(|next| next != "purge");
+    headers.retain(|(name, _)| match name.starts_with("Nats-") {
+        true => name == MARKER,
+        false => !(repeats && name.eq_ignore_ascii_case(EVENT_ID)),
+    });
     headers.sort();
     Message {
         position: format!("nats:{stream}:{sequence}"),
@@ -374,6 +473,7 @@ fn new_message(
         time_ms,
         headers,
         payload,
+        is_instruction,
         ..Message::default()
     }
 }

@@ -16,13 +16,15 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tokio::sync::Mutex;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::broker::{Backoff, Bridge, BrokerError, InFlight, Stored, Writer, wall_ms};
-use crate::message::{Message, headers_of};
+use crate::message::Message;
 
 /// For one batch: longer than connecting, waiting for all confirmations, and the longest pause.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// After a first attempt that took longer, there may be no time for a second one.
+const SEARCH_WITHIN: Duration = Duration::from_secs(5);
 
 /// The group that copies events.
 pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
@@ -77,7 +79,11 @@ impl<W: Writer> Connection<W> {
             Err((error, since)) if asked < *since => return Err(error.clone()),
             Err(_) => {}
         }
-        let connected = W::connect(bridge).await.map(Arc::new);
+        // No event has been sent yet, so none can be given up for this.
+        let connected = W::connect(bridge).await.map(Arc::new).map_err(|error| match error {
+            BrokerError::Retryable(_) => error,
+            _ => BrokerError::Unreachable(error.to_string()),
+        });
         if connected.is_ok() {
             info!(bridge = bridge.name, to = bridge.config.write, "bridge connected");
         }
@@ -127,13 +133,11 @@ impl<W: Writer> Handler for Sender<W> {
                 self.wait_if_unreachable().await;
                 let results = batch.iter().zip(sent).map(|(delivery, sent)| match sent {
                     Ok(_) => DeliveryResult::Done,
-                    Err(BrokerError::Unreachable(_) | BrokerError::Disconnected(_)) => {
-                        DeliveryResult::NotStarted
-                    }
                     Err(BrokerError::Retryable(why)) => {
                         events.failed(delivery, FailureClass::Error, why)
                     }
                     Err(BrokerError::Permanent(why)) => events.fatal(delivery, why),
+                    Err(_) => DeliveryResult::NotStarted,
                 });
                 let results = results.collect();
                 events.finish_all(results);
@@ -170,54 +174,83 @@ impl<W: Writer> Sender<W> {
 
     /// Returns a result for each event.
     pub(crate) async fn send(&mut self, batch: &[Event]) -> Vec<Result<Stored, BrokerError>> {
-        let message = |event: &Event| Message {
-            id: Some(event.id().to_owned()),
-            key: String::from_utf8_lossy(event.key()).into_owned(),
-            headers: headers_of(event, &self.bridge.config.topic, &W::HEADERS),
-            payload: event.payload_bytes(),
-            ..Message::default()
-        };
+        let message = |event| Message::of(event, &self.bridge.config.topic, &W::HEADERS);
         let messages: Vec<_> = batch.iter().map(message).collect();
+        let began = Instant::now();
         let in_flight = std::mem::replace(&mut self.in_flight, InFlight::OnePerKey);
-        let writer = self.connection.writer(&self.bridge).await;
-        let mut sent = match &writer {
-            Ok(writer) => writer.send_all(&messages, in_flight).await,
-            Err(error) => vec![Err(error.clone()); batch.len()],
-        };
-        let failed = |it: &&BrokerError| {
-            matches!(it, BrokerError::Unreachable(_) | BrokerError::Disconnected(_))
-        };
-        if let Ok(writer) = &writer
-            && let Some(error) = sent.iter().filter_map(|it| it.as_ref().err()).find(failed)
+        let mut sent = self.attempt(&messages, in_flight).await;
+        // The search for a refused event begins at once, because another worker may get the events next. But no
+        // event may overtake one that waits for its retry.
+        let has_retry = sent.iter().any(|sent| matches!(sent, Err(BrokerError::Retryable(_))));
+        if (in_flight, self.in_flight) == (InFlight::OnePerKey, InFlight::One)
+            && !has_retry
+            && began.elapsed() < SEARCH_WITHIN
         {
-            self.connection.close(writer, error).await;
-        }
-        let mut unreachable = None;
-        for sent in &mut sent {
-            match sent {
-                Err(BrokerError::Unreachable(reason)) => unreachable = Some(reason.clone()),
-                Err(BrokerError::Retryable(reason)) => {
-                    self.bridge.status.failed(reason, wall_ms());
-                }
-                Err(BrokerError::Disconnected(error)) => {
-                    self.in_flight = InFlight::One;
-                    if in_flight == InFlight::One {
-                        *sent = Err(error.as_ref().clone());
-                    }
-                }
-                _ => {}
-            }
-        }
-        self.is_unreachable = unreachable.is_some();
-        if let Some(reason) = unreachable {
-            if !self.backoff.has_failed() {
-                warn!(bridge = self.bridge.name, reason, "cannot send to the broker; retrying");
-            }
-            self.bridge.status.failed(&reason, wall_ms());
-        } else {
-            self.backoff = Backoff::new();
+            let is_unsent = |(_, sent): &(_, &mut Result<_, BrokerError>)| {
+                sent.as_ref().is_err_and(BrokerError::ends_connection)
+            };
+            let (unsent, slots): (Vec<_>, Vec<_>) =
+                messages.into_iter().zip(&mut sent).filter(is_unsent).unzip();
+            self.in_flight = InFlight::OnePerKey;
+            let again = self.attempt(&unsent, InFlight::One).await;
+            slots.into_iter().zip(again).for_each(|(slot, result)| *slot = result);
         }
         sent
+    }
+
+    /// Sends the messages once, and reports how that went.
+    async fn attempt(
+        &mut self,
+        messages: &[Message],
+        in_flight: InFlight,
+    ) -> Vec<Result<Stored, BrokerError>> {
+        let writer = self.connection.writer(&self.bridge).await;
+        let mut sent = match &writer {
+            Ok(writer) => writer.send_all(messages, in_flight).await,
+            Err(error) => vec![Err(error.clone()); messages.len()],
+        };
+        let errors = || sent.iter().filter_map(|sent| sent.as_ref().err());
+        let ending = errors().find(|error| error.ends_connection());
+        if let (Ok(writer), Some(error)) = (&writer, ending) {
+            self.connection.close(writer, error).await;
+        }
+        // Other errors of the batch follow from a refusal that has ended the connection.
+        let has_culprit = errors().any(|error| matches!(error, BrokerError::Disconnected(_)));
+        let unreachable =
+            errors().find(|error| matches!(error, BrokerError::Unreachable(_)) && !has_culprit);
+        self.is_unreachable = unreachable.is_some();
+        if let Some(error) = unreachable {
+            self.bridge.status.failed(&error.to_string(), wall_ms());
+        } else if ending.is_none() {
+            self.backoff = Backoff::new();
+        }
+        if has_culprit {
+            self.in_flight = InFlight::One;
+        }
+        for sent in &mut sent {
+            if let Err(BrokerError::Disconnected(error)) = sent
+                && in_flight == InFlight::One
+            {
+                *sent = Err(error.as_ref().clone());
+            }
+        }
+        if let Some(Err(refusal)) =
+            sent.iter().find(|sent| sent.as_ref().is_err_and(|error| !error.ends_connection()))
+        {
+            self.bridge.status.event_failed(&refusal.to_string(), wall_ms());
+        }
+        sent
+    }
+
+    /// For events that have no group, which would know that they are retried.
+    #[cfg(any(feature = "nats", feature = "kafka"))]
+    pub(crate) fn report_retry(&self, sent: &[Result<Stored, BrokerError>]) {
+        let is_retried = |sent: &&Result<_, _>| matches!(sent, Err(BrokerError::Retryable(_)));
+        if let Some(Err(error)) = sent.iter().find(is_retried) {
+            self.bridge.status.failed(&error.to_string(), wall_ms());
+        } else if sent.iter().any(Result::is_ok) {
+            self.bridge.status.connected(wall_ms());
+        }
     }
 }
 
@@ -225,12 +258,14 @@ impl<W: Writer> Sender<W> {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use futures_util::future::join_all;
     use tidings_config::config::BridgeConfig;
     use tidings_types::event::NewEvent;
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Records, RecordsBuilder};
 
     use super::*;
+    use crate::broker::send_by_key;
     use crate::message::HeaderStyle;
 
     /// A broker that refuses the events `large` and `retry`, and closes the connection because of the event `bad`.
@@ -247,6 +282,19 @@ mod tests {
             Ok(Self { is_closed: AtomicBool::new(false) })
         }
 
+        async fn send_all(
+            &self,
+            messages: &[Message],
+            in_flight: InFlight,
+        ) -> Vec<Result<Stored, BrokerError>> {
+            send_by_key(messages, in_flight, |round| {
+                join_all(round.into_iter().map(|it| self.send(it)))
+            })
+            .await
+        }
+    }
+
+    impl Strict {
         async fn send(&self, message: &Message) -> Result<Stored, BrokerError> {
             if self.is_closed.load(Ordering::Relaxed) {
                 return Err(BrokerError::Unreachable("closed".to_owned()));
@@ -270,10 +318,11 @@ mod tests {
         }
     }
 
+    /// The key is the id up to a hyphen.
     fn events(ids: &[&str]) -> Vec<Event> {
         let mut builder = RecordsBuilder::with_capacity(0);
         for &id in ids {
-            let key = id.as_bytes();
+            let key = id.split_once('-').map_or(id, |(key, _)| key).as_bytes();
             let (headers, payload) = (b"", b"");
             builder.push(&NewEvent { id, kind: "a.v1", key, time_ms: 0, headers, payload });
         }
@@ -292,14 +341,14 @@ mod tests {
             sent.map(|sent| match sent {
                 Ok(_) => "stored",
                 Err(BrokerError::Permanent(_)) => "failed",
-                Err(BrokerError::Unreachable(_) | BrokerError::Disconnected(_)) => "not started",
                 Err(BrokerError::Retryable(_)) => "retried",
+                Err(_) => "not started",
             })
             .collect::<Vec<_>>()
         };
-        assert_eq!(results(&["a", "bad", "c"]).await, ["not started"; 3]);
         assert_eq!(results(&["a", "bad", "c"]).await, ["stored", "failed", "not started"]);
         assert_eq!(results(&["c"]).await, ["stored"]);
+        assert_eq!(results(&["bad", "bad-2"]).await, ["failed", "not started"], "same key");
     }
 
     /// An event that is never accepted becomes a dead letter. Later ones of its key must not.

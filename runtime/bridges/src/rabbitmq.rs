@@ -28,9 +28,8 @@ use tidings_config::config::BridgeConfig;
 use tidings_node::bridge_status::BridgeStatus;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
-use tracing::warn;
 
-use crate::broker::{Bridge, BrokerError, Reader, Stored, Writer, wall_ms};
+use crate::broker::{Bridge, BrokerError, InFlight, Reader, Stored, Writer, send_by_key, wall_ms};
 use crate::message::{HeaderStyle, Message};
 
 mod confirms;
@@ -38,7 +37,7 @@ mod confirms;
 mod properties;
 
 use confirms::Confirm;
-use properties::{HEADERS, ID, properties_of, routing_key_of, text_header, to_message};
+use properties::{HEADERS, ID, SOURCE, properties_of, routing_key_of, text_header, to_message};
 
 /// A reader that misses two or three heartbeats loses the queue to the next one.
 const HEARTBEAT_SECS: u16 = 5;
@@ -59,7 +58,6 @@ fn error(error: &Error) -> BrokerError {
     let reason = error.to_string();
     match error.kind() {
         ErrorKind::ProtocolError(error) => match error.kind() {
-            AMQPErrorKind::Soft(AMQPSoftError::CONTENTTOOLARGE) => BrokerError::Permanent(reason),
             AMQPErrorKind::Soft(_) => BrokerError::Retryable(reason),
             AMQPErrorKind::Hard(_) => BrokerError::Unreachable(reason),
         },
@@ -71,17 +69,40 @@ fn error(error: &Error) -> BrokerError {
     }
 }
 
+/// The broker's reason for closing the channel.
+fn soft_error(error: &Error) -> Option<AMQPSoftError> {
+    let ErrorKind::ProtocolError(error) = error.kind() else { return None };
+    let AMQPErrorKind::Soft(soft) = error.kind() else { return None };
+    Some(soft.clone())
+}
+
+/// The broker closes the channel for one message, and all confirmations end with this error.
+fn publish_error(failure: &Error) -> BrokerError {
+    // The precondition is a rule for each message, such as `max_message_size`.
+    let is_permanent = matches!(
+        soft_error(failure),
+        Some(AMQPSoftError::PRECONDITIONFAILED | AMQPSoftError::CONTENTTOOLARGE)
+    );
+    match error(failure) {
+        ended if ended.ends_connection() => ended,
+        _ if is_permanent => {
+            BrokerError::Disconnected(Box::new(BrokerError::Permanent(failure.to_string())))
+        }
+        error => BrokerError::Disconnected(Box::new(error)),
+    }
+}
+
 /// The first server that answers.
 async fn connect(bridge: &Bridge) -> Result<(Connection, Channel), BrokerError> {
-    let mut reason = String::new();
+    let mut reasons = Vec::new();
     for url in bridge.config.url.split(',') {
         match timeout(REQUEST_TIMEOUT, open(bridge, url.trim())).await {
             Ok(Ok(opened)) => return Ok(opened),
-            Ok(Err(error)) => reason = error,
-            Err(_) => reason = format!("{url} does not answer"),
+            Ok(Err(error)) => reasons.push(error),
+            Err(_) => reasons.push(format!("{url} does not answer")),
         }
     }
-    Err(BrokerError::Unreachable(reason))
+    Err(BrokerError::Unreachable(reasons.join("; ")))
 }
 
 async fn open(bridge: &Bridge, url: &str) -> Result<(Connection, Channel), String> {
@@ -128,15 +149,24 @@ async fn within<T>(request: impl Future<Output = Result<T, Error>>) -> Result<T,
     }
 }
 
-/// A replicated queue of which one reader at a time gets messages, so that they stay in order. Nothing changes if
-/// there is a queue with this name.
-async fn create_queue(connection: &Connection, name: &ShortString) -> Result<(), Error> {
-    let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-    // The broker closes the channel if there is none.
-    let probe = connection.create_channel().await?;
-    if probe.queue_declare(name.clone(), options, FieldTable::default()).await.is_ok() {
-        return Ok(());
+/// The result of a passive declaration. The broker closes the channel if it finds nothing.
+fn is_found<T>(declared: Result<T, Error>) -> Result<bool, Error> {
+    match declared {
+        Ok(_) => Ok(true),
+        Err(error) if soft_error(&error) == Some(AMQPSoftError::NOTFOUND) => Ok(false),
+        Err(error) => Err(error),
     }
+}
+
+async fn has_queue(connection: &Connection, name: &ShortString) -> Result<bool, Error> {
+    let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+    let probe = connection.create_channel().await?;
+    is_found(probe.queue_declare(name.clone(), options, FieldTable::default()).await)
+}
+
+/// A replicated queue of which one reader at a time gets messages, so that they stay in order. Fails if there is a
+/// queue with this name and other arguments.
+async fn declare_queue(connection: &Connection, name: &ShortString) -> Result<(), Error> {
     let channel = connection.create_channel().await?;
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
@@ -147,18 +177,36 @@ async fn create_queue(connection: &Connection, name: &ShortString) -> Result<(),
     Ok(())
 }
 
-/// An exchange with a queue that gets all messages. Nothing changes if there is an exchange with this name.
+/// Nothing changes if there is a queue with this name.
+async fn create_queue(connection: &Connection, name: &ShortString) -> Result<(), Error> {
+    if has_queue(connection, name).await? { Ok(()) } else { declare_queue(connection, name).await }
+}
+
+/// Whether there is a queue with this name and the arguments that only a bridge chooses.
+async fn has_own_queue(connection: &Connection, name: &ShortString) -> Result<bool, Error> {
+    if !has_queue(connection, name).await? {
+        return Ok(false);
+    }
+    match declare_queue(connection, name).await {
+        Ok(()) => Ok(true),
+        Err(error) => soft_error(&error).map(|_| false).ok_or(error),
+    }
+}
+
+/// An exchange with a queue that gets all messages. An existing exchange only changes if a bridge has created the
+/// queue: that bridge may have died before it could bind it.
 async fn create_exchange(connection: &Connection, name: &ShortString) -> Result<(), Error> {
     let (topic, none) = (ExchangeKind::Topic, FieldTable::default);
     let options = ExchangeDeclareOptions { passive: true, ..Default::default() };
     let probe = connection.create_channel().await?;
-    if probe.exchange_declare(name.clone(), topic.clone(), options, none()).await.is_ok() {
+    let channel = connection.create_channel().await?;
+    if !is_found(probe.exchange_declare(name.clone(), topic.clone(), options, none()).await)? {
+        create_queue(connection, name).await?;
+        let options = ExchangeDeclareOptions { durable: true, ..Default::default() };
+        channel.exchange_declare(name.clone(), topic, options, none()).await?;
+    } else if !has_own_queue(connection, name).await? {
         return Ok(());
     }
-    let channel = connection.create_channel().await?;
-    create_queue(connection, name).await?;
-    let options = ExchangeDeclareOptions { durable: true, ..Default::default() };
-    channel.exchange_declare(name.clone(), topic, options, none()).await?;
     let options = QueueBindOptions::default();
     channel.queue_bind(name.clone(), name.clone(), "#".into(), options, none()).await
 }
@@ -253,20 +301,21 @@ impl RabbitReader {
     fn warn_of_loss(&self, first: Option<&Result<Delivery, Error>>) {
         let Some(Ok(first)) = first else { return };
         let (queue, header) = (self.queue.as_str(), |name| text_header(&first.properties, name));
-        if header("x-stream-offset").is_some() {
-            warn!(
-                queue,
-                "a bridge misses messages of a stream when it is interrupted; read a queue instead"
-            );
-        }
+        let stream = header("x-stream-offset").map(|_| {
+            format!(
+                "{queue} is a stream. The bridge misses the messages that arrive while it is not \
+                 connected; read a queue instead."
+            )
+        });
+        self.status.set_warning("stream", stream);
         let n_returns = header("x-delivery-count").and_then(|n| n.parse().ok()).unwrap_or(0);
-        if N_RETURNS_NOTED <= n_returns {
-            warn!(
-                queue,
-                n_returns,
-                "messages are returned to the queue repeatedly; RabbitMQ 4 drops a message after 20 returns, unless the queue has a larger delivery-limit"
-            );
-        }
+        let returns = (N_RETURNS_NOTED <= n_returns).then(|| {
+            format!(
+                "A message was returned to the queue {queue} {n_returns} times. RabbitMQ 4 drops a \
+                 message after 20 returns, unless the queue has a larger delivery-limit."
+            )
+        });
+        self.status.set_warning("delivery-limit", returns);
     }
 
     /// Asks how many messages wait.
@@ -297,7 +346,7 @@ impl Drop for RabbitReader {
 }
 
 pub(crate) struct RabbitWriter {
-    _connection: Connection,
+    connection: Connection,
     channel: Channel,
     exchange: ShortString,
 }
@@ -319,27 +368,31 @@ impl Writer for RabbitWriter {
             channel.confirm_select(ConfirmSelectOptions::default()).await
         };
         within(prepare).await?;
-        Ok(Self { _connection: connection, channel, exchange })
+        Ok(Self { connection, channel, exchange })
     }
 
-    async fn send(&self, message: &Message) -> Result<Stored, BrokerError> {
-        self.send_round(&[message]).await.pop().expect("each message has a result")
-    }
-
-    async fn send_round(&self, messages: &[&Message]) -> Vec<Result<Stored, BrokerError>> {
-        let confirms = join_all(messages.iter().map(|message| self.publish(message))).await;
-        confirms::results(messages, confirms)
+    async fn send_all(
+        &self,
+        messages: &[Message],
+        in_flight: InFlight,
+    ) -> Vec<Result<Stored, BrokerError>> {
+        send_by_key(messages, in_flight, |round| self.send_round(round)).await
     }
 }
 
 impl RabbitWriter {
-    /// Every error ends the connection.
+    async fn send_round(&self, messages: Vec<&Message>) -> Vec<Result<Stored, BrokerError>> {
+        let confirms = join_all(messages.iter().map(|message| self.publish(message))).await;
+        confirms::results(&messages, confirms)
+    }
+
     async fn publish(&self, message: &Message) -> Result<Confirm, BrokerError> {
+        let frame_max = self.connection.configuration().frame_max();
+        let properties = properties_of(message, frame_max).map_err(BrokerError::Permanent)?;
         // Without this, messages that no queue takes would be confirmed, too.
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
         let (exchange, key) = (self.exchange.clone(), routing_key_of(&message.key));
         let confirmation = async {
-            let properties = properties_of(message);
             let payload = &message.payload;
             let sent = self.channel.basic_publish(exchange, key, options, payload, properties);
             sent.await?.await
@@ -348,15 +401,15 @@ impl RabbitWriter {
             Ok(Ok(confirmation)) => Ok(Confirm {
                 is_ack: confirmation.is_ack(),
                 returned: confirmation.take_message().map(|returned| {
-                    let id = text_header(&returned.delivery.properties, ID).unwrap_or_default();
-                    (id, returned.reply_text.to_string())
+                    let header = |name| text_header(&returned.delivery.properties, name);
+                    ([SOURCE, ID].map(header), returned.reply_text.to_string())
                 }),
             }),
-            Ok(Err(failure)) => Err(match error(&failure) {
-                ended @ (BrokerError::Unreachable(_) | BrokerError::Disconnected(_)) => ended,
-                // The broker closes the channel, and all confirmations end with this error.
-                error => BrokerError::Disconnected(Box::new(error)),
-            }),
+            Ok(Err(failure)) => Err(publish_error(&failure)),
+            Err(_) if self.connection.status().blocked() => Err(BrokerError::Unreachable(
+                "the broker blocks publishers, because it is low on memory or disk space"
+                    .to_owned(),
+            )),
             Err(_) => Err(BrokerError::Unreachable("no confirmation".to_owned())),
         }
     }

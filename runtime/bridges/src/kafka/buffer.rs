@@ -47,6 +47,10 @@ impl Buffer {
         self.batch.entry((partition, session.id)).or_default().push((offset, message, ()));
     }
 
+    pub(super) const fn len(&self) -> usize {
+        self.n_messages
+    }
+
     pub(super) const fn is_empty(&self) -> bool {
         self.n_messages == 0
     }

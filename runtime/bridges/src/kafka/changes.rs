@@ -17,7 +17,7 @@ use super::Reports;
 
 /// Collects what the group coordinator wants. Called by the thread that polls.
 pub(super) struct Changes {
-    reports: Reports,
+    pub(super) reports: Reports,
     new: Mutex<Vec<Change>>,
     pub(super) is_closing: AtomicBool,
 }
@@ -57,6 +57,10 @@ impl ClientContext for Changes {
 }
 
 impl ConsumerContext for Changes {
+    fn commit_callback(&self, result: KafkaResult<()>, offsets: &TopicPartitionList) {
+        self.reports.commit_callback(result, offsets);
+    }
+
     fn rebalance(
         &self,
         consumer: &BaseConsumer<Self>,

@@ -19,8 +19,8 @@ use tracing::{debug, info};
 use super::buffer::{Batch, Buffer};
 use super::changes::{Change, Changes, log_refused};
 use super::{
-    CONSUMER, HEADERS, REQUEST_TIMEOUT, Reports, check_interruption, client_config, create_topic,
-    subscribe, to_message, unreachable,
+    CONSUMER, HEADERS, REQUEST_TIMEOUT, Reports, client_config, create_topic, subscribe,
+    to_message, unreachable,
 };
 use crate::broker::{BrokerError, wall_ms};
 use crate::message::HeaderStyle;
@@ -310,7 +310,7 @@ impl<'a> Poller<'a> {
                     let partition = message.partition().unsigned_abs();
                     self.buffer.push(partition, offset, to_message(&message));
                 }
-                Some(Err(error)) => check_interruption(error)?,
+                Some(Err(error)) => self.consumer.context().reports.check_interruption(&error)?,
                 None => break,
             }
             if self.buffer.is_full() {
@@ -330,8 +330,10 @@ impl<'a> Poller<'a> {
         let open_max = if self.is_paused { OPEN_EVENTS_MAX / 2 } else { OPEN_EVENTS_MAX };
         let is_full = {
             let partitions = self.feed.partitions();
-            let mut owned = partitions.owned();
-            self.buffer.is_full() || owned.any(|it| open_max <= partitions.n_open(it))
+            let open = || partitions.owned().map(|it| partitions.n_open(it));
+            let n_open = self.buffer.len() + open().sum::<usize>();
+            self.consumer.context().reports.n_open.store(n_open, Ordering::Relaxed);
+            self.buffer.is_full() || open().any(|n_open| open_max <= n_open)
         };
         self.full_since = is_full.then(|| self.full_since.unwrap_or(self.polled));
         if self.full_since.is_some_and(|since| since.elapsed() < PAUSE_AFTER) {

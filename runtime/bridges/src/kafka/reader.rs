@@ -4,6 +4,7 @@
 //! bounded channel, and the positions up to which all is stored go back.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,8 +18,8 @@ use tracing::debug;
 
 use super::changes::log_refused;
 use super::{
-    BATCH_MESSAGES, CONSUMER, HEADERS, POLL_TIMEOUT, Reports, check_interruption, client_config,
-    create_topic, subscribe, to_message,
+    BATCH_MESSAGES, CONSUMER, HEADERS, POLL_TIMEOUT, Reports, client_config, create_topic,
+    subscribe, to_message,
 };
 use crate::broker::{Bridge, BrokerError, Reader};
 use crate::message::{HeaderStyle, Message};
@@ -128,11 +129,12 @@ fn poll_batch(consumer: &BaseConsumer<Reports>) -> Result<Option<Batch>, BrokerE
     while batch.len() < BATCH_MESSAGES && n_bytes < BATCH_BYTES {
         match consumer.poll(wait) {
             Some(Ok(message)) => {
+                consumer.context().n_open.fetch_add(1, Ordering::Relaxed);
                 n_bytes += message.payload_len();
                 let (partition, offset) = (message.partition(), message.offset());
                 batch.push((to_message(&message), MessagePosition { partition, offset }));
             }
-            Some(Err(error)) => check_interruption(error)?,
+            Some(Err(error)) => consumer.context().check_interruption(&error)?,
             None => break,
         }
         wait = Duration::ZERO;
@@ -144,6 +146,7 @@ fn poll_batch(consumer: &BaseConsumer<Reports>) -> Result<Option<Batch>, BrokerE
 }
 
 fn store_offsets(consumer: &BaseConsumer<Reports>, topic: &str, positions: &[MessagePosition]) {
+    consumer.context().n_open.fetch_sub(positions.len(), Ordering::Relaxed);
     // A later position in the same partition replaces the earlier one.
     let mut last = BTreeMap::new();
     last.extend(positions.iter().map(|position| (position.partition, position.offset)));

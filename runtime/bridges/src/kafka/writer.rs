@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
@@ -15,15 +16,21 @@ use rdkafka::producer::{FutureProducer, FutureRecord, Producer, PurgeConfig};
 use tidings_types::offset::{EventPosition, Offset};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::{
     HEADERS, HEX, KEY_ENCODING, PRODUCER, REQUEST_TIMEOUT, Reports, TOMBSTONE, client_config,
-    create_topic,
+    create_topic, unreachable,
 };
-use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, by_key, in_batch_order};
+use crate::broker::{
+    Bridge, BrokerError, InFlight, Stored, Writer, by_key, in_batch_order, send_by_key,
+};
 use crate::message::{HeaderStyle, Message};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
+/// For a producer that sends one message at a time. It needs no sequence numbers, and so it outlives a refusal.
+const ALONE: [(&str, &str); 3] =
+    [("enable.idempotence", "false"), ("enable.gapless.guarantee", "false"), ("linger.ms", "0")];
 
 /// The key as bytes: that of an event that came with other bytes than text.
 fn key_of(message: &Message) -> Vec<u8> {
@@ -45,8 +52,7 @@ pub(crate) struct KafkaWriter {
     producer: Option<FutureProducer<Reports>>,
     /// A new client is needed, and sends what this one has not.
     has_failed: AtomicBool,
-    /// Each batch is so small that the topic accepts it.
-    has_small_batches: bool,
+    config: ClientConfig,
     needs_small_batches: Arc<AtomicBool>,
     reports: Reports,
     topic: String,
@@ -66,22 +72,19 @@ impl Writer for KafkaWriter {
         let reports = Reports::new(bridge);
         let mut config = client_config(&bridge.config, &PRODUCER);
         let needs_small_batches = Arc::clone(&bridge.needs_small_batches);
-        let has_small_batches = needs_small_batches.load(Ordering::Relaxed);
-        if has_small_batches {
+        if needs_small_batches.load(Ordering::Relaxed) {
             match batch_bytes_max(bridge, &topic).await {
                 Some(n_bytes) => config.set("batch.size", n_bytes),
-                None => config.set("batch.num.messages", "1"),
+                None => {
+                    warn!(
+                        topic,
+                        "the broker does not tell max.message.bytes; each event gets a request of its own"
+                    );
+                    config.set("batch.num.messages", "1")
+                }
             };
         }
-        let producer = config.create_with_context(reports.clone());
-        let producer = producer.map_err(|error| BrokerError::Unreachable(error.to_string()))?;
-        let has_failed = AtomicBool::new(false);
-        let producer = Some(producer);
-        Ok(Self { producer, has_failed, has_small_batches, needs_small_batches, reports, topic })
-    }
-
-    async fn send(&self, message: &Message) -> Result<Stored, BrokerError> {
-        self.confirmed(message, self.enqueue(message)).await
+        Self::new(config, reports, topic, needs_small_batches)
     }
 
     /// Kafka keeps the order by sequence numbers, but checks them only once it has stored a message of this
@@ -89,8 +92,11 @@ impl Writer for KafkaWriter {
     async fn send_all(
         &self,
         messages: &[Message],
-        _: InFlight,
+        in_flight: InFlight,
     ) -> Vec<Result<Stored, BrokerError>> {
+        if in_flight == InFlight::One {
+            return self.send_alone(messages).await;
+        }
         let sent = join_all(by_key(messages).map(|of_key| self.send_key(of_key))).await;
         let sent = in_batch_order(sent.concat());
         if sent.iter().all(Result::is_ok) {
@@ -102,6 +108,34 @@ impl Writer for KafkaWriter {
 }
 
 impl KafkaWriter {
+    fn new(
+        config: ClientConfig,
+        reports: Reports,
+        topic: String,
+        needs_small_batches: Arc<AtomicBool>,
+    ) -> Result<Self, BrokerError> {
+        let producer = Some(config.create_with_context(reports.clone()).map_err(unreachable)?);
+        let has_failed = AtomicBool::new(false);
+        Ok(Self { producer, has_failed, config, needs_small_batches, reports, topic })
+    }
+
+    /// The broker refuses whole requests, and this producer fills them with the messages of all workers. So another
+    /// producer finds out which of these messages the broker means.
+    async fn send_alone(&self, messages: &[Message]) -> Vec<Result<Stored, BrokerError>> {
+        let mut config = self.config.clone();
+        for (name, value) in ALONE {
+            config.set(name, value);
+        }
+        let alone =
+            match Self::new(config, self.reports.clone(), self.topic.clone(), Arc::default()) {
+                Ok(alone) => alone,
+                Err(error) => return vec![Err(error); messages.len()],
+            };
+        let alone = &alone;
+        let send = |message| async move { alone.delivered(alone.enqueue(message)?).await };
+        send_by_key(messages, InFlight::One, |round| join_all(round.into_iter().map(send))).await
+    }
+
     fn producer(&self) -> &FutureProducer<Reports> {
         self.producer.as_ref().expect("it is not dropped yet")
     }
@@ -111,13 +145,13 @@ impl KafkaWriter {
         of_key: Vec<(usize, &Message)>,
     ) -> Vec<(usize, Result<Stored, BrokerError>)> {
         let Some((&(idx, first), rest)) = of_key.split_first() else { return Vec::new() };
-        let first = self.send(first).await;
+        let first = self.confirmed(self.enqueue(first)).await;
         let send = |&(idx, message)| {
             let enqueued = match &first {
                 Ok(_) | Err(BrokerError::Permanent(_)) => self.enqueue(message),
                 Err(error) => Err(error.clone()),
             };
-            async move { (idx, self.confirmed(message, enqueued).await) }
+            async move { (idx, self.confirmed(enqueued).await) }
         };
         let mut sent = join_all(rest.iter().map(send)).await;
         sent.push((idx, first));
@@ -126,7 +160,7 @@ impl KafkaWriter {
 
     fn enqueue(&self, message: &Message) -> Result<DeliveryFuture, BrokerError> {
         if self.has_failed.load(Ordering::Relaxed) {
-            return Err(BrokerError::Unreachable(self.reports.last_error().clone()));
+            return Err(BrokerError::NotSent);
         }
         let headers = message.headers.iter().fold(OwnedHeaders::new(), |headers, (name, value)| {
             headers.insert(Header { key: name, value: Some(value) })
@@ -140,46 +174,77 @@ impl KafkaWriter {
         if !key.is_empty() {
             record = record.key(&key);
         }
-        self.producer()
-            .send_result(record)
-            .map_err(|(error, _)| self.end(classify(message, &error)))
+        self.producer().send_result(record).map_err(|(error, _)| self.end(self.classify(&error)))
     }
 
+    /// The result of a message that may have shared its request with others.
     async fn confirmed(
         &self,
-        message: &Message,
         enqueued: Result<DeliveryFuture, BrokerError>,
     ) -> Result<Stored, BrokerError> {
-        match timeout(SEND_TIMEOUT, enqueued?).await {
+        self.delivered(enqueued?).await.map_err(|error| match error {
+            BrokerError::Permanent(_) => self.end(BrokerError::Disconnected(Box::new(error))),
+            _ => self.end(error),
+        })
+    }
+
+    async fn delivered(&self, enqueued: DeliveryFuture) -> Result<Stored, BrokerError> {
+        match timeout(SEND_TIMEOUT, enqueued).await {
             Ok(Ok(Ok(Delivery { partition, offset, .. }))) => {
                 let position = Some(format!("kafka:{}:{partition}:{offset}", self.topic));
                 let (partition, offset) = (partition.unsigned_abs(), offset.unsigned_abs());
                 let at = EventPosition { partition, offset: Offset::new(offset) };
                 Ok(Stored { position, at, is_repeated: false })
             }
-            Ok(Ok(Err((error, _)))) => Err(self.failed(message, &error)),
-            Ok(Err(_)) | Err(_) => Err(self.end(BrokerError::Unreachable(format!(
-                "no confirmation; {}",
-                self.reports.last_error()
-            )))),
+            Ok(Ok(Err((error, _)))) => {
+                if error.rdkafka_error_code() == Some(Code::MessageSizeTooLarge) {
+                    // Perhaps only the whole request was too large.
+                    self.needs_small_batches.store(true, Ordering::Relaxed);
+                }
+                Err(self.classify(&error))
+            }
+            Ok(Err(_)) | Err(_) => {
+                Err(BrokerError::Unreachable(self.reports.explain("no confirmation")))
+            }
         }
     }
 
-    fn failed(&self, message: &Message, error: &KafkaError) -> BrokerError {
-        let is_large = error.rdkafka_error_code() == Some(Code::MessageSizeTooLarge);
-        if is_large && !self.has_small_batches {
-            // Perhaps only the whole batch was too large.
-            self.needs_small_batches.store(true, Ordering::Relaxed);
-            return self.end(BrokerError::Unreachable(error.to_string()));
+    /// What an error means for a message that is alone in its request.
+    fn classify(&self, error: &KafkaError) -> BrokerError {
+        let reason = error.to_string();
+        match error.rdkafka_error_code() {
+            Some(
+                Code::MessageSizeTooLarge | Code::InvalidMessageSize | Code::MessageBatchTooLarge,
+            ) => BrokerError::Permanent(reason),
+            // Older brokers call it a corrupt message.
+            Some(Code::InvalidRecord | Code::InvalidDifferentRecord | Code::InvalidMessage) => {
+                BrokerError::Permanent(format!(
+                    "{reason}; if the topic is compacted, events need a key"
+                ))
+            }
+            Some(
+                Code::UnknownTopic
+                | Code::UnknownTopicOrPartition
+                | Code::UnknownPartition
+                | Code::InvalidTopic
+                | Code::TopicAuthorizationFailed
+                | Code::PolicyViolation,
+            ) => BrokerError::Retryable(reason),
+            // After the others, such as fatal ones, only a new producer can continue.
+            _ => BrokerError::Unreachable(self.reports.explain(reason)),
         }
-        self.end(classify(message, error))
     }
 
     /// Drops what is queued if a new client is needed: that one sends these events again.
     fn end(&self, error: BrokerError) -> BrokerError {
-        let needs_new = matches!(error, BrokerError::Unreachable(_));
-        if needs_new && !self.has_failed.swap(true, Ordering::Relaxed) {
+        if !error.ends_connection() {
+            return error;
+        }
+        if !self.has_failed.swap(true, Ordering::Relaxed) {
             self.producer().purge(PurgeConfig::default().queue().inflight().non_blocking());
+        } else if matches!(error, BrokerError::Unreachable(_)) {
+            // The first error has the reason.
+            return BrokerError::NotSent;
         }
         error
     }
@@ -197,35 +262,11 @@ async fn batch_bytes_max(bridge: &Bridge, topic: &str) -> Option<String> {
     found.get("max.message.bytes")?.value.clone()
 }
 
-fn classify(message: &Message, error: &KafkaError) -> BrokerError {
-    let reason = error.to_string();
-    match error.rdkafka_error_code() {
-        Some(Code::MessageSizeTooLarge | Code::InvalidMessageSize) => {
-            BrokerError::Permanent(reason)
-        }
-        Some(Code::InvalidRecord) if message.key.is_empty() => {
-            BrokerError::Permanent(format!("{reason}; if the topic is compacted, events need a key"))
-        }
-        Some(
-            Code::UnknownTopic
-            | Code::UnknownTopicOrPartition
-            | Code::UnknownPartition
-            | Code::InvalidTopic
-            | Code::TopicAuthorizationFailed
-            | Code::PolicyViolation
-            | Code::InvalidRecord
-            // Another event of the same request was the invalid one.
-            | Code::InvalidDifferentRecord,
-        ) => BrokerError::Retryable(reason),
-        // After the others, such as fatal ones, only a new producer can continue.
-        _ => BrokerError::Unreachable(reason),
-    }
-}
-
 impl Drop for KafkaWriter {
     /// The client waits for its threads, which must not stop the caller's.
     fn drop(&mut self) {
         let producer = self.producer.take();
+        // Without a new thread, the producer is dropped here.
         let _ = thread::Builder::new().name("bridge end".to_owned()).spawn(move || drop(producer));
     }
 }
@@ -245,15 +286,6 @@ mod tests {
         }
         let text = Message { key: "ff00".to_owned(), ..Message::default() };
         assert_eq!(key_of(&text), b"ff00");
-    }
-
-    /// Some brokers fail the whole batch when one record is invalid.
-    #[test]
-    fn an_invalid_record_is_given_up_only_if_it_has_no_key() {
-        let error = KafkaError::MessageProduction(Code::InvalidRecord);
-        assert!(matches!(classify(&Message::default(), &error), BrokerError::Permanent(_)));
-        let with_key = Message { key: "k".to_owned(), ..Message::default() };
-        assert!(matches!(classify(&with_key, &error), BrokerError::Retryable(_)));
     }
 
     /// Only a message without a payload deletes its key from a compacted topic.

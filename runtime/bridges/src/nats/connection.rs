@@ -1,11 +1,12 @@
 //! Connections to NATS, and the streams that are created there.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_nats::jetstream::{self, Context, stream};
 use async_nats::{ConnectOptions, Event};
 use tidings_config::config::BridgeConfig;
+use tracing::debug;
 
 use super::REQUEST_TIMEOUT;
 use crate::broker::{Bridge, BrokerError};
@@ -14,21 +15,55 @@ pub(super) fn unreachable(error: impl ToString) -> BrokerError {
     BrokerError::Unreachable(error.to_string())
 }
 
+/// Whether a complaint of the server is about a missing permission.
+pub(super) fn is_forbidden(server_error: &str) -> bool {
+    server_error.contains("Permissions Violation")
+}
+
 /// A connection that several readers can share.
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) context: Context,
+    pub(super) incidents: Arc<Incidents>,
+}
+
+/// What the client reports apart from the results of requests.
+#[derive(Default)]
+pub(super) struct Incidents {
     /// The client reconnects by itself. Here it counts how often.
-    pub(super) interruptions: Arc<AtomicU32>,
+    pub(super) n_interruptions: AtomicU32,
+    server_error: Mutex<Option<String>>,
+}
+
+impl Incidents {
+    /// The server's last complaint, such as a missing permission. The request that it is about only times out.
+    pub(super) fn server_error(&self) -> MutexGuard<'_, Option<String>> {
+        self.server_error.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds the server's last complaint to an error.
+    pub(super) fn explain(&self, error: BrokerError) -> BrokerError {
+        match self.server_error().take() {
+            Some(reason) => unreachable(format!("{error}; {reason}")),
+            None => error,
+        }
+    }
+
+    fn record(&self, event: &Event) {
+        debug!(%event, "NATS client");
+        match event {
+            Event::Disconnected => drop(self.n_interruptions.fetch_add(1, Ordering::Relaxed)),
+            Event::ServerError(error) => *self.server_error() = Some(error.to_string()),
+            _ => {}
+        }
+    }
 }
 
 pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> {
-    let interruptions = Arc::new(AtomicU32::new(0));
-    let count = Arc::clone(&interruptions);
+    let incidents = Arc::<Incidents>::default();
+    let recorded = Arc::clone(&incidents);
     let on_event = move |event| {
-        if matches!(event, Event::Disconnected) {
-            count.fetch_add(1, Ordering::Relaxed);
-        }
+        recorded.record(&event);
         std::future::ready(())
     };
     let BridgeConfig { url, user, password, credentials_file, ca_file, .. } = &bridge.config;
@@ -52,7 +87,7 @@ pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> 
     let servers: Vec<&str> = url.split(',').map(str::trim).collect();
     let client = options.connect(servers).await.map_err(unreachable)?;
     let context = jetstream::context::ContextBuilder::new().timeout(REQUEST_TIMEOUT).build(client);
-    Ok(Connection { context, interruptions })
+    Ok(Connection { context, incidents })
 }
 
 /// The stream that a bridge reads from, or the one for the subjects that it writes to.

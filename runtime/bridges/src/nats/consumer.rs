@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use async_nats::jetstream::Context;
 use async_nats::jetstream::consumer::{
     AckPolicy, DeliverPolicy, PriorityPolicy, PullConsumer, pull,
 };
-use async_nats::jetstream::stream::Stream;
+use async_nats::jetstream::context::ConsumerInfoErrorKind;
+use async_nats::jetstream::stream::{ConsumerErrorKind, ConsumerLimits, Stream};
+use async_nats::jetstream::{Context, ErrorCode};
 
 use super::connection::unreachable;
+use super::settings::check_source;
 use super::{ACK_WAIT, PRIORITY_GROUP, UNACKED_MAX};
 use crate::broker::BrokerError;
 
@@ -26,7 +28,7 @@ pub(super) struct Source {
     pub(super) is_out_of_order: bool,
 }
 
-/// Creates the consumer unless it exists.
+/// Creates the consumer unless it exists, within the limits of the stream, the account and the server.
 pub(super) async fn find_consumer(
     context: &Context,
     source: &Source,
@@ -34,29 +36,48 @@ pub(super) async fn find_consumer(
     let Source { stream: read, consumer: name, subjects, .. } = source;
     let stream = context.get_stream(read).await;
     let stream = stream.map_err(|error| unreachable(format!("stream {read}: {error}")))?;
+    check_source(&stream.cached_info().config)?;
     let last = stream.cached_info().state.last_sequence;
     let start = match source.starts_at_end {
-        true => start_of(&stream, name, last).await,
+        true => start_of(&stream, name, last).await?,
         false => DeliverPolicy::All,
     };
+    // Zero means no limit.
+    let ConsumerLimits { inactive_threshold, max_ack_pending } =
+        stream.cached_info().config.consumer_limits.clone().unwrap_or_default();
     let config = pull::Config {
         durable_name: Some(name.clone()),
         deliver_policy: start,
-        inactive_threshold: source.inactive_max,
+        inactive_threshold: match inactive_threshold.is_zero() {
+            true => source.inactive_max,
+            false => source.inactive_max.min(inactive_threshold),
+        },
         filter_subject: subjects.clone(),
         ack_policy: AckPolicy::Explicit,
         ack_wait: ACK_WAIT,
-        max_ack_pending: UNACKED_MAX,
+        max_ack_pending: match max_ack_pending {
+            1.. => UNACKED_MAX.min(max_ack_pending),
+            _ => UNACKED_MAX,
+        },
         priority_policy: PriorityPolicy::PinnedClient,
         priority_groups: vec![PRIORITY_GROUP.to_owned()],
         priority_timeout: source.pin_timeout,
         ..pull::Config::default()
     };
-    let consumer: PullConsumer =
-        stream.get_or_create_consumer(name, config).await.map_err(unreachable)?;
+    let mut found = stream.get_or_create_consumer(name, config.clone()).await;
+    if let Err(ConsumerErrorKind::JetStream(error)) = found.as_ref().map_err(|error| error.kind())
+        && error.error_code() == ErrorCode::CONSUMER_MAX_PENDING_ACK_EXCESS
+    {
+        // The account or the server has a lower limit. The server's default respects it.
+        let config = pull::Config { max_ack_pending: 0, ..config };
+        found = stream.get_or_create_consumer(name, config).await;
+    }
+    let consumer: PullConsumer = found.map_err(unreachable)?;
     let found = &consumer.cached_info().config;
     if found.ack_policy != AckPolicy::Explicit
         || found.priority_policy != PriorityPolicy::PinnedClient
+        || found.headers_only
+        || 0 < found.max_deliver
     {
         let reason = format!("consumer {name} belongs to another program; set another group");
         return Err(BrokerError::Unreachable(reason));
@@ -69,12 +90,18 @@ pub(super) async fn find_consumer(
 
 /// Where a new group starts that only wants new events: partitions that are added later start where the first
 /// one did.
-async fn start_of(stream: &Stream, consumer: &str, last: u64) -> DeliverPolicy {
+async fn start_of(
+    stream: &Stream,
+    consumer: &str,
+    last: u64,
+) -> Result<DeliverPolicy, BrokerError> {
     let first = consumer.rsplit_once('-').map(|(group, _)| format!("{group}-0"));
     let found = stream.consumer_info(first.unwrap_or_default()).await;
     match found.map(|it| it.config.deliver_policy) {
-        Ok(found @ DeliverPolicy::ByStartSequence { .. }) => found,
+        Ok(found @ DeliverPolicy::ByStartSequence { .. }) => Ok(found),
+        // A guess would skip the events since that start.
+        Err(error) if error.kind() != ConsumerInfoErrorKind::NotFound => Err(unreachable(error)),
         // The server resets no consumer that starts with `New`.
-        _ => DeliverPolicy::ByStartSequence { start_sequence: last + 1 },
+        _ => Ok(DeliverPolicy::ByStartSequence { start_sequence: last + 1 }),
     }
 }

@@ -12,7 +12,7 @@ use async_nats::jetstream::{Context, Message};
 use futures_util::future::join_all;
 use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, info};
+use tracing::info;
 
 use super::connection::{Connection, connect, create_stream, stream_of, subjects_of, unreachable};
 use super::{HEADERS, NatsReader, PRIORITY_GROUP, Receipt, Source};
@@ -55,7 +55,8 @@ impl PartitionReader for NatsPartitions {
         let bridge = &copier.feed.bridge;
         let connection = connect(bridge).await?;
         for stream in [&bridge.config.read, &copier.feed.dead_letters] {
-            create_stream(&connection.context, stream, bridge).await?;
+            let created = create_stream(&connection.context, stream, bridge).await;
+            created.map_err(|error| connection.incidents.explain(error))?;
         }
         let n_partitions = find_partitions(&connection.context, &bridge.config.read).await?;
         bridge.status.connected(wall_ms());
@@ -91,8 +92,8 @@ async fn hold_again(
 ) {
     let (feed, mut backoff) = (&copier.feed, Backoff::new());
     while feed.is_wanted() {
-        let connection = connection.clone();
-        let held = hold(copier, connection, (partition, n_partitions), backoff.has_failed()).await;
+        let held =
+            hold(copier, connection.clone(), (partition, n_partitions), backoff.has_failed()).await;
         feed.partitions().lose(partition.into());
         match held {
             Ok(()) => {
@@ -103,8 +104,9 @@ async fn hold_again(
                 }
             }
             Err(error) => {
-                feed.bridge.status.failed(&error.to_string(), wall_ms());
-                debug!(bridge = feed.bridge.name, partition, %error, "reading interrupted; retrying");
+                feed.bridge
+                    .status
+                    .failed(&connection.incidents.explain(error).to_string(), wall_ms());
                 backoff.wait().await;
             }
         }
@@ -135,10 +137,12 @@ async fn hold(
         is_out_of_order: true,
     };
     let mut reader = NatsReader::open(&feed.bridge, connection, source, has_failed).await?;
+    feed.bridge.status.connected(wall_ms());
     let copied = copy(copier, partition, n_partitions, &mut reader).await;
     if copied.is_err() && reader.is_pinned() {
         // Otherwise the server would wait for this reader.
-        reader.unpin().await?;
+        // If this fails, too, the first error is the one to report.
+        return copied.and(reader.unpin().await);
     }
     copied
 }

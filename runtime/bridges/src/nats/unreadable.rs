@@ -12,26 +12,31 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
 use super::connection::unreachable;
-use super::{PULL_BYTES, PULL_MESSAGES, new_message};
+use super::{PULL_BYTES, PULL_MESSAGES, Source, new_message};
 use crate::broker::BrokerError;
 use crate::message::{Message, parse_time};
 
 const REQUESTS_MAX: usize = 100;
 
 /// The messages after `floor` up to the first one that the client cannot parse, each with its sequence.
-/// Empty if there is none among those that the client requests together. The stream ends with `last`.
+/// Empty if there is none among those that the client requests together.
 pub(super) async fn read_unreadable(
     context: &Context,
-    stream: &str,
-    (floor, last): (u64, u64),
+    Source { stream, subjects, .. }: &Source,
+    floor: u64,
 ) -> Result<Vec<(Message, u64)>, BrokerError> {
-    let (mut read, mut n_bytes) = (Vec::new(), 0);
-    let end = (floor + PULL_MESSAGES as u64).min(last) + 1;
-    for start in (floor + 1..end).step_by(REQUESTS_MAX) {
-        let sequences = start..end.min(start + REQUESTS_MAX as u64);
-        let found = try_join_all(sequences.map(|sequence| get(context, stream, sequence))).await?;
-        for (sequence, message) in (start..).zip(found) {
-            let Some(message) = message else { continue };
+    let (mut read, mut n_bytes, mut next) = (Vec::new(), 0, floor + 1);
+    let subjects = if subjects.is_empty() { ">" } else { subjects };
+    let is_wanted = |subject: &str| subject.starts_with(subjects.trim_end_matches('>'));
+    for _ in 0..PULL_MESSAGES / REQUESTS_MAX {
+        // Any number of messages before it can be deleted, or belong to other partitions.
+        let first = get(context, stream, json!({ "seq": next, "next_by_subj": subjects })).await?;
+        let Some((_, start)) = first else { break };
+        next = start + REQUESTS_MAX as u64;
+        let requests =
+            (start..next).map(|sequence| get(context, stream, json!({ "seq": sequence })));
+        let found = try_join_all(requests).await?.into_iter().flatten();
+        for (message, sequence) in found.filter(|(message, _)| is_wanted(&message.key)) {
             n_bytes += message.payload.len();
             let is_last = message.error.is_some();
             read.push((message, sequence));
@@ -46,20 +51,22 @@ pub(super) async fn read_unreadable(
     Ok(Vec::new())
 }
 
-/// `None` if there is no such message.
+/// A message and its sequence; `None` if there is no such message.
 async fn get(
     context: &Context,
     stream: &str,
-    sequence: u64,
-) -> Result<Option<Message>, BrokerError> {
-    let subject = format!("STREAM.MSG.GET.{stream}");
-    let response = context.request(subject, &json!({ "seq": sequence })).await;
+    request: Value,
+) -> Result<Option<(Message, u64)>, BrokerError> {
+    let response = context.request(format!("STREAM.MSG.GET.{stream}"), &request).await;
     let response: Value = response.map_err(unreachable)?;
     let Some(found) = message_of(&response)? else { return Ok(None) };
     let text = |name: &str| found.get(name).and_then(Value::as_str).unwrap_or_default();
-    let bytes = |name: &str| BASE64_STANDARD.decode(text(name)).unwrap_or_default();
+    let bytes = |name: &str| BASE64_STANDARD.decode(text(name)).map_err(unreachable);
+    let sequence = found.get("seq").and_then(Value::as_u64);
+    let sequence =
+        sequence.ok_or_else(|| unreachable("the server sent a message without a sequence"))?;
     let is_bad = |it: char| it.is_whitespace() || it == char::REPLACEMENT_CHARACTER;
-    let (headers, error) = match parse(&bytes("hdrs")) {
+    let (headers, error) = match parse(&bytes("hdrs")?) {
         Ok(headers) => (
             headers,
             text("subject").contains(is_bad).then(|| "its subject is not valid".to_owned()),
@@ -67,9 +74,9 @@ async fn get(
         Err(error) => (Vec::new(), Some(error)),
     };
     let time_ms = parse_time(text("time")).unwrap_or_default();
-    let payload = bytes("data").into();
+    let payload = bytes("data")?.into();
     let message = new_message((stream, sequence), text("subject"), time_ms, headers, payload);
-    Ok(Some(Message { error, ..message }))
+    Ok(Some((Message { error, ..message }, sequence)))
 }
 
 /// `None` skips the message, so it is returned only for "no message found".

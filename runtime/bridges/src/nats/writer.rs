@@ -4,6 +4,7 @@
 //! message at a time waits for its confirmation.
 
 use std::error::Error;
+use std::sync::Arc;
 
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::publish::PublishAck;
@@ -11,15 +12,17 @@ use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{HeaderMap, HeaderName, HeaderValue, RequestErrorKind};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tidings_config::config::BridgeConfig;
-use tidings_types::event::id_time_ms;
 use tidings_types::key::key_hash;
 use tidings_types::offset::{EventPosition, Offset};
+use tokio::sync::Mutex;
 use tracing::debug;
 
-use super::connection::{connect, create_stream, unreachable};
+use super::connection::{Connection, Incidents, connect, create_stream, is_forbidden, unreachable};
 use super::partitions::find_partitions;
-use super::{HEADERS, ID};
+use super::target::Target;
+use super::{EVENT_ID, HEADERS, ID};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
 use crate::message::{HeaderStyle, Message, escape};
 
@@ -32,9 +35,17 @@ const BATCH_COMMIT: &str = "Nats-Batch-Commit";
 /// A stream can have lower limits than its server.
 const TOO_LARGE: [ErrorCode; 2] =
     [ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM, ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM];
+/// What a stream counts for a message besides its subject, its header lines and its payload.
+const MESSAGE_FIXED_BYTES: usize = 46;
+/// The colon, the space and the end of the line.
+const HEADER_FIXED_BYTES: usize = 4;
+/// More than the three headers of a batch need.
+const BATCH_HEADER_BYTES: usize = 128;
 
 pub(crate) struct NatsWriter {
     context: Context,
+    incidents: Arc<Incidents>,
+    target: Mutex<Target>,
     /// Subjects begin with it.
     subject: String,
     is_atomic: bool,
@@ -48,13 +59,13 @@ impl Writer for NatsWriter {
     const WORKERS: usize = 8;
 
     async fn connect(bridge: &Bridge) -> Result<Self, BrokerError> {
-        let context = connect(bridge).await?.context;
+        let Connection { context, incidents } = connect(bridge).await?;
         let BridgeConfig { write, atomic, .. } = &bridge.config;
         let (subject, is_atomic) = (write.clone(), *atomic);
         if bridge.config.create
             && context.stream_by_subject(format!("{subject}.none")).await.is_err()
         {
-            create_stream(&context, &subject, bridge).await?;
+            create_stream(&context, &subject, bridge).await.map_err(|it| incidents.explain(it))?;
         }
         let n_partitions = match bridge.n_partitions {
             0 => 0,
@@ -63,11 +74,50 @@ impl Writer for NatsWriter {
         if is_atomic {
             check_atomic(&context, &subject).await?;
         }
-        Ok(Self { context, subject, is_atomic, n_partitions })
+        let target = Mutex::new(Target::new(bridge));
+        Ok(Self { context, incidents, target, subject, is_atomic, n_partitions })
     }
 
-    async fn send(&self, message: &Message) -> Result<Stored, BrokerError> {
-        let (subject, headers, payload) = self.parts(message);
+    async fn send_all(
+        &self,
+        messages: &[Message],
+        in_flight: InFlight,
+    ) -> Vec<Result<Stored, BrokerError>> {
+        let mut target = self.target.lock().await;
+        let bytes_max = match target.check(&self.context, &self.incidents).await {
+            Ok(bytes_max) => bytes_max,
+            Err(error) => return vec![Err(error); messages.len()],
+        };
+        self.incidents.server_error().take();
+        if self.is_atomic && 1 < messages.len() {
+            match self.send_atomic(messages, bytes_max).await {
+                Ok(stored) => return stored.into_iter().map(Ok).collect(),
+                Err(error @ BrokerError::Unreachable(_))
+                    if self.incidents.server_error().is_none() =>
+                {
+                    return vec![Err(error); messages.len()];
+                }
+                // One of them may be stored already, or is not valid. Alone, each gets its own result.
+                Err(reason) => debug!(%reason, "batch is refused; sending its events one by one"),
+            }
+        }
+        let send = |message| self.send(message, bytes_max);
+        let sent =
+            send_by_key(messages, in_flight, |round| join_all(round.into_iter().map(send))).await;
+        if sent.iter().any(Result::is_err) {
+            target.expire();
+        }
+        sent
+    }
+}
+
+impl NatsWriter {
+    async fn send(
+        &self,
+        message: &Message,
+        bytes_max: Option<usize>,
+    ) -> Result<Stored, BrokerError> {
+        let (subject, headers, payload) = self.parts(message, bytes_max)?;
         let confirmed = match self.context.publish_with_headers(subject, headers, payload).await {
             Ok(confirmation) => confirmation.await,
             Err(error) => Err(error),
@@ -89,39 +139,30 @@ impl Writer for NatsWriter {
             PublishErrorKind::MaxPayloadExceeded => BrokerError::Permanent(reason),
             PublishErrorKind::TimedOut
             | PublishErrorKind::BrokenPipe
-            | PublishErrorKind::MaxAckPending => BrokerError::Unreachable(reason),
+            | PublishErrorKind::MaxAckPending => match self.incidents.server_error().clone() {
+                Some(reason) => unanswered(reason),
+                None => BrokerError::Unreachable(reason),
+            },
             // There may be no stream because the server has just started.
             _ => BrokerError::Retryable(reason),
         })
     }
 
-    async fn send_all(
+    /// Stores all messages or none.
+    async fn send_atomic(
         &self,
         messages: &[Message],
-        in_flight: InFlight,
-    ) -> Vec<Result<Stored, BrokerError>> {
-        if self.is_atomic && 1 < messages.len() {
-            match self.send_atomic(messages).await {
-                Ok(stored) => return stored.into_iter().map(Ok).collect(),
-                Err(error @ BrokerError::Unreachable(_)) => {
-                    return vec![Err(error); messages.len()];
-                }
-                // One of them may be stored already, or is not valid. Alone, each gets its own result.
-                Err(reason) => debug!(%reason, "batch is refused; sending its events one by one"),
-            }
-        }
-        send_by_key(self, messages, in_flight).await
-    }
-}
-
-impl NatsWriter {
-    /// Stores all messages or none.
-    async fn send_atomic(&self, messages: &[Message]) -> Result<Vec<Stored>, BrokerError> {
+        bytes_max: Option<usize>,
+    ) -> Result<Vec<Stored>, BrokerError> {
         let client = self.context.client();
         let (batch, n_messages) = (client.new_inbox(), messages.len() as u64);
         let mut reply = None;
-        for (number, message) in (1..).zip(messages) {
-            let (subject, mut headers, payload) = self.parts(message);
+        // The stream also stores the headers of the batch.
+        let bytes_max = bytes_max.map(|max| max.saturating_sub(BATCH_HEADER_BYTES));
+        let parts = messages.iter().map(|message| self.parts(message, bytes_max));
+        for (number, (subject, mut headers, payload)) in
+            (1..).zip(parts.collect::<Result<Vec<_>, _>>()?)
+        {
             headers.insert(BATCH_ID, batch.as_str());
             headers.insert(BATCH_SEQUENCE, number.to_string());
             if number < n_messages {
@@ -149,15 +190,11 @@ impl NatsWriter {
         }
     }
 
-    /// The server drops a message whose id it knows. Ids that other programs have chosen are only unique
-    /// together with their source: several topics can share a stream.
-    fn unique_id(&self, message: &Message) -> Option<String> {
-        let id = message.id.as_deref()?;
-        let source = message.headers.iter().find(|(name, _)| name == SOURCE);
-        match source {
-            Some((_, source)) if id_time_ms(id).is_none() => Some(format!("{source}/{id}")),
-            _ => Some(id.to_owned()),
-        }
+    /// The server drops a message whose id it knows. The id of an event is only unique together with its source,
+    /// and several bridges can write the same event to one stream. None of the three parts has a space.
+    fn unique_id(&self, message: &Message) -> String {
+        let [source, id] = [SOURCE, EVENT_ID].map(|name| message.header(name).unwrap_or_default());
+        format!("{source} {id} {}", self.subject)
     }
 
     /// `None` if the stream has no partitions.
@@ -167,33 +204,60 @@ impl NatsWriter {
         hash.checked_rem(self.n_partitions.into())?.try_into().ok()
     }
 
-    /// Subject, headers and payload of a message.
-    fn parts(&self, message: &Message) -> (String, HeaderMap, Bytes) {
-        let mut headers = HeaderMap::new();
-        let unique_id = self.unique_id(message);
-        let id = unique_id.iter().map(|id| (ID, id.as_str()));
+    /// Subject, headers and payload of a message. Fails if a stream of `bytes_max` could never hold it: by default,
+    /// the server would confirm it, and then delete it together with all other messages.
+    fn parts(
+        &self,
+        message: &Message,
+        bytes_max: Option<usize>,
+    ) -> Result<(String, HeaderMap, Bytes), BrokerError> {
+        let (mut headers, mut n_bytes) = (HeaderMap::new(), MESSAGE_FIXED_BYTES);
+        let id = self.unique_id(message);
+        // Otherwise, readers would take the subject for the key.
+        let no_key = message.key.is_empty().then_some((KEY, ""));
         // Headers of NATS are instructions, such as to delete all earlier messages.
-        let is_instruction = |name: &str| name.to_ascii_lowercase().starts_with("nats-");
+        let is_instruction =
+            |name: &str| name.get(..5).is_some_and(|it| it.eq_ignore_ascii_case("nats-"));
         let others = message.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let others = others.filter(|(name, _)| !is_instruction(name));
-        for (name, value) in others.chain(id) {
-            // What an event has as headers is not always valid here.
-            if let (Ok(name), Ok(value)) =
+        for (name, value) in others.chain([(ID, id.as_str())]).chain(no_key) {
+            // The other characters that a name cannot have are escaped already.
+            let name = if name.contains(':') { &name.replace(':', "%3A") } else { name };
+            let (Ok(valid_name), Ok(valid_value)) =
                 (name.parse::<HeaderName>(), value.parse::<HeaderValue>())
-            {
-                headers.append(name, value);
-            }
-        }
-        if message.key.is_empty() {
-            // Otherwise, readers would take the subject for the key.
-            headers.insert(KEY, "");
+            else {
+                return Err(BrokerError::Permanent(format!(
+                    "NATS cannot carry the header {name:?}"
+                )));
+            };
+            n_bytes += HEADER_FIXED_BYTES + name.len() + value.len();
+            headers.append(valid_name, valid_value);
         }
         let mut subject = self.subject.clone();
         if let Some(partition) = self.partition_of(message) {
             subject.push_str(&format!(".{partition}"));
         }
         let subject = format!("{subject}.{}", subject_of(&message.key));
-        (subject, headers, message.payload.clone())
+        n_bytes += subject.len() + message.payload.len();
+        if let Some(max) = bytes_max.filter(|max| *max < n_bytes) {
+            let reason =
+                format!("message of {n_bytes} bytes exceeds the stream's max_bytes of {max}");
+            return Err(BrokerError::Permanent(reason));
+        }
+        Ok((subject, headers, message.payload.clone()))
+    }
+}
+
+/// Why a message got no answer, if the server has complained meanwhile.
+fn unanswered(server_error: String) -> BrokerError {
+    if is_forbidden(&server_error) {
+        BrokerError::Retryable(server_error)
+    } else if server_error.to_ascii_lowercase().contains("maximum control line exceeded") {
+        let reason =
+            format!("{server_error}: the key is too long for the server's max_control_line");
+        BrokerError::Disconnected(Box::new(BrokerError::Permanent(reason)))
+    } else {
+        BrokerError::Unreachable(server_error)
     }
 }
 

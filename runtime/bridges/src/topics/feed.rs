@@ -212,7 +212,7 @@ impl<P: PartitionReader> Feed<P> {
             };
             let settled = self.partitions().settle(&progress.next().unwrap_or_default());
             let ends: Vec<_> = progress.map(|progress| progress.end).collect();
-            let mut reported = Instant::now();
+            let (mut reported, mut has_waited) = (Instant::now(), false);
             loop {
                 let emitted = match find_progress(env, &self.emitted).await {
                     Ok(emitted) => emitted,
@@ -226,9 +226,12 @@ impl<P: PartitionReader> Feed<P> {
                     // Until then, nothing is committed, and after some time nothing more is read.
                     let reason = format!("waits for {group} to send what handlers have emitted");
                     self.bridge.status.failed(&reason, wall_ms());
-                    reported = Instant::now();
+                    (reported, has_waited) = (Instant::now(), true);
                 }
                 sleep(HAND_OVER_INTERVAL).await;
+            }
+            if has_waited {
+                self.bridge.status.connected(wall_ms());
             }
             let mut partitions = self.partitions();
             partitions.confirm(refused);
@@ -296,14 +299,17 @@ impl<P: PartitionReader> Copier<P> {
         let (feed, publisher) = (&self.feed, &self.env.publisher);
         let split = |(offset, message, receipt)| ((offset, receipt), (offset, message));
         let (read, received): (Vec<_>, BTreeMap<_, _>) = messages.into_iter().map(split).unzip();
-        let n_events = read.len() as u64;
         let since_ms = feed.partitions().read((partition, session), read.into_iter());
         let Some(since_ms) = since_ms else { return Ok(()) };
         let kind = format!("{}.v1", feed.copy.shown());
         let (mut copies, mut from) = (Vec::new(), Vec::new());
         for (offset, message) in received {
             let copied = CopiedFrom { session, position: EventPosition { partition, offset } };
-            let mut received = Received::new(message, &P::HEADERS, &kind);
+            if message.is_instruction {
+                feed.partitions().refuse(copied);
+                continue;
+            }
+            let mut received = Received::new(message, &P::HEADERS, (&kind, feed.copy.shown()));
             copied.put(&mut received.headers, since_ms);
             match received.check() {
                 Ok(()) => {
@@ -332,7 +338,7 @@ impl<P: PartitionReader> Copier<P> {
             n_stored += stored.len();
         }
         let at = from.last().map(|last| format!("{partition}:{}", last.position.offset));
-        feed.bridge.status.copied(n_events, (at, None), wall_ms());
+        feed.bridge.status.copied(n_stored as u64, (at, None), wall_ms());
         Ok(())
     }
 }

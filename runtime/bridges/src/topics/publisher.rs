@@ -90,6 +90,7 @@ async fn send<W: Writer>(
     let began = Instant::now();
     let mut results = sender.send(events).await;
     loop {
+        sender.report_retry(&results);
         let (unsent, slots): (Vec<_>, Vec<_>) = events
             .iter()
             .zip(&mut results)

@@ -19,6 +19,8 @@ use tidings_bridges::Bridges;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
+mod bridges;
+
 mod operations;
 
 const LIMIT: Duration = Duration::from_secs(60);

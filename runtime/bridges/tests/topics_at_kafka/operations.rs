@@ -62,7 +62,7 @@ impl<const REPLAYS: bool> Handle<Placed> for Payments<REPLAYS> {
     }
 }
 
-async fn start_payments<const REPLAYS: bool>(
+pub(super) async fn start_payments<const REPLAYS: bool>(
     config: Config,
 ) -> (Running, UnboundedReceiver<String>) {
     let (calls, received) = unbounded_channel();
@@ -72,6 +72,21 @@ async fn start_payments<const REPLAYS: bool>(
 
 async fn next_call(calls: &mut UnboundedReceiver<String>) -> String {
     timeout(LIMIT, calls.recv()).await.ok().flatten().expect("the handler is called in time")
+}
+
+pub(super) async fn ids_of_two_payments(running: &Running) -> [String; 2] {
+    let ids = async {
+        loop {
+            match running.handle().read(&topic("payments"), Default::default(), 2).await.as_deref()
+            {
+                Ok([(_, first), (_, second)]) => {
+                    return [first, second].map(|it| it.id().to_owned());
+                }
+                _ => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    timeout(LIMIT, ids).await.expect("both are emitted in time")
 }
 
 fn group() -> GroupName {
@@ -117,15 +132,7 @@ async fn a_dead_letter_and_its_redrive_emit_different_ids() {
     wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
     let node = running.handle();
     assert_eq!(node.redrive(&group(), DeadLetterSelection::All).await, Ok(1));
-    let ids = async {
-        loop {
-            match &node.read(&topic("payments"), Default::default(), 2).await.unwrap()[..] {
-                [(_, first), (_, second)] => return [first, second].map(|it| it.id().to_owned()),
-                _ => sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    let [first, second] = timeout(LIMIT, ids).await.unwrap();
+    let [first, second] = ids_of_two_payments(&running).await;
     assert_ne!(first, second);
     running.stop().await;
 }
