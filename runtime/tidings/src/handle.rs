@@ -7,6 +7,7 @@ use tidings_node::service::WorkerEvents;
 
 use crate::event::Event;
 use crate::failure::Handled;
+use crate::handler_journal::RunningBatch;
 use crate::worker_context::WorkerContext;
 
 /// Handles events of type `E`, one at a time or as [`Batch<E>`](crate::batch::Batch).
@@ -119,6 +120,7 @@ pub type BatchFn<S> = for<'a> fn(
     &'a mut S,
     &'a mut WorkerContext,
     &'a WorkerEvents,
+    &'a mut RunningBatch,
     Vec<Delivery>,
 ) -> BoxFuture<'a, Vec<DeliveryResult>>;
 

@@ -5,8 +5,10 @@
 //! if the node crashes right after it. `tidings verify` uses this.
 //!
 //! ```text
+//!   handler GROUP TOPIC TYPE
 //!   start TIME GROUP WORKER TOPIC OFFSET ID ATTEMPT FENCE
-//!   end TIME GROUP WORKER TOPIC OFFSET done|again|dead
+//!   end TIME GROUP WORKER TOPIC OFFSET done|again|dead|void
+//!   ignore TIME GROUP WORKER TOPIC OFFSET ID
 //! ```
 
 use std::fmt;
@@ -20,11 +22,29 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::time::{ClockId, clock_gettime};
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::broker_topics::{CopiedFrom, fence_of};
+use tidings_types::id::TopicId;
+use tidings_types::offset::Offset;
 
 /// Exit code of a node whose journal is not read any more: it must not handle events unnoticed.
 const EXIT_UNREAD: i32 = 3;
 
 /// One line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JournalLine {
+    /// The program has a handler. These lines come first.
+    Handler {
+        /// Group of the service, without the name of a node.
+        group: String,
+        /// Topic of the events.
+        topic: String,
+        /// Type of the events.
+        kind: String,
+    },
+    /// A worker did something with an event.
+    Entry(JournalEntry),
+}
+
+/// What a worker did with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalEntry {
     /// By the clock of [`now_us`].
@@ -59,6 +79,14 @@ pub enum HandlerStep {
     Again,
     /// It has failed, and the event becomes a dead letter.
     Dead,
+    /// Its result does not count, and the event comes again: an earlier event of its key failed in the
+    /// same batch, or the whole batch was cut off.
+    Void,
+    /// No handler runs, because the group has none for the type of the event.
+    Ignored {
+        /// Id of the event.
+        id: String,
+    },
 }
 
 impl fmt::Display for JournalEntry {
@@ -72,32 +100,41 @@ impl fmt::Display for JournalEntry {
             HandlerStep::Done => write!(f, "end {place} done"),
             HandlerStep::Again => write!(f, "end {place} again"),
             HandlerStep::Dead => write!(f, "end {place} dead"),
+            HandlerStep::Void => write!(f, "end {place} void"),
+            HandlerStep::Ignored { id } => write!(f, "ignore {place} {id}"),
         }
     }
 }
 
 /// Parses a line. `None` if it is not one of ours.
-pub fn parse(line: &str) -> Option<JournalEntry> {
+pub fn parse(line: &str) -> Option<JournalLine> {
     let mut words = line.split_whitespace();
-    let is_start = match words.next()? {
-        "start" => true,
-        "end" => false,
-        _ => return None,
-    };
+    let verb = words.next()?;
+    if verb == "handler" {
+        let (group, topic) = (words.next()?.to_owned(), words.next()?.to_owned());
+        return Some(JournalLine::Handler {
+            group,
+            topic,
+            kind: words.collect::<Vec<_>>().join(" "),
+        });
+    }
     let (at_us, group) = (number(&mut words)?, words.next()?.to_owned());
     let (worker, topic) = (number(&mut words)?, words.next()?.to_owned());
     let offset = number(&mut words)?;
-    let step = match words.next()? {
-        id if is_start => {
+    let step = match (verb, words.next()?) {
+        ("start", id) => {
             let (id, attempt) = (id.to_owned(), number(&mut words)?);
             HandlerStep::Start { id, attempt, fence: number(&mut words)? }
         }
-        "done" => HandlerStep::Done,
-        "again" => HandlerStep::Again,
-        "dead" => HandlerStep::Dead,
+        ("end", "done") => HandlerStep::Done,
+        ("end", "again") => HandlerStep::Again,
+        ("end", "dead") => HandlerStep::Dead,
+        ("end", "void") => HandlerStep::Void,
+        ("ignore", id) => HandlerStep::Ignored { id: id.to_owned() },
         _ => return None,
     };
-    words.next().is_none().then_some(JournalEntry { at_us, group, worker, topic, offset, step })
+    let entry = JournalEntry { at_us, group, worker, topic, offset, step };
+    words.next().is_none().then_some(JournalLine::Entry(entry))
 }
 
 fn number<T: FromStr>(words: &mut SplitWhitespace<'_>) -> Option<T> {
@@ -129,13 +166,42 @@ impl HandlerJournal {
         self.n_workers.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn write(&self, entry: &JournalEntry) {
-        let line = format!("{entry}\n");
+    /// Tells that the program has this handler.
+    pub(crate) fn add_handler(&self, group: &str, topic: &str, kind: &str) {
+        self.write(format_args!("handler {group} {topic} {kind}"));
+    }
+
+    /// Tells that a worker has no handler for this event.
+    pub(crate) fn ignore(&self, place: Place<'_>, delivery: &Delivery) {
+        self.write(entry(place, delivery, HandlerStep::Ignored { id: id_word(delivery) }));
+    }
+
+    fn write(&self, line: impl fmt::Display) {
+        let line = format!("{line}\n");
         let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
         if stream.write_all(line.as_bytes()).is_err() {
             std::process::exit(EXIT_UNREAD);
         }
     }
+}
+
+/// Group, number of the worker, and topic.
+pub(crate) type Place<'a> = (&'a str, u64, &'a str);
+
+fn entry(
+    (group, worker, topic): Place<'_>,
+    delivery: &Delivery,
+    step: HandlerStep,
+) -> JournalEntry {
+    let copied = CopiedFrom::of(&delivery.event);
+    let offset = copied.map_or(delivery.offset.get(), |copied| copied.position.number());
+    let (group, topic) = (group.to_owned(), topic.to_owned());
+    JournalEntry { at_us: now_us(), group, worker, topic, offset, step }
+}
+
+/// Publishers choose ids freely, and an id must be one word of a line.
+fn id_word(delivery: &Delivery) -> String {
+    delivery.event.id().replace(char::is_whitespace, "_")
 }
 
 /// A running handler. If it panics or exceeds its timeout, it ends when this is dropped.
@@ -149,18 +215,11 @@ pub(crate) struct RunningHandler {
 impl RunningHandler {
     pub(crate) fn start(
         journal: &Arc<HandlerJournal>,
-        (group, worker, topic): (&str, u64, &str),
+        place: Place<'_>,
         delivery: &Delivery,
     ) -> Self {
-        let step = HandlerStep::Start {
-            id: delivery.event.id().to_owned(),
-            attempt: delivery.attempt,
-            fence: fence_of(delivery),
-        };
-        let copied = CopiedFrom::of(&delivery.event);
-        let offset = copied.map_or(delivery.offset.get(), |copied| copied.position.number());
-        let (group, topic) = (group.to_owned(), topic.to_owned());
-        let entry = JournalEntry { at_us: now_us(), group, worker, topic, offset, step };
+        let (id, attempt, fence) = (id_word(delivery), delivery.attempt, fence_of(delivery));
+        let entry = entry(place, delivery, HandlerStep::Start { id, attempt, fence });
         journal.write(&entry);
         let entry = JournalEntry { step: HandlerStep::Again, ..entry };
         Self { journal: Arc::clone(journal), entry }
@@ -168,7 +227,8 @@ impl RunningHandler {
 
     pub(crate) fn end(mut self, result: &DeliveryResult) {
         self.entry.step = match result {
-            DeliveryResult::Retry { .. } | DeliveryResult::NotStarted => HandlerStep::Again,
+            DeliveryResult::Retry { .. } => HandlerStep::Again,
+            DeliveryResult::NotStarted => HandlerStep::Void,
             DeliveryResult::DeadLetter { .. } | DeliveryResult::GiveUp { .. } => HandlerStep::Dead,
             _ => HandlerStep::Done,
         };
@@ -182,6 +242,53 @@ impl Drop for RunningHandler {
     }
 }
 
+/// The running handlers of a mixed batch. Their events are finished together, so a result is certain
+/// only at the end of the whole batch.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct RunningBatch {
+    /// With the topic and offset of each event. Empty without a journal.
+    handlers: Vec<((TopicId, Offset), RunningHandler)>,
+    has_several: bool,
+}
+
+impl RunningBatch {
+    pub(crate) const fn new(n_events: usize) -> Self {
+        Self { handlers: Vec::new(), has_several: 1 < n_events }
+    }
+
+    pub(crate) fn add(&mut self, delivery: &Delivery, mut handler: RunningHandler) {
+        if self.has_several {
+            // After a panic or a timeout, only the first event of each key loses an attempt.
+            handler.entry.step = HandlerStep::Void;
+        }
+        self.handlers.push(((delivery.topic, delivery.offset), handler));
+    }
+
+    /// Ends the handlers. `results` has all events of the batch, in the order of delivery.
+    pub(crate) fn end<'a>(
+        mut self,
+        results: impl Iterator<Item = (&'a Delivery, &'a DeliveryResult)>,
+    ) {
+        if self.handlers.is_empty() {
+            return;
+        }
+        let mut failed_keys = Vec::new();
+        for (delivery, result) in results {
+            let key = delivery.event.key_hash;
+            let result =
+                if failed_keys.contains(&key) { &DeliveryResult::NotStarted } else { result };
+            if !result.is_success() {
+                failed_keys.push(key);
+            }
+            let place = (delivery.topic, delivery.offset);
+            if let Some(idx) = self.handlers.iter().position(|(other, _)| *other == place) {
+                self.handlers.swap_remove(idx).1.end(result);
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,10 +296,11 @@ mod tests {
     #[test]
     fn lines_read_back_as_written() {
         let start = HandlerStep::Start { id: "v7".to_owned(), attempt: 2, fence: 4 };
-        for step in [start, HandlerStep::Done, HandlerStep::Again, HandlerStep::Dead] {
+        let ends = [HandlerStep::Done, HandlerStep::Again, HandlerStep::Dead, HandlerStep::Void];
+        for step in [start, HandlerStep::Ignored { id: "v7".to_owned() }].into_iter().chain(ends) {
             let (group, topic) = ("mail".to_owned(), "users".to_owned());
             let entry = JournalEntry { at_us: 1, group, worker: 2, topic, offset: 3, step };
-            assert_eq!(parse(&entry.to_string()), Some(entry));
+            assert_eq!(parse(&entry.to_string()), Some(JournalLine::Entry(entry)));
         }
         for bad in [
             "",

@@ -19,6 +19,7 @@ use tidings_node::service::WorkerEvents;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
 use crate::handle::BatchFn;
+use crate::handler_journal::RunningBatch;
 use crate::plan::{HandlerMatch, Plan};
 use crate::worker_context::WorkerContext;
 
@@ -39,6 +40,10 @@ pub(crate) async fn run_mixed_batch<S: Send>(
     first: Delivery,
 ) {
     let mut started_events = gather(plan, events, first);
+    for started in started_events.iter().filter(|started| started.handler.is_none()) {
+        worker_context.ignored(&started.delivery, events);
+    }
+    let mut running = RunningBatch::new(started_events.len());
     let mut failed_keys = Vec::new();
     for (run, idxs) in steps(&started_events) {
         let mut batch = Vec::with_capacity(idxs.len());
@@ -53,7 +58,8 @@ pub(crate) async fn run_mixed_batch<S: Send>(
         if batch.is_empty() {
             continue;
         }
-        let mut results = run(service, worker_context, events, batch).await.into_iter();
+        let mut results =
+            run(service, worker_context, events, &mut running, batch).await.into_iter();
         for idx in idxs {
             let started = started_events.get_mut(idx).expect("steps contain only started events");
             if started.result.is_some() {
@@ -66,6 +72,7 @@ pub(crate) async fn run_mixed_batch<S: Send>(
             started.result = Some(result);
         }
     }
+    running.end(started_events.iter().filter_map(|it| Some((&it.delivery, it.result.as_ref()?))));
     let results = started_events.into_iter().map(|started| started.result);
     events.finish_all(results.map(|result| result.unwrap_or(DeliveryResult::Ignored)).collect());
 }

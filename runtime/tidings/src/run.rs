@@ -16,6 +16,7 @@ use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::{Failure, Handled};
 use crate::handle::{Handle, HandlerInput, Runner};
+use crate::handler_journal::RunningBatch;
 use crate::worker_context::WorkerContext;
 
 impl<E: Event> HandlerInput for E {
@@ -34,8 +35,8 @@ impl<E: Event> HandlerInput for Batch<E> {
     type Cx = BatchCx;
 
     fn runner<S: Handle<Self>>() -> Runner<S> {
-        Runner::Batch(|service, worker_context, worker_events, events| {
-            Box::pin(run_batch(service, worker_context, worker_events, events))
+        Runner::Batch(|service, worker_context, worker_events, running, events| {
+            Box::pin(run_batch(service, worker_context, worker_events, running, events))
         })
     }
 }
@@ -86,6 +87,7 @@ async fn run_batch<E: Event, S: Handle<Batch<E>>>(
     service: &mut S,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
+    running: &mut RunningBatch,
     deliveries: Vec<Delivery>,
 ) -> Vec<DeliveryResult> {
     let mut batch = Batch { items: Vec::with_capacity(deliveries.len()) };
@@ -124,14 +126,13 @@ async fn run_batch<E: Event, S: Handle<Batch<E>>>(
     if let Some(first) = cx.item_outcomes.first() {
         let span = span(&worker_context.context, &first.delivery);
         cx.context.count_attempts(batch.len());
-        let started = cx.item_outcomes.iter();
-        let started = started.map(|item| worker_context.started(&item.delivery, events));
-        let running: Vec<_> = started.collect();
+        for ItemOutcome { delivery, .. } in &cx.item_outcomes {
+            if let Some(handler) = worker_context.started(delivery, events) {
+                running.add(delivery, handler);
+            }
+        }
         let handled = service.handle(batch, &mut cx).instrument(span).await;
         handled_results = batch_results(worker_context, events, cx.item_outcomes, handled).await;
-        for (running, result) in running.into_iter().zip(&handled_results) {
-            running.into_iter().for_each(|running| running.end(result));
-        }
     }
     let mut handled_results = handled_results.into_iter();
     let mut next = || handled_results.next().expect("each handled event has a result");

@@ -121,6 +121,9 @@ where
         return Err(PlanError::Workers { group, workers: plan.workers });
     }
     check_tasks(&plan)?;
+    if let Some(journal) = &probes.journal {
+        plan.handlers.iter().for_each(|it| journal.add_handler(group, it.topic, it.kind));
+    }
     let plan = Arc::new(plan);
     Ok(ServiceSpec {
         group: name,
@@ -247,9 +250,7 @@ impl<S: Service> ServiceHandler<S> {
                     events.finish(result)
                 }
                 HandlerMatch::Unknown => {
-                    // Nothing has to be done with it.
-                    let running = self.worker_context.started(&delivery, events);
-                    running.into_iter().for_each(|running| running.end(&DeliveryResult::Done));
+                    self.worker_context.ignored(&delivery, events);
                     events.finish(DeliveryResult::Ignored)
                 }
             };

@@ -47,6 +47,14 @@ impl WorkerContext {
         Some(RunningHandler::start(context.journal()?, place, delivery))
     }
 
+    /// Notes in the journal, if there is one, that the group has no handler for this event.
+    pub(crate) fn ignored(&mut self, delivery: &Delivery, events: &WorkerEvents) {
+        if let Some(journal) = self.context.journal().cloned() {
+            let topic = self.topic(delivery.topic, events);
+            journal.ignore((self.context.group(), self.worker, &topic), delivery);
+        }
+    }
+
     pub(crate) fn topic(&mut self, topic: TopicId, events: &WorkerEvents) -> Arc<str> {
         if let Some((_, name)) = self.topics.iter().find(|(id, _)| *id == topic) {
             return Arc::clone(name);

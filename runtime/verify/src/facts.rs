@@ -149,6 +149,8 @@ pub(crate) struct EventFacts {
     pub(crate) done: Option<usize>,
     /// Line of the first success of a handler whose member was still in the group.
     pub(crate) done_in_force: Option<usize>,
+    /// The group has no handler for its type. That counts as its success.
+    pub(crate) is_ignored: bool,
     /// Line at which an outcome was committed.
     pub(crate) settled: Option<usize>,
     pub(crate) is_settled_dead: bool,

@@ -21,6 +21,8 @@ pub mod load;
 
 mod recorder;
 
+mod in_flight;
+
 #[expect(clippy::disallowed_methods, reason = "a run happens in real time")]
 mod journal;
 

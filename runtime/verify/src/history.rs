@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::program::ProgramSummary;
+
 pub mod jsonl;
 
 /// Number of an event. The publisher chooses it and writes it into the payload; it is unique in a
@@ -100,6 +102,8 @@ pub enum HistoryEvent {
         offset: u64,
         outcome: HandlerOutcome,
     },
+    /// A group passed over an event, because it has no handler for its type.
+    Ignored { group: u32, topic: u32, offset: u64 },
     /// A worker ended, with every handler that it was running.
     WorkerGone { group: u32, node: u32, worker: u64 },
     /// An outcome of a group was committed: these events are never delivered to it again.
@@ -202,6 +206,8 @@ pub enum HistoryEvent {
         /// The message.
         message: String,
     },
+    /// What the services of a user's program did in the whole run.
+    Program(ProgramSummary),
     /// There are no more faults from here on.
     Healed,
     /// The run ends normally. Missing in a truncated history.
@@ -247,7 +253,7 @@ pub enum HandlerOutcome {
     Again,
     /// It failed, and the event became a dead letter.
     Dead,
-    /// Unknown, because its process ended first.
+    /// Unknown or void: its process ended first, or its batch made the event come again.
     Lost,
 }
 

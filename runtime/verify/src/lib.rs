@@ -51,6 +51,8 @@
 //! - Ends are recorded: without `Down`, `WorkerGone` or `Removed` a handler is assumed to run for ever.
 //! - `End` is written only after the last handler.
 
+pub mod program;
+
 pub mod history;
 
 pub mod violation;

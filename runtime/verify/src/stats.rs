@@ -29,6 +29,8 @@ pub struct HistoryStats {
     pub delivered: u64,
     /// Of `delivered`: events that the group had started before.
     pub redelivered: u64,
+    /// Events that a group has no handler for, once for each group. They are not `delivered`.
+    pub ignored: u64,
     /// Attempts that failed.
     pub failed_attempts: u64,
     /// Handlings without an observed end, because their worker or process ended first.
@@ -85,6 +87,7 @@ impl HistoryStats {
             }
         }
         let slots = facts.subscriptions.iter().flat_map(|subscription| &subscription.event_facts);
+        stats.ignored = slots.clone().filter(|slot| slot.is_ignored).count() as u64;
         stats.dead_letters = slots.filter(|slot| slot.dead_letter.is_some()).count() as u64;
         stats.faults(facts);
         stats

@@ -61,7 +61,7 @@ missing fdatasync. Lost writes, torn writes and disk errors are tested by crash 
 slow networks by the simulator: `cargo run --release -p tidings-sim -- crash` and `-- run`.
 
 A seed repeats the kills, pauses, keys and handler results, but not the timing inside the nodes. Exit \
-codes: 0 no event lost, 1 a guarantee was violated, 4 inconclusive.";
+codes: 0 no event lost, 1 a guarantee was violated or your program failed, 4 inconclusive.";
 
 /// How to run it.
 #[derive(Debug, clap::Args)]
@@ -122,6 +122,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// What to publish to the services of PROGRAM: a file with topic, type, rate, keys and data
+    ///
+    /// The run fails if no handler ran for a type or in a group, or if a group has dead letters. A
+    /// section [group.NAME] of the file can allow `dead_letters = 10` and `idle = true`.
     #[arg(long, value_name = "FILE", requires = "program")]
     publish: Option<PathBuf>,
     /// Check this recorded history instead of running nodes
@@ -195,9 +198,9 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
     fs::create_dir_all(folder).map_err(|error| file_failed(folder, &error))?;
     let (name, held) = free_name(folder, seed)?;
     let Args { rate, wall, keys, size, .. } = *args;
-    let streams = match &args.publish {
-        Some(file) => publishers::read(file)?,
-        None => vec![Stream::of_own(rate, keys, size)],
+    let (streams, allowed) = match args.publish.as_deref().map(publishers::read).transpose()? {
+        Some(file) => (file.publish, Some(file.group)),
+        None => (vec![Stream::of_own(rate, keys, size)], None),
     };
     let workload = Workload { seed, wall, streams };
     let n_first = if args.broker.is_some() { args.processes } else { args.nodes };
@@ -237,7 +240,8 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
     }
     let nodes = setup::nodes((n_first, n_later), broker.as_ref(), program, &dir, &log)?;
     let history = folder.join(format!("{name}.jsonl"));
-    let plan = RunPlan { workload, planned, nodes, n_first, attempts_max, history, dead_letters };
+    let plan =
+        RunPlan { workload, planned, nodes, n_first, attempts_max, allowed, history, dead_letters };
     Ok((plan, dir, held))
 }
 
@@ -271,7 +275,9 @@ fn print_report(context: &Context, report: VerifyReport) -> Result<(), CliError>
     let (exit, help) = match report.verdict {
         VerifyResult::Pass => return Ok(()),
         VerifyResult::Fail => {
-            (1, "the history has the details; `tidings verify --history FILE` checks it again")
+            let details =
+                "the history has the details; `tidings verify --history FILE` checks it again";
+            (1, report.help().unwrap_or(details))
         }
         VerifyResult::Inconclusive => {
             (4, "the run was inconclusive; repeat it with a longer --for")

@@ -10,6 +10,12 @@ impl Builder<'_> {
         match seen {
             HistoryEvent::Started { .. } => self.started(at, seen),
             HistoryEvent::Ended { .. } => self.ended(at, seen),
+            HistoryEvent::Ignored { group, topic, offset } => {
+                self.done(at, (*group, *topic, *offset), false);
+                if let Some(event_facts) = self.event_facts(*group, *topic, *offset) {
+                    event_facts.is_ignored = true;
+                }
+            }
             HistoryEvent::WorkerGone { group, node, worker } => {
                 let lines = self.facts.cuts.gone.entry((*group, *node, *worker));
                 lines.or_default().push(at);

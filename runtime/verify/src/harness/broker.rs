@@ -30,13 +30,17 @@ pub const DEAD_LETTERS: &str = "dead-letters";
 /// The group whose handlers fail on purpose.
 pub const FAILING_GROUP: &str = "verify-flaky";
 
+/// Waits until no handler starts any more, or until none has finished an event for `timeout`.
 pub(super) async fn wait_until_quiet(journal: &Journal, timeout: Duration) {
-    let (began, mut since, mut n_started) = (Instant::now(), Instant::now(), journal.n_started());
-    while since.elapsed() < QUIET && began.elapsed() < timeout {
+    let (mut started_at, mut n_started) = (Instant::now(), journal.n_started());
+    let (mut finished_at, mut n_finished) = (Instant::now(), journal.n_finished());
+    while started_at.elapsed() < QUIET && finished_at.elapsed() < timeout {
         sleep(POLL_INTERVAL).await;
-        let n_now = journal.n_started();
-        if n_now != n_started {
-            (since, n_started) = (Instant::now(), n_now);
+        if n_started != journal.n_started() {
+            (started_at, n_started) = (Instant::now(), journal.n_started());
+        }
+        if n_finished != journal.n_finished() {
+            (finished_at, n_finished) = (Instant::now(), journal.n_finished());
         }
     }
 }

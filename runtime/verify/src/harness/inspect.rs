@@ -10,6 +10,7 @@ use tidings::api::{DeadLetterInfo, EventInfo, GroupInfo, NodeInfo, StatusInfo, T
 use tokio::time::{Instant, sleep};
 
 use crate::harness::http_client::{HttpClient, NoAnswer};
+use crate::harness::in_flight::Position;
 use crate::harness::journal::Journal;
 use crate::harness::recorder::Recorder;
 use crate::harness::workload::Workload;
@@ -63,15 +64,14 @@ impl Inspector {
         }
     }
 
-    /// Records the ack floors of all groups, and returns the groups that read the run's topics.
+    /// Records the ack floors on the run's topics, and returns the groups of all services.
     pub(super) async fn groups(&mut self) -> Result<Vec<GroupInfo>, NoAnswer> {
         let incarnation = self.journal.address(self.node).incarnation;
         let mut groups: Vec<GroupInfo> = self.get("/v1/groups").await?;
         // They copy events that a broker stores.
         groups.retain(|group| !group.name.starts_with("bridge."));
         let names = self.journal.names();
-        for group in &mut groups {
-            group.subscriptions.retain(|subscription| names.topic(&subscription.topic).is_some());
+        for group in &groups {
             for subscription in &group.subscriptions {
                 let place = names.group(&group.name).zip(names.topic(&subscription.topic));
                 let Some(place) = place else { continue };
@@ -79,11 +79,9 @@ impl Inspector {
                     continue;
                 };
                 self.tell_floor(place, floor, incarnation);
-                let n_settled = end.saturating_sub(subscription.lag);
-                self.journal.settled(place.0, place.1, n_settled);
+                self.journal.report(place, Position { floor, end, lag: subscription.lag });
             }
         }
-        groups.retain(|group| !group.subscriptions.is_empty());
         Ok(groups)
     }
 
@@ -107,21 +105,27 @@ impl Inspector {
         Ok(nodes.into_iter().filter(|node| node.member == "voter").map(|node| node.name).collect())
     }
 
-    /// Waits until every group has settled all events, and returns the remaining lag after the
-    /// timeout.
+    /// Waits until every group has settled all events, as long as they make progress: slow handlers
+    /// may need much longer than the load. Returns the groups that have events left after `timeout`
+    /// without progress.
     pub(super) async fn drain(
         &mut self,
         timeout: Duration,
         show: impl Fn(u64),
-    ) -> Result<u64, NoAnswer> {
-        let deadline = Instant::now() + timeout;
+    ) -> Result<Vec<GroupInfo>, NoAnswer> {
+        let (mut progress_at, mut n_fewest, mut n_finished) = (Instant::now(), u64::MAX, 0);
         loop {
-            let groups = self.groups().await?;
-            let subscriptions = groups.iter().flat_map(|group| &group.subscriptions);
-            let n_unsettled = subscriptions.map(|subscription| subscription.lag).sum();
+            let mut groups = self.groups().await?;
+            groups.retain(|group| 0 < group.lag);
+            let n_unsettled = groups.iter().map(|group| group.lag).sum();
             show(n_unsettled);
-            if n_unsettled == 0 || deadline < Instant::now() {
-                return Ok(n_unsettled);
+            // The lag alone does not show the progress of handlers that emit events.
+            if n_unsettled < n_fewest || n_finished < self.journal.n_finished() {
+                (n_fewest, n_finished) = (n_fewest.min(n_unsettled), self.journal.n_finished());
+                progress_at = Instant::now();
+            }
+            if groups.is_empty() || timeout < progress_at.elapsed() {
+                return Ok(groups);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -152,21 +156,50 @@ impl Inspector {
     pub(super) async fn dead_letters(&mut self) -> Result<(), NoAnswer> {
         let names = self.journal.names();
         for group in self.groups().await? {
-            let Some(number) = names.group(&group.name) else { continue };
-            let path = format!("/v1/groups/{}/dead", group.name);
-            let DeadLetterList { dead_letters, more } = self.get(&path).await?;
-            let place = |it: &DeadLetterInfo| (it.topic.clone(), it.event.offset);
-            let listed: BTreeSet<_> = dead_letters.iter().map(place).collect();
-            if 0 < more || listed.len() as u64 != group.dead_letters {
-                let (name, n_dead, n_listed) = (group.name, group.dead_letters, listed.len());
+            let listed = self.list_dead_letters(&group.name).await?;
+            let places: BTreeSet<_> =
+                listed.iter().map(|it| (&it.topic, it.event.offset)).collect();
+            if places.len() as u64 != group.dead_letters {
+                let (name, n_dead, n_listed) = (group.name, group.dead_letters, places.len());
                 return Err(format!("{name} lists {n_listed} of {n_dead} dead letters").into());
             }
-            for dead_letter in &dead_letters {
-                let topic = names.topic(&dead_letter.topic);
-                topic.into_iter().for_each(|topic| self.tell_dead(number, topic, dead_letter));
+            for dead_letter in &listed {
+                let place = names.group(&group.name).zip(names.topic(&dead_letter.topic));
+                place
+                    .into_iter()
+                    .for_each(|(group, topic)| self.tell_dead(group, topic, dead_letter));
+                self.count_dead(dead_letter);
             }
         }
         Ok(())
+    }
+
+    async fn list_dead_letters(&mut self, group: &str) -> Result<Vec<DeadLetterInfo>, NoAnswer> {
+        let mut listed: Vec<DeadLetterInfo> = Vec::new();
+        loop {
+            let after = listed.last().map(|it| format!("?after={}@{}", it.topic, it.event.offset));
+            let path = format!("/v1/groups/{group}/dead{}", after.unwrap_or_default());
+            let DeadLetterList { dead_letters, more } = self.get(&path).await?;
+            let is_last = more == 0 || dead_letters.is_empty();
+            listed.extend(dead_letters);
+            if is_last {
+                return Ok(listed);
+            }
+        }
+    }
+
+    /// Counts a dead letter against its service.
+    fn count_dead(&self, DeadLetterInfo { group, reason, message, event, .. }: &DeadLetterInfo) {
+        // The run has killed three processes during a slow handler. A process that dies by itself
+        // fails the run anyway.
+        if reason == "process_died" {
+            return;
+        }
+        self.journal.update_group(group, |summary| {
+            summary.n_dead_letters += 1;
+            let text = || format!("a {} ({reason}): {message}", event.kind);
+            summary.first_dead_letter.get_or_insert_with(text);
+        });
     }
 
     async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, NoAnswer> {

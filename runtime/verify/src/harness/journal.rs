@@ -10,13 +10,16 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tidings::handler_journal::{HandlerStep, JournalEntry, now_us, parse};
+use tidings::handler_journal::{HandlerStep, JournalEntry, JournalLine, now_us, parse};
+use tidings_types::name::service_of;
 use tokio::sync::watch;
 
+use crate::harness::in_flight::{InFlight, Position, Subscription};
 use crate::harness::load::Address;
 use crate::harness::recorder::Recorder;
 use crate::harness::workload::{Workload, number_of};
-use crate::history::{HandlerOutcome, HistoryEvent};
+use crate::history::{HandlerOutcome, HistoryEvent, Key};
+use crate::program::{GroupSummary, ProgramSummary};
 
 /// Most worker incarnations in one process.
 const WORKERS_OF_PROCESS: u64 = 1 << 32;
@@ -54,13 +57,17 @@ struct Inner {
     names: Names,
     /// Node 1 is the first.
     nodes: Vec<NodeJournal>,
-    /// By group and topic.
-    progress: BTreeMap<(u32, u32), Progress>,
-    /// The highest epoch in which a group has handled a key of a stream.
-    epochs: BTreeMap<(u32, usize, u64), u64>,
+    in_flight: InFlight,
+    /// The highest epoch in which a group has handled a key of a topic.
+    epochs: BTreeMap<(Subscription, Key), u64>,
+    /// Handlers that started on the events of each stream.
+    n_started_by_stream: BTreeMap<usize, u64>,
+    /// Handlers of each service, and how often they started on any event.
+    services: BTreeMap<String, GroupSummary>,
     /// Recorded handlers that still run: node, worker, topic and offset.
     running: BTreeSet<(u32, u64, u32, u64)>,
     n_handlers: u64,
+    n_finished: u64,
     n_garbled: u64,
 }
 
@@ -85,32 +92,23 @@ struct Pause {
     workers: BTreeSet<u64>,
 }
 
-/// Progress of a group on a topic.
-#[derive(Debug, Default)]
-struct Progress {
-    /// One bit for each offset that a handler has started.
-    started: Vec<u64>,
-    n_started: u64,
-    /// Last reported number of settled events. Only the other started events can be redelivered.
-    n_settled: u64,
-}
-
 impl Journal {
     pub(super) fn new(n_nodes: usize, workload: Arc<Workload>, recorder: Recorder) -> Self {
         let nodes = (0..n_nodes).map(|_| NodeJournal::default()).collect();
         let names = Names { groups: Vec::new(), topics: workload.topics() };
-        let (progress, epochs, running) = Default::default();
-        let (n_handlers, n_garbled) = (0, 0);
         let inner = Inner {
             recorder,
             workload,
             names,
             nodes,
-            progress,
-            epochs,
-            running,
-            n_handlers,
-            n_garbled,
+            in_flight: InFlight::default(),
+            epochs: BTreeMap::new(),
+            n_started_by_stream: BTreeMap::new(),
+            services: BTreeMap::new(),
+            running: BTreeSet::new(),
+            n_handlers: 0,
+            n_finished: 0,
+            n_garbled: 0,
         };
         let addresses = watch::Sender::new(vec![Address::default(); n_nodes]);
         Self { inner: Arc::new(Mutex::new(inner)), addresses }
@@ -140,7 +138,13 @@ impl Journal {
         // A line without an end was cut off by a crash.
         while stream.read_line(&mut line).is_ok() && line.ends_with('\n') {
             self.lock(|inner| match parse(&line) {
-                Some(entry) => inner.record(node, process, &entry),
+                Some(JournalLine::Entry(entry)) => inner.record(node, process, &entry),
+                Some(JournalLine::Handler { group, topic, kind }) => {
+                    let (service, handler) = (inner.service(&group), (topic, kind));
+                    if !service.handlers.contains(&handler) {
+                        service.handlers.push(handler);
+                    }
+                }
                 None => inner.n_garbled += 1,
             });
             line.clear();
@@ -200,10 +204,14 @@ impl Journal {
         self.set_address(node, Address { port: None, ..self.address(node) });
     }
 
-    /// As [`Journal::end`], after a shutdown: nothing is in flight.
+    /// As [`Journal::end`], after a shutdown. Nothing is in flight, except for the events of handlers
+    /// that took longer than the node waits for them.
     pub(super) fn stopped(&self, node: u32) {
         self.end(node);
-        self.lock(|inner| inner.recorder.record(HistoryEvent::Down { node, in_flight: 0 }));
+        self.lock(|inner| {
+            let (_, in_flight) = inner.end_process(node);
+            inner.recorder.record(HistoryEvent::Down { node, in_flight });
+        });
     }
 
     /// As [`Journal::end`], after a crash. Commits at a broker cannot be seen from here, so there all
@@ -211,20 +219,34 @@ impl Journal {
     pub(super) fn crashed(&self, node: u32, has_broker: bool) {
         self.end(node);
         self.lock(|inner| {
-            let in_flight = match has_broker {
-                true => inner.node(node).n_started,
-                false => inner.progress.values().map(Progress::in_flight).sum(),
-            };
+            let (n_unsettled, _) = inner.end_process(node);
+            let in_flight = if has_broker { inner.node(node).n_started } else { n_unsettled };
             inner.recorder.record(HistoryEvent::Down { node, in_flight });
         });
     }
 
-    /// A node reported this many settled events of a group on a topic.
-    pub(super) fn settled(&self, group: u32, topic: u32, n_settled: u64) {
-        self.lock(|inner| {
-            let progress = inner.progress.entry((group, topic)).or_default();
-            progress.n_settled = progress.n_settled.max(n_settled);
-        });
+    /// A node reported the position of a group on a topic.
+    pub(super) fn report(&self, subscription: Subscription, position: Position) {
+        self.lock(|inner| inner.in_flight.report(subscription, position));
+    }
+
+    /// Changes what is known about a group of the program.
+    pub(super) fn update_group(&self, group: &str, update: impl FnOnce(&mut GroupSummary)) {
+        self.lock(|inner| update(inner.service(group)));
+    }
+
+    /// What the services of the program have done so far. Nothing is allowed in it yet.
+    pub(super) fn summary(&self) -> ProgramSummary {
+        self.lock(|inner| ProgramSummary {
+            types: inner.workload.types(&inner.n_started_by_stream),
+            groups: inner.services.clone(),
+            allowed: BTreeMap::new(),
+        })
+    }
+
+    /// How often a group has handled, ignored or given up an event of the run.
+    pub(super) fn n_finished(&self) -> u64 {
+        self.lock(|inner| inner.n_finished)
     }
 
     /// Number of handlers that have started.
@@ -264,10 +286,24 @@ impl Inner {
         self.nodes.get_mut(node as usize - 1).expect("nodes are numbered from 1")
     }
 
+    fn service(&mut self, group: &str) -> &mut GroupSummary {
+        self.services.entry(service_of(group).0.to_owned()).or_default()
+    }
+
+    /// Returns how many events of the ended process may be unsettled, and how many handlers still ran.
+    fn end_process(&mut self, node: u32) -> (u64, u64) {
+        let n_before = self.running.len();
+        self.running.retain(|(of_node, ..)| *of_node != node);
+        (self.in_flight.end_process(node), (n_before - self.running.len()) as u64)
+    }
+
     /// Adds a line to the history. Groups that joined later, and events that others have published,
     /// are left out.
     fn record(&mut self, node: u32, process: u64, entry: &JournalEntry) {
         let JournalEntry { at_us, worker: number, offset, .. } = *entry;
+        if matches!(entry.step, HandlerStep::Start { .. }) {
+            self.service(&entry.group).n_started += 1;
+        }
         let place = self.names.group(&entry.group).zip(self.names.topic(&entry.topic));
         let Some((group, topic)) = place else { return };
         let worker = process * WORKERS_OF_PROCESS + number;
@@ -279,9 +315,10 @@ impl Inner {
                 self.running.insert(handler);
                 self.n_handlers += 1;
                 self.node(node).n_started += 1;
-                self.progress.entry((group, topic)).or_default().start(offset);
-                let (stream, key) = self.workload.place(event);
-                let newest = self.epochs.entry((group, stream, key)).or_default();
+                self.in_flight.start(node, (group, topic), offset);
+                let (stream, key) = self.workload.stream_and_key(event);
+                *self.n_started_by_stream.entry(stream).or_default() += 1;
+                let newest = self.epochs.entry(((group, topic), key)).or_default();
                 *newest = (*newest).max(*fence);
                 let at_us = if *fence < *newest { decided_us } else { at_us };
                 let (attempt, epoch, is_whole) = (*attempt, Some(*fence), true);
@@ -301,11 +338,21 @@ impl Inner {
                     },
                 );
             }
+            HandlerStep::Ignored { id } => {
+                if number_of(id).is_some() {
+                    self.n_finished += 1;
+                    self.recorder.record_at(at_us, HistoryEvent::Ignored { group, topic, offset });
+                }
+                return;
+            }
             HandlerStep::Done => HandlerOutcome::Done,
             HandlerStep::Again => HandlerOutcome::Again,
             HandlerStep::Dead => HandlerOutcome::Dead,
+            HandlerStep::Void => HandlerOutcome::Lost,
         };
         if self.running.remove(&handler) {
+            self.n_finished +=
+                u64::from(matches!(outcome, HandlerOutcome::Done | HandlerOutcome::Dead));
             let seen = HistoryEvent::Ended { group, node, worker, topic, offset, outcome };
             self.recorder.record_at(at_us, seen);
         }
@@ -327,28 +374,6 @@ impl NodeJournal {
 
 /// A worker that has decided to start an event calls the handler within this time.
 const DECISION_US: u64 = 20_000;
-
-impl Progress {
-    fn start(&mut self, offset: u64) {
-        let (idx, bit) = (usize::try_from(offset / 64).unwrap_or(usize::MAX), 1 << (offset % 64));
-        // An offset from a damaged line must not allocate huge tables.
-        let limit = self.started.len() + (1 << 20);
-        if limit <= idx {
-            return;
-        }
-        if self.started.len() <= idx {
-            self.started.resize(idx + 1, 0);
-        }
-        if let Some(word) = self.started.get_mut(idx).filter(|word| **word & bit == 0) {
-            *word |= bit;
-            self.n_started += 1;
-        }
-    }
-
-    fn in_flight(&self) -> u64 {
-        self.n_started.saturating_sub(self.n_settled)
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -386,7 +411,7 @@ mod tests {
         while journal.n_garbled() == 0 {
             std::thread::yield_now();
         }
-        journal.settled(1, 1, 1);
+        journal.report((1, 1), Position { floor: 6, end: 8, lag: 2 });
         drop(stream);
         journal.crashed(2, false);
         assert_eq!(journal.address(2), Address { incarnation: 1, port: None });

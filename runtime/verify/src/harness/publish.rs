@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::Value;
 use tidings::handler_journal::now_us;
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::watch;
@@ -71,12 +72,13 @@ async fn publish(
         // The number of the first event also identifies the call.
         let Some(op) = client.next(n_events).await else { return };
         let Some(stream) = workload.streams.get(workload.place(op).0) else { return };
-        let (kind, mut body, mut events) = (&stream.kind, String::new(), Vec::new());
+        let (kind, mut body, mut events) =
+            (Value::from(stream.kind.as_str()), String::new(), Vec::new());
         for number in op..op + n_events {
             let PlannedEvent { key, key_text, data, .. } = workload.event(number);
-            let id = id_of(number);
+            let (id, key_text) = (id_of(number), Value::from(key_text));
             body += &format!(
-                "{{\"id\":\"{id}\",\"type\":\"{kind}\",\"key\":\"{key_text}\",\"data\":{data}}}\n"
+                "{{\"id\":\"{id}\",\"type\":{kind},\"key\":{key_text},\"data\":{data}}}\n"
             );
             events.push((number, key));
         }

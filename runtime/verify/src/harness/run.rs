@@ -1,6 +1,6 @@
 //! One run: nodes, load, faults, drain, and a final read of everything that the nodes have.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,8 +23,9 @@ use crate::harness::recorder::Recorder;
 use crate::harness::schedule::ScheduledFault;
 use crate::harness::workload::Workload;
 use crate::history::{HistoryEvent, RunInfo};
+use crate::program::{Allowance, ProgramSummary};
 
-/// Shortest timeout of the drain; longer runs get their own duration.
+/// Shortest time that the drain waits for progress; longer runs get their own duration.
 const DRAIN_WAIT_MIN: Duration = Duration::from_secs(60);
 /// How long the load continues after the last fault.
 const HEALED_MIN: Duration = Duration::from_millis(300);
@@ -46,6 +47,8 @@ pub struct RunPlan {
     pub n_first: u16,
     /// Attempts before an event becomes a dead letter; 0 if the services decide.
     pub attempts_max: u32,
+    /// Set if the services are those of a user: what the publish file allows their groups.
+    pub allowed: Option<BTreeMap<String, Allowance>>,
     pub history: PathBuf,
     /// Set if a broker stores the topics: a process that copies the dead letters back from there.
     pub dead_letters: Option<NodeSetup>,
@@ -110,7 +113,7 @@ async fn all(
     doubts: &mut InconclusiveReasons,
 ) {
     let info = expected(&plan);
-    let RunPlan { workload, planned, nodes: setups, n_first, dead_letters, .. } = plan;
+    let RunPlan { workload, planned, nodes: setups, n_first, dead_letters, allowed, .. } = plan;
     let workload = Arc::new(workload);
     let logs: Vec<_> = setups.iter().map(|node| node.command.log.clone()).collect();
     let nodes = (1..).zip(&logs).map(|(node, _)| node);
@@ -121,15 +124,22 @@ async fn all(
         nodes.clone().map(new)
     };
     let mut nemesis = Nemesis::new(journal.clone(), recorder.clone(), dead_letters.is_some());
+    let summary = || Some(ProgramSummary { allowed: allowed.clone()?, ..journal.summary() });
     let mut first = inspectors().next().expect("there is a node");
     let begun = match nemesis.add(setups, n_first) {
-        Ok(()) => begin(&mut nemesis, &mut first, info).await,
+        Ok(()) => begin(&mut nemesis, &mut first).await,
         Err(error) => Err(error.into()),
     };
-    if let Err(error) = begun {
+    let groups = match begun {
+        Ok(groups) => groups,
         // The first start fails for reasons such as a full disk or a bad directory.
-        return doubts.push(format!("{error}; {}", last_line(&logs)));
+        Err(error) => return doubts.push(format!("{error}; {}", last_line(&logs))),
+    };
+    if let Some(summary) = summary().filter(|summary| !summary.mistakes_in_file().is_empty()) {
+        recorder.record_first(HistoryEvent::Run(RunInfo { seed: info.seed, ..RunInfo::default() }));
+        return recorder.record(HistoryEvent::Program(summary));
     }
+    recorder.record_first(HistoryEvent::Run(RunInfo { groups, ..info }));
     let mut watches = JoinSet::new();
     if dead_letters.is_none() {
         inspectors().for_each(|inspector| drop(watches.spawn(inspector.watch())));
@@ -147,17 +157,14 @@ async fn all(
     };
     watches.shutdown().await;
     if is_back {
+        let members = nemesis.all();
+        let inspectors = inspectors().filter(|inspector| members.contains(&inspector.node));
         let timeout = workload.wall.max(DRAIN_WAIT_MIN);
-        if let Some(setup) = dead_letters {
-            (screen.say)("waiting until all events are handled");
-            broker::wait_until_quiet(&journal, timeout).await;
-            let read = broker::read_dead_letters(setup, &journal, &recorder).await;
-            doubt(doubts, "dead letters cannot be read", read);
-        } else {
-            let members = nemesis.all();
-            let inspectors = inspectors().filter(|inspector| members.contains(&inspector.node));
-            read_everything(&mut inspectors.collect::<Vec<_>>(), timeout, screen, doubts).await;
+        match dead_letters {
+            Some(setup) => read_broker(setup, &nemesis, timeout, screen, doubts).await,
+            None => read_everything(inspectors.collect(), &journal, timeout, screen, doubts).await,
         }
+        summary().into_iter().for_each(|summary| recorder.record(HistoryEvent::Program(summary)));
         if let Err(error) = nemesis.terminate().await {
             recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
         }
@@ -171,13 +178,12 @@ async fn all(
     }
 }
 
-/// Starts the nodes for the first time, creates the topics, and finds the groups that read them.
-/// Only then is the first line of the history known.
+/// Starts the nodes for the first time, creates the topics, and returns the groups that read them,
+/// each with its topics. Only then is the first line of the history known.
 async fn begin(
     nemesis: &mut Nemesis,
     inspector: &mut Inspector,
-    info: RunInfo,
-) -> Result<(), NoAnswer> {
+) -> Result<Vec<(u32, Vec<u32>)>, NoAnswer> {
     nemesis.start_all().await?;
     let names = nemesis.journal.names();
     let mut client = HttpClient::new(nemesis.journal.address(1).port.unwrap_or_default());
@@ -185,19 +191,22 @@ async fn begin(
         let body = format!(r#"{{"name":"{topic}"}}"#);
         client.post("/v1/topics", JSON, body).await?.json::<Value>()?;
     }
-    let groups = inspector.groups().await?;
-    if groups.is_empty() {
-        let topics = names.topics.join(", ");
-        return Err(format!("no service of the program subscribes to {topics}").into());
-    }
-    let topics = |group: &GroupInfo| {
+    let topics = |group: &GroupInfo| -> Vec<u32> {
         let topics = group.subscriptions.iter();
         topics.filter_map(|subscription| names.topic(&subscription.topic)).collect()
     };
-    let info = RunInfo { groups: (1..).zip(groups.iter().map(topics)).collect(), ..info };
-    nemesis.recorder.record_first(HistoryEvent::Run(info));
-    nemesis.journal.set_groups(groups.into_iter().map(|group| group.name).collect());
-    Ok(())
+    let mut groups = inspector.groups().await?;
+    // A program names its handlers before it starts, but another thread reads its journal.
+    let deadline = Instant::now() + AGREE_TIMEOUT;
+    while !groups.iter().all(|it| nemesis.journal.summary().groups.contains_key(&it.service)) {
+        if deadline < Instant::now() {
+            return Err("the program does not name its handlers; build it with this version".into());
+        }
+        sleep(TRY_AGAIN).await;
+    }
+    groups.retain(|group| !topics(group).is_empty());
+    nemesis.journal.set_groups(groups.iter().map(|group| group.name.clone()).collect());
+    Ok((1..).zip(groups.iter().map(topics)).collect())
 }
 
 /// Runs load and faults until the end of the load.
@@ -238,14 +247,29 @@ async fn with_bar<T>(bar: &ProgressBar, n: impl Fn() -> u64, work: impl Future<O
     }
 }
 
-/// Waits for the groups to finish, then reads everything from every node.
-async fn read_everything(
-    inspectors: &mut [Inspector],
+/// Waits for the groups to finish, then reads their dead letters from the broker.
+async fn read_broker(
+    setup: NodeSetup,
+    Nemesis { journal, recorder, .. }: &Nemesis,
     timeout: Duration,
     screen: Screen<'_>,
     doubts: &mut InconclusiveReasons,
 ) {
-    let began = Instant::now();
+    (screen.say)("waiting until all events are handled");
+    broker::wait_until_quiet(journal, timeout).await;
+    let read = broker::read_dead_letters(setup, journal, recorder).await;
+    doubt(doubts, "dead letters cannot be read", read);
+}
+
+/// Waits for the groups to finish, then reads everything from every node.
+async fn read_everything(
+    mut inspectors: Vec<Inspector>,
+    journal: &Journal,
+    mut timeout: Duration,
+    screen: Screen<'_>,
+    doubts: &mut InconclusiveReasons,
+) {
+    let inspectors = inspectors.as_mut_slice();
     let bar = (screen.bar)(1, "events settled before the end");
     let show = |n_unsettled: u64| {
         bar.set_length(bar.length().unwrap_or_default().max(n_unsettled));
@@ -253,10 +277,13 @@ async fn read_everything(
     };
     for inspector in &mut *inspectors {
         for attempt in 1..=TRIES {
-            match inspector.drain(timeout.saturating_sub(began.elapsed()), show).await {
-                Ok(0) => break,
-                Ok(n) => {
-                    (screen.say)(&format!("{n} events are not settled after {timeout:?}"));
+            match inspector.drain(timeout, show).await {
+                Ok(stuck) => {
+                    if !stuck.is_empty() {
+                        // The other nodes have had their time too.
+                        timeout = Duration::ZERO;
+                    }
+                    stuck.into_iter().for_each(|group| note_stuck(journal, group));
                     break;
                 }
                 Err(error) if attempt == TRIES => doubt(doubts, "lag cannot be asked", Err(error)),
@@ -273,6 +300,14 @@ async fn read_everything(
     if let Some(first) = inspectors.first_mut() {
         doubt(doubts, "dead letters cannot be listed", first.dead_letters().await);
     }
+}
+
+fn note_stuck(journal: &Journal, group: GroupInfo) {
+    let GroupInfo { name, lag, state, reason, last_error, .. } = group;
+    let words: Vec<_> = [Some(state), reason, last_error].into_iter().flatten().collect();
+    journal.update_group(&name, |summary| {
+        (summary.n_unsettled, summary.last_state) = (lag, Some(words.join("; ")));
+    });
 }
 
 /// Waits until all nodes have applied the same entries, or for [`AGREE_TIMEOUT`]: a follower learns

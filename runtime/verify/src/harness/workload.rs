@@ -2,6 +2,8 @@
 //!
 //! So every reader can tell from an event's id which event it is and what it must contain.
 
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -9,6 +11,8 @@ use tidings::api::EventInfo;
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::harness::payload::make;
+use crate::history::Key;
+use crate::program::TypeSummary;
 
 /// Topic of the run's own services.
 pub const TOPIC: &str = "verify";
@@ -60,7 +64,8 @@ fn default_key() -> String {
 pub(super) struct PlannedEvent {
     /// Index of its stream.
     pub(super) stream: usize,
-    pub(super) key: u64,
+    /// Equal for equal `key_text`.
+    pub(super) key: Key,
     pub(super) key_text: String,
     pub(super) data: String,
 }
@@ -70,6 +75,11 @@ impl Stream {
     pub fn of_own(rate: u64, keys: u64, size: u64) -> Self {
         let (topic, kind) = (TOPIC.to_owned(), KIND.to_owned());
         Self { topic, kind, rate, keys, key: default_key(), data: String::new(), size: Some(size) }
+    }
+
+    /// The payload of a first event, to check the template before a run.
+    pub fn sample_data(&self) -> String {
+        fill(&self.data, 0, 0)
     }
 }
 
@@ -92,7 +102,26 @@ impl Workload {
         topics
     }
 
-    /// Stream and key of an event.
+    /// Each published type once, with the sum of the handlers that started on its streams.
+    pub(super) fn types(&self, n_started_by_stream: &BTreeMap<usize, u64>) -> Vec<TypeSummary> {
+        let mut sums = BTreeMap::<_, u64>::new();
+        for (idx, stream) in self.streams.iter().enumerate().filter(|(_, stream)| 0 < stream.rate) {
+            let sum = sums.entry((stream.topic.clone(), stream.kind.clone())).or_default();
+            *sum += n_started_by_stream.get(&idx).copied().unwrap_or_default();
+        }
+        sums.into_iter()
+            .map(|((topic, kind), n_started)| TypeSummary { topic, kind, n_started })
+            .collect()
+    }
+
+    /// The index of an event's stream, and its key in the history.
+    pub(super) fn stream_and_key(&self, event: u64) -> (usize, Key) {
+        let (idx, key) = self.place(event);
+        let stream = self.streams.get(idx).expect("a workload has streams");
+        (idx, key_of(&fill(&stream.key, event, key)))
+    }
+
+    /// The index of an event's stream, and the value of `{key}` for it.
     pub(super) fn place(&self, event: u64) -> (usize, u64) {
         let mut rng = SplitMix::new(self.seed ^ event.wrapping_mul(0xA24B_AED4_963E_E407));
         let mut pick = rng.below(self.rate().max(1));
@@ -111,17 +140,12 @@ impl Workload {
     pub(super) fn event(&self, event: u64) -> PlannedEvent {
         let (idx, key) = self.place(event);
         let stream = self.streams.get(idx).expect("a workload has streams");
-        let fill = |template: &str| {
-            // A UUID for types that need one; the version and variant bits are valid.
-            let uuid = format!("00000000-0000-4000-8000-{key:012x}");
-            let filled = template.replace("{n}", &event.to_string());
-            filled.replace("{key}", &key.to_string()).replace("{uuid}", &uuid)
-        };
         let data = match stream.size {
             Some(size) => make(event, size as usize),
-            None => fill(&stream.data),
+            None => fill(&stream.data, event, key),
         };
-        PlannedEvent { stream: idx, key, key_text: fill(&stream.key), data }
+        let key_text = fill(&stream.key, event, key);
+        PlannedEvent { stream: idx, key: key_of(&key_text), key_text, data }
     }
 
     /// The number of a stored event, and whether it is as it was published. `None` for events that
@@ -135,6 +159,23 @@ impl Workload {
             && info.data.as_ref().is_some_and(|found| found.get() == data);
         Some((number, is_whole))
     }
+}
+
+fn fill(template: &str, event: u64, key: u64) -> String {
+    // A UUID for types that need one; the version and variant bits are valid.
+    let uuid = format!("00000000-0000-4000-8000-{key:012x}");
+    let filled = template.replace("{n}", &event.to_string());
+    filled.replace("{key}", &key.to_string()).replace("{uuid}", &uuid)
+}
+
+/// Order is promised for equal texts, whichever templates made them. A plain number stands for itself.
+fn key_of(text: &str) -> Key {
+    let number = text.parse().ok().filter(|number: &Key| number.to_string() == text);
+    number.unwrap_or_else(|| {
+        let mut hasher = DefaultHasher::new();
+        text.hash(&mut hasher);
+        hasher.finish()
+    })
 }
 
 /// The id of an event with this number.
@@ -175,7 +216,7 @@ mod tests {
         let workload =
             Workload { seed: 7, wall: Duration::from_secs(1), streams: vec![stream(100)] };
         let event = workload.event(5);
-        let uuid = format!("00000000-0000-4000-8000-{:012x}", event.key);
+        let uuid = format!("00000000-0000-4000-8000-{:012x}", workload.place(5).1);
         assert_eq!(event.key_text, uuid);
         assert_eq!(event.data, format!(r#"{{"user":"{uuid}","n":5}}"#));
         assert_eq!(number_of(&id_of(5)), Some(5));

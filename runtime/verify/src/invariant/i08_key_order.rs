@@ -50,7 +50,12 @@ fn waits_for_predecessor(facts: &Facts<'_>, breaks: &mut Breaks, handling: &Hand
     let place = topic.offset_facts.get(handling.place);
     // A handler that received another event than the log has is reported by other invariants.
     let place = place.filter(|place| place.event == Some(handling.event));
-    let Some(before) = place.and_then(|place| place.prev_of_key) else { return };
+    // An event without a handler neither waits for its predecessor nor releases its successor.
+    let previous = |idx: &usize| topic.offset_facts.get(*idx)?.prev_of_key;
+    let is_ignored =
+        |idx: &usize| subscription.event_facts.get(*idx).is_some_and(|it| it.is_ignored);
+    let mut earlier = std::iter::successors(place.and_then(|place| place.prev_of_key), previous);
+    let Some(before) = earlier.find(|idx| !is_ignored(idx)) else { return };
     let Some(slot) = subscription.event_facts.get(before) else { return };
     let open_from = slot.open_from();
     if open_from.is_some_and(|open_from| open_from < handling.line) {

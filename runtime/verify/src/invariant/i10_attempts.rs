@@ -57,7 +57,9 @@ fn wrong(facts: &Facts<'_>, handling: &Handling) -> Option<&'static str> {
         return Some("that is more than there may be");
     }
     let Some(before) = facts.chain(handling.prev).next() else {
-        return (attempt != 1).then_some("the first is 1");
+        // A batch that is cut off also costs an attempt of events whose handler had not started.
+        let first_max = if facts.run.is_some_and(|run| run.has_batches) { 2 } else { 1 };
+        return (!(1..=first_max).contains(&attempt)).then_some("the first is 1");
     };
     if before.attempt < attempt {
         let counted = facts.chain(handling.prev).filter(|earlier| earlier.attempt == attempt - 1);

@@ -51,6 +51,7 @@ fn chains(facts: &Facts<'_>, breaks: &mut Breaks, subscription: &SubscriptionFac
             // A handler of a removed member may still succeed on an event that is a dead letter
             // now.
             _ if is_dead => before,
+            _ if slot.is_ignored => before,
             None if slot.over_from().is_some() => before,
             None => {
                 breaks.add(end, || {

@@ -135,7 +135,8 @@ fn floors(
         let n_places = topic.offsets.len();
         let behind_last =
             n_places.checked_sub(1).map_or(0, |idx| topic.offsets.number(idx).saturating_add(1));
-        let end = topic.read.map_or(behind_last, |(_, end)| end);
+        // A service may have emitted delayed events after those of the run.
+        let end = topic.read.map_or(behind_last, |(_, end)| end.min(behind_last));
         if *floor < end {
             let idx = facts.topic(*topic_number).unwrap_or_default();
             breaks.add(end_line, || {

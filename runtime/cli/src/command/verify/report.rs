@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde::Serialize;
 use tidings_verify::history::{HistoryEvent, Installed, Line, RunInfo};
+use tidings_verify::program::{ProgramFailure, ProgramSummary};
 use tidings_verify::stats::HistoryStats;
 use tidings_verify::verdict::{Judgement, Verdict};
 
@@ -39,6 +40,11 @@ pub(super) struct VerifyReport {
     outages: Option<Outages>,
     /// Violated guarantees.
     violations: Vec<String>,
+    /// What is wrong with the user's program or its publish file.
+    program_failures: Vec<ProgramFailure>,
+    /// Whether the services are those of a user, which do not fail on purpose.
+    #[serde(skip)]
+    has_program: bool,
     /// Why the run is inconclusive.
     inconclusive: Vec<String>,
     not_checked: Vec<String>,
@@ -54,8 +60,14 @@ impl VerifyReport {
             _ => None,
         });
         let RunInfo { seed, groups, .. } = run.unwrap_or_default();
+        let program = lines.iter().rev().find_map(|line| match &line.seen {
+            HistoryEvent::Program(program) => Some(program),
+            _ => None,
+        });
+        let program_failures = program.map(ProgramSummary::failures).unwrap_or_default();
         Self {
             verdict: match verdict.judgement {
+                _ if !program_failures.is_empty() => VerifyResult::Fail,
                 Judgement::Valid => VerifyResult::Pass,
                 Judgement::Invalid => VerifyResult::Fail,
                 Judgement::Unknown => VerifyResult::Inconclusive,
@@ -67,6 +79,8 @@ impl VerifyReport {
             slowest_recovery_ms: slowest_recovery_us(lines).map(|us| us as f64 / 1e3),
             outages: Outages::of(lines),
             violations: verdict.violations.iter().map(ToString::to_string).collect(),
+            program_failures,
+            has_program: program.is_some(),
             inconclusive: verdict.doubts.clone(),
             not_checked: verdict
                 .not_checked
@@ -93,9 +107,15 @@ impl VerifyReport {
 
     /// Why the run did not pass, in one sentence.
     pub(super) fn why(&self) -> String {
-        let first = self.violations.first().or(self.inconclusive.first());
+        let failure = self.program_failures.first().map(|failure| &failure.what);
+        let first = failure.or(self.violations.first()).or(self.inconclusive.first());
         let first = first.and_then(|text| text.lines().next()).unwrap_or("no reason given");
         first.to_owned()
+    }
+
+    /// What to change, if the reason of [`VerifyReport::why`] lies in the user's program.
+    pub(super) fn help(&self) -> Option<&str> {
+        self.program_failures.first().map(|failure| failure.help.as_str())
     }
 
     /// The report for people.
@@ -121,8 +141,15 @@ impl VerifyReport {
             count(redelivered)
         );
         row("delivered", stats.delivered, &delivered);
-        row("failed attempts", stats.failed_attempts, "on purpose: errors and panics");
-        row("dead letters", stats.dead_letters, "on purpose");
+        if self.has_program {
+            row("ignored", stats.ignored, "the group has no handler for their type");
+            row("failed attempts", stats.failed_attempts, "errors, panics and timeouts");
+            let remark = "each must be allowed by the publish file, unless only kills caused it";
+            row("dead letters", stats.dead_letters, remark);
+        } else {
+            row("failed attempts", stats.failed_attempts, "on purpose: errors and panics");
+            row("dead letters", stats.dead_letters, "on purpose");
+        }
         row("missing", stats.missing, "acknowledged but never settled");
         row("out of order", stats.out_of_order, "per key");
         let bound = format!(
@@ -145,6 +172,9 @@ impl VerifyReport {
     }
 
     fn put_verdict(&self, text: &mut String) {
+        for ProgramFailure { what, help } in &self.program_failures {
+            *text += &format!("failed    {what}\n          {help}\n");
+        }
         for violation in &self.violations {
             *text += &format!("violated  {}\n", violation.trim_end());
         }

@@ -1,0 +1,227 @@
+//! Judges a user's program: its handlers must have run, and its dead letters must be allowed.
+//!
+//! The invariants hold also if every event is ignored or becomes a dead letter. Such a run shows
+//! nothing about the program, so it must not pass.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// What the services of a program did in a whole run, and what its publish file allows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgramSummary {
+    /// Each published type, once.
+    pub types: Vec<TypeSummary>,
+    /// By name. The groups of a service that runs everywhere count as one.
+    pub groups: BTreeMap<String, GroupSummary>,
+    /// By the name of a group.
+    pub allowed: BTreeMap<String, Allowance>,
+}
+
+/// The events of one published type.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TypeSummary {
+    pub topic: String,
+    /// The type.
+    pub kind: String,
+    /// Handlers that started on its events, in all groups.
+    pub n_started: u64,
+}
+
+/// The work of one group, on published events and on events that services emitted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupSummary {
+    /// Topic and type of each of its handlers.
+    pub handlers: Vec<(String, String)>,
+    /// Handlers that started.
+    pub n_started: u64,
+    /// Without dead letters that only the kills of the run have caused.
+    pub n_dead_letters: u64,
+    /// Type, reason and error of the first of them.
+    pub first_dead_letter: Option<String>,
+    /// Events that were left when the run stopped waiting for the group.
+    pub n_unsettled: u64,
+    /// State and last error of the group at that time.
+    pub last_state: Option<String>,
+}
+
+/// What a `[group.NAME]` section of the publish file allows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Allowance {
+    /// Most dead letters.
+    pub dead_letters: u64,
+    /// None of its handlers has to run.
+    pub idle: bool,
+}
+
+/// Why a program fails its run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ProgramFailure {
+    /// What was seen.
+    pub what: String,
+    /// What to change.
+    pub help: String,
+}
+
+impl ProgramSummary {
+    /// All reasons why the program fails, causes before their effects. Empty if it passes.
+    pub fn failures(&self) -> Vec<ProgramFailure> {
+        let mistakes = self.mistakes_in_file();
+        if !mistakes.is_empty() {
+            // The run has ended before its load, so the counts mean nothing.
+            return mistakes;
+        }
+        let groups = || self.groups.iter().map(|(name, group)| (name.as_str(), group));
+        let dead = groups().filter_map(|(name, group)| self.dead_letters(name, group));
+        let stuck = groups().filter_map(|(name, group)| unsettled(name, group));
+        let unhandled = self.types.iter().filter_map(|it| self.unhandled_type(it));
+        let idle = groups().filter_map(|(name, group)| self.idle_group(name, group));
+        dead.chain(stuck).chain(unhandled).chain(idle).collect()
+    }
+
+    /// Topics and groups of the publish file that the program does not have.
+    pub fn mistakes_in_file(&self) -> Vec<ProgramFailure> {
+        let unread =
+            self.types.iter().filter(|it| self.handlers().all(|(topic, _)| *topic != it.topic));
+        let unread = unread.map(|TypeSummary { topic, kind, .. }| ProgramFailure {
+            what: format!("no handler can run for {kind}: no service subscribes to topic {topic}"),
+            help: format!("correct `topic` in the publish file; {}", self.handled_types()),
+        });
+        let names: Vec<_> = self.groups.keys().map(String::as_str).collect();
+        let unknown = self.allowed.keys().filter(|name| !self.groups.contains_key(*name));
+        let unknown = unknown.map(|name| ProgramFailure {
+            what: format!("the publish file has [group.{name}], but the program has no such group"),
+            help: format!("correct the name; the program has the groups {}", names.join(", ")),
+        });
+        unread.chain(unknown).collect()
+    }
+
+    fn dead_letters(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
+        let (n_dead, n_allowed) = (group.n_dead_letters, self.allowance(name).dead_letters);
+        let first = group.first_dead_letter.as_deref().unwrap_or_default();
+        let noun = if n_dead == 1 { "dead letter" } else { "dead letters" };
+        (n_allowed < n_dead).then(|| ProgramFailure {
+            what: format!(
+                "group {name} has {n_dead} {noun}, and the publish file allows {n_allowed}; the \
+                 first is {first}"
+            ),
+            help: format!(
+                "correct the handler, or `type` and `data` in the publish file; if dead letters \
+                 are intended, write `dead_letters = {n_dead}` or more under {} there",
+                section(name)
+            ),
+        })
+    }
+
+    fn unhandled_type(&self, published: &TypeSummary) -> Option<ProgramFailure> {
+        let TypeSummary { topic, kind, n_started } = published;
+        if 0 < *n_started {
+            return None;
+        }
+        let help = if self.handlers().any(|(_, handled)| handled == kind) {
+            "it has a handler, so its events were not stored or not decoded: check `rate`, `key` \
+             and `data` in the publish file"
+                .to_owned()
+        } else {
+            format!("correct `type` in the publish file; {}", self.handled_types())
+        };
+        Some(ProgramFailure { what: format!("no handler ran for {kind} on topic {topic}"), help })
+    }
+
+    fn idle_group(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
+        (group.n_started == 0 && !self.allowance(name).idle).then(|| ProgramFailure {
+            what: format!("no handler of group {name} ran"),
+            help: format!(
+                "publish one of its types ({}), or write `idle = true` under {} in the publish file",
+                list(group.handlers.iter()),
+                section(name)
+            ),
+        })
+    }
+
+    fn allowance(&self, group: &str) -> Allowance {
+        self.allowed.get(group).copied().unwrap_or_default()
+    }
+
+    fn handlers(&self) -> impl Iterator<Item = &(String, String)> {
+        self.groups.values().flat_map(|group| &group.handlers)
+    }
+
+    fn handled_types(&self) -> String {
+        match self.handlers().next() {
+            Some(_) => format!("the program handles {}", list(self.handlers())),
+            None => "the program has no service".to_owned(),
+        }
+    }
+}
+
+fn unsettled(name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
+    let (n_left, state) = (group.n_unsettled, group.last_state.as_deref().unwrap_or_default());
+    (0 < n_left).then(|| ProgramFailure {
+        what: format!("group {name} made no more progress, with {n_left} events left: {state}"),
+        help: "correct the cause of its error; the run waits for a retry as long as --for, and at \
+               least a minute"
+            .to_owned(),
+    })
+}
+
+fn list<'a>(handlers: impl Iterator<Item = &'a (String, String)>) -> String {
+    let mut texts: Vec<_> = handlers.map(|(topic, kind)| format!("{kind} on {topic}")).collect();
+    texts.sort();
+    texts.dedup();
+    texts.join(", ")
+}
+
+/// The header of a group's section. In TOML, a name with a dot needs quotes.
+fn section(group: &str) -> String {
+    if group.contains('.') { format!("[group.\"{group}\"]") } else { format!("[group.{group}]") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn healthy() -> ProgramSummary {
+        let (topic, kind) = ("parcels".to_owned(), "parcel.booked.v1".to_owned());
+        let handlers = vec![(topic.clone(), kind.clone())];
+        let billing = GroupSummary { handlers, n_started: 9, ..GroupSummary::default() };
+        ProgramSummary {
+            types: vec![TypeSummary { topic, kind, n_started: 9 }],
+            groups: [("billing".to_owned(), billing)].into(),
+            allowed: BTreeMap::new(),
+        }
+    }
+
+    fn failures(change: impl FnOnce(&mut GroupSummary), allowed: (&str, u64)) -> Vec<String> {
+        let mut summary = healthy();
+        change(summary.groups.get_mut("billing").unwrap());
+        summary
+            .allowed
+            .insert(allowed.0.to_owned(), Allowance { dead_letters: allowed.1, idle: false });
+        summary.failures().into_iter().map(|failure| failure.what).collect()
+    }
+
+    #[test]
+    fn an_allowance_is_a_maximum_for_one_existing_group() {
+        assert_eq!(failures(|group| group.n_dead_letters = 3, ("billing", 3)), [""; 0]);
+        let too_many = failures(|group| group.n_dead_letters = 4, ("billing", 3));
+        assert!(too_many[0].contains("has 4 dead letters, and the publish file allows 3"));
+        assert!(failures(|_| {}, ("biling", 3))[0].contains("no such group"));
+    }
+
+    /// A service that decodes nothing must fail, however many dead letters it may have.
+    #[test]
+    fn allowed_dead_letters_do_not_excuse_a_group_without_a_handler_call() {
+        let all_dead = |group: &mut GroupSummary| (group.n_started, group.n_dead_letters) = (0, 9);
+        assert_eq!(failures(all_dead, ("billing", 9)), ["no handler of group billing ran"]);
+    }
+
+    #[test]
+    fn a_group_that_is_stuck_fails_with_its_error() {
+        let stuck = |group: &mut GroupSummary| {
+            (group.n_unsettled, group.last_state) = (5, Some("paused; no database".to_owned()));
+        };
+        assert!(failures(stuck, ("billing", 0))[0].ends_with("5 events left: paused; no database"));
+    }
+}
