@@ -9,9 +9,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 15] = [
+const LAYERS: [(&str, &str); 16] = [
     ("runtime/types", "tidings-types"),
     ("cluster-config", "tidings-config"),
+    ("runtime/resources", "tidings-resources"),
     ("runtime/log", "tidings-log"),
     ("runtime/state", "tidings-state"),
     ("runtime/replica", "tidings-replica"),

@@ -29,8 +29,9 @@ pub enum PublishError {
     /// wait.
     #[error("node is busy: {NODE_ADMITTED_BYTES_MAX} bytes of events are waiting for the log")]
     Busy,
-    /// The disk is full.
-    #[error("disk full")]
+    /// The log cannot get its next segment: the disk is full, or the process has no free file
+    /// descriptor. The events are not stored.
+    #[error("disk full, or no file descriptor is free for the log")]
     StorageFull,
     /// The events were not accepted in time, usually because there is no leader. They are not
     /// stored.

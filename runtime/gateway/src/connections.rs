@@ -1,133 +1,280 @@
-//! Limits the number of connections, in total and per client address.
+//! Limits connections, so that neither they nor a lack of file descriptors keep probes out.
 //!
-//! Connections use at most half of the process's open files, so that the log can always open its
-//! own.
+//! Connections use at most half of the process's open files. A new connection is a *guest*. With its
+//! first request it gets a *permit*, which it needs to be served and to stay open. There are fewer
+//! permits than connections, so there is always room for guests:
+//!
+//! - If no permit is free, the connection that has been idle longest is closed and passes its own on.
+//! - A guest that gets no permit may still ask a probe. Any other request is refused.
+//! - If there is no room for another connection, the guest that has waited longest is closed.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rustix::process::{Resource, getrlimit};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tidings_resources::descriptors::{self, HTTP, Refill};
+use tidings_resources::shortage::Resource;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
 use crate::limits::{
-    ADDRESS_SHARE, CONNECTIONS_MAX, FILES_PER_CONNECTION, IDLE_TIMEOUT, IDLE_WAIT_SCARCE_MAX,
-    SCARCE_SHARE,
+    ADDRESS_SHARE, CONNECTIONS_MAX, FILES_PER_CONNECTION, GUEST_GRACE, GUEST_SHARE,
+    GUESTS_KEPT_MAX, IDLE_GRACE, ROOM_WAIT,
 };
 
-/// Counts connections. Cheap to clone.
+/// All open connections. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Connections {
-    free: Arc<Semaphore>,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
     n_max: usize,
-    addresses: Arc<Mutex<HashMap<IpAddr, usize>>>,
+    n_permits_max: usize,
+    table: Mutex<Table>,
+    has_closed: Notify,
 }
 
-/// Permit for one connection.
-#[derive(Debug)]
-pub(crate) struct ConnectionPermit {
-    _permit: OwnedSemaphorePermit,
+#[derive(Debug, Default)]
+struct Table {
+    next_id: u64,
+    /// By id.
+    guests: BTreeMap<u64, Arc<Client>>,
+    /// Connections with a permit, by id.
+    permitted: BTreeMap<u64, Arc<Client>>,
+    n_permits_by_address: HashMap<IpAddr, usize>,
 }
 
-/// Permit for one connection from one address.
 #[derive(Debug)]
-pub(crate) struct ClientPermit {
-    _permit: ConnectionPermit,
+struct Client {
+    id: u64,
     address: IpAddr,
-    addresses: Arc<Mutex<HashMap<IpAddr, usize>>>,
+    /// Its own lock, so that requests on different connections share none.
+    state: Mutex<State>,
+    must_close: Notify,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct State {
+    has_permit: bool,
+    /// Since when it waits for a request; `None` while it serves one.
+    idle_since: Option<Instant>,
+    is_evicted: bool,
+}
+
+/// One open connection. It must be dropped right after its socket.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    client: Arc<Client>,
+    shared: Arc<Shared>,
+    _refill: Refill,
 }
 
 impl Connections {
     /// Derives the limit from the process's limit of open files.
     pub(crate) fn of_process() -> Self {
-        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let files = usize::try_from(files).unwrap_or(usize::MAX);
-        Self::new((files / FILES_PER_CONNECTION).clamp(1, CONNECTIONS_MAX))
+        Self::new((descriptors::limit() / FILES_PER_CONNECTION).clamp(2, CONNECTIONS_MAX))
     }
 
     fn new(n_max: usize) -> Self {
-        Self { free: Arc::new(Semaphore::new(n_max)), n_max, addresses: Arc::default() }
+        let n_permits_max = n_max - (n_max / GUEST_SHARE).clamp(1, GUESTS_KEPT_MAX);
+        let (table, has_closed) = (Mutex::default(), Notify::new());
+        Self { shared: Arc::new(Shared { n_max, n_permits_max, table, has_closed }) }
     }
 
-    /// Waits for a free connection. Clients wait in the kernel's accept queue meanwhile.
-    pub(crate) async fn permit(&self) -> ConnectionPermit {
-        let permit = Arc::clone(&self.free).acquire_owned().await;
-        ConnectionPermit { _permit: permit.expect("the semaphore is never closed") }
-    }
-
-    /// Takes a permit for an address; `None` if it already holds its share. Loopback has no share
-    /// of its own, because a proxy there serves many clients.
-    pub(crate) fn client_permit(
-        &self,
-        permit: ConnectionPermit,
-        address: IpAddr,
-    ) -> Option<ClientPermit> {
-        let share = if address.is_loopback() { self.n_max } else { self.share() };
-        let mut addresses = lock(&self.addresses);
-        let n_permits = addresses.entry(address).or_default();
-        if *n_permits >= share {
-            return None;
+    /// Waits until there may be another connection. Clients wait in the kernel's accept queue meanwhile.
+    pub(crate) async fn wait_for_room(&self) {
+        while self.shared.n_max <= self.n_open() {
+            Resource::HttpConnections.note_shortage();
+            self.evict_guest().await;
         }
-        *n_permits += 1;
-        drop(addresses);
-        Some(ClientPermit { _permit: permit, address, addresses: Arc::clone(&self.addresses) })
     }
 
-    fn share(&self) -> usize {
-        (self.n_max / ADDRESS_SHARE).max(1)
+    /// Closes the guest that has waited longest, if one has had its time. Returns when any connection
+    /// has closed, or after [`ROOM_WAIT`].
+    pub(crate) async fn evict_guest(&self) {
+        let has_closed = self.shared.has_closed.notified();
+        evict(lock(&self.shared.table).guests.values(), GUEST_GRACE);
+        // After a timeout the caller looks again.
+        let _ = timeout(ROOM_WAIT, has_closed).await;
     }
 
-    /// How long a new connection may be idle; shorter while connections are scarce.
-    pub(crate) fn idle_timeout(&self) -> Duration {
-        let is_scarce = self.free.available_permits() < self.n_max / SCARCE_SHARE;
-        if is_scarce { IDLE_WAIT_SCARCE_MAX } else { IDLE_TIMEOUT }
+    /// Adds an accepted connection as a guest.
+    pub(crate) fn add(&self, address: IpAddr) -> Connection {
+        let mut table = lock(&self.shared.table);
+        table.next_id += 1;
+        let state =
+            State { has_permit: false, idle_since: Some(Instant::now()), is_evicted: false };
+        let (id, state) = (table.next_id, Mutex::new(state));
+        let client = Arc::new(Client { id, address, state, must_close: Notify::new() });
+        table.guests.insert(id, Arc::clone(&client));
+        Connection { client, shared: Arc::clone(&self.shared), _refill: HTTP.refill_on_drop() }
+    }
+
+    fn n_open(&self) -> usize {
+        let table = lock(&self.shared.table);
+        table.guests.len() + table.permitted.len()
     }
 }
 
-impl Drop for ClientPermit {
+/// Tells the client that has been idle longest, and at least for `grace`, to close.
+fn evict<'a>(
+    clients: impl Iterator<Item = &'a Arc<Client>>,
+    grace: Duration,
+) -> Option<Arc<Client>> {
+    let now = Instant::now();
+    let idle_since =
+        |state: &State| state.idle_since.filter(|at| *at + grace <= now && !state.is_evicted);
+    let idle = clients.filter_map(|client| Some((idle_since(&lock(&client.state))?, client)));
+    let (_, client) = idle.min_by_key(|(since, _)| *since)?;
+    let mut state = lock(&client.state);
+    // A request may have begun since.
+    idle_since(&state)?;
+    state.is_evicted = true;
+    client.must_close.notify_one();
+    Some(Arc::clone(client))
+}
+
+impl Connection {
+    /// A request begins. Returns whether the connection has a permit.
+    ///
+    /// Never returns on an evicted connection, so that no request is cut off half done.
+    pub(crate) async fn begin_request(&self) -> bool {
+        let state = {
+            let mut state = lock(&self.client.state);
+            state.idle_since = None;
+            *state
+        };
+        if state.is_evicted {
+            std::future::pending::<()>().await;
+        }
+        state.has_permit || self.take_permit()
+    }
+
+    /// The response is complete, and the connection waits for its client again.
+    pub(crate) fn end_request(&self) {
+        lock(&self.client.state).idle_since = Some(Instant::now());
+    }
+
+    /// Resolves when the connection must close to make room for another one.
+    pub(crate) async fn evicted(&self) {
+        self.client.must_close.notified().await;
+    }
+
+    fn take_permit(&self) -> bool {
+        let (address, n_max) = (self.client.address, self.shared.n_permits_max);
+        let (n_spares, reserve_size) = HTTP.level();
+        let mut table = lock(&self.shared.table);
+        // Loopback has no share of its own, because a proxy there serves many clients.
+        let n_of_address = table.n_permits_by_address.get(&address).copied().unwrap_or_default();
+        let has_share = !address.is_loopback() && (n_max / ADDRESS_SHARE).max(1) <= n_of_address;
+        let is_full = has_share || n_max <= table.permitted.len();
+        // Without free descriptors, half of the reserve remains for guests.
+        let lacks_descriptors = n_spares + table.guests.len() <= reserve_size / 2;
+        if is_full {
+            Resource::HttpConnections.note_shortage();
+        }
+        if is_full || lacks_descriptors {
+            let others = table.permitted.values().filter(|it| !has_share || it.address == address);
+            let Some(evicted) = evict(others, IDLE_GRACE) else { return false };
+            // It counts as open until it has closed.
+            table.remove(&evicted);
+            table.guests.insert(evicted.id, evicted);
+        }
+        table.remove(&self.client);
+        table.permitted.insert(self.client.id, Arc::clone(&self.client));
+        *table.n_permits_by_address.entry(address).or_default() += 1;
+        lock(&self.client.state).has_permit = true;
+        true
+    }
+}
+
+impl Drop for Connection {
     fn drop(&mut self) {
-        let mut addresses = lock(&self.addresses);
-        if let Some(n_permits) = addresses.get_mut(&self.address) {
+        lock(&self.shared.table).remove(&self.client);
+        self.shared.has_closed.notify_waiters();
+    }
+}
+
+impl Table {
+    fn remove(&mut self, client: &Client) {
+        self.guests.remove(&client.id);
+        if self.permitted.remove(&client.id).is_some()
+            && let Some(n_permits) = self.n_permits_by_address.get_mut(&client.address)
+        {
             *n_permits -= 1;
             if *n_permits == 0 {
-                addresses.remove(&self.address);
+                self.n_permits_by_address.remove(&client.address);
             }
         }
     }
 }
 
-fn lock(addresses: &Mutex<HashMap<IpAddr, usize>>) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
-    // Every change is a single operation, so a table poisoned by a panic is still consistent.
-    addresses.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // No change can panic half way, so a poisoned value is still consistent.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::timeout;
+    use tokio::time::sleep;
 
     use super::*;
+
+    const NEAR: [u8; 4] = [127, 0, 0, 1];
+    const FAR: [u8; 4] = [10, 0, 0, 1];
+
+    /// New connections in their first request, which must get permits.
+    async fn busy(connections: &Connections, address: [u8; 4], n: usize) -> Vec<Connection> {
+        let added: Vec<_> = (0..n).map(|_| connections.add(address.into())).collect();
+        for connection in &added {
+            assert!(connection.begin_request().await);
+        }
+        added
+    }
+
+    fn is_evicted(connection: &Connection) -> bool {
+        lock(&connection.client.state).is_evicted
+    }
 
     /// An address gets its share and no more; released permits can be taken again.
     #[tokio::test(start_paused = true)]
     async fn addresses_have_their_share() {
-        let connections = Connections::new(8);
-        let (near, far) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 1]));
-        let a = connections.client_permit(connections.permit().await, far).unwrap();
-        let b = connections.client_permit(connections.permit().await, far).unwrap();
-        assert!(connections.client_permit(connections.permit().await, far).is_none());
-        drop(a);
-        let a = connections.client_permit(connections.permit().await, far).unwrap();
-        assert_eq!(connections.idle_timeout(), IDLE_TIMEOUT);
+        let connections = Connections::new(16);
+        let mut far = busy(&connections, FAR, 3).await;
+        assert!(!connections.add(FAR.into()).begin_request().await);
+        far.pop();
+        far.extend(busy(&connections, FAR, 1).await);
+        let near = busy(&connections, NEAR, 9).await;
+        assert!(!connections.add(NEAR.into()).begin_request().await, "four remain for guests");
+        drop((far, near));
+        assert_eq!(connections.n_open(), 0);
+        let table = lock(&connections.shared.table);
+        assert!(table.n_permits_by_address.is_empty(), "addresses must not pile up");
+    }
 
-        let mut rest = Vec::new();
-        for _ in 0..6 {
-            rest.push(connections.client_permit(connections.permit().await, near).unwrap());
-        }
-        assert_eq!(connections.idle_timeout(), IDLE_WAIT_SCARCE_MAX);
-        assert!(timeout(Duration::from_secs(9), connections.permit()).await.is_err());
-        drop((a, b, rest));
-        assert_eq!(connections.free.available_permits(), 8);
-        assert!(lock(&connections.addresses).is_empty(), "addresses must not pile up");
+    /// No running request may be cut off, and an evicted connection must not begin another one.
+    #[tokio::test(start_paused = true)]
+    async fn only_a_connection_that_has_been_idle_for_a_while_passes_its_permit_on() {
+        let connections = Connections::new(4);
+        let first = busy(&connections, NEAR, 3).await;
+        first[1].end_request();
+        assert!(!connections.add(NEAR.into()).begin_request().await);
+        sleep(IDLE_GRACE).await;
+        let _next = busy(&connections, NEAR, 1).await;
+        assert_eq!(first.iter().map(is_evicted).collect::<Vec<_>>(), [false, true, false]);
+        assert!(timeout(IDLE_GRACE, first[1].begin_request()).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_oldest_guest_makes_room_after_its_time() {
+        let (connections, began) = (Connections::new(4), Instant::now());
+        let permitted = busy(&connections, NEAR, 2).await;
+        let (older, newer) = (connections.add(NEAR.into()), connections.add(NEAR.into()));
+        tokio::join!(connections.wait_for_room(), async move { older.evicted().await });
+        assert!(GUEST_GRACE <= began.elapsed());
+        assert!(!is_evicted(&newer) && !permitted.iter().any(is_evicted));
     }
 }

@@ -58,8 +58,9 @@ codes! {
         "create it with `tidings topic create NAME` or POST /v1/topics; nothing was stored";
     BUSY = "T0123" 429 SameRequest "node is busy"
         "send the same request again after the time in retry-after; nothing was stored";
-    STORAGE_FULL = "T0124" 503 SameRequest "disk full"
-        "free disk space on the node; nothing was stored";
+    STORAGE_FULL = "T0124" 503 SameRequest "disk full or too many open files"
+        "`tidings status` says what the node lacks; then send the same request again; nothing was \
+         stored";
     UNAVAILABLE = "T0125" 503 SameRequest "publishing temporarily unavailable"
         "send the same request again; nothing was stored";
     STOPPING = "T0126" 503 SameRequest "node is stopping"
@@ -130,6 +131,8 @@ codes! {
     INCOMPLETE = "T0311" 504 Unknown "search is incomplete"
         "the event may exist: ask for its position with `tidings event TOPIC@OFFSET`, or search \
          one topic with GET /v1/topics/TOPIC/events?text=ID";
+    OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
+        "send the same request again, or to another node; `tidings status` says more";
 }
 
 #[cfg(test)]

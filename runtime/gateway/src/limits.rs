@@ -49,8 +49,6 @@ pub const READ_AHEAD_BYTES_MAX: usize = 256 * KIB;
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time from a response to the complete head of the next request.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The same while connections are scarce.
-pub const IDLE_WAIT_SCARCE_MAX: Duration = Duration::from_secs(5);
 /// Time to send a request's body.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client may read nothing of a response.
@@ -79,13 +77,21 @@ pub const LIVE_VIEWERS_MAX: usize = 64;
 pub const CONNECTIONS_MAX: usize = 4_096;
 /// At most 1/2 of the process's open files are connections.
 pub const FILES_PER_CONNECTION: usize = 2;
-/// One address other than loopback may hold 1/4 of all connections.
+/// One address other than loopback may hold 1/4 of all permits for connections.
 pub const ADDRESS_SHARE: usize = 4;
-/// Connections are scarce while fewer than 1/4 are free.
-pub const SCARCE_SHARE: usize = 4;
+/// 1/4 of all connections are kept for guests: new clients and probes.
+pub const GUEST_SHARE: usize = 4;
+/// Most connections that are kept for guests.
+pub const GUESTS_KEPT_MAX: usize = 64;
+/// Time for a new client to send its request, if others wait for its connection.
+pub const GUEST_GRACE: Duration = Duration::from_millis(50);
+/// How long a connection may be idle, if others need its permit.
+pub const IDLE_GRACE: Duration = Duration::from_secs(1);
+/// How often the node looks for room while it has none for another connection.
+pub const ROOM_WAIT: Duration = Duration::from_millis(20);
 /// Length of the kernel's accept queue.
 pub const BACKLOG: u32 = 1_024;
-/// First pause after the process ran out of files; it doubles each time.
+/// First pause after the system refused to accept a connection; it doubles each time.
 pub const ACCEPT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Longest such pause.
 pub const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);

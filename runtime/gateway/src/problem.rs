@@ -190,6 +190,9 @@ impl From<&ReadError> for Problem {
                 Self { start: Some(*start), ..Self::new(error_codes::GONE, error.to_string()) }
             }
             ReadError::AtBroker { .. } => Self::new(error_codes::NOT_FOUND, error.to_string()),
+            ReadError::OutOfDescriptors => {
+                Self::new(error_codes::OUT_OF_DESCRIPTORS, error.to_string())
+            }
             ReadError::Log { .. } => Self::new(error_codes::LOG_UNREADABLE, error.to_string()),
             ReadError::Call(call) => call.into(),
         }

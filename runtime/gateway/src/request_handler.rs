@@ -29,6 +29,9 @@ use crate::user_routes::UserRoutes;
 /// Metrics label of all users' routes, whose patterns are not known here.
 const USERS: &str = "user";
 
+/// Paths that are answered even if the node has no room for more clients: they say why.
+const MONITORING: [&str; 5] = ["/livez", "/readyz", "/startupz", "/metrics", "/v1/status"];
+
 /// Who can reach the port that a request came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
@@ -72,11 +75,12 @@ impl RequestHandler {
         self.live.close();
     }
 
-    /// Always gives a response.
+    /// Always gives a response. On a connection without a permit, only monitoring is served.
     pub(crate) async fn answer(
         &self,
         request: hyper::Request<Incoming>,
         audience: Audience,
+        has_permit: bool,
     ) -> Response {
         let request: Request = request.map(Body::new);
         let path = request.uri().path();
@@ -92,6 +96,11 @@ impl RequestHandler {
         let is_refused = access.is_err();
         let mut response = match access {
             Err(problem) => problem.into_response(),
+            Ok(()) if !(has_permit || is_ours && MONITORING.contains(&path)) => {
+                let detail =
+                    "the node has no free connection or file descriptor for another client";
+                Problem::new(error_codes::TOO_MANY_REQUESTS, detail).into_response()
+            }
             Ok(()) if is_ours => answer_ours(&self.ours, request).await,
             Ok(()) => self.users.answer(request).await,
         };

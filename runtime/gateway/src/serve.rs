@@ -2,10 +2,11 @@
 //!
 //! This is our own loop over hyper, because `axum::serve` sets no timeouts: a client that never
 //! completes a request head would hold its connection for ever. When the process runs out of file
-//! descriptors, the loop waits instead of spinning.
+//! descriptors, the loop uses spare ones, and without those it waits instead of spinning.
 
 use std::convert::Infallible;
 use std::fmt;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,6 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::HttpBody;
+use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -22,6 +25,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use thiserror::Error;
 use tidings_node::handle::NodeHandle;
+use tidings_resources::descriptors::{HTTP, is_exhausted};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
@@ -29,9 +33,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::access::{AccessControl, Token};
 use crate::client_timeouts::ClientStream;
-use crate::connections::{ClientPermit, Connections};
+use crate::connections::{Connection, Connections};
 use crate::limits::{
-    ACCEPT_PAUSE_MAX, ACCEPT_PAUSE_MIN, BACKLOG, HEAD_BYTES_MAX, HEAD_TIMEOUT,
+    ACCEPT_PAUSE_MAX, ACCEPT_PAUSE_MIN, BACKLOG, HEAD_BYTES_MAX, HEAD_TIMEOUT, IDLE_TIMEOUT,
     READ_AHEAD_BYTES_MAX, TOKEN_BYTES_MIN,
 };
 use crate::request_handler::{Audience, RequestHandler};
@@ -188,12 +192,12 @@ impl Listeners {
     async fn accept(&self) -> io::Result<(TcpStream, SocketAddr, Audience)> {
         let accept_for_all = async {
             match &self.routes {
-                Some(routes) => routes.accept().await,
+                Some(routes) => accept_one(routes).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            accepted = self.node.accept() => {
+            accepted = accept_one(&self.node) => {
                 accepted.map(|(stream, peer)| (stream, peer, Audience::Operators))
             }
             accepted = accept_for_all => {
@@ -201,6 +205,10 @@ impl Listeners {
             }
         }
     }
+}
+
+async fn accept_one(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
+    poll_fn(|context| HTTP.poll_open(|| listener.poll_accept(context))).await
 }
 
 async fn run(
@@ -232,29 +240,26 @@ async fn accept(
 ) -> Infallible {
     let mut pause = ACCEPT_PAUSE_MIN;
     loop {
-        let place = connections.permit().await;
+        connections.wait_for_room().await;
         match listeners.accept().await {
             Ok((stream, peer, audience)) => {
                 pause = ACCEPT_PAUSE_MIN;
                 // Drop the handles of closed connections.
                 while tasks.try_join_next().is_some() {}
-                if let Some(client_permit) = connections.client_permit(place, peer.ip()) {
-                    let (handler, watcher) = (Arc::clone(handler), graceful.watcher());
-                    let idle_timeout = connections.idle_timeout();
-                    tasks.spawn(serve_client(
-                        stream,
-                        (handler, audience),
-                        idle_timeout,
-                        watcher,
-                        client_permit,
-                    ));
-                }
+                let (connection, handler) = (connections.add(peer.ip()), Arc::clone(handler));
+                tasks.spawn(serve_client(
+                    stream,
+                    (handler, audience),
+                    graceful.watcher(),
+                    connection,
+                ));
             }
+            // The node reports the shortage.
+            Err(error) if is_exhausted(&error) => connections.evict_guest().await,
             // The client disconnected before its connection was accepted.
             Err(error) if is_of_one_client(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, ?pause, "cannot accept connections; retrying after a pause");
-                drop(place);
                 sleep(pause).await;
                 pause = next_pause(pause);
             }
@@ -276,24 +281,38 @@ fn next_pause(pause: Duration) -> Duration {
     (pause * 2).min(ACCEPT_PAUSE_MAX)
 }
 
-/// Serves one connection and then releases its permits.
+/// Serves one connection until it ends or is evicted.
 async fn serve_client(
     stream: TcpStream,
     (handler, audience): (Arc<RequestHandler>, Audience),
-    idle_timeout: Duration,
     watcher: Watcher,
-    _client_permit: ClientPermit,
+    connection: Connection,
 ) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "connection failed before its first request");
         return;
     }
-    serve_stream(stream, idle_timeout, watcher, |request| handler.answer(request, audience)).await;
+    let (handler, connection) = (&handler, &connection);
+    let answer = |request| async move {
+        let has_permit = connection.begin_request().await;
+        let mut response = handler.answer(request, audience, has_permit).await;
+        if !has_permit {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        // A stream keeps its connection busy.
+        if response.size_hint().exact().is_some() {
+            connection.end_request();
+        }
+        response
+    };
+    tokio::select! {
+        () = serve_stream(stream, watcher, answer) => {}
+        () = connection.evicted() => tracing::debug!("connection closed to make room for another"),
+    }
 }
 
 async fn serve_stream<F: Future<Output = Response>>(
     stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
-    idle_timeout: Duration,
     watcher: Watcher,
     answer: impl Fn(Request<Incoming>) -> F,
 ) {
@@ -313,7 +332,7 @@ async fn serve_stream<F: Future<Output = Response>>(
     http.timer(TokioTimer::new())
         // hyper's header timer also runs between requests, so the first request needs a shorter
         // one.
-        .header_read_timeout(idle_timeout)
+        .header_read_timeout(IDLE_TIMEOUT)
         .max_header_size(HEAD_BYTES_MAX)
         .max_buf_size(READ_AHEAD_BYTES_MAX);
     let stream = TokioIo::new(ClientStream::new(stream, Arc::clone(&lingers)));
@@ -340,7 +359,6 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::limits::IDLE_TIMEOUT;
 
     fn options(listen: &str, token: Option<&str>) -> GatewayOptions {
         let listen = listen.parse().unwrap();
@@ -387,10 +405,7 @@ mod tests {
             Response::new(Body::empty())
         };
         let started = Instant::now();
-        tokio::join!(
-            serve_stream(served, IDLE_TIMEOUT, graceful.watcher(), answer),
-            client(&mut stream)
-        );
+        tokio::join!(serve_stream(served, graceful.watcher(), answer), client(&mut stream));
         started.elapsed()
     }
 

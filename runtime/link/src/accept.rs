@@ -4,10 +4,13 @@
 //! little memory, and its time is limited.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tidings_resources::descriptors::{self, LINKS, is_exhausted};
+use tidings_resources::shortage::Resource;
 use tidings_types::limits::LINK_STRANGERS_MAX;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -17,7 +20,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tracing::{debug, warn};
 
-use crate::connection::{Connection, Stream, prepare};
+use crate::connection::{Connection, ShutdownOnDrop, Stream, prepare};
 use crate::hello::{Hello, Refusal, read_hello, write_refusal};
 use crate::log_limit::LogLimit;
 use crate::network::Network;
@@ -25,8 +28,10 @@ use crate::peer::Peer;
 use crate::problem::Problem;
 use crate::tls::is_named;
 
-/// Delay after a failed accept: the process has no file descriptors left.
+/// Delay after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Connections without a certificate may have 1/8 of the process's file descriptors.
+const STRANGERS_SHARE: usize = 8;
 
 /// Accepts connections for the peers that dial this node.
 pub(crate) struct Acceptor {
@@ -34,28 +39,55 @@ pub(crate) struct Acceptor {
     pub(crate) refused: LogLimit<(IpAddr, String)>,
 }
 
+/// Connections that have not shown a certificate yet.
+#[derive(Default)]
+struct Strangers {
+    tasks: JoinSet<()>,
+    /// Oldest first.
+    handshakes: VecDeque<AbortHandle>,
+}
+
+impl Strangers {
+    fn forget_finished(&mut self) {
+        while self.tasks.try_join_next().is_some() {}
+        self.handshakes.retain(|handshake| !handshake.is_finished());
+    }
+
+    /// A node is done long before it becomes the oldest. Connections that say nothing must not keep
+    /// it out. Returns when a connection is closed, so that its file descriptor is free.
+    async fn close_oldest(&mut self) {
+        self.handshakes.pop_front().iter().for_each(AbortHandle::abort);
+        self.tasks.join_next().await;
+    }
+}
+
 impl Acceptor {
     pub(crate) async fn run(self, listener: TcpListener) {
         let acceptor = Arc::new(self);
-        let mut strangers = JoinSet::new();
-        let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
+        let n_max = (descriptors::limit() / STRANGERS_SHARE).clamp(1, LINK_STRANGERS_MAX);
+        let (mut strangers, errors) = (Strangers::default(), LogLimit::new());
         loop {
-            let accepted = listener.accept().await;
-            while strangers.try_join_next().is_some() {}
-            handshakes.retain(|handshake| !handshake.is_finished());
+            let accepted =
+                poll_fn(|context| LINKS.poll_open(|| listener.poll_accept(context))).await;
+            strangers.forget_finished();
             match accepted {
                 Ok((stream, from)) => {
-                    if LINK_STRANGERS_MAX <= handshakes.len() {
-                        // A node is done long before it becomes the oldest. Connections that say
-                        // nothing must not keep it out.
-                        handshakes.pop_front().iter().for_each(AbortHandle::abort);
+                    if n_max <= strangers.handshakes.len() {
+                        Resource::ClusterConnections.note_shortage();
+                        strangers.close_oldest().await;
                     }
                     let acceptor = Arc::clone(&acceptor);
                     let handshake = async move { acceptor.handshake(stream, from).await };
-                    handshakes.push_back(strangers.spawn(handshake));
+                    strangers.handshakes.push_back(strangers.tasks.spawn(handshake));
+                }
+                // The newest one may be a node in its handshake.
+                Err(error) if is_exhausted(&error) && 1 < strangers.handshakes.len() => {
+                    strangers.close_oldest().await;
                 }
                 Err(error) => {
-                    warn!(%error, "cannot accept connections of other nodes; trying again");
+                    if errors.is_due(error.raw_os_error()) {
+                        warn!(%error, "cannot accept connections of other nodes; trying again");
+                    }
                     sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
@@ -63,6 +95,7 @@ impl Acceptor {
     }
 
     async fn handshake(&self, stream: TcpStream, from: SocketAddr) {
+        let _refill = LINKS.refill_on_drop();
         let deadline = Instant::now() + self.network.connect_timeout;
         let shown = Arc::new(OnceLock::new());
         let identified = timeout_at(deadline, self.identify(stream, &shown, deadline)).await;
@@ -82,13 +115,14 @@ impl Acceptor {
         shown: &Arc<OnceLock<CertificateDer<'static>>>,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        let (stream, hang_up) = prepare(stream).map_err(Problem::Unreachable)?;
+        let stream = prepare(stream).map_err(Problem::Unreachable)?;
         let tls = TlsAcceptor::from(self.network.credentials.current().server(Arc::clone(shown)));
         let mut stream = Stream::from(tls.accept(stream).await.map_err(Problem::Handshake)?);
         let hello = read_hello(&mut stream).await.map_err(Problem::Handshake)?;
         let peer = hello.map_err(Problem::RefusedByPeer)?;
         match self.check(&peer, shown.get()) {
             Ok(arrivals) => {
+                let hang_up = ShutdownOnDrop::of(&stream).map_err(Problem::Unreachable)?;
                 let own = self.network.hello();
                 let connection = Connection { stream, hang_up, own, peer, deadline };
                 // This fails only if the node is stopping.

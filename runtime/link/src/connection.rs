@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use ractor_cluster::{BoxRead, BoxWrite, ClusterBidiStream};
+use tidings_resources::descriptors::{LINKS, Refill};
 use tokio::io::{AsyncRead, BufReader, ReadBuf, ReadHalf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -32,10 +33,9 @@ pub(crate) struct Connection {
 }
 
 /// Prepares a new TCP connection for TLS.
-pub(crate) fn prepare(stream: TcpStream) -> io::Result<(BufReader<TcpStream>, ShutdownOnDrop)> {
+pub(crate) fn prepare(stream: TcpStream) -> io::Result<BufReader<TcpStream>> {
     stream.set_nodelay(true)?;
-    let hang_up = ShutdownOnDrop(stream.as_fd().try_clone_to_owned()?.into());
-    Ok((BufReader::with_capacity(READ_BUFFER_BYTES, stream), hang_up))
+    Ok(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
 }
 
 /// Closes the connection when it is dropped, both ways at once and whoever else has it.
@@ -43,12 +43,24 @@ pub(crate) fn prepare(stream: TcpStream) -> io::Result<(BufReader<TcpStream>, Sh
 /// If ractor_cluster stops a session while it writes to a peer that does not read, its writer stays
 /// blocked, and the peer notices nothing. Only this ends both.
 #[derive(Debug)]
-pub(crate) struct ShutdownOnDrop(std::net::TcpStream);
+pub(crate) struct ShutdownOnDrop {
+    socket: std::net::TcpStream,
+    /// Dropped after the socket.
+    _refill: Refill,
+}
+
+impl ShutdownOnDrop {
+    /// Takes a second file descriptor, so it is only for connections that have shown a certificate.
+    pub(crate) fn of(stream: &Stream) -> io::Result<Self> {
+        let socket = LINKS.open(|| stream.get_ref().0.get_ref().as_fd().try_clone_to_owned())?;
+        Ok(Self { socket: socket.into(), _refill: LINKS.refill_on_drop() })
+    }
+}
 
 impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
         // It fails only if the connection is closed already.
-        let _ = self.0.shutdown(Shutdown::Both);
+        let _ = self.socket.shutdown(Shutdown::Both);
     }
 }
 

@@ -1,10 +1,13 @@
 //! Connects to a peer.
 
-use tokio::net::TcpStream;
+use std::io;
+
+use tidings_resources::descriptors::LINKS;
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 
-use crate::connection::{Connection, Stream, prepare};
+use crate::connection::{Connection, ShutdownOnDrop, Stream, prepare};
 use crate::hello::{read_hello, write_hello};
 use crate::network::Network;
 use crate::peer::Peer;
@@ -14,18 +17,32 @@ use crate::tls::server_name;
 /// Connects, and says hello. The peer has accepted this node when it returns.
 pub(crate) async fn dial(network: &Network, peer: &Peer) -> Result<Connection, Problem> {
     let deadline = Instant::now() + network.connect_timeout;
-    timeout_at(deadline, connect(network, peer, deadline))
-        .await
-        .map_err(|_| Problem::TimedOut(network.connect_timeout))?
+    let _refill = LINKS.refill_on_drop();
+    let connected = timeout_at(deadline, connect(network, peer, deadline)).await;
+    connected.map_err(|_| Problem::TimedOut(network.connect_timeout))?
+}
+
+/// As [`TcpStream::connect`], with a spare file descriptor if no other is free.
+async fn connect_tcp(address: String) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::other("the name has no address");
+    for address in lookup_host(address).await? {
+        let new = if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
+        match async { LINKS.open(new)?.connect(address).await }.await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 async fn connect(network: &Network, peer: &Peer, deadline: Instant) -> Result<Connection, Problem> {
     // The name is resolved each time: the peer may have moved.
-    let stream = TcpStream::connect(peer.address()).await.map_err(Problem::Unreachable)?;
-    let (stream, hang_up) = prepare(stream).map_err(Problem::Unreachable)?;
+    let stream = connect_tcp(peer.address()).await.map_err(Problem::Unreachable)?;
+    let stream = prepare(stream).map_err(Problem::Unreachable)?;
     let connector = TlsConnector::from(network.credentials.current().client());
     let stream = connector.connect(server_name(peer.id()), stream).await;
     let mut stream = Stream::from(stream.map_err(Problem::Handshake)?);
+    let hang_up = ShutdownOnDrop::of(&stream).map_err(Problem::Unreachable)?;
 
     let own = network.hello();
     write_hello(&mut stream, &own).await.map_err(Problem::Handshake)?;

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_types::id::NodeId;
@@ -171,6 +172,9 @@ impl Carrier for Links {
     }
 }
 
+/// Delay after the addresses of the peers could not be saved.
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
 /// Keeps a link to each peer, also to those that this node hears of later.
 async fn keep_links(network: Arc<Network>) {
     let mut tasks = JoinSet::new();
@@ -182,8 +186,11 @@ async fn keep_links(network: Arc<Network>) {
                 tasks.spawn(keep_accepting(Arc::clone(&network), peer, arrivals));
             }
         }
-        network.peers.save().await;
-        network.peers.changed().await;
+        let is_saved = network.peers.save().await;
+        tokio::select! {
+            () = network.peers.changed() => {}
+            () = tokio::time::sleep(SAVE_RETRY_DELAY), if !is_saved => {}
+        }
     }
 }
 

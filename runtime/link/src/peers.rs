@@ -133,9 +133,9 @@ impl Peers {
         self.has_changed.notified().await;
     }
 
-    /// Writes the addresses for the next start.
-    pub(crate) async fn save(&self) {
-        let Some(path) = &self.file else { return };
+    /// Writes the addresses for the next start. Returns `false` if that must be tried again.
+    pub(crate) async fn save(&self) -> bool {
+        let Some(path) = &self.file else { return true };
         let peers =
             self.all().into_iter().map(|peer| format!("{}={}\n", peer.id(), peer.address()));
         let (text, unfinished) = (peers.collect::<String>(), path.with_extension("tmp"));
@@ -143,10 +143,11 @@ impl Peers {
             Ok(()) => tokio::fs::rename(&unfinished, path).await,
             Err(error) => Err(error),
         };
-        if let Err(error) = written {
+        if let Err(error) = &written {
             let path = path.display();
             warn!(%path, %error, "cannot save the addresses of other nodes; trying again later");
         }
+        written.is_ok()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Peer>> {

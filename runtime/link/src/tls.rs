@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use tidings_resources::descriptors::LINKS;
 use tidings_types::id::NodeId;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier};
@@ -57,7 +58,8 @@ impl Tls {
         }
         let roots = Arc::new(roots);
         let chain = certificates(&certificate)?;
-        let secret = PrivateKeyDer::from_pem_file(&key).map_err(|error| invalid(&key, &error))?;
+        let secret =
+            PrivateKeyDer::from_pem_slice(&read(&key)?).map_err(|error| invalid(&key, &error))?;
         let provider = provider();
         let identity = CertifiedKey::from_der(chain.clone(), secret, &provider)
             .map_err(|error| invalid(&key, &error))?;
@@ -211,13 +213,19 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertsError> {
-    let found =
-        CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
     let found = found.map_err(|error| invalid(path, &error))?;
     if found.is_empty() {
         return Err(invalid(path, &"it has no certificate"));
     }
     Ok(found)
+}
+
+/// A file that cannot be read is not invalid.
+fn read(path: &Path) -> Result<Vec<u8>, CertsError> {
+    let _refill = LINKS.refill_on_drop();
+    let bytes = LINKS.open(|| std::fs::read(path));
+    bytes.map_err(|problem| CertsError::Read { path: path.to_owned(), problem })
 }
 
 fn invalid(path: &Path, problem: &dyn std::fmt::Display) -> CertsError {

@@ -32,7 +32,8 @@ pub enum TailRead {
     End,
 }
 
-/// Whether the disk has space for more segments.
+/// Whether the disk has space for more segments. Without a file descriptor for the next segment, the
+/// log pauses in the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum DiskSpace {

@@ -3,7 +3,8 @@
 //! Paths are relative to the data directory and use `/`. Contract for implementers: data is
 //! crash-safe once [`File::sync`] has returned `Ok`, and a file name once [`Disk::sync_dir`] has
 //! synced its directory. After a failed sync nothing is known about earlier writes; the log never
-//! retries one.
+//! retries one. Only a call that opens a file or directory may fail for lack of a file descriptor,
+//! and the log repeats such calls later.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -48,7 +49,8 @@ pub trait Disk: Send + Sync {
     /// Removes a file. Open handles stay usable.
     fn remove(&self, path: &str) -> io::Result<()>;
 
-    /// Makes the file names in a directory durable; `""` is the data directory itself.
+    /// Makes the file names in a directory durable; `""` is the data directory itself. It needs no
+    /// new file descriptor for that one, nor for one that [`Disk::make_dir`] was called for.
     fn sync_dir(&self, path: &str) -> io::Result<()>;
 
     /// Creates a directory and its parents durably, if missing.

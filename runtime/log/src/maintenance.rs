@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use tidings_resources::descriptors::is_exhausted;
+
 use crate::disk::{Disk, File};
 use crate::error::WriteError;
 use crate::fill_throttle::FillThrottle;
@@ -28,6 +30,8 @@ pub(crate) enum MaintenanceResult {
     Prepared(Segment, Arc<dyn File>),
     /// There is no disk space for a segment.
     NoSpace,
+    /// There is no file descriptor for a segment. The log waits as on a full disk.
+    NoDescriptor,
     /// The task failed and was queued again for a later try.
     Later,
     Done,
@@ -78,6 +82,10 @@ fn prepared(
             let segment = segment.number;
             tracing::warn!(segment, %error, "disk full; cannot prepare the next log segment");
             Ok(MaintenanceResult::NoSpace)
+        }
+        Err(error) if is_exhausted(&error) => {
+            tracing::warn!(segment = segment.number, %error, "cannot prepare the next log segment yet");
+            Ok(MaintenanceResult::NoDescriptor)
         }
         Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(MaintenanceResult::Done),
         Err(source) => {

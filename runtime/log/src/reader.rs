@@ -138,6 +138,11 @@ impl Reader {
         self.shared.space()
     }
 
+    /// Whether [`Reader::space`] is paused for lack of a file descriptor, and not of disk space.
+    pub fn lacks_descriptor(&self) -> bool {
+        self.space() != DiskSpace::Available && self.shared.lacks_descriptor()
+    }
+
     /// Bytes that can still be written without another segment, if the disk is full.
     pub fn bytes_left(&self) -> Option<u64> {
         let is_full = self.space() != DiskSpace::Available;

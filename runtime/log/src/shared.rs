@@ -3,7 +3,7 @@
 //! Index and tail have one lock, because a lookup needs both. It is only held for a few map
 //! operations, never during I/O. The atomics are independent of each other.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tidings_types::offset::{LogIndex, Position};
@@ -37,6 +37,8 @@ pub(crate) struct Shared {
     purged: AtomicU64,
     log_bytes: AtomicU64,
     space: AtomicU8,
+    /// The last segment that could not be prepared lacked a file descriptor, and not disk space.
+    lacks_descriptor: AtomicBool,
     pub(crate) gauge: WriterGauge,
     pub(crate) failed_reads: FailedReads,
 }
@@ -57,6 +59,7 @@ impl Shared {
             purged: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
             space: AtomicU8::new(DiskSpace::Available as u8),
+            lacks_descriptor: AtomicBool::new(false),
             gauge: WriterGauge::default(),
             failed_reads: FailedReads::default(),
         }
@@ -109,6 +112,14 @@ impl Shared {
             1 => DiskSpace::PublishPaused,
             _ => DiskSpace::DeliveryPaused,
         }
+    }
+
+    pub(crate) fn lacks_descriptor(&self) -> bool {
+        self.lacks_descriptor.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_lacks_descriptor(&self, lacks_descriptor: bool) {
+        self.lacks_descriptor.store(lacks_descriptor, Ordering::Relaxed);
     }
 
     pub(crate) fn set_space(&self, space: DiskSpace) {

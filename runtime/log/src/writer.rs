@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_resources::descriptors::is_exhausted;
 use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::layout::frame::FrameKind;
 use tidings_types::limits::SEGMENTS_PREPARED;
@@ -62,8 +63,8 @@ pub(crate) struct RetainedSegment {
 pub struct Writer {
     shared: Arc<Shared>,
     identity: IdentityFile,
-    /// The segment that IDENTITY records as the end of the log.
-    known_segment: u64,
+    /// The segment that IDENTITY records as the end of the log; `None` if it must be written again.
+    known_segment: Option<u64>,
     segment_bytes: u64,
     free_bytes_kept: u64,
     writer: SegmentWriter,
@@ -78,7 +79,7 @@ pub struct Writer {
     is_preparing: bool,
     /// The next job does not fit into the prepared segments.
     needs_segment: bool,
-    /// No disk space was left for a segment, and not all wanted segments were prepared since.
+    /// No disk space or file descriptor was left for a segment, and not all wanted segments were prepared since.
     is_full: bool,
     /// A maintenance task failed and waits for [`Writer::try_again`].
     has_to_wait: bool,
@@ -91,7 +92,7 @@ impl Writer {
         let mut writer = Self {
             shared: start.shared,
             identity: start.identity,
-            known_segment: start.writer.segment().number,
+            known_segment: Some(start.writer.segment().number),
             segment_bytes: start.segment_bytes,
             free_bytes_kept: start.free_bytes_kept,
             writer: start.writer,
@@ -155,7 +156,7 @@ impl Writer {
             cut.is_pending = false;
         }
         // Without the number of a new segment, its loss would not be detected.
-        if is_tail_recovered || self.known_segment != self.writer.segment().number {
+        if is_tail_recovered || self.known_segment != Some(self.writer.segment().number) {
             self.record_end()?;
         }
         self.drop_purged();
@@ -251,13 +252,15 @@ impl Writer {
     fn record_end(&mut self) -> Result<(), WriteError> {
         let (segment, durable) = (self.writer.segment().number, self.writer.durable());
         self.identity.known = KnownEnd { segment, durable };
-        self.known_segment = segment;
+        self.known_segment = Some(segment);
         match self.identity.write(&*self.shared.disk) {
             // A full disk must not stop a log that still has prepared segments. The old watermark
             // stays valid.
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(%error, "disk full; cannot record the end of the log")
             }
+            // Nothing was written, so the old file is valid too. The node reports the shortage.
+            Err(error) if is_exhausted(&error) => self.known_segment = None,
             Err(source) => {
                 let what = "writing the identity".to_owned();
                 return Err(WriteError::Io { what, source });
@@ -281,7 +284,7 @@ impl Writer {
                 let done = task.run(&self.shared, &FillThrottle::Off)?;
                 // A task that has to wait must not be repeated at once.
                 has_progress =
-                    !matches!(done, MaintenanceResult::NoSpace | MaintenanceResult::Later);
+                    matches!(done, MaintenanceResult::Prepared(..) | MaintenanceResult::Done);
                 self.done(done);
             }
         }
@@ -328,7 +331,8 @@ impl Writer {
                 // full disk.
                 self.is_full &= self.prepared.len() < SEGMENTS_PREPARED;
             }
-            MaintenanceResult::NoSpace => {
+            MaintenanceResult::NoSpace | MaintenanceResult::NoDescriptor => {
+                self.shared.set_lacks_descriptor(matches!(done, MaintenanceResult::NoDescriptor));
                 self.is_preparing = false;
                 self.is_full = true;
                 self.has_to_wait = true;

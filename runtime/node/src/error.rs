@@ -76,6 +76,9 @@ pub enum ReadError {
     /// Another broker stores the topic.
     #[error("topic {name} is stored at {url}: use the tools of that broker")]
     AtBroker { name: String, url: String },
+    /// The events are on disk, and the process has no file descriptor left to read them.
+    #[error("no file descriptor is free to read old events")]
+    OutOfDescriptors,
     /// Reading the log failed.
     #[error("log cannot be read: {reason}")]
     Log { reason: String },
@@ -90,7 +93,7 @@ impl ReadError {
         match self {
             Self::NoSuchTopic { .. } | Self::BelowStart { .. } => RetryClass::AfterRefresh,
             Self::AtBroker { .. } => RetryClass::Never,
-            Self::Log { .. } => RetryClass::SameRequest,
+            Self::OutOfDescriptors | Self::Log { .. } => RetryClass::SameRequest,
             Self::Call(call) => call.retry(),
         }
     }

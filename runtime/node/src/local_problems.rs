@@ -10,6 +10,8 @@ use jiff::SignedDuration;
 use tidings_link::CertificateStatus;
 use tidings_link::certs::{AUTHORITY, CERTIFICATE};
 use tidings_log::DiskSpace;
+use tidings_resources::descriptors;
+use tidings_resources::shortage::Resource;
 
 use crate::api::{ProblemInfo, time_text};
 use crate::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
@@ -27,6 +29,7 @@ pub(crate) fn local_problems(shared: &Shared) -> Vec<ProblemInfo> {
     let mut problems = Vec::new();
     problems.extend(disk_full(shared));
     problems.extend(clocks_differ(shared));
+    problems.extend(shortages(shared));
     problems.extend(damaged(shared));
     problems.extend(repaired(shared));
     problems.extend(checkpoint_failed(shared));
@@ -88,6 +91,7 @@ fn offset_text(ahead_ms: i64) -> String {
 fn disk_full(shared: &Shared) -> Option<ProblemInfo> {
     let paused = match shared.reader.space() {
         DiskSpace::Available => return None,
+        _ if shared.reader.lacks_descriptor() => return None,
         DiskSpace::PublishPaused => "Publishing is paused there.",
         DiskSpace::DeliveryPaused => "Publishing and delivery are paused there.",
     };
@@ -193,6 +197,75 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
     });
     let own = own.map(|own| ProblemInfo { error: status.error.clone(), ..own });
     [own, authority, invalid].into_iter().flatten().collect()
+}
+
+/// One problem for each resource that the process is short of.
+fn shortages(shared: &Shared) -> Vec<ProblemInfo> {
+    let (mut resources, is_paused) = (shared.shortages.current(), shared.reader.lacks_descriptor());
+    if is_paused && !resources.contains(&Resource::FileDescriptors) {
+        resources.push(Resource::FileDescriptors);
+    }
+    resources.into_iter().map(|resource| shortage(&shared.name, resource, is_paused)).collect()
+}
+
+fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
+    let (severity, kind, title, detail) = match resource {
+        Resource::FileDescriptors => (
+            if is_paused { 5 } else { 4 },
+            "out_of_file_descriptors",
+            "has run out of file descriptors",
+            format!(
+                "{} Find the service that leaks files or sockets, or raise the limit of {} open \
+                 files (`ulimit -n`, `LimitNOFILE`). Nothing is lost, and the node recovers by itself.",
+                match is_paused {
+                    true => "Publishing is paused there.",
+                    false => "The node uses spare ones, but its services cannot open any.",
+                },
+                descriptors::limit()
+            ),
+        ),
+        Resource::HttpConnections => (
+            3,
+            "out_of_http_connections",
+            "has too many HTTP connections",
+            format!(
+                "Idle connections are closed early, and new clients may get 429. Find the clients \
+                 that hold them. A node takes half of its {} open files for connections, at most \
+                 4,096, and one address may have a quarter of those.",
+                descriptors::limit()
+            ),
+        ),
+        Resource::ClusterConnections => (
+            2,
+            "out_of_cluster_connections",
+            "has too many unknown connections at its cluster port",
+            "They show no certificate, and the oldest ones are closed. Let only other nodes reach \
+             that port."
+                .to_owned(),
+        ),
+        Resource::Threads => (
+            3,
+            "out_of_threads",
+            "cannot start threads",
+            "Blocking work waits for the threads that exist. Find the service that leaks threads, \
+             or raise the limit on tasks (`ulimit -u`, `TasksMax`) or on memory."
+                .to_owned(),
+        ),
+        Resource::BlockingThreads => (
+            3,
+            "out_of_blocking_threads",
+            "has no idle thread for blocking work",
+            "Tasks of `spawn_blocking` have waited for seconds. Find the service whose blocking \
+             calls do not return, or check whether the disk stalls."
+                .to_owned(),
+        ),
+    };
+    let command = match resource {
+        Resource::HttpConnections | Resource::ClusterConnections => "tidings status",
+        _ => "tidings service tree",
+    };
+    let command = command.to_owned();
+    ProblemInfo { detail, command, ..problem(severity, kind, format!("{name} {title}")) }
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ use crate::recent_attempts::RecentAttempts;
 use crate::recent_durations::RecentDurations;
 use crate::running_file::RunningFile;
 use crate::service_registry::ServiceRegistry;
+use crate::shortages::Shortages;
 use crate::topics::TopicTable;
 use crate::worker_lease::WorkerLease;
 
@@ -72,6 +73,7 @@ pub(crate) struct Shared {
     pub(crate) sources: Vec<Arc<dyn EventSource>>,
     pub(crate) recent_attempts: RecentAttempts,
     pub(crate) incidents: Incidents,
+    pub(crate) shortages: Arc<Shortages>,
     pub(crate) problem_log: Mutex<ProblemLog>,
     /// Why the last checkpoint or snapshot could not be written.
     pub(crate) checkpoint_error: Mutex<Option<String>>,

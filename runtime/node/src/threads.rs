@@ -1,10 +1,13 @@
 //! The node's own threads. A handler that blocks one of the user's threads delays no heartbeat.
 
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
+
+use crate::shortages::Shortages;
 
 /// The threads stop when this is dropped. Their tasks are cancelled.
 #[derive(Debug)]
@@ -20,17 +23,21 @@ pub(crate) struct NodeThreads {
 const CORE_THREADS: usize = 2;
 /// For reads of old events and for checkpoints.
 const BLOCKING_THREADS_MAX: usize = 16;
+/// tokio panics if a blocking pool has no thread and the system refuses a new one. So threads that a
+/// pool once has are kept.
+const KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 impl NodeThreads {
     pub(crate) fn start() -> io::Result<Self> {
         let core = Builder::new_multi_thread()
             .worker_threads(CORE_THREADS)
             .max_blocking_threads(BLOCKING_THREADS_MAX)
-            .thread_keep_alive(Duration::from_secs(10))
+            .thread_keep_alive(KEEP_ALIVE)
             .thread_name("tidings-core")
             .enable_all()
             .build()?;
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime =
+            Builder::new_current_thread().thread_keep_alive(KEEP_ALIVE).enable_all().build()?;
         let pubsub = runtime.handle().clone();
         let (stop_pubsub, stopped) = oneshot::channel();
         let run = move || {
@@ -40,6 +47,12 @@ impl NodeThreads {
         };
         thread::Builder::new().name("tidings-pubsub".to_owned()).spawn(run)?;
         Ok(Self { pubsub, _stop_pubsub: stop_pubsub, core: Some(core) })
+    }
+
+    /// Looks for shortages until the threads stop. The caller's runtime is that of the services.
+    pub(crate) fn monitor(&self, shortages: Arc<Shortages>) {
+        let runtimes = [self.core().clone(), self.pubsub.clone(), Handle::current()];
+        self.core().spawn(shortages.monitor(runtimes));
     }
 
     /// For HTTP, reads and everything else.

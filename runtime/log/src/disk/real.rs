@@ -1,14 +1,16 @@
 //! A data directory on a real file system, locked for one process.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, OpenOptions, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
+use tidings_resources::descriptors::{LOG, Refill};
 use tidings_types::bugs::{Bug, is_planted};
 
 use super::{Disk, File, Stamp};
@@ -25,6 +27,8 @@ const PARTS_MAX: usize = 1024;
 pub struct RealDisk {
     root: PathBuf,
     is_read_only: bool,
+    /// Directories that stay open, so that the sync after a rename or removal is always possible.
+    dirs: Mutex<BTreeMap<String, Arc<RealFile>>>,
     /// Locked as long as it is open.
     _lock: Option<fs::File>,
 }
@@ -37,7 +41,7 @@ fn make_private_dir(path: &Path) -> io::Result<()> {
 /// On macOS, `fsync` leaves the data in the drive's cache. The syncs of the standard library use
 /// `F_FULLFSYNC` there, so all syncs of this file go through them.
 fn fsync_dir(path: &Path) -> io::Result<()> {
-    fs::File::open(path)?.sync_all()
+    RealFile::open(OpenOptions::new().read(true), path)?.sync_as_dir()
 }
 
 /// Creates directories below `base` and syncs each parent. Existing ones are synced too, because
@@ -98,7 +102,9 @@ impl RealDisk {
         // Only for the error message of another process.
         let written = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
         written.map_err(failed("writing", &path))?;
-        Ok(Self { root, is_read_only: false, _lock: Some(lock) })
+        let disk = Self { root, is_read_only: false, dirs: Mutex::default(), _lock: Some(lock) };
+        disk.keep_open("").map_err(failed("opening", &disk.root))?;
+        Ok(disk)
     }
 
     /// Opens the directory read-only: every change fails. Locks it if it has a lock file.
@@ -117,7 +123,18 @@ impl RealDisk {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(failed("opening", &path)(error)),
         };
-        Ok(Self { root, is_read_only: true, _lock: lock })
+        Ok(Self { root, is_read_only: true, dirs: Mutex::default(), _lock: lock })
+    }
+
+    fn keep_open(&self, path: &str) -> io::Result<()> {
+        let dir = RealFile::open(OpenOptions::new().read(true), &self.root.join(path))?;
+        self.dirs().insert(path.to_owned(), Arc::new(dir));
+        Ok(())
+    }
+
+    fn dirs(&self) -> MutexGuard<'_, BTreeMap<String, Arc<RealFile>>> {
+        // Every change is a single operation, so the map is consistent after a panic.
+        self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn writable_path(&self, path: &str) -> io::Result<PathBuf> {
@@ -153,14 +170,17 @@ fn take_lock(lock: &mut fs::File, path: &Path) -> Result<(), OpenError> {
 impl Disk for RealDisk {
     fn create(&self, path: &str) -> io::Result<Arc<dyn File>> {
         let path = self.writable_path(path)?;
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
-        Ok(Arc::new(RealFile { file: file? }))
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(true);
+        Ok(Arc::new(RealFile::open(&options, &path)?))
     }
 
     fn open(&self, path: &str) -> io::Result<Arc<dyn File>> {
         let path = self.root.join(path);
-        let file = OpenOptions::new().read(true).write(!self.is_read_only).open(path);
-        Ok(Arc::new(RealFile { file: file? }))
+        Ok(Arc::new(RealFile::open(
+            OpenOptions::new().read(true).write(!self.is_read_only),
+            &path,
+        )?))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -175,15 +195,21 @@ impl Disk for RealDisk {
         if is_planted(Bug::NoDirFsync) {
             return Ok(());
         }
-        fsync_dir(&self.writable_path(path)?)
+        let dir = self.dirs().get(path).cloned();
+        match dir {
+            Some(dir) => dir.sync_as_dir(),
+            None => fsync_dir(&self.writable_path(path)?),
+        }
     }
 
     fn make_dir(&self, path: &str) -> io::Result<()> {
-        make_dirs(&self.writable_path("")?, Path::new(path), make_private_dir, fsync_dir)
+        make_dirs(&self.writable_path("")?, Path::new(path), make_private_dir, fsync_dir)?;
+        self.keep_open(path)
     }
 
     fn list(&self, path: &str) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(self.root.join(path)) {
+        let _refill = LOG.refill_on_drop();
+        let entries = match LOG.open(|| fs::read_dir(self.root.join(path))) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -214,8 +240,21 @@ impl Disk for RealDisk {
     }
 }
 
+#[derive(Debug)]
 struct RealFile {
     file: fs::File,
+    /// Dropped after the file.
+    _refill: Refill,
+}
+
+impl RealFile {
+    fn open(options: &OpenOptions, path: &Path) -> io::Result<Self> {
+        Ok(Self { file: LOG.open(|| options.open(path))?, _refill: LOG.refill_on_drop() })
+    }
+
+    fn sync_as_dir(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
 }
 
 /// Writes all parts although each call may write fewer bytes than requested. A short write is not

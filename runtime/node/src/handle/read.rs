@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ractor::ActorStatus;
 use tidings_log::{Block, Reader, TailRead};
+use tidings_resources::descriptors::is_exhausted;
 use tidings_state::TopicView;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
@@ -198,6 +199,9 @@ fn read_error(name: String, error: tidings_log::ReadError) -> ReadError {
     match error {
         tidings_log::ReadError::Purged { offset, start } => {
             ReadError::BelowStart { name, from: offset.get(), start: start.get() }
+        }
+        tidings_log::ReadError::Io { source, .. } if is_exhausted(&source) => {
+            ReadError::OutOfDescriptors
         }
         error => ReadError::Log { reason: error.to_string() },
     }

@@ -1,0 +1,99 @@
+//! Which resources this process is short of: file descriptors, connections or threads.
+//!
+//! A monitor tries once a second to get each resource that services can use up, so a shortage is
+//! reported even while the node needs nothing. The rest is counted where it happens.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use tidings_resources::descriptors;
+use tidings_resources::shortage::Resource;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A shortage has ended after so many checks without a sign of it.
+const QUIET_CHECKS: u32 = 3;
+/// A blocking pool is exhausted if an empty task has waited there for so many checks.
+const WAITING_CHECKS: u32 = 3;
+
+/// The shortages that the monitor has seen lately.
+#[derive(Debug, Default)]
+pub(crate) struct Shortages {
+    /// Checks until each one has ended.
+    n_checks_left: Mutex<BTreeMap<Resource, u32>>,
+}
+
+impl Shortages {
+    pub(crate) fn current(&self) -> Vec<Resource> {
+        self.lock().keys().copied().collect()
+    }
+
+    /// Checks until the task is cancelled. `runtimes` are those whose blocking pools are watched.
+    pub(crate) async fn monitor(self: Arc<Self>, runtimes: [Handle; 3]) {
+        let mut pools = runtimes.map(|runtime| BlockingPool { runtime, waiting: None });
+        let mut counts = Resource::ALL.map(|resource| (resource, resource.n_shortages()));
+        loop {
+            descriptors::fill_reserves();
+            pools.iter_mut().for_each(BlockingPool::check);
+            drop(Handle::current().spawn_blocking(check_threads));
+            self.update(&mut counts);
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn update(&self, counts: &mut [(Resource, u64)]) {
+        let mut n_checks_left = self.lock();
+        n_checks_left.retain(|_, n_left| {
+            *n_left -= 1;
+            0 < *n_left
+        });
+        for (resource, count) in counts {
+            let before = std::mem::replace(count, resource.n_shortages());
+            if before < *count {
+                n_checks_left.insert(*resource, QUIET_CHECKS);
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Resource, u32>> {
+        self.n_checks_left.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn check_threads() {
+    match thread::Builder::new().name("tidings-check".to_owned()).spawn(|| ()) {
+        Ok(thread) => thread.join().expect("an empty thread does not panic"),
+        Err(_) => Resource::Threads.note_shortage(),
+    }
+}
+
+/// Sends empty tasks to the blocking pool of a runtime.
+///
+/// They also keep one of its threads alive. Without one, `spawn_blocking` would panic while the system
+/// refuses new threads: in a handler, in a projection, or in `tokio::fs`.
+struct BlockingPool {
+    runtime: Handle,
+    /// The last task, and the number of checks at which it had not run yet.
+    waiting: Option<(JoinHandle<()>, u32)>,
+}
+
+impl BlockingPool {
+    fn check(&mut self) {
+        if let Some((_, n_checks)) = self.waiting.as_mut().filter(|(task, _)| !task.is_finished()) {
+            *n_checks += 1;
+            if WAITING_CHECKS <= *n_checks {
+                Resource::BlockingThreads.note_shortage();
+            }
+            return;
+        }
+        match catch_unwind(AssertUnwindSafe(|| self.runtime.spawn_blocking(|| ()))) {
+            Ok(task) => self.waiting = Some((task, 0)),
+            Err(_) => Resource::Threads.note_shortage(),
+        }
+    }
+}
