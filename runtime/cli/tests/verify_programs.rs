@@ -115,6 +115,23 @@ impl Handle<RefundAsked> for Refunds {
     }
 }
 
+/// Gets all events again after each kill.
+struct Cache;
+
+impl Service for Cache {
+    const GROUP: &'static str = "cache";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.everywhere().replay_on_start().on::<Booked>(|handler| handler)
+    }
+}
+
+impl Handle<Booked> for Cache {
+    async fn handle(&mut self, _: Booked, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+}
+
 fn serve(add: impl FnOnce(Node) -> Node) {
     if std::env::var_os("TIDINGS_LOG__HANDLERS").is_some() {
         let node = add(Node::from_env().unwrap());
@@ -131,7 +148,7 @@ fn billing() {
 #[test]
 #[ignore = "not a test: a program that the tests verify"]
 fn archive() {
-    serve(|node| node.service(|| Archive));
+    serve(|node| node.service(|| Archive).service(|| Cache));
 }
 
 #[test]
@@ -195,7 +212,7 @@ fn a_slow_service_that_emits_passes_under_kills_and_pauses() {
 
 /// After a failed event, later ones of its key in the same batch come again although they succeeded.
 /// The batches also contain events without a handler, and two streams have different keys with equal
-/// numbers.
+/// numbers. Another service replays at each start.
 #[test]
 fn batches_with_retries_pass() {
     let file = [
@@ -205,6 +222,7 @@ fn batches_with_retries_pass() {
     ];
     let report = verify("archive", &file.concat(), "--for 4s --kill-every 2s");
     assert_eq!(report["verdict"], "pass", "{report:#}");
+    assert_eq!(report["replaying_groups"][0], "cache");
     assert!(0 < report["failed_attempts"].as_u64().unwrap(), "{report:#}");
 }
 

@@ -5,6 +5,7 @@
 //! if the node crashes right after it. `tidings verify` uses this.
 //!
 //! ```text
+//!   replay GROUP
 //!   handler GROUP TOPIC TYPE
 //!   start TIME GROUP WORKER TOPIC OFFSET ID ATTEMPT FENCE
 //!   end TIME GROUP WORKER TOPIC OFFSET done|again|dead|void
@@ -31,7 +32,12 @@ const EXIT_UNREAD: i32 = 3;
 /// One line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JournalLine {
-    /// The program has a handler. These lines come first.
+    /// A service reads its topics from the beginning at each start. This precedes its handlers.
+    Replay {
+        /// Group of the service, without the name of a node.
+        group: String,
+    },
+    /// The program has a handler. These lines precede all entries.
     Handler {
         /// Group of the service, without the name of a node.
         group: String,
@@ -110,6 +116,9 @@ impl fmt::Display for JournalEntry {
 pub fn parse(line: &str) -> Option<JournalLine> {
     let mut words = line.split_whitespace();
     let verb = words.next()?;
+    if verb == "replay" {
+        return Some(JournalLine::Replay { group: words.next()?.to_owned() });
+    }
     if verb == "handler" {
         let (group, topic) = (words.next()?.to_owned(), words.next()?.to_owned());
         return Some(JournalLine::Handler {
@@ -164,6 +173,11 @@ impl HandlerJournal {
     /// The number of a new worker.
     pub(crate) fn add_worker(&self) -> u64 {
         self.n_workers.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Tells that this service reads its topics from the beginning at each start.
+    pub(crate) fn add_replay(&self, group: &str) {
+        self.write(format_args!("replay {group}"));
     }
 
     /// Tells that the program has this handler.

@@ -10,6 +10,7 @@ use tidings_node::service::{
     Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec, TaskSpec,
     WorkerEvents,
 };
+use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{GROUP_WORKERS_MAX, SERVICE_TASKS_MAX};
 use tidings_types::name::{BadName, GroupName, TopicName};
 use tidings_types::retry::RetryClass;
@@ -122,6 +123,9 @@ where
     }
     check_tasks(&plan)?;
     if let Some(journal) = &probes.journal {
+        if matches!(plan.start, GroupStart::Replay) {
+            journal.add_replay(group);
+        }
         plan.handlers.iter().for_each(|it| journal.add_handler(group, it.topic, it.kind));
     }
     let plan = Arc::new(plan);

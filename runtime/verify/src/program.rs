@@ -33,6 +33,9 @@ pub struct TypeSummary {
 pub struct GroupSummary {
     /// Topic and type of each of its handlers.
     pub handlers: Vec<(String, String)>,
+    /// It reads its topics again at each start. So its events are not in the history: they repeat on
+    /// purpose.
+    pub replays: bool,
     /// Handlers that started.
     pub n_started: u64,
     /// Without dead letters that only the kills of the run have caused.

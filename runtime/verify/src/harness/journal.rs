@@ -139,6 +139,7 @@ impl Journal {
         while stream.read_line(&mut line).is_ok() && line.ends_with('\n') {
             self.lock(|inner| match parse(&line) {
                 Some(JournalLine::Entry(entry)) => inner.record(node, process, &entry),
+                Some(JournalLine::Replay { group }) => inner.service(&group).replays = true,
                 Some(JournalLine::Handler { group, topic, kind }) => {
                     let (service, handler) = (inner.service(&group), (topic, kind));
                     if !service.handlers.contains(&handler) {
@@ -301,8 +302,11 @@ impl Inner {
     /// are left out.
     fn record(&mut self, node: u32, process: u64, entry: &JournalEntry) {
         let JournalEntry { at_us, worker: number, offset, .. } = *entry;
-        if matches!(entry.step, HandlerStep::Start { .. }) {
+        if let HandlerStep::Start { id, .. } = &entry.step {
             self.service(&entry.group).n_started += 1;
+            if let Some(event) = number_of(id) {
+                *self.n_started_by_stream.entry(self.workload.place(event).0).or_default() += 1;
+            }
         }
         let place = self.names.group(&entry.group).zip(self.names.topic(&entry.topic));
         let Some((group, topic)) = place else { return };
@@ -316,8 +320,7 @@ impl Inner {
                 self.n_handlers += 1;
                 self.node(node).n_started += 1;
                 self.in_flight.start(node, (group, topic), offset);
-                let (stream, key) = self.workload.stream_and_key(event);
-                *self.n_started_by_stream.entry(stream).or_default() += 1;
+                let key = self.workload.key(event);
                 let newest = self.epochs.entry(((group, topic), key)).or_default();
                 *newest = (*newest).max(*fence);
                 let at_us = if *fence < *newest { decided_us } else { at_us };

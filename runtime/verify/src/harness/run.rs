@@ -196,6 +196,7 @@ async fn begin(
         topics.filter_map(|subscription| names.topic(&subscription.topic)).collect()
     };
     let mut groups = inspector.groups().await?;
+    groups.retain(|group| !group.subscriptions.is_empty());
     // A program names its handlers before it starts, but another thread reads its journal.
     let deadline = Instant::now() + AGREE_TIMEOUT;
     while !groups.iter().all(|it| nemesis.journal.summary().groups.contains_key(&it.service)) {
@@ -204,7 +205,9 @@ async fn begin(
         }
         sleep(TRY_AGAIN).await;
     }
-    groups.retain(|group| !topics(group).is_empty());
+    let services = nemesis.journal.summary().groups;
+    let replays = |group: &GroupInfo| services.get(&group.service).is_some_and(|it| it.replays);
+    groups.retain(|group| !topics(group).is_empty() && !replays(group));
     nemesis.journal.set_groups(groups.iter().map(|group| group.name.clone()).collect());
     Ok((1..).zip(groups.iter().map(topics)).collect())
 }

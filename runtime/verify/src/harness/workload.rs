@@ -114,11 +114,11 @@ impl Workload {
             .collect()
     }
 
-    /// The index of an event's stream, and its key in the history.
-    pub(super) fn stream_and_key(&self, event: u64) -> (usize, Key) {
+    /// The key of an event in the history.
+    pub(super) fn key(&self, event: u64) -> Key {
         let (idx, key) = self.place(event);
         let stream = self.streams.get(idx).expect("a workload has streams");
-        (idx, key_of(&fill(&stream.key, event, key)))
+        key_of(&fill(&stream.key, event, key))
     }
 
     /// The index of an event's stream, and the value of `{key}` for it.

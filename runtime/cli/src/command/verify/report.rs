@@ -45,6 +45,8 @@ pub(super) struct VerifyReport {
     /// Whether the services are those of a user, which do not fail on purpose.
     #[serde(skip)]
     has_program: bool,
+    /// Groups that read their topics again at each start. Their deliveries are not checked.
+    replaying_groups: Vec<String>,
     /// Why the run is inconclusive.
     inconclusive: Vec<String>,
     not_checked: Vec<String>,
@@ -65,6 +67,7 @@ impl VerifyReport {
             _ => None,
         });
         let program_failures = program.map(ProgramSummary::failures).unwrap_or_default();
+        let replaying = program.iter().flat_map(|it| &it.groups).filter(|(_, group)| group.replays);
         Self {
             verdict: match verdict.judgement {
                 _ if !program_failures.is_empty() => VerifyResult::Fail,
@@ -80,6 +83,7 @@ impl VerifyReport {
             outages: Outages::of(lines),
             violations: verdict.violations.iter().map(ToString::to_string).collect(),
             program_failures,
+            replaying_groups: replaying.map(|(name, _)| name.clone()).collect(),
             has_program: program.is_some(),
             inconclusive: verdict.doubts.clone(),
             not_checked: verdict
@@ -172,6 +176,9 @@ impl VerifyReport {
     }
 
     fn put_verdict(&self, text: &mut String) {
+        for group in &self.replaying_groups {
+            *text += &format!("not checked  deliveries to {group}, which replays at each start\n");
+        }
         for ProgramFailure { what, help } in &self.program_failures {
             *text += &format!("failed    {what}\n          {help}\n");
         }
