@@ -21,6 +21,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
 };
+use tidings_resources::descriptors::LINKS;
 use tidings_types::id::{ClusterId, NodeId};
 use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
 
@@ -145,8 +146,11 @@ fn hash_start(bytes: &[u8]) -> [u8; 16] {
     *hash.as_ref().first_chunk().expect("the hash has 32 bytes")
 }
 
-fn read(path: &Path) -> Result<String, CertsError> {
-    fs::read_to_string(path).map_err(|problem| CertsError::Read { path: path.to_owned(), problem })
+pub(crate) fn read(path: &Path) -> Result<String, CertsError> {
+    let _refill = LINKS.refill_on_drop();
+    LINKS
+        .open(|| fs::read_to_string(path))
+        .map_err(|problem| CertsError::Read { path: path.to_owned(), problem })
 }
 
 fn create_dir(dir: &Path) -> Result<(), CertsError> {

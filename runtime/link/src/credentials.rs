@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tidings_resources::descriptors::is_exhausted;
 use tidings_types::id::{ClusterId, NodeId};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -81,9 +82,11 @@ impl Credentials {
     /// Files that cannot be used leave the earlier certificates in place.
     fn reload(&self) {
         let loaded = Tls::load(self.node, &self.dir);
-        let error = match &loaded {
-            Ok(_) => self.check_cluster().err().map(|error| error.to_string()),
-            Err(error) => Some(error.to_string()),
+        let wrong_cluster = loaded.is_ok().then(|| self.check_cluster().err()).flatten();
+        let error = match loaded.as_ref().err().or(wrong_cluster.as_ref()) {
+            // That says nothing about the files, and the node reports the shortage.
+            Some(CertsError::Read { problem, .. }) if is_exhausted(problem) => return,
+            error => error.map(ToString::to_string),
         };
         let mut state = self.lock();
         state.error = error;

@@ -4,7 +4,6 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use tidings_resources::descriptors::LINKS;
 use tidings_types::id::NodeId;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier};
@@ -23,7 +22,7 @@ use tokio_rustls::rustls::{
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
-use crate::certs::{AUTHORITY, CERTIFICATE, CertsError, KEY};
+use crate::certs::{AUTHORITY, CERTIFICATE, CertsError, KEY, read};
 use crate::tls::client_verifier::ClientVerifier;
 
 mod client_verifier;
@@ -58,8 +57,8 @@ impl Tls {
         }
         let roots = Arc::new(roots);
         let chain = certificates(&certificate)?;
-        let secret =
-            PrivateKeyDer::from_pem_slice(&read(&key)?).map_err(|error| invalid(&key, &error))?;
+        let secret = PrivateKeyDer::from_pem_slice(read(&key)?.as_bytes())
+            .map_err(|error| invalid(&key, &error))?;
         let provider = provider();
         let identity = CertifiedKey::from_der(chain.clone(), secret, &provider)
             .map_err(|error| invalid(&key, &error))?;
@@ -213,19 +212,12 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read(path)?.as_bytes()).collect();
     let found = found.map_err(|error| invalid(path, &error))?;
     if found.is_empty() {
         return Err(invalid(path, &"it has no certificate"));
     }
     Ok(found)
-}
-
-/// A file that cannot be read is not invalid.
-fn read(path: &Path) -> Result<Vec<u8>, CertsError> {
-    let _refill = LINKS.refill_on_drop();
-    let bytes = LINKS.open(|| std::fs::read(path));
-    bytes.map_err(|problem| CertsError::Read { path: path.to_owned(), problem })
 }
 
 fn invalid(path: &Path, problem: &dyn std::fmt::Display) -> CertsError {

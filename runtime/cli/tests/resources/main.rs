@@ -162,6 +162,7 @@ fn nodes_link_despite_junk_and_leaks() {
     n1 = start(1);
     n1.wait_until_ready();
     n1.order(&mut n1.client(), "release");
+    assert!(!n2.log().contains("certificate_invalid") && !n2.log().contains("damage"));
 }
 
 /// While the system refuses new threads, work for a blocking pool must still be done: a read from

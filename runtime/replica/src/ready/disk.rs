@@ -59,7 +59,7 @@ impl Consensus {
         // behind, and refuses proposals while it tries.
         let is_better = cannot_write || !successor.is_damaged && successor.is_caught_up;
         if is_better && !successor.is_full {
-            let why = if cannot_write { "is full or stalls" } else { "is damaged" };
+            let why = if cannot_write { "takes no more entries or stalls" } else { "is damaged" };
             tracing::warn!(successor = %successor.node, "this disk {why}; passing leadership on");
             self.transfer(successor.node);
         }
