@@ -1,7 +1,7 @@
-//! A node that runs out of file descriptors, connections or threads says so, answers its probes,
-//! loses nothing, and recovers by itself.
+//! A node that runs out of file descriptors, connections or threads degrades and recovers.
 //!
-//! The nodes are processes with real limits. Only Linux can change the limits of a running process.
+//! It must say so, answer its probes, and lose nothing. The nodes are processes with real limits.
+//! Only Linux can change the limits of a running process.
 
 #![cfg(target_os = "linux")]
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "helpers of tests")]
