@@ -1,5 +1,6 @@
-//! Durations, times and sizes as people write them: `7d`, `2026-01-02T03:04:05Z`, `10 GiB`. Settings,
-//! flags, HTTP requests and bridges all use these parsers.
+//! Durations, times and sizes as people write them: `7d`, `2026-01-02T03:04:05Z`, `10 GiB`.
+//!
+//! Settings, flags, HTTP requests and bridges all use these parsers.
 //!
 //! Printed quantities parse back to the same value, so that a printed configuration can be used.
 
@@ -40,7 +41,10 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.contains(':') {
         return Err(expected());
     }
-    let span: Span = text.trim().parse().map_err(|_| expected())?;
+    let span: Span = text.trim().parse().map_err(|_| match text.contains('.') {
+        true => format!("{}; days and weeks take no fraction: write 1d 12h", expected()),
+        false => expected(),
+    })?;
     if span.get_months() != 0 || span.get_years() != 0 {
         return Err(format!("{shown:?} has months or years, whose length varies: write days"));
     }

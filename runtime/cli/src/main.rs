@@ -29,7 +29,7 @@ Exit codes:
   0   ok
   1   failed
   2   bad usage
-  3   the node is not healthy (status --until-healthy)
+  3   the answer is no (status --until-healthy, node safe-to-stop)
   4   timeout, or the outcome is unknown
   78  the configuration or the data directory cannot be used";
 

@@ -86,8 +86,16 @@ impl Api {
         &self,
         request: axum::extract::Request,
     ) -> Result<T, Problem> {
+        self.read_json_up_to(request, COMMAND_BYTES_MAX).await
+    }
+
+    async fn read_json_up_to<T: DeserializeOwned>(
+        &self,
+        request: axum::extract::Request,
+        n_bytes_max: usize,
+    ) -> Result<T, Problem> {
         demand_json(request.headers())?;
-        let body = self.budget().read(request.into_body(), COMMAND_BYTES_MAX).await?;
+        let body = self.budget().read(request.into_body(), n_bytes_max).await?;
         serde_json::from_slice(&body.bytes).map_err(|error| json_problem(&error))
     }
 }

@@ -39,8 +39,9 @@ impl TryFrom<String> for TimeSpec {
         let starts_with_date = text.trim().split_once('-').is_some_and(|(year, _)| {
             year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit())
         });
-        if starts_with_date {
-            return parse_time_ms(&text).map(Self::At);
+        let time = parse_time_ms(&text);
+        if starts_with_date || time.is_ok() {
+            return time.map(Self::At);
         }
         let duration = parse_duration(&text).map(millis).map(Self::Duration);
         duration.map_err(|why| format!("{why}; a time is written as 2026-01-02T03:04:05Z"))
@@ -55,6 +56,7 @@ mod tests {
     fn moments_are_read_as_written() {
         let read = |text: &str| TimeSpec::try_from(text.to_owned());
         assert_eq!(read("1970-01-01T00:00:01.5Z"), Ok(TimeSpec::At(1_500)));
+        assert_eq!(read("19700101T000002Z"), Ok(TimeSpec::At(2_000)));
         assert_eq!(read("10m"), Ok(TimeSpec::Duration(600_000)));
         assert_eq!(read("1h 30m"), Ok(TimeSpec::Duration(5_400_000)));
         for bad in ["", "10", "yesterday", "-5m", "1969-12-31T23:59:59Z", "10m ago?"] {

@@ -10,7 +10,8 @@ use crate::metrics::{Metrics, ProblemLabel};
 
 /// A problem that returns within this time is not logged again.
 const ENDED_AFTER: Duration = Duration::from_secs(5);
-/// A node that has just started has no links and no leader yet. It logs that only after this time.
+/// A node that has just started, or was suspended for this long, has no links and no leader yet. It
+/// logs that only after this time.
 const STARTING: Duration = Duration::from_secs(5);
 /// Less severe problems are logged as information: events that are retried come and go all day.
 const WARN_SEVERITY_MIN: u8 = 2;
@@ -19,6 +20,9 @@ const WARN_SEVERITY_MIN: u8 = 2;
 #[derive(Debug, Default)]
 pub(crate) struct ProblemLog {
     open: BTreeMap<ProblemLabel, OpenProblem>,
+    /// The uptime of the last update, and that of the first one after a long gap.
+    updated: Duration,
+    resumed: Duration,
 }
 
 #[derive(Debug)]
@@ -32,6 +36,9 @@ struct OpenProblem {
 impl ProblemLog {
     /// Takes all problems that exist now, the most severe first. `now` is the node's uptime.
     pub(crate) fn update(&mut self, now: Duration, problems: &[ProblemInfo], metrics: &Metrics) {
+        if std::mem::replace(&mut self.updated, now) + STARTING < now {
+            self.resumed = now;
+        }
         let mut current = BTreeMap::new();
         for problem in problems {
             current.entry(label(problem)).or_insert(problem);
@@ -49,12 +56,17 @@ impl ProblemLog {
         });
         for (label, problem) in current {
             metrics.problem_severity.get_or_create(&label).set(problem.severity.into());
-            let is_expected = now < STARTING && matches!(&*label.kind, "unavailable" | "node_down");
-            if !is_expected && !self.open.get(&label).is_some_and(|open| open.is_logged) {
+            let is_expected = now < self.resumed + STARTING
+                && matches!(&*label.kind, "unavailable" | "node_down" | "not_catching_up");
+            let was_logged = self.open.get(&label).is_some_and(|open| open.is_logged);
+            if !is_expected && !was_logged {
                 log(&label, problem);
             }
             let title = problem.title.clone();
-            self.open.insert(label, OpenProblem { title, seen: now, is_logged: !is_expected });
+            self.open.insert(
+                label,
+                OpenProblem { title, seen: now, is_logged: was_logged || !is_expected },
+            );
         }
     }
 }

@@ -99,8 +99,7 @@ fn check_chain(history: &History, append: &Message) -> Result<(), MessageRejecti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::tests::{history_of, next_entry};
-    use crate::message_check::tests::{LOCAL_STATE, message};
+    use crate::support_test::{LOCAL_STATE, history_of, message, next_entry};
 
     /// Two logs of four entries. Term 5 was led twice, so that their last entries differ.
     fn forked_histories() -> (History, History) {

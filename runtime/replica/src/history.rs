@@ -193,30 +193,9 @@ impl History {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use bytes::Bytes;
-    use tidings_types::layout::entry::EntryBuilder;
-
+mod tests {
     use super::*;
-
-    /// The entry after the last one. It has data if a time is given.
-    pub(crate) fn next_entry(history: &History, term: u64, ts_ms: Option<u64>) -> Entry {
-        let (index, previous) = (history.last() + 1, history.checksum(history.last()).unwrap());
-        let data = ts_ms.map_or_else(Bytes::new, |ts_ms| {
-            let data = EntryBuilder::with_capacity(0).finish(NodeId::new(1), ts_ms, ts_ms);
-            previous.chain((LogIndex::new(index), Term::new(term)), data)
-        });
-        Entry { index, ..wire::entry(EntryType::EntryNormal, term, data) }
-    }
-
-    /// A history of entries with these terms and times.
-    pub(crate) fn history_of(entries: &[(u64, Option<u64>)]) -> History {
-        let mut history = History::default();
-        for &(term, ts_ms) in entries {
-            history.append(&next_entry(&history, term, ts_ms));
-        }
-        history
-    }
+    use crate::support_test::{history_of, next_entry};
 
     /// Term 3 is led twice from the same log. The logs must differ from their first data on, also
     /// long after the entries were applied, and after a checkpoint.

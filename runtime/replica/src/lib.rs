@@ -65,6 +65,9 @@ mod status;
 
 mod replica;
 
+#[cfg(test)]
+mod support_test;
+
 pub use followers::MemberStatus;
 pub use interface::{Damage, Input, Output, Proposal, ProposeRefused, StepTime};
 pub use membership::{MembershipChange, MembershipStep};

@@ -173,29 +173,9 @@ fn is_offer_fresh(local_state: &LocalState, message: &Message) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-
-    pub(crate) const LOCAL_STATE: LocalState = LocalState {
-        node: 2,
-        term: 5,
-        last_term: 5,
-        last_index: 9,
-        committed: 0,
-        is_leader: false,
-        has_unwritten: true,
-        is_voter: true,
-        has_voted: true,
-        is_new: false,
-        last_heartbeat: None,
-    };
-
-    pub(crate) fn message(kind: MessageType) -> Message {
-        let mut message = Message::default();
-        message.set_msg_type(kind);
-        (message.from, message.to, message.term) = (1, 2, 5);
-        message
-    }
+    use crate::support_test::{LOCAL_STATE, message};
 
     #[test]
     fn lost_tail_is_distinguished_from_a_late_message() {

@@ -183,7 +183,7 @@ mod tests {
 
     use super::*;
     use crate::history::History;
-    use crate::history::tests::{history_of, next_entry};
+    use crate::support_test::{history_of, next_entry};
 
     fn recovered(disk: &MemoryDisk) -> (RecoveredLog, tidings_log::Writer) {
         let (cluster, node) = (ClusterId::new([7; 16]), NodeId::new(1));

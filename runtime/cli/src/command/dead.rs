@@ -192,7 +192,9 @@ fn show(dead_letter: &DeadLetterInfo) -> String {
 
 fn edit_body(payload: &str, is_base64: bool) -> Result<String, CliError> {
     if is_base64 {
-        return Ok(json!({ "data_base64": given(payload)?.trim() }).to_string());
+        // The `base64` command wraps its lines.
+        let text: String = given(payload)?.split_ascii_whitespace().collect();
+        return Ok(json!({ "data_base64": text }).to_string());
     }
     // Inserted as text, so that the payload keeps every byte.
     Ok(format!(r#"{{"data":{}}}"#, content(payload)?))

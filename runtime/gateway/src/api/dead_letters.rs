@@ -10,6 +10,7 @@ use tidings_types::offset::EventPosition;
 
 use crate::api::{Api, ApiResult, ok};
 use crate::error_codes;
+use crate::limits::BODY_BYTES_MAX;
 use crate::limits::{DEAD_LETTERS_MAX, PAGE_BYTES_MAX};
 use crate::page::append;
 use crate::params::{PathParams, QueryParams, group, null_as_default, position, topic};
@@ -141,7 +142,7 @@ pub(crate) async fn edit(
     request: Request,
 ) -> ApiResult {
     let (name, of, at) = (group(name)?, topic(of)?, position(&at)?);
-    let payload = api.read_json::<Edit>(request).await?.payload()?;
+    let payload = api.read_json_up_to::<Edit>(request, BODY_BYTES_MAX).await?.payload()?;
     ok(&api.handle().edit(&name, &of, at, &payload).await?)
 }
 
