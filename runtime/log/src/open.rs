@@ -11,7 +11,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 use tidings_types::bugs::{Bug, is_planted};
-use tidings_types::id::Incarnation;
+use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::offset::{LogIndex, Position, Term};
 
 use crate::checkpoint::{self, Checkpoint, Origin};
@@ -110,6 +110,15 @@ fn record_cut(disk: &dyn Disk, file: &mut IdentityFile, log_end: &LogEnd) -> Res
     );
     file.tail_cut = Some(TailCut { incarnation, last, is_pending: true });
     write_identity(disk, file)
+}
+
+/// Lets an operator correct the settings of a first start, as long as the node has neither voted nor
+/// stored an entry. It never becomes a lone voter in this way, because that one would lead at once.
+fn correct_first_voters(file: &mut IdentityFile, configured: &[NodeId], head: &SegmentHead) {
+    let has_promised = head.hard_state != HardState::default() || head.last.0 != LogIndex::ZERO;
+    if !has_promised && file.tail_cut.is_none() && configured.len() != 1 {
+        file.first_voters = configured.to_vec();
+    }
 }
 
 /// Creates the log in a new directory.
@@ -215,6 +224,7 @@ fn reopen(
     let file = repair(&*disk, options, &last, &log_end)?;
     remove_stale(&*disk, scan, &plan.start)?;
     let prepared = open_spares(&*disk, &scan.spare)?;
+    correct_first_voters(&mut identity_file, &options.first_voters, &log_end.head);
     let identity = next_incarnation(identity_file.identity);
     identity_file.identity = identity;
     identity_file.known = KnownEnd { segment: last.number, durable: log_end.cut };

@@ -140,15 +140,27 @@ fn damage_in_unused_space_is_removed() {
     assert_eq!(check(&disk).diagnosis, Diagnosis::Sound);
 }
 
-/// Other settings at a later start must not change the voters with which the log began.
+/// Later settings can correct the first voters only until the node has voted, and never so that the
+/// node would lead alone.
 #[test]
 fn first_voters_are_stored_with_the_directory() {
     let disk = MemoryDisk::new();
-    let voters = [1, 2, 3].map(NodeId::new);
-    for first_voters in [voters.to_vec(), vec![NodeId::new(1)], Vec::new()] {
-        let options = LogOptions { first_voters, ..LogOptions::small(SEGMENT) };
-        assert_eq!(start_with(&disk, options).unwrap().log.first_voters(), voters);
+    let start_with_voters = |voters: &[u32]| {
         disk.crash();
+        let first_voters = voters.iter().copied().map(NodeId::new).collect();
+        let options = LogOptions { first_voters, ..LogOptions::small(SEGMENT) };
+        let opened = start_with(&disk, options).unwrap();
+        let stored: Vec<_> = opened.log.first_voters().iter().map(|voter| voter.get()).collect();
+        (opened, stored)
+    };
+    assert_eq!(start_with_voters(&[1, 2, 4]).1, [1, 2, 4]);
+    assert_eq!(start_with_voters(&[1]).1, [1, 2, 4]);
+    let (mut opened, stored) = start_with_voters(&[1, 2, 3]);
+    assert_eq!(stored, [1, 2, 3]);
+    write(&mut opened.log, &mut opened.writer, Vec::new(), Some(hard_state(2, 0))).unwrap();
+    drop(opened);
+    for voters in [&[1, 2, 4][..], &[1], &[]] {
+        assert_eq!(start_with_voters(voters).1, [1, 2, 3]);
     }
 }
 

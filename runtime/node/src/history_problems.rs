@@ -63,9 +63,9 @@ fn fork(name: &str, peer: NodeId, index: LogIndex) -> ProblemInfo {
     if index == LogIndex::ZERO {
         return ProblemInfo {
             detail:
-                "Their data directories were created with different nodes in cluster.nodes, so \
-                     they do not elect each other. Correct the setting, and start each node that \
-                     has never been ready with a new data directory."
+                "They were started with different nodes in cluster.nodes, so they do not elect \
+                 each other. Correct the setting and restart the node. A node that joins a \
+                 running cluster must not name itself there."
                     .to_owned(),
             command: "tidings config show".to_owned(),
             ..problem(4, "history_forked", format!("{name} and {peer} have different first voters"))

@@ -105,7 +105,7 @@ mod tests {
                 PeerMessage::Request { id: 7, request: PeerRequest::Drain },
                 &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0],
             ),
-            (PeerMessage::Process(Message::FindLeader), &[0, 0, 0, 0, 1, 0, 0, 0]),
+            (PeerMessage::Process(Message::IsLeader), &[0, 0, 0, 0, 2, 0, 0, 0]),
             (
                 PeerMessage::Request { id: 7, request: PeerRequest::CommitIndex(mark) },
                 &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0],

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_delivery::message::{SessionId, ToLeader, ToMember};
 use tidings_delivery::producer::NotProposed;
+use tidings_replica::CommitMark;
 use tidings_types::effect::{BatchReply, CommandReply, Refused};
 use tidings_types::id::{NodeId, ProducerId, Token};
 use tidings_types::layout::command::Command;
@@ -27,8 +28,9 @@ use tidings_types::layout::command::Command;
 pub enum Message {
     /// From replica to replica.
     Raft(Bytes),
-    /// Asks whether the receiver leads. If it does, the sender is connected to it from then on.
-    FindLeader,
+    /// Asks whether the receiver leads, and has the entries that the sender has committed. If so, the
+    /// sender is connected to it from then on.
+    FindLeader(CommitMark),
     /// The receiver of `FindLeader` leads.
     IsLeader,
     /// The receiver of `FindLeader` does not lead.

@@ -4,6 +4,9 @@
 //! different committed entries never elect each other, and a leader does not count such a follower.
 //! The follower halts as soon as it or its leader sees the fork: the cluster continues with the
 //! history of the majority that elected the leader.
+//!
+//! A lone voter is the exception, because nobody has elected it. If another node is a voter too, the
+//! lone voter is a copy from before the cluster grew, and it is the one that halts.
 
 use raft::eraftpb::{Message, MessageType};
 use tidings_types::offset::LogIndex;
@@ -27,6 +30,9 @@ pub(crate) fn check(
     match message.get_msg_type() {
         MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgTimeoutNow => {
             match local_state.term <= message.term {
+                _ if lineage.is_lone && local_state.shares_vote => {
+                    Err(MessageRejection::Drop("its sender takes itself for the only voter"))
+                }
                 true if is_forked => Err(forked(message, index)),
                 true => check_leader(local_state, history, message, lineage),
                 // The reply tells the sender that it no longer leads.
@@ -37,6 +43,11 @@ pub(crate) fn check(
         MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
             let is_follower = local_state.is_leader && local_state.term == message.term;
             if is_follower && lacks_entries { Err(MessageRejection::Fork) } else { Ok(()) }
+        }
+        MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+            if local_state.is_lone_voter && lacks_entries && 0 < index =>
+        {
+            Err(forked(message, index))
         }
         _ if is_forked => Err(MessageRejection::Fork),
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
@@ -49,8 +60,8 @@ pub(crate) fn check(
 }
 
 fn forked(message: &Message, index: u64) -> MessageRejection {
-    let (leader, index) = (wire::node(message.from), LogIndex::new(index));
-    MessageRejection::Damage(Damage::Forked { leader, index })
+    let (peer, index) = (wire::node(message.from), LogIndex::new(index));
+    MessageRejection::Damage(Damage::Forked { peer, index })
 }
 
 /// Checks a message of the current leader.

@@ -153,7 +153,7 @@ impl History {
             committed,
             committed_timeline: self.timeline(committed),
             index_timeline: self.timeline(message.index),
-            is_forked: false,
+            ..Lineage::default()
         }
     }
 

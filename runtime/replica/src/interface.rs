@@ -218,14 +218,14 @@ pub enum Damage {
         /// The last entry that the leader has seen.
         known: LogIndex,
     },
-    /// The leader's log has another history. Either of the two may be the original one.
+    /// The log of the leader, or of another voter, has another history. Either of the two may be the original one.
     #[error(
-        "the log of this node has another history than that of the leader {leader}, at entry \
+        "the log of this node has another history than that of {peer}, at entry \
          {index} or before: data directories were restored from old copies, or nodes have lost \
          data. Keep this data directory: it may hold acknowledged events that the other nodes lack"
     )]
     Forked {
-        leader: NodeId,
+        peer: NodeId,
         /// An entry at which the logs differ.
         index: LogIndex,
     },

@@ -24,6 +24,9 @@ pub(crate) struct LocalState {
     pub(crate) committed: u64,
     pub(crate) has_unwritten: bool,
     pub(crate) is_leader: bool,
+    pub(crate) is_lone_voter: bool,
+    /// Whether it is one of several voters, as of the last applied entry.
+    pub(crate) shares_vote: bool,
     /// As of the last applied entry, or one of the first voters before that.
     pub(crate) is_voter: bool,
     pub(crate) has_voted: bool,

@@ -36,6 +36,8 @@ pub(crate) const LOCAL_STATE: LocalState = LocalState {
     last_index: 9,
     committed: 0,
     is_leader: false,
+    is_lone_voter: false,
+    shares_vote: true,
     has_unwritten: true,
     is_voter: true,
     has_voted: true,

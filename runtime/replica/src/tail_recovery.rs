@@ -90,11 +90,14 @@ impl TailRecovery {
         self.update_target();
     }
 
-    /// The voters whose reports are missing, or else the nodes that have reached the target.
+    /// The nodes that have reached the target, or else the voters whose reports are missing. A node can
+    /// fall back behind the target, if it crashes before its last entries are durable.
     pub(crate) fn awaited(&self) -> Vec<u64> {
-        let Some(target) = self.target else { return self.missing().collect() };
-        let others = self.reports.iter().filter(|&(&node, _)| node != self.node);
-        others.filter(|(_, report)| target <= report.end).map(|(&node, _)| node).collect()
+        let has_target = |(node, report): &(&u64, &ReplicaReport)| {
+            **node != self.node && self.target.is_some_and(|target| target <= report.end)
+        };
+        let nodes: Vec<_> = self.reports.iter().filter(has_target).map(|(&node, _)| node).collect();
+        if nodes.is_empty() { self.missing().collect() } else { nodes }
     }
 
     /// The voters according to the replica that has applied the most.
@@ -146,6 +149,16 @@ mod tests {
             recovery.add_report(1, ReplicaReport { has_lease: true, ..report((5, index)) });
             assert_eq!(recovery.target(), Some((5, 12)));
         }
+    }
+
+    #[test]
+    fn missing_voter_is_awaited_again_if_the_leader_loses_its_last_entries() {
+        let mut recovery = recovery();
+        recovery.add_report(1, ReplicaReport { has_lease: true, ..report((5, 12)) });
+        recovery.add_report(1, report((5, 11)));
+        assert_eq!(recovery.awaited(), [3]);
+        recovery.exclude([3]);
+        assert_eq!(recovery.target(), Some((5, 11)));
     }
 
     #[test]

@@ -44,6 +44,8 @@ const FLAG_FULL: u8 = 8;
 const FLAG_DAMAGED: u8 = 16;
 /// See [`Lineage::is_forked`].
 const FLAG_FORKED: u8 = 32;
+/// See [`Lineage::is_lone`].
+const FLAG_LONE: u8 = 64;
 /// Maximum of terms and indexes. Below it, counting up never overflows.
 pub(crate) const COUNT_MAX: u64 = 1 << 62;
 
@@ -71,6 +73,8 @@ pub(crate) struct Lineage {
     pub(crate) index_timeline: Option<Checksum>,
     /// From a leader: its log lacks the entry that the receiver has committed at the message's index.
     pub(crate) is_forked: bool,
+    /// The sender counts itself as the only voter.
+    pub(crate) is_lone: bool,
 }
 
 /// Encodes a message. `None` for a kind that is never sent.
@@ -87,8 +91,9 @@ pub(crate) fn encode(message: &Message, lineage: &Lineage) -> Option<Bytes> {
         if is_from_leader(message.get_msg_type()) && message.priority > 0 { FLAG_VOTER } else { 0 };
     let disk = disk_health(message).flags();
     let forked = if lineage.is_forked { FLAG_FORKED } else { 0 };
+    let lone = if lineage.is_lone { FLAG_LONE } else { 0 };
     let hint = stamp(message).map_or(message.reject_hint, micros);
-    bytes.put_slice(&[VERSION, kind, reject | transfer | voter | disk | forked, 0]);
+    bytes.put_slice(&[VERSION, kind, reject | transfer | voter | disk | forked | lone, 0]);
     bytes.put_u32_le(node_number(message.from));
     bytes.put_u32_le(node_number(message.to));
     bytes.put_u32_le(SHARD);
@@ -172,6 +177,7 @@ pub(crate) fn decode(bytes: Bytes) -> Result<(Message, Lineage), Malformed> {
         committed_timeline: take_timeline(&mut reader)?,
         index_timeline: take_timeline(&mut reader)?,
         is_forked: flags & FLAG_FORKED != 0,
+        is_lone: flags & FLAG_LONE != 0,
     };
     take_entries(&mut reader, &mut message, n_entries)?;
     reader.end()?;
@@ -356,6 +362,7 @@ mod tests {
         committed_timeline: Some(Checksum::new(11)),
         index_timeline: None,
         is_forked: false,
+        is_lone: false,
     };
 
     fn encode(message: &Message) -> Option<Bytes> {

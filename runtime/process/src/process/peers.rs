@@ -2,7 +2,7 @@
 
 use tidings_delivery::message::{SessionId, ToLeader};
 use tidings_delivery::{dispatcher, member, producer};
-use tidings_replica::{Input as ReplicaInput, StepTime};
+use tidings_replica::{CommitMark, Input as ReplicaInput, Replica, StepTime};
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::SectionKind;
 
@@ -24,7 +24,7 @@ impl<R> Process<R> {
             Message::Raft(bytes) => {
                 self.step_replica(now, ReplicaInput::Message { from, bytes }, out);
             }
-            Message::FindLeader => self.asked_for_leader(from, out),
+            Message::FindLeader(mark) => self.asked_for_leader(from, mark, out),
             Message::IsLeader => match self.leader() {
                 Leader::Unknown => self.leader_found(now, Leader::Peer(from), out),
                 Leader::Peer(leader) if leader == from => {}
@@ -32,7 +32,7 @@ impl<R> Process<R> {
             },
             Message::NotLeader { leader } => {
                 if let Some(to) = self.search.redirected(now.mono, from, leader) {
-                    out.push(Output::Send { to, message: Message::FindLeader });
+                    out.push(Output::Send { to, message: self.leader_request() });
                 }
             }
             Message::Disconnect => self.disconnected(now, from, out),
@@ -50,7 +50,7 @@ impl<R> Process<R> {
     /// Asks a process for the leader, if that is unknown and an attempt is due.
     pub(super) fn find_leader(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         if let Some(to) = self.search.next(now.mono, self.raft_leader()) {
-            out.push(Output::Send { to, message: Message::FindLeader });
+            out.push(Output::Send { to, message: self.leader_request() });
         }
     }
 
@@ -59,8 +59,16 @@ impl<R> Process<R> {
         self.replica.as_ref().and_then(|replica| replica.status().leader)
     }
 
-    fn asked_for_leader(&mut self, from: NodeId, out: &mut Vec<Output<R>>) {
+    fn leader_request(&self) -> Message {
+        Message::FindLeader(self.replica().map(Replica::commit_mark).unwrap_or_default())
+    }
+
+    fn asked_for_leader(&mut self, from: NodeId, mark: CommitMark, out: &mut Vec<Output<R>>) {
         let message = match self.leader() {
+            // The other process would publish into a history that is not its own.
+            Leader::This if !self.replica().is_some_and(|replica| replica.contains(mark)) => {
+                Message::NotLeader { leader: None }
+            }
             Leader::This => {
                 self.connected_peers.connect(from);
                 Message::IsLeader

@@ -8,7 +8,7 @@ use tidings_delivery::dispatcher;
 use tidings_delivery::member;
 use tidings_delivery::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 use tidings_log::{Identity, LogOptions, MemoryDisk, OpenedLog, Writer};
-use tidings_replica::{RecoveredLog, Replica, ReplicaOptions, StepTime};
+use tidings_replica::{CommitMark, RecoveredLog, Replica, ReplicaOptions, StepTime};
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, Token, TopicId, WorkerId};
@@ -169,6 +169,21 @@ fn command_without_a_leader_is_refused_in_time() {
     assert_eq!(node.reply(), Some((7, Err(CommandFailure::NotProposed))));
 }
 
+/// A process with committed entries that the leader lacks must not publish through that leader.
+#[test]
+fn leader_does_not_connect_a_process_with_another_history() {
+    let mut node = Node::lone();
+    let own = node.process.replica().unwrap().commit_mark();
+    let longer = CommitMark { index: own.index.next(), ..own };
+    for (mark, reply) in [(longer, Message::NotLeader { leader: None }), (own, Message::IsLeader)] {
+        node.outputs.clear();
+        node.step(Input::Message { from: PEER, message: Message::FindLeader(mark) });
+        let is_reply =
+            |it: &Output<u32>| matches!(it, Output::Send { message, .. } if *message == reply);
+        assert!(node.outputs.iter().any(is_reply), "{:?}", node.outputs);
+    }
+}
+
 /// A process must find the leader by the replies of others, send it what has waited, and reply to
 /// its callers when the link breaks: the command may or may not be applied.
 #[test]
@@ -179,7 +194,7 @@ fn command_goes_to_the_leader_and_its_loss_is_reported() {
     node.now = Duration::from_secs(1);
     node.step(Input::Wake);
     let asked =
-        |it: &Output<u32>| matches!(it, Output::Send { to: PEER, message: Message::FindLeader });
+        |it: &Output<u32>| matches!(it, Output::Send { to: PEER, message: Message::FindLeader(_) });
     assert!(node.outputs.iter().any(asked), "{:?}", node.outputs);
     node.step(Input::Message { from: PEER, message: Message::IsLeader });
     assert_eq!(node.process.leader(), Leader::Peer(PEER));

@@ -73,6 +73,8 @@ impl Consensus {
             committed: raft.raft_log.committed,
             has_unwritten: self.has_unwritten(),
             is_leader: self.is_leader(),
+            is_lone_voter: self.is_lone_voter(),
+            shares_vote: self.is_voter(raft.id) && !self.is_lone_voter(),
             is_voter: is_recovering || self.is_voter(raft.id),
             has_voted: raft.term > 1 || raft.vote != INVALID_ID,
             is_new: self.n_ticks < self.timeouts.election_ticks_min(),

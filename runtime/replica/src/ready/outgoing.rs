@@ -49,6 +49,7 @@ impl Consensus {
                 continue;
             }
             let lineage = self.history().lineage(self.committed().get(), &message);
+            let lineage = Lineage { is_lone: self.is_lone_voter(), ..lineage };
             // A snapshot is not sent as one message. Its parts are sent separately.
             if let Some(bytes) = wire::encode(&message, &lineage) {
                 out.push(Output::Send { to: wire::node(to), bytes });
@@ -61,7 +62,8 @@ impl Consensus {
         let (from, term) = (self.raft.raft.id, self.raft.raft.term);
         let mut notice = Message { from, to: to.get().into(), term, index, ..Message::default() };
         notice.set_msg_type(MessageType::MsgHeartbeat);
-        let lineage = Lineage { is_forked: true, ..Lineage::default() };
+        let lineage =
+            Lineage { is_forked: true, is_lone: self.is_lone_voter(), ..Lineage::default() };
         out.extend(wire::encode(&notice, &lineage).map(|bytes| Output::Send { to, bytes }));
     }
 

@@ -61,7 +61,7 @@ impl Consensus {
         let index = self.committed();
         let timeline = self.history().timeline(index.get());
         let is_forked = snapshot.history.differs(index.get(), timeline);
-        if is_forked { Err(Damage::Forked { leader, index }) } else { Ok(()) }
+        if is_forked { Err(Damage::Forked { peer: leader, index }) } else { Ok(()) }
     }
 
     /// Whether the log has this entry, or has had it.

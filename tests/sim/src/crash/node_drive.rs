@@ -9,7 +9,7 @@ use tidings_delivery::member;
 use tidings_delivery::worker_batches::{DeliveryResult, WorkerBatches};
 use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
 use tidings_process::{CommandResult, Input, Leader, Message, Note, Output, Parts, Process, Task};
-use tidings_replica::{RecoveredLog, Replica, ReplicaOptions, StepTime};
+use tidings_replica::{CommitMark, RecoveredLog, Replica, ReplicaOptions, StepTime};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
 use tidings_types::seam::SplitMix;
@@ -82,7 +82,10 @@ impl<'a> Node<'a> {
             return Err(Stop::wrong("a lone voter does not lead"));
         }
         node.input(Input::LinkUp { peer: CLIENT, version: 2 })?;
-        node.input(Input::Message { from: CLIENT, message: Message::FindLeader })?;
+        node.input(Input::Message {
+            from: CLIENT,
+            message: Message::FindLeader(CommitMark::default()),
+        })?;
         Ok(node)
     }
 

@@ -242,6 +242,42 @@ fn nodes_with_different_histories_elect_no_leader() {
     }
 }
 
+/// A cluster has grown from one node, and only that node is restored, from a copy with or without a
+/// learner. It elects itself, but the two other voters have the true history.
+#[test]
+fn copy_of_a_lone_voter_does_not_overrule_its_cluster() {
+    for (seed, n_learners) in seeds(3).flat_map(|seed| [(seed, 0), (seed, 1)]) {
+        let mut world = World::new(seed, 3, &[1]);
+        world.run_for(100 * MS);
+        world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+        let mut copies = Vec::new();
+        for node in [2, 3] {
+            world.run_for(500 * MS);
+            copies.push(world.nodes[0].disk.durable_copy());
+            let added =
+                change(&mut world, 100 + u64::from(node), &[(MembershipStep::Learner, node)]);
+            assert_eq!(added, Some(true));
+        }
+        let voters = [(MembershipStep::Voter, 2), (MembershipStep::Voter, 3)];
+        assert_eq!(change(&mut world, 200, &voters), Some(true));
+        publish_one(&mut world, 0);
+        world.run_for(500 * MS);
+        (0..3).for_each(|idx| world.crash(idx));
+        world.nodes[0].disk = copies.swap_remove(n_learners);
+        world.run_for(100 * MS);
+        (world.may_halt, world.leaders) = (true, BTreeMap::new());
+        // The third node is late, so that the first two meet alone.
+        [0, 1].into_iter().for_each(|idx| world.start(idx));
+        world.run_for(3_000 * MS);
+        assert!(matches!(*world.damages, [(0, _)]), "seed {seed}: {:?}", world.damages);
+        world.leaders.clear();
+        world.start(2);
+        world.run_for(5_000 * MS);
+        assert!(world.leader().is_some(), "seed {seed}");
+        check(&world, &[1, 2]);
+    }
+}
+
 /// The nodes would count different majorities.
 #[test]
 fn nodes_with_different_first_voters_elect_no_leader() {
