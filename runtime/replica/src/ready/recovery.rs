@@ -107,6 +107,9 @@ impl Consensus {
             }
             // It was meant for an earlier start, and may be older than the lost entries.
             Ok(RecoveryMessage::Report { nonce, .. }) if nonce != self.nonce => {}
+            // The sender is a copy from before the cluster grew.
+            Ok(RecoveryMessage::Report { report, .. })
+                if report.voters.iter().eq([&peer]) && self.local_state().shares_vote => {}
             Ok(RecoveryMessage::Report { report, .. }) => {
                 if self.is_voter(peer) {
                     self.newest_reported = self.newest_reported.max(report.end);
