@@ -170,7 +170,11 @@ fn start(
             Malformed { what: "checkpoint", why: "its state belongs to another entry" }.into()
         );
     }
-    Ok((Applier::new(state, checkpoint.term), ConsensusState::decode(checkpoint)?))
+    let mut consensus = ConsensusState::decode(checkpoint)?;
+    if consensus.conf.voters.is_empty() {
+        consensus.conf = membership::of_voters(first_voters);
+    }
+    Ok((Applier::new(state, checkpoint.term), consensus))
 }
 
 #[cfg(test)]

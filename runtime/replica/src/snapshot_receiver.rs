@@ -8,6 +8,7 @@
 //! another leader or a damaged part only costs time.
 
 use bytes::Bytes;
+use raft::eraftpb::ConfState;
 use tidings_log::{Checkpoint, checkpoint};
 use tidings_state::StateMachine;
 use tidings_types::offset::{LogIndex, Term};
@@ -122,7 +123,7 @@ fn validate(
         return Err("its state belongs to another entry".to_owned());
     }
     let consensus = ConsensusState::decode(&sent).map_err(|error| error.to_string())?;
-    if !membership::is_valid(&consensus.conf) {
+    if consensus.conf != ConfState::default() && !membership::is_valid(&consensus.conf) {
         return Err("its membership is invalid".to_owned());
     }
     // The local part describes files of the sender.

@@ -35,6 +35,7 @@ const REQUESTS_MAX: usize = 32;
 /// The part of a checkpoint that belongs to the consensus.
 #[derive(Debug, Default)]
 pub(crate) struct ConsensusState {
+    /// Empty if the log has had no change yet, and the writer is not one of the first voters.
     pub(crate) conf: ConfState,
     pub(crate) removed: BTreeSet<u64>,
     pub(crate) history: History,
@@ -84,14 +85,8 @@ impl RaftStorage {
         bytes
     }
 
-    /// Replaces everything by an installed snapshot.
-    pub(crate) fn reset(
-        &mut self,
-        (index, term): (LogIndex, Term),
-        conf: ConfState,
-        digest: u64,
-    ) -> WriteJob {
-        self.conf = conf;
+    /// Replaces the log by an installed snapshot.
+    pub(crate) fn reset(&mut self, (index, term): (LogIndex, Term), digest: u64) -> WriteJob {
         self.fetched.clear();
         self.requests.take();
         self.log.reset(index, term, digest)

@@ -10,7 +10,7 @@ use tidings_types::limits::LEADER_LEASE;
 use tidings_types::offset::{LogIndex, Term};
 
 use crate::followers::MemberStatus;
-use crate::membership::{MembershipChange, MembershipStep, is_majority};
+use crate::membership::{MembershipChange, MembershipStep, is_majority, is_member};
 use crate::membership_plan::Nodes;
 use crate::ready::Consensus;
 use crate::wire::DiskHealth;
@@ -30,8 +30,9 @@ impl Consensus {
 
     /// Applies the committed membership change of this entry. Returns whether it was valid.
     pub(crate) fn apply_change(&mut self, index: LogIndex, change: &MembershipChange) -> bool {
-        if self.raft.store().conf.voters.is_empty() {
-            self.learn_members(&change.members());
+        let members = change.members();
+        if self.raft.store().conf.voters.is_empty() && !members.voters.is_empty() {
+            self.learn_members(&members);
         }
         let Ok(conf) = self.raft.apply_conf_change(&change.to_raft()) else {
             return false;
@@ -84,7 +85,11 @@ impl Consensus {
     fn learn_members(&mut self, members: &ConfState) {
         let voters = members.voters.iter().map(|node| (MembershipStep::Voter, *node));
         let learners = members.learners.iter().map(|node| (MembershipStep::Learner, *node));
-        for (step, node) in voters.chain(learners) {
+        // After a snapshot without voters, raft-rs has one that only stands in.
+        let stand_ins = self.raft.raft.prs().conf().to_conf_state().voters;
+        let stand_ins = stand_ins.into_iter().filter(|node| !is_member(members, wire::node(*node)));
+        let gone = stand_ins.map(|node| (MembershipStep::Gone, node));
+        for (step, node) in voters.chain(learners).chain(gone) {
             let change = MembershipChange::new(vec![(step, wire::node(node))]);
             let conf = self.raft.apply_conf_change(&change.to_raft());
             self.raft.mut_store().conf = conf.expect("a new member is always accepted");

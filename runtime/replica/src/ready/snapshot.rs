@@ -8,10 +8,10 @@ use tidings_types::id::NodeId;
 use tidings_types::offset::{LogIndex, Term};
 
 use crate::interface::{Damage, Output};
-use crate::membership;
 use crate::message_check::check_snapshot;
 use crate::ready::Consensus;
 use crate::storage::ConsensusState;
+use crate::{membership, wire};
 
 impl Consensus {
     /// raft-rs wants to send a snapshot to a follower. It knows only the position of the snapshot.
@@ -87,13 +87,19 @@ impl Consensus {
         ConsensusState { conf, removed, history }: &ConsensusState,
         digest: u64,
     ) -> bool {
+        // A snapshot without voters is older than the first change, so this replica knows more.
+        let known = if conf.voters.is_empty() { self.conf() } else { conf }.clone();
         // raft-rs refuses a snapshot without this node among its members. A node that was added
-        // since is a learner.
-        let conf = membership::with_learner(conf, self.node);
+        // since is a learner. It also needs a voter: the leader stands in until the first change.
+        let stand_in =
+            known.voters.is_empty().then(|| membership::of_voters(&[wire::node(leader.0)]));
+        let conf = membership::with_learner(stand_in.as_ref().unwrap_or(&known), self.node);
+        let stored = if stand_in.is_some() { known } else { conf.clone() };
         let digest = Bytes::copy_from_slice(&digest.to_le_bytes());
         self.step_snapshot(leader, position, conf, digest);
         let is_accepted = self.raft.snap().is_some();
         if is_accepted {
+            self.raft.mut_store().conf = stored;
             self.raft.mut_store().removed.clone_from(removed);
             self.raft.mut_store().history.restore(history);
         }
@@ -131,8 +137,7 @@ impl Consensus {
         let position = (LogIndex::new(metadata.index), Term::new(metadata.term));
         let digest = snapshot.data.as_ref().try_into().expect("`restore` has set the digest");
         let store = self.raft.mut_store();
-        let job =
-            store.reset(position, metadata.get_conf_state().clone(), u64::from_le_bytes(digest));
+        let job = store.reset(position, u64::from_le_bytes(digest));
         // This Ready becomes durable with the job that follows.
         self.write(job, out);
         Some(position)

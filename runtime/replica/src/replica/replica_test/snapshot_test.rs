@@ -216,3 +216,44 @@ fn f49_snapshot_of_a_known_entry_commits_it() {
         assert_eq!(world.n_restored, 0, "seed {seed}: no snapshot was needed");
     }
 }
+
+/// A node that has joined writes its first checkpoints before it learns the voters from the log. When
+/// it leads later, such a checkpoint must serve as snapshot: for a new node, and for a first voter.
+#[test]
+fn snapshot_without_voters_is_installed() {
+    for seed in seeds(3) {
+        let mut world = World::new(seed, 5, &[1, 2, 3]);
+        for idx in [3, 4] {
+            world.crash(idx);
+            (world.nodes[idx].disk, world.nodes[idx].voters) = (MemoryDisk::new(), Vec::new());
+            world.start(idx);
+        }
+        world.run_for(3_000 * MS);
+        let leader = world.leader().unwrap();
+        let behind = (leader + 1) % 3;
+        world.crash(behind);
+        for proposal in [create_topic(Token::new(1)), command(Token::new(2), Command::Checkpoint)] {
+            world.step(leader, Input::Propose(vec![proposal]));
+            world.run_for(200 * MS);
+        }
+        let index = world.newest_checkpoint;
+        assert_eq!(change(&mut world, 10, &[(MembershipStep::Learner, 4)]), Some(true));
+        assert_eq!(change(&mut world, 11, &[(MembershipStep::Voter, 4)]), Some(true));
+        world.step(leader, Input::Propose(vec![command(Token::new(3), Command::Purge { index })]));
+        world.run_for(500 * MS);
+        world.step(leader, Input::TransferLeadership { to: NodeId::new(4) });
+        world.run_for(500 * MS);
+        assert_eq!(world.leader(), Some(3), "seed {seed}");
+        assert_eq!(change(&mut world, 12, &[(MembershipStep::Learner, 5)]), Some(true));
+        for _ in 0..2 {
+            [behind, 4].into_iter().for_each(|idx| world.start(idx));
+            world.run_for(3_000 * MS);
+            check(&world, &[0, 1, 2, 3, 4]);
+            for idx in [behind, 4] {
+                assert_eq!(world.replica(idx).members(), world.replica(3).members(), "seed {seed}");
+                world.crash(idx);
+            }
+        }
+        assert_eq!(world.n_restored, 2, "seed {seed}");
+    }
+}
