@@ -19,7 +19,6 @@ pub(crate) enum FaultTarget {
     /// Every node.
     All,
     /// The node with this index.
-    #[cfg(test)]
     Node(usize),
 }
 
@@ -75,6 +74,9 @@ pub(crate) enum Fault {
     WriteFails(FaultTarget, u64),
     /// Power failure, after which a bit in the log is flipped. The node restarts after this time.
     Flip(FaultTarget, u64),
+    /// One follower is cut off. Right after another one has acknowledged events, a bit of its log is
+    /// flipped, and the leader with the only good copy is cut off.
+    FlipAfterAck,
     /// Copies the disk, like a backup.
     Copy(FaultTarget),
     /// Power failure, after which the disk is replaced by its last copy or by an empty one.
@@ -118,12 +120,8 @@ pub(crate) fn schedule(rng: &mut SimRng, n_stores: usize, load_us: u64) -> Vec<(
             faults.push((at + 5 * SECOND, Fault::Shrink(FaultTarget::Follower)));
         }
     }
-    // A damaged last batch loses an event only if one node lacks it and its other copy is away.
-    if n_stores == 3 && rng.percent(8) {
-        let at = rng.between(3 * SECOND, load_us - 5 * SECOND);
-        faults.push((at - SECOND, Fault::Cut(Cut::Alone(FaultTarget::Follower), SECOND)));
-        faults.push((at, Fault::Cut(Cut::Alone(FaultTarget::Leader), 3 * SECOND)));
-        faults.push((at, Fault::Flip(FaultTarget::Follower, 50 * MS)));
+    if n_stores == 3 && rng.percent(15) {
+        faults.push((rng.between(3 * SECOND, load_us - 5 * SECOND), Fault::FlipAfterAck));
     }
     if n_stores == 1 && rng.percent(20) {
         faults.push((rng.between(SECOND, load_us / 2), Fault::Grow));
@@ -153,7 +151,14 @@ pub(crate) fn with_majority_rollback(
     load_us: u64,
 ) -> Vec<(u64, Fault)> {
     faults.retain(|(_, fault)| {
-        !matches!(fault, Fault::Flip(..) | Fault::Replace(_) | Fault::Grow | Fault::Shrink(_))
+        !matches!(
+            fault,
+            Fault::Flip(..)
+                | Fault::FlipAfterAck
+                | Fault::Replace(_)
+                | Fault::Grow
+                | Fault::Shrink(_)
+        )
     });
     let copied = rng.between(3 * SECOND, load_us / 2);
     let restored = rng.between(copied, load_us - SECOND);

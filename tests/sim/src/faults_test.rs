@@ -209,14 +209,8 @@ fn f31_rolled_back_replica_stops() {
 /// A bit in the log of a follower is flipped, while the other follower lags and the leader is cut off.
 #[test]
 fn f26_flipped_bit_loses_nothing() {
-    let round = |at: u64| {
-        [
-            (at - 300 * MS, Fault::Cut(Cut::Alone(FaultTarget::Follower), 300 * MS)),
-            (at, Fault::Cut(Cut::Alone(FaultTarget::Leader), 1_500 * MS)),
-            (at, Fault::Flip(FaultTarget::Follower, 50 * MS)),
-        ]
-    };
-    let stats = run_faults(3, unchanged, &[round(2 * SECOND), round(7 * SECOND)].concat());
+    let faults = [(2 * SECOND, Fault::FlipAfterAck), (7 * SECOND, Fault::FlipAfterAck)];
+    let stats = run_faults(3, unchanged, &faults);
     assert!(stats.flips >= 6 && stats.tail_cuts >= 2, "{stats:?}");
 }
 

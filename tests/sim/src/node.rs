@@ -33,6 +33,8 @@ pub(crate) struct Node {
     pub(crate) is_rolled_back: bool,
     /// Whether a bit of the disk was flipped, and the replica has not made up for it yet.
     pub(crate) is_flipped: bool,
+    /// Whether a bit is to be flipped after its next write of events.
+    pub(crate) awaits_flip: bool,
     /// Entry and hash of the batches that the replica knows to be committed, by their first event.
     pub(crate) batches: BTreeMap<(TopicId, Offset), (LogIndex, u64)>,
     pub(crate) running: Option<Running>,
@@ -63,6 +65,7 @@ impl Node {
             copy: None,
             is_rolled_back: false,
             is_flipped: false,
+            awaits_flip: false,
             batches: BTreeMap::new(),
             running: None,
             start: 0,

@@ -231,6 +231,9 @@ impl Simulation {
     pub(crate) fn record_durable(&mut self, at: usize) {
         let Some(disk) = &self.node(at).disk else { return };
         let events = disk.take_durable();
+        if !events.is_empty() && mem::take(&mut self.node_mut(at).awaits_flip) {
+            self.flip_after_ack(at);
+        }
         let node = self.node(at).id.get();
         for event in events {
             self.record(HistoryEvent::Durable { node, event });

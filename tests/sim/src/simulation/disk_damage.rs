@@ -11,8 +11,9 @@ use tidings_types::limits::SEGMENT_HEADER_BYTES;
 
 use crate::disk::SimDisk;
 use crate::event_queue::SimEvent;
+use crate::fault::{Cut, Fault, FaultTarget};
 use crate::node::Store;
-use crate::simulation::{SECOND, Simulation};
+use crate::simulation::{MS, SECOND, Simulation};
 
 /// A flip within this distance from the end of the log often hits the last batch.
 const LAST_BATCH_BYTES: u64 = 400;
@@ -41,6 +42,25 @@ impl Simulation {
         self.stats.flips += 1;
         self.node_mut(at).is_flipped = true;
         self.steps.forget(self.id(at));
+    }
+
+    /// Starts [`Fault::FlipAfterAck`], and returns the two followers.
+    pub(crate) fn prepare_flip(&mut self) -> Vec<usize> {
+        let mut followers = self.stores();
+        followers.retain(|at| !self.node(*at).leads());
+        let [behind, flipped] = *followers else { return Vec::new() };
+        self.inject(Fault::Cut(Cut::Alone(FaultTarget::Node(behind)), 400 * MS));
+        self.node_mut(flipped).awaits_flip = true;
+        followers
+    }
+
+    /// Continues [`Fault::FlipAfterAck`] when the acknowledgement has had time to reach a publisher.
+    pub(crate) fn flip_after_ack(&mut self, at: usize) {
+        let delay = self.rng.between(2 * MS, 12 * MS);
+        let cut = Fault::Cut(Cut::Alone(FaultTarget::Leader), 3 * SECOND);
+        for fault in [cut, Fault::Flip(FaultTarget::Node(at), 50 * MS)] {
+            self.after(delay, SimEvent::Fault(fault));
+        }
     }
 
     /// Lets replicas that have cut their log go on without nodes that are gone, as an operator would.

@@ -65,6 +65,7 @@ impl Simulation {
                 sim.with_disk(at, |disk| disk.fail_next_write());
             }),
             Fault::Flip(target, down_us) => self.each(target, |sim, at| sim.flip(at, down_us)),
+            Fault::FlipAfterAck => self.prepare_flip(),
             Fault::Copy(target) => self.each(target, Self::copy),
             Fault::RollBack(target, down_us) => self.each(target, |sim, at| {
                 sim.roll_back(at);
@@ -119,7 +120,6 @@ impl Simulation {
                 stores.iter().cycle().skip(first).take(n_hit).copied().collect()
             }
             FaultTarget::All => (0..self.nodes.len()).collect(),
-            #[cfg(test)]
             FaultTarget::Node(at) => one(Some(at).filter(|at| *at < self.nodes.len())),
         }
     }
