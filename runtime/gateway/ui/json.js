@@ -85,11 +85,19 @@ function readValue(reader, field) {
       const isPayload = name === 'data' && EVENT_FIELDS.includes(field);
       return [name, isPayload ? reader.valueText() : readValue(reader, name)];
     };
-    return Object.fromEntries(reader.members(readField));
+    return withExactPayload(Object.fromEntries(reader.members(readField)));
   }
   const token = reader.take();
   const value = JSON.parse(token);
   return /^-?\d+$/.test(token) && !Number.isSafeInteger(value) ? new JsonText(token) : value;
+}
+
+/** A JSON payload with line breaks comes twice: on one line in `data`, and exactly in base64. */
+function withExactPayload(object) {
+  const { data_base64: base64, ...event } = object;
+  if (base64 === undefined || (event.data ?? 'null') === 'null') return object;
+  const bytes = Uint8Array.from(atob(base64), (character) => character.charCodeAt(0));
+  return { ...event, data: new TextDecoder().decode(bytes) };
 }
 
 /** Like `JSON.stringify`, but each `JsonText` is written as it is. */

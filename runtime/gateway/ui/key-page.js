@@ -18,9 +18,7 @@ addEventListener('hashchange', () => {
 /** `notice` says why the person is here, if they asked for something else. */
 export function keyPage(key, notice = null) {
   if (search?.key !== key) {
-    const stored = state.tick.topics.filter((topic) => topic.end > topic.start);
-    const left = stored.map(({ name, end }) => ({ name, before: end }));
-    search = { key, left, events: [], errors: new Map(), isRunning: false };
+    search = { key, left: null, events: [], errors: new Map(), isRunning: false };
     searchOlder(search);
   }
   const { events, left, errors, isRunning } = search;
@@ -62,15 +60,23 @@ export function keyPage(key, notice = null) {
 
 /** Searches each topic that is left one step further back. */
 async function searchOlder(search) {
-  const queue = search.left;
+  let queue = search.left;
   Object.assign(search, { left: [], errors: new Map(), isRunning: true });
   updateSoon();
+  queue ??= await storedTopics();
   const work = async () => {
     while (queue.length) await searchTopic(search, queue.shift());
   };
   await Promise.all(Array.from({ length: SEARCHES_MAX }, work));
   search.isRunning = false;
   updateSoon();
+}
+
+/** The topics with events, and their ends. The last tick may be older than the wanted events. */
+async function storedTopics() {
+  const topics = await request('GET', '/v1/topics').catch(() => state.tick.topics);
+  const stored = topics.filter((topic) => topic.end > topic.start);
+  return stored.map(({ name, end }) => ({ name, before: end }));
 }
 
 async function searchTopic(search, { name, before }) {
