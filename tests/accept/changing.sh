@@ -127,8 +127,8 @@ verify() { # name of the check, then flags
 a_lone_node_becomes_three
 a_node_that_drains_hands_over
 a_changed_directory_is_refused "other cluster" take_from_other_cluster "belongs to"
-a_changed_directory_is_refused wiped wipe "directory was wiped\|acknowledged entries are lost"
-a_changed_directory_is_refused "rolled back" roll_back "acknowledged entries are lost"
+a_changed_directory_is_refused wiped wipe "directory was wiped\|is an old copy\|another history"
+a_changed_directory_is_refused "rolled back" roll_back "is an old copy\|another history"
 a_changed_directory_is_refused "other node" take_from_other_node "belongs to"
 "$binary" down --wipe --dir "$dir" -o none 2>/dev/null || true
 a_changed_cluster_starts_again

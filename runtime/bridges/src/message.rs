@@ -145,7 +145,8 @@ impl Received {
             event.put(headers::SOURCE, source);
         }
         for (text, encoding) in [(&mut event.id, ID_ENCODING), (&mut event.kind, TYPE_ENCODING)] {
-            if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            // Otherwise `a b` and `a%20b` would become one id.
+            if !text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'%') {
                 *text = escape(text, |_| true);
                 headers::put(&mut event.headers, encoding, PERCENT);
             }

@@ -446,7 +446,7 @@ fn paused_group_waits() {
         assert_eq!((&told["from"], &told["to"]), (&json!(1), &json!(place)), "{to}: {told}");
         assert_eq!(told["redelivers"], u64::from(place == 0), "{to}: {told}");
     }
-    // Publishers' clocks differ, so a seek to a time must include every event from that time on.
+    // A seek goes by the time at which events were stored, whatever their publishers say.
     for millis in [100, 900, 200, 300, 400] {
         let time = format!("2096-10-02T07:06:40.{millis}Z");
         let event = json!({"type": "a.v1", "key": "k", "data": 1, "time": time});
@@ -454,7 +454,7 @@ fn paused_group_waits() {
     }
     let body = r#"{"topic":"users","to":"2096-10-02T07:06:40.250Z","dry_run":true}"#;
     let told = served.post("/v1/groups/readers/seek", body).json();
-    assert_eq!((&told["to"], &told["skips"]), (&json!(7), &json!(6)));
+    assert_eq!((&told["to"], &told["skips"]), (&json!(11), &json!(10)));
     let resumed = served.post("/v1/groups/readers/resume", "{}").json();
     assert_eq!(resumed["state"], "running");
     metrics_when(&served, r#"tidings_group_lag_events{group="readers"}"#, |lag| lag == 0.0);

@@ -53,8 +53,8 @@ impl Strangers {
         self.handshakes.retain(|handshake| !handshake.is_finished());
     }
 
-    /// A node is done long before it becomes the oldest. Connections that say nothing must not keep
-    /// it out. Returns when a connection is closed, so that its file descriptor is free.
+    /// A real node finishes its handshake long before its connection is the oldest, so silent
+    /// connections cannot keep it out. Returns when a connection is closed, so that its file descriptor is free.
     async fn close_oldest(&mut self) {
         self.handshakes.pop_front().iter().for_each(AbortHandle::abort);
         self.tasks.join_next().await;

@@ -89,8 +89,8 @@ pub(crate) struct ClockAgreement {
     peers: BTreeMap<NodeId, PeerClock>,
     /// Whether enough clocks were known for the last decision.
     has_majority: bool,
-    /// Since when the majority has been away from the agreed time.
-    jumped_at: Option<Duration>,
+    /// Since when the majority has been away from the agreed time, and its origin then.
+    jumped_at: Option<(Duration, i64)>,
 }
 
 /// `a - b`, for times of any size.
@@ -194,7 +194,7 @@ impl ClockAgreement {
         if let Some(peer) = self.peers.values().find(|peer| self.evidence < peer.evidence) {
             (self.origin, self.evidence) = (peer.agreed_origin(own), peer.evidence);
         } else if self.evidence == Evidence::None {
-            // The earlier clock releases nothing early. But it is wrong if it is behind the log.
+            // The earlier clock releases no stored event early. But it is wrong if it is behind the log.
             let log = StepTime { wall_ms: newest_stored_ms.unwrap_or_default(), ..system };
             let earliest = origin_of(log).saturating_sub_unsigned(TOLERANCE_MS);
             let possible = clocks.iter().find(|&&clock| earliest <= clock);
@@ -214,8 +214,13 @@ impl ClockAgreement {
         });
         let is_jump =
             PRECISION_MS < median.abs_diff(self.origin) && evidence <= self.evidence && !is_in_use;
-        if is_jump && system.mono < *self.jumped_at.get_or_insert(system.mono) + JUMP_WAIT {
-            return;
+        if is_jump {
+            // Another jump has its own wait.
+            self.jumped_at.take_if(|(_, to)| TOLERANCE_MS < to.abs_diff(median));
+            let (since, _) = *self.jumped_at.get_or_insert((system.mono, median));
+            if system.mono < since + JUMP_WAIT {
+                return;
+            }
         }
         (self.origin, self.evidence, self.jumped_at) = (median, self.evidence.max(evidence), None);
     }
@@ -292,6 +297,15 @@ mod tests {
                 world.nodes.iter_mut().for_each(|node| node.0 = error_ms);
                 assert_eq!(world.run(seconds), vec![agreed_ms; n_nodes]);
             }
+        }
+    }
+
+    #[test]
+    fn short_jump_does_not_inherit_the_wait_of_a_small_one() {
+        let mut world = World::new(&[0]);
+        for (error_ms, seconds) in [(150, 299), (HOUR_MS, 5)] {
+            world.nodes[0].0 = error_ms;
+            assert_eq!(world.run(seconds), [0]);
         }
     }
 

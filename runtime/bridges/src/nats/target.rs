@@ -26,13 +26,15 @@ pub(super) struct Target {
     check_at: Option<Instant>,
     /// No stream can hold a larger message. `None` if there is no known limit.
     bytes_max: Option<usize>,
+    /// Whether the settings were read on this connection.
+    is_known: bool,
     status: Arc<BridgeStatus>,
 }
 
 impl Target {
     pub(super) fn new(bridge: &Bridge) -> Self {
         let (subjects, status) = (format!("{}.>", bridge.config.write), Arc::clone(&bridge.status));
-        Self { subjects, check_at: Some(Instant::now()), bytes_max: None, status }
+        Self { subjects, check_at: Some(Instant::now()), bytes_max: None, is_known: false, status }
     }
 
     /// An event has failed, so an operator may create or change a stream before the next batch.
@@ -41,7 +43,7 @@ impl Target {
     }
 
     /// Reads the settings if it is time to, and returns the size in bytes above which no stream can hold a message.
-    /// Fails if nothing may be sent with these settings. Streams can take events while their settings cannot be read.
+    /// Fails if nothing may be sent with these settings. Once known, they stay in use while they cannot be read.
     pub(super) async fn check(
         &mut self,
         context: &Context,
@@ -52,6 +54,7 @@ impl Target {
         }
         let found = timeout(CHECK_TIMEOUT, find_streams(context, &self.subjects)).await;
         self.check_at = Some(Instant::now() + CHECK_INTERVAL);
+        let is_late = found.is_err();
         let forbidden = incidents.server_error().take().filter(|error| is_forbidden(error));
         match (found.unwrap_or_else(|_| Err(unreachable("the server does not answer"))), forbidden)
         {
@@ -60,6 +63,11 @@ impl Target {
                 let warning = format!("The settings of the stream cannot be checked: {reason}");
                 self.status.set_warning("target", Some(warning));
                 self.check_at = None;
+            }
+            // A message above the limit would empty the stream.
+            (Err(error), None) if is_late && !self.is_known => {
+                self.expire();
+                return Err(error);
             }
             (Err(error), None) => {
                 warn!(subjects = self.subjects, %error, "cannot read the settings of the stream")
@@ -74,6 +82,7 @@ impl Target {
         let limit =
             |stream: &Info| usize::try_from(stream.config.max_bytes).ok().filter(|n| 0 < *n);
         let limits: Option<Vec<_>> = streams.iter().map(limit).collect();
+        self.is_known = true;
         self.bytes_max = limits.into_iter().flatten().max();
         streams.iter().try_for_each(|stream| check_target(&stream.config))
     }

@@ -198,7 +198,11 @@ impl Disk for RealDisk {
         let dir = self.dirs().get(path).cloned();
         match dir {
             Some(dir) => dir.sync_as_dir(),
-            None => fsync_dir(&self.writable_path(path)?),
+            None => {
+                fsync_dir(&self.writable_path(path)?)?;
+                // A start syncs each directory, so later syncs need no new descriptor.
+                self.keep_open(path)
+            }
         }
     }
 

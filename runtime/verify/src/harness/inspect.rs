@@ -113,15 +113,15 @@ impl Inspector {
         timeout: Duration,
         show: impl Fn(u64),
     ) -> Result<Vec<GroupInfo>, NoAnswer> {
-        let (mut progress_at, mut n_fewest, mut n_finished) = (Instant::now(), u64::MAX, 0);
+        let (mut progress_at, mut n_before, mut n_finished) = (Instant::now(), u64::MAX, 0);
         loop {
             let mut groups = self.groups().await?;
             groups.retain(|group| 0 < group.lag);
             let n_unsettled = groups.iter().map(|group| group.lag).sum();
             show(n_unsettled);
             // The lag alone does not show the progress of handlers that emit events.
-            if n_unsettled < n_fewest || n_finished < self.journal.n_finished() {
-                (n_fewest, n_finished) = (n_fewest.min(n_unsettled), self.journal.n_finished());
+            if n_unsettled < n_before || n_finished < self.journal.n_finished() {
+                (n_before, n_finished) = (n_unsettled, self.journal.n_finished());
                 progress_at = Instant::now();
             }
             if groups.is_empty() || timeout < progress_at.elapsed() {
