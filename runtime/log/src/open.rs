@@ -112,6 +112,16 @@ fn record_cut(disk: &dyn Disk, file: &mut IdentityFile, log_end: &LogEnd) -> Res
     write_identity(disk, file)
 }
 
+/// Increments the incarnation durably, and returns the identity of this start.
+fn record_start(
+    disk: &dyn Disk,
+    file: &mut IdentityFile,
+    known: KnownEnd,
+) -> Result<Identity, OpenError> {
+    (file.identity, file.known) = (next_incarnation(file.identity), known);
+    write_identity(disk, file).map(|()| file.identity)
+}
+
 /// Lets an operator correct the settings of a first start, as long as the node has neither voted nor
 /// stored an entry. It never becomes a lone voter in this way, because that one would lead at once.
 fn correct_first_voters(file: &mut IdentityFile, configured: &[NodeId], head: &SegmentHead) {
@@ -225,10 +235,8 @@ fn reopen(
     remove_stale(&*disk, scan, &plan.start)?;
     let prepared = open_spares(&*disk, &scan.spare)?;
     correct_first_voters(&mut identity_file, &options.first_voters, &log_end.head);
-    let identity = next_incarnation(identity_file.identity);
-    identity_file.identity = identity;
-    identity_file.known = KnownEnd { segment: last.number, durable: log_end.cut };
-    write_identity(&*disk, &identity_file)?;
+    let known = KnownEnd { segment: last.number, durable: log_end.cut };
+    let identity = record_start(&*disk, &mut identity_file, known)?;
 
     let newest = |segment: &Segment, earlier: &EarlierSegment| {
         if log_end.is_replaced(segment) { LogIndex::ZERO } else { earlier.max_index() }
