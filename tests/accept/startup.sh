@@ -34,7 +34,7 @@ address() { sed -n "s/.*[\",]$1=\([0-9.:]*\).*/\1/p" "$dir/n2/node.toml"; }
 # A process with the id of n2 and data of its own is refused by the other nodes, and tries again.
 second_process_with_an_id() {
     local port reason panics stored=0 read began=$SECONDS
-    port=$(shuf -i 20000-45000 -n 1)
+    port=$(shuf -i 20000-32000 -n 1)
     start "s|$(address n2)|127.0.0.1:$port|; s|^port = .*|port = $((port + 1))|; s|^data_dir.*|data_dir = \"$work/n2\"|" >"$work/second" &
     until grep -qs "two processes run as n2" "$work/second" || [ $((SECONDS - began)) -gt 15 ]; do sleep 0.05; done
     for _ in $(seq 20); do
