@@ -5,7 +5,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tidings_delivery::retry::RetryPolicy;
 use tidings_delivery::supervision::Strategy;
@@ -16,6 +16,7 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use tracing::info;
 
 use crate::broker::{Backoff, Bridge, BrokerError, InFlight, Stored, Writer, wall_ms};
@@ -23,8 +24,9 @@ use crate::message::Message;
 
 /// For one batch: longer than connecting, waiting for all confirmations, and the longest pause.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// After a first attempt that took longer, there may be no time for a second one.
-const SEARCH_WITHIN: Duration = Duration::from_secs(5);
+/// After a first attempt that took longer, there may be no time for a second one. It exceeds the timeout of a NATS
+/// request, because a message that makes that server close the connection only times out.
+const SEARCH_WITHIN: Duration = Duration::from_secs(8);
 
 /// The group that copies events.
 pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
@@ -269,7 +271,7 @@ mod tests {
     use crate::message::HeaderStyle;
 
     /// A broker that refuses the events `large` and `retry`, and closes the connection because of the event `bad`.
-    /// All that are in flight fail with it.
+    /// All that are in flight fail with it, and the client notices that only when its request times out.
     struct Strict {
         is_closed: AtomicBool,
     }
@@ -307,6 +309,7 @@ mod tests {
             }
             if message.id.as_deref() == Some("bad") {
                 self.is_closed.store(true, Ordering::Relaxed);
+                tokio::time::sleep(Duration::from_secs(5)).await;
             }
             tokio::task::yield_now().await;
             match self.is_closed.load(Ordering::Relaxed) {
