@@ -62,6 +62,7 @@ use tidings_types::id::{GroupId, NodeId, Token, TopicId};
 use tidings_types::limits::MEMBER_WINDOW_BYTES;
 use tidings_types::seam::millis;
 
+use crate::backlog::Backlog;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::member_session::MemberSession;
 use crate::dispatcher::pending_proposals::{BatchIds, PendingProposals, Sessions, StepContext};
@@ -189,6 +190,13 @@ impl Dispatcher {
             n_blocked: tracked.n_blocked(),
             n_uncommitted: tracked.n_uncommitted(false),
         })
+    }
+
+    /// Which events of a group wait, and for what; `None` if the group is unknown.
+    pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
+        let counts = self.observe(group)?;
+        let n_events = counts.n_queued + counts.n_in_flight + counts.n_blocked;
+        Some(Backlog { n_events: n_events as u64, ..Backlog::default() })
     }
 
     /// Number of groups that subscribe to a topic.

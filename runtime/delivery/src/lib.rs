@@ -14,6 +14,10 @@ pub mod supervision;
 
 pub mod producer;
 
+pub mod declaration;
+
+pub mod backlog;
+
 pub mod worker_batches;
 
 pub mod message;

@@ -156,6 +156,8 @@ const _: () = assert!(
 pub const HASH_SLOTS: usize = 256;
 /// Events in one delivered batch.
 pub const DELIVERY_EVENTS_MAX: usize = 64;
+/// Events in one delivered batch, unless the service sets a size for its batch handlers.
+pub const DELIVERY_EVENTS_DEFAULT: usize = 64;
 /// Bytes in one delivered batch. A single larger event is delivered alone.
 pub const DELIVERY_BYTES_MAX: usize = 256 * KIB;
 /// Events that one worker may have in flight.

@@ -1,0 +1,87 @@
+//! Declaration: what a member tells the leader about the service that it runs.
+//!
+//! Members of one group can run different versions of their service, so each member has its own
+//! declaration. The leader keeps declarations in memory only: members repeat them in each session.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::limits::DELIVERY_EVENTS_DEFAULT;
+
+/// The event types and limits of one member's service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Declaration {
+    /// The event types that the service has a handler for. `None` if it handles every type, as a
+    /// bridge does.
+    pub handled: Option<BTreeSet<String>>,
+    /// The event types that the service acknowledges without a handler, on purpose.
+    pub ignored: BTreeSet<String>,
+    /// The event types whose handler takes several events in one call.
+    pub batched: BTreeSet<String>,
+    /// Size and wait of the batches for these handlers.
+    pub batching: Batching,
+    /// The limit of the whole group.
+    pub limit: Limit,
+    /// The limit of each tenant.
+    pub tenant_limit: Option<TenantLimit>,
+}
+
+/// How batches are formed for handlers that take several events in one call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Batching {
+    /// Maximum number of events, from 1 to
+    /// [`DELIVERY_EVENTS_MAX`](tidings_types::limits::DELIVERY_EVENTS_MAX).
+    pub size: usize,
+    /// How long events wait for more events while their batch is not full.
+    pub wait: Duration,
+}
+
+/// A limit across all members of a group. The default limits nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limit {
+    /// Handler calls that run at the same time.
+    pub concurrency: Option<NonZeroU32>,
+    /// Attempts that start in a second. Each event of a batch counts.
+    pub per_second: Option<NonZeroU32>,
+}
+
+/// A limit that applies to each tenant separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantLimit {
+    /// The tenant of an event is its key up to the first occurrence of this character, or its whole
+    /// key without one. Events without a key share one tenant.
+    pub separator: char,
+    pub limit: Limit,
+}
+
+impl Default for Batching {
+    fn default() -> Self {
+        Self { size: DELIVERY_EVENTS_DEFAULT, wait: Duration::ZERO }
+    }
+}
+
+impl Declaration {
+    /// Whether the service has a handler for this type.
+    pub fn handles(&self, event_type: &str) -> bool {
+        self.handled.as_ref().is_none_or(|handled| handled.contains(event_type))
+    }
+
+    /// Whether the service handles this type or ignores it on purpose.
+    pub fn accepts(&self, event_type: &str) -> bool {
+        self.handles(event_type) || self.ignored.contains(event_type)
+    }
+}
+
+impl Limit {
+    /// The lower concurrency and the lower rate of two limits.
+    #[must_use]
+    pub fn strictest(self, other: Self) -> Self {
+        let lower = |a: Option<NonZeroU32>, b: Option<NonZeroU32>| a.into_iter().chain(b).min();
+        Self {
+            concurrency: lower(self.concurrency, other.concurrency),
+            per_second: lower(self.per_second, other.per_second),
+        }
+    }
+}
