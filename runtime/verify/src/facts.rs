@@ -12,7 +12,9 @@ pub(crate) mod build;
 
 pub(crate) mod handle;
 
-use std::collections::BTreeMap;
+pub(crate) mod log_order;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::facts::dense_ids::DenseIds;
 use crate::history::{Event, HandlerOutcome, Key, Line, RunInfo};
@@ -39,6 +41,10 @@ pub(crate) struct Facts<'a> {
     pub(crate) handlings: Vec<Handling>,
     pub(crate) logs: Vec<NodeLog>,
     pub(crate) cuts: Cuts,
+    /// Group, node and epoch of all handlings, if the history shows removals by epochs.
+    pub(crate) member_epochs: BTreeSet<(u32, u32, u64)>,
+    /// Group, topic, offset and attempt of the failures that did not count.
+    pub(crate) uncounted: BTreeSet<(u32, u32, u64, u32)>,
     pub(crate) orphans: Vec<OrphanLine>,
 }
 
@@ -193,6 +199,15 @@ pub(crate) struct Handling {
     pub(crate) prev: Option<usize>,
 }
 
+/// The events that a group handles one at a time: those with one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct KeyQueue {
+    group: u32,
+    /// Idx of the topic, if each topic has an order of its own.
+    topic: Option<usize>,
+    key: Key,
+}
+
 /// Why a handling no longer counts after a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Interruption {
@@ -203,11 +218,6 @@ pub(crate) enum Interruption {
 }
 
 impl Handling {
-    /// Whether its slot had another owner when a later handling started.
-    pub(crate) fn has_moved_before(&self, later: &Self) -> bool {
-        self.epoch.zip(later.epoch).is_some_and(|(earlier, later)| earlier < later)
-    }
-
     /// Line after which it no longer blocks other events.
     pub(crate) fn over(&self) -> Option<usize> {
         let (end, interruption) =
@@ -312,9 +322,30 @@ impl Facts<'_> {
     }
 
     /// Whether its member may have been removed before a later handling started. Only histories
-    /// without removals leave that open: there a new owner of its slot is the only sign.
+    /// without removals leave that open. A removal starts an epoch, but so does a join: a member that
+    /// started handlers in each epoch between the two handlings has stayed.
     pub(crate) fn may_be_removed(&self, handling: &Handling, later: &Handling) -> bool {
-        self.run.is_some_and(|run| run.shows_removals_by_epoch) && handling.has_moved_before(later)
+        let Some(run) = self.run.filter(|run| run.shows_removals_by_epoch) else { return false };
+        let epochs = handling.epoch.zip(later.epoch).filter(|(first, last)| first < last);
+        let Some((first, last)) = epochs else { return false };
+        let (group, node) = (self.about(handling).0, handling.node);
+        let as_member = self.member_epochs.range((group, node, first + 1)..=(group, node, last));
+        run.has_broker || (as_member.count() as u64) < last - first
+    }
+
+    /// Whether another broker stores the topics.
+    pub(crate) fn has_broker(&self) -> bool {
+        self.run.is_some_and(|run| run.has_broker)
+    }
+
+    /// The queue that a handling's event is in.
+    pub(crate) fn key_queue(&self, handling: &Handling) -> KeyQueue {
+        let subscription = self.subscriptions.get(handling.subscription);
+        KeyQueue {
+            group: subscription.map_or(0, |subscription| subscription.group),
+            topic: subscription.map(|it| it.topic).filter(|_| self.has_broker()),
+            key: handling.key,
+        }
     }
 
     /// The line at which an operator gave up the event.

@@ -151,7 +151,8 @@ fn weight(
         | HistoryEvent::DeadLetter { topic, offset, event, .. } => {
             (is_event(event) || is_in(*topic, *offset, 1)).then_some(Weight::Story)
         }
-        HistoryEvent::Ended { topic, offset, .. } => {
+        HistoryEvent::Ended { topic, offset, .. }
+        | HistoryEvent::Uncounted { topic, offset, .. } => {
             is_in(*topic, *offset, 1).then_some(Weight::Story)
         }
         HistoryEvent::Settled { topic, first, n_events, .. } => {

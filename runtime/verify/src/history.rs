@@ -65,7 +65,8 @@ pub enum HistoryEvent {
     },
     /// An event became durable on a node: the fdatasync that covers it returned.
     Durable { node: u32, event: Event },
-    /// A node assigned offsets to events. Recorded on every node, each time that it happens.
+    /// A node assigned offsets to events. Recorded on every node, each time that it happens, and in
+    /// the order of the log across all topics.
     Placed {
         node: u32,
         topic: u32,
@@ -89,7 +90,7 @@ pub enum HistoryEvent {
         is_whole: bool,
         /// Number of the attempt, from 1.
         attempt: u32,
-        /// Slot epoch, if the handler knows it.
+        /// Fencing epoch of the group, if the handler knows it.
         epoch: Option<u64>,
     },
     /// A handler ended.
@@ -116,6 +117,15 @@ pub enum HistoryEvent {
         n_events: u64,
         /// Whether they became dead letters.
         is_dead: bool,
+    },
+    /// The failure of an attempt was committed, and does not count against the maximum of attempts.
+    /// A history with [`HistoryEvent::Settled`] has this line for each such failure.
+    Uncounted {
+        group: u32,
+        topic: u32,
+        offset: u64,
+        /// Number of the attempt, from 1.
+        attempt: u32,
     },
     /// An operator gave up an event for a group. A worker that has it may still handle it.
     ForcedDeadLetter { group: u32, topic: u32, offset: u64 },
@@ -226,12 +236,16 @@ pub struct RunInfo {
     pub n_voters: u32,
     /// Each group with its topics.
     pub groups: Vec<(u32, Vec<u32>)>,
-    /// Attempts before an event is dead-lettered.
+    /// Counted attempts before an event is dead-lettered.
     pub attempts_max: u32,
-    /// The history has no [`HistoryEvent::Removed`]. A member has lost a key when a handler starts on
-    /// it with a higher epoch.
+    /// The history has no [`HistoryEvent::Removed`]. A member may have been removed in each epoch in
+    /// which it started no handler.
     #[serde(default)]
     pub shows_removals_by_epoch: bool,
+    /// Another broker stores the topics. They have no common order, and each partition has epochs of
+    /// its own.
+    #[serde(default)]
+    pub has_broker: bool,
     /// A handler may take several events at once, in their order.
     #[serde(default)]
     pub has_batches: bool,
@@ -251,7 +265,7 @@ pub enum HandlerOutcome {
     Done,
     /// It failed and will be retried.
     Again,
-    /// It failed, and the event became a dead letter.
+    /// It failed, and its worker gave the event up. An open circuit breaker can overrule that.
     Dead,
     /// Unknown or void: its process ended first, or its batch made the event come again.
     Lost,

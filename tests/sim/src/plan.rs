@@ -249,6 +249,8 @@ impl Plan {
             acknowledged_min: self.acknowledged_min,
             faults_min: 0,
             shows_removals_by_epoch: false,
+            // The dispatcher does not keep the order across topics yet.
+            has_broker: true,
             has_batches: false,
         }
     }

@@ -143,6 +143,13 @@ impl<'a> Builder<'a> {
             return self.stray(at, "begins a run that has begun");
         }
         self.facts.run = Some(run);
+        if run.shows_removals_by_epoch {
+            let member_epoch = |line: &Line| match line.seen {
+                HistoryEvent::Started { group, node, epoch, .. } => Some((group, node, epoch?)),
+                _ => None,
+            };
+            self.facts.member_epochs.extend(self.facts.lines.iter().filter_map(member_epoch));
+        }
         for (group, topic) in
             run.groups.iter().flat_map(|(g, topics)| topics.iter().map(|t| (*g, *t)))
         {

@@ -30,6 +30,9 @@ impl Builder<'_> {
                 self.interruption(at, Interruption::Removed, Some(*group), *node, None);
             }
             HistoryEvent::Settled { .. } => self.settled(at, seen),
+            HistoryEvent::Uncounted { group, topic, offset, attempt } => {
+                self.facts.uncounted.insert((*group, *topic, *offset, *attempt));
+            }
             HistoryEvent::ForcedDeadLetter { group, topic, offset } => {
                 if let Some(event_facts) = self.event_facts(*group, *topic, *offset) {
                     event_facts.forced.get_or_insert(at);
@@ -91,7 +94,7 @@ impl Builder<'_> {
             prev: None,
         };
         if self.facts.run.is_some_and(|run| run.shows_removals_by_epoch) {
-            self.void_earlier_owners(&handling);
+            self.void_removed(&handling);
         }
         let idx = self.facts.handlings.len();
         if let Some(event_facts) = self.event_facts(*group, self.number_of(topic), *offset) {
@@ -102,13 +105,17 @@ impl Builder<'_> {
         self.sweep();
     }
 
-    /// The key of this handling has a new owner. What the earlier one still runs is void.
-    fn void_earlier_owners(&mut self, new: &Handling) {
+    /// Voids the running handlers of this key whose member may have been removed.
+    fn void_removed(&mut self, new: &Handling) {
         for idx in &self.running {
-            let Some(handling) = self.facts.handlings.get_mut(*idx) else { continue };
-            let is_same_key = (handling.subscription, handling.key) == (new.subscription, new.key);
-            let runs = handling.end.is_none() && handling.interruption.is_none();
-            if is_same_key && runs && handling.has_moved_before(new) {
+            let facts = &self.facts;
+            let is_void = facts.handlings.get(*idx).is_some_and(|handling| {
+                handling.key == new.key
+                    && handling.over().is_none()
+                    && facts.key_queue(handling) == facts.key_queue(new)
+                    && facts.may_be_removed(handling, new)
+            });
+            if let Some(handling) = self.facts.handlings.get_mut(*idx).filter(|_| is_void) {
                 handling.interruption = Some((new.line, Interruption::Removed));
                 self.n_over += 1;
             }
@@ -206,7 +213,7 @@ impl Builder<'_> {
     /// Without an explicit line, an event counts as dead-lettered from the end of its last attempt;
     /// without a listed dead letter, from the attempt that dead-lettered it.
     pub(crate) fn give_up(&mut self) {
-        let has_settled = self.facts.line_kinds.settled;
+        let (has_settled, has_broker) = (self.facts.line_kinds.settled, self.facts.has_broker());
         let attempts_max = self.facts.attempts_max().unwrap_or(u32::MAX);
         for subscription in &mut self.facts.subscriptions {
             for event_facts in subscription.event_facts.iter_mut().filter(|_| !has_settled) {
@@ -220,9 +227,10 @@ impl Builder<'_> {
                     }
                     _ => false,
                 };
-                // A process that lost its data can give up an event that was given up before.
+                // With a broker, a process that lost its data can give up an event that was given up
+                // before. Without one, an attempt that another one follows has not ended the event.
                 let chain = std::iter::successors(last, |later| handling(later.prev));
-                let first = chain.filter(gives_up).last().or(last);
+                let first = chain.filter(|it| has_broker && gives_up(it)).last().or(last);
                 event_facts.given_up = match (event_facts.dead_letter, first) {
                     (Some(_), None) => Some(0),
                     (Some(dead_letter), Some(first)) => Some(first.over().unwrap_or(dead_letter)),

@@ -101,6 +101,7 @@ fn expected(plan: &RunPlan) -> RunInfo {
         acknowledged_min: workload.n_events() / 10,
         faults_min: (planned.len() as u64).div_ceil(2),
         shows_removals_by_epoch: true,
+        has_broker: plan.dead_letters.is_some(),
         // Only users' services.
         has_batches: *attempts_max == 0,
     }

@@ -2,7 +2,8 @@
 //!
 //! For a user: in a group, the handler for a later event of a key does not start before the earlier
 //! event has succeeded or become a dead letter, and two handlers never work on one key at a time.
-//! Handlers need no lock against each other.
+//! Handlers need no lock against each other. This holds across the topics of a group, in the order of
+//! the log, unless a broker stores them. It is checked wherever the history shows that order.
 //!
 //! There are two documented exceptions. A handler that was running when its member was removed cannot
 //! be stopped remotely. From then on it does not block others, and its success does not release the
@@ -17,19 +18,21 @@
 
 use std::collections::BTreeMap;
 
-use crate::facts::{Facts, Handling, Source};
+use crate::facts::log_order::LogOrder;
+use crate::facts::{Facts, Handling, KeyQueue, Source, SubscriptionFacts};
 use crate::findings::{Breaks, Findings, Point};
 use crate::violation::Invariant;
 
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let mut breaks = Breaks::default();
-    // For each subscription and key, the handling that ends last, with the line of its end.
-    let mut busy: BTreeMap<(usize, u64), (usize, usize)> = BTreeMap::new();
+    let order = LogOrder::of(facts);
+    // For each key of a group, the handling that ends last, with the line of its end.
+    let mut busy: BTreeMap<KeyQueue, (usize, usize)> = BTreeMap::new();
     for (idx, handling) in facts.handlings.iter().enumerate() {
-        waits_for_predecessor(facts, &mut breaks, handling);
+        waits_for_predecessors(facts, &order, &mut breaks, handling);
         let over = handling.over().into_iter().chain(facts.forced_at(handling)).min();
         let over = over.unwrap_or(usize::MAX);
-        let longest = busy.entry((handling.subscription, handling.key)).or_insert((0, idx));
+        let longest = busy.entry(facts.key_queue(handling)).or_insert((0, idx));
         if handling.line < longest.0 {
             overlaps(facts, &mut breaks, handling, longest.1);
         }
@@ -44,17 +47,45 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     findings.report(Invariant::I8, breaks);
 }
 
-fn waits_for_predecessor(facts: &Facts<'_>, breaks: &mut Breaks, handling: &Handling) {
-    let Some(subscription) = facts.subscriptions.get(handling.subscription) else { return };
-    let Some(topic) = facts.topics.get(subscription.topic) else { return };
-    let place = topic.offset_facts.get(handling.place);
+/// In each topic of the group, the last earlier event of the key must have ended.
+fn waits_for_predecessors(
+    facts: &Facts<'_>,
+    order: &LogOrder,
+    breaks: &mut Breaks,
+    handling: &Handling,
+) {
+    let Some(own) = facts.subscriptions.get(handling.subscription) else { return };
+    let place = facts.topics.get(own.topic).and_then(|it| it.offset_facts.get(handling.place));
     // A handler that received another event than the log has is reported by other invariants.
-    let place = place.filter(|place| place.event == Some(handling.event));
+    let Some(place) = place.filter(|place| place.event == Some(handling.event)) else { return };
+    waits_for(facts, breaks, handling, own, place.prev_of_key);
+    // A subscription that was added during the run delivers its older events late.
+    if facts.has_broker() || !own.is_planned {
+        return;
+    }
+    let of_group = facts.subscription_of.range((own.group, 0)..=(own.group, u32::MAX));
+    for other in of_group.filter_map(|(_, idx)| facts.subscriptions.get(*idx)) {
+        if other.is_planned && other.topic != own.topic {
+            let before = order.last_before(handling.event, other.topic, handling.key);
+            waits_for(facts, breaks, handling, other, before);
+        }
+    }
+}
+
+/// `before` is the idx of the predecessor's offset in the topic of `subscription`.
+fn waits_for(
+    facts: &Facts<'_>,
+    breaks: &mut Breaks,
+    handling: &Handling,
+    subscription: &SubscriptionFacts,
+    before: Option<usize>,
+) {
+    let Some(topic) = facts.topics.get(subscription.topic) else { return };
     // An event without a handler neither waits for its predecessor nor releases its successor.
     let previous = |idx: &usize| topic.offset_facts.get(*idx)?.prev_of_key;
     let is_ignored =
         |idx: &usize| subscription.event_facts.get(*idx).is_some_and(|it| it.is_ignored);
-    let mut earlier = std::iter::successors(place.and_then(|place| place.prev_of_key), previous);
+    let mut earlier = std::iter::successors(before, previous);
     let Some(before) = earlier.find(|idx| !is_ignored(idx)) else { return };
     let Some(slot) = subscription.event_facts.get(before) else { return };
     let open_from = slot.open_from();
@@ -66,7 +97,7 @@ fn waits_for_predecessor(facts: &Facts<'_>, breaks: &mut Breaks, handling: &Hand
         return;
     }
     breaks.add(handling.line, || {
-        let (group, _, offset) = facts.about(handling);
+        let (group, own_topic, offset) = facts.about(handling);
         let before_offset = topic.offsets.number(before);
         let earlier = topic.offset_facts.get(before);
         let held = earlier.and_then(|place| place.event).map_or(0, |event| facts.number(event));
@@ -75,11 +106,12 @@ fn waits_for_predecessor(facts: &Facts<'_>, breaks: &mut Breaks, handling: &Hand
         lines.extend(facts.chain(slot.last).map(|earlier| earlier.line).take(3));
         let state = if slot.last.is_none() { "was never begun" } else { "was not settled" };
         let what = format!(
-            "group {group} began event {} (key {}, offset {offset}) while event {held} of the same key (offset {before_offset}) {state}",
+            "group {group} began event {} (key {}, topic {own_topic}, offset {offset}) while event {held} of the same key (topic {}, offset {before_offset}) {state}",
             facts.number(handling.event),
             handling.key,
+            topic.number,
         );
-        let place = Some((subscription.topic, offset));
+        let place = facts.topic(own_topic).map(|topic| (topic, offset));
         (Point { event: Some(handling.event), place, lines }, what)
     });
 }

@@ -6,9 +6,16 @@
 //!
 //! The first attempt is 1. The next number is used only after the attempt before it failed or was
 //! cut off by a crash of its worker. A number is reused only if the outcome of its attempt may have
-//! been lost: its worker, process or membership ended since, or its slot was reassigned because
-//! members joined. An event on which three processes crashed is dead-lettered before its attempts
-//! are used up, and one on which fewer crashed may get as many attempts more.
+//! been lost: its worker, process or membership ended since. An event on which three processes
+//! crashed is dead-lettered before its attempts are used up, and one on which fewer crashed may get
+//! as many attempts more.
+//!
+//! Every attempt has a number, but a failure does not count if the handler asked to wait or a circuit
+//! breaker was open. A history that shows commits names these failures, and the others must add up
+//! to the maximum exactly. In any other history, an event may exceed the maximum only after enough
+//! events of its group have failed to open a breaker.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::facts::{Facts, Handling, Interruption};
 use crate::findings::{Breaks, Findings, Point};
@@ -17,11 +24,53 @@ use crate::violation::Invariant;
 
 /// Crashes during one event after which it is dead-lettered.
 const CONVICTED_BY: usize = 3;
+/// Different events that must fail before a circuit breaker opens.
+const BREAKER_EVENTS: usize = 5;
+
+/// Which failures did not count.
+struct Uncounted<'a> {
+    facts: &'a Facts<'a>,
+    /// For each group, the first line at which a circuit breaker can have been open.
+    breaker_from: BTreeMap<u32, usize>,
+}
+
+impl<'a> Uncounted<'a> {
+    fn of(facts: &'a Facts<'a>) -> Self {
+        let mut failed: BTreeMap<u32, BTreeSet<usize>> = BTreeMap::new();
+        let mut breaker_from = BTreeMap::new();
+        let has_failed = |it: &&Handling| !matches!(it.end, Some((_, HandlerOutcome::Done)));
+        for handling in facts.handlings.iter().filter(has_failed) {
+            let group = facts.about(handling).0;
+            let events = failed.entry(group).or_default();
+            if events.len() < BREAKER_EVENTS {
+                events.insert(handling.event);
+            }
+            if events.len() == BREAKER_EVENTS {
+                breaker_from.entry(group).or_insert(handling.line);
+            }
+        }
+        Self { facts, breaker_from }
+    }
+
+    /// The fewest and the most failures of an event before this attempt that did not count, as far
+    /// as the history knows them at this line.
+    fn bounds(&self, event: (u32, u32, u64), attempt: u32, line: usize) -> (u32, u32) {
+        let (group, topic, offset) = event;
+        if self.facts.line_kinds.settled {
+            let earlier = (group, topic, offset, 0)..(group, topic, offset, attempt);
+            let n_named = self.facts.uncounted.range(earlier).count() as u32;
+            return (n_named, n_named);
+        }
+        let may_be_open = self.breaker_from.get(&group).is_some_and(|from| *from < line);
+        (0, if may_be_open { attempt.saturating_sub(1) } else { 0 })
+    }
+}
 
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let mut breaks = Breaks::default();
+    let uncounted = Uncounted::of(facts);
     for handling in &facts.handlings {
-        let Some(why) = wrong(facts, handling) else { continue };
+        let Some(why) = wrong(facts, &uncounted, handling) else { continue };
         breaks.add(handling.line, || {
             let (group, _, offset) = facts.about(handling);
             let number = facts.number(handling.event);
@@ -34,7 +83,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         });
     }
     for (at, line) in facts.lines.iter().enumerate() {
-        dead_letter(facts, &mut breaks, at, &line.seen);
+        dead_letter(facts, &uncounted, &mut breaks, at, &line.seen);
     }
     if facts.handlings.is_empty() {
         findings.not_checked(Invariant::I10, "no handler was seen");
@@ -50,10 +99,18 @@ fn place(facts: &Facts<'_>, handling: &Handling) -> Option<(usize, u64)> {
     Some((subscription.topic, facts.offset(subscription.topic, handling.place)))
 }
 
-fn wrong(facts: &Facts<'_>, handling: &Handling) -> Option<&'static str> {
+fn wrong(
+    facts: &Facts<'_>,
+    uncounted: &Uncounted<'_>,
+    handling: &Handling,
+) -> Option<&'static str> {
     let attempt = handling.attempt;
     let n_deaths = || facts.chain(handling.prev).filter(|earlier| is_death(earlier)).count() as u32;
-    if facts.attempts_max().is_some_and(|max| max < attempt && max + n_deaths() < attempt) {
+    let n_counted = || {
+        attempt.saturating_sub(uncounted.bounds(facts.about(handling), attempt, handling.line).1)
+    };
+    let is_beyond = |max: u32| max < attempt && max.saturating_add(n_deaths()) < n_counted();
+    if facts.attempts_max().is_some_and(is_beyond) {
         return Some("that is more than there may be");
     }
     let Some(before) = facts.chain(handling.prev).next() else {
@@ -103,7 +160,13 @@ fn has_failed(facts: &Facts<'_>, handling: &Handling, before: usize) -> bool {
     }
 }
 
-fn dead_letter(facts: &Facts<'_>, breaks: &mut Breaks, at: usize, seen: &HistoryEvent) {
+fn dead_letter(
+    facts: &Facts<'_>,
+    uncounted: &Uncounted<'_>,
+    breaks: &mut Breaks,
+    at: usize,
+    seen: &HistoryEvent,
+) {
     let HistoryEvent::DeadLetter { group, topic, offset, event, attempts, is_fatal } = seen else {
         return;
     };
@@ -115,11 +178,14 @@ fn dead_letter(facts: &Facts<'_>, breaks: &mut Breaks, at: usize, seen: &History
     let handlings = || facts.chain(slot.last);
     let n_deaths = handlings().filter(|handling| is_death(handling)).count();
     let max = facts.attempts_max();
+    let (n_fewest, n_most) = uncounted.bounds((*group, *topic, *offset), *attempts, at);
+    let (counted_min, counted_max) =
+        (attempts.saturating_sub(n_most), attempts.saturating_sub(n_fewest));
     let why = if slot.dead_letter != Some(at) {
         "it is listed twice".to_owned()
-    } else if max.is_some_and(|max| max + (n_deaths as u32) < *attempts) {
+    } else if max.is_some_and(|max| max.saturating_add(n_deaths as u32) < counted_min) {
         "its attempts are more than there may be".to_owned()
-    } else if !is_fatal && max.is_some_and(|max| *attempts < max) && n_deaths < CONVICTED_BY {
+    } else if !is_fatal && max.is_some_and(|max| counted_max < max) && n_deaths < CONVICTED_BY {
         "its attempts are not used up, and nothing says that it can never work".to_owned()
     } else if n_deaths == 0
         && slot.last.is_some()

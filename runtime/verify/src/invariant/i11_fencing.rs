@@ -4,11 +4,11 @@
 //! can no longer settle them, however late it resumes. Its success does not hide a failure of the
 //! new one, and it starts no handler for a key after the new one has.
 //!
-//! Needs lines that show commits, and slot epochs as far as handlers know them.
+//! Needs lines that show commits, and epochs as far as handlers know them.
 
 use std::collections::BTreeMap;
 
-use crate::facts::Facts;
+use crate::facts::{Facts, KeyQueue};
 use crate::findings::{Breaks, Findings, Point};
 use crate::history::HistoryEvent;
 use crate::violation::Invariant;
@@ -104,19 +104,18 @@ fn settled_by_fenced(facts: &Facts<'_>, breaks: &mut Breaks) {
     }
 }
 
-/// Once a slot's new owner has started on a key, the old owner does not start on it again.
+/// Once a handler has started on a key, none of an earlier epoch starts on it.
 fn epochs_go_back(facts: &Facts<'_>, breaks: &mut Breaks) {
-    let mut newest: BTreeMap<(usize, u64), (u64, usize)> = BTreeMap::new();
+    let mut newest: BTreeMap<KeyQueue, (u64, usize)> = BTreeMap::new();
     for handling in &facts.handlings {
         let Some(epoch) = handling.epoch else { continue };
-        let newest =
-            newest.entry((handling.subscription, handling.key)).or_insert((epoch, handling.line));
+        let newest = newest.entry(facts.key_queue(handling)).or_insert((epoch, handling.line));
         if epoch < newest.0 {
             let (newer, line) = *newest;
             breaks.add(handling.line, || {
                 let (group, _, offset) = facts.about(handling);
                 let what = format!(
-                    "group {group} began event {} in slot epoch {epoch}, after its key had moved on to {newer}",
+                    "group {group} began event {} in epoch {epoch}, after its key had moved on to {newer}",
                     facts.number(handling.event)
                 );
                 let topic = facts.subscriptions.get(handling.subscription).map(|subscription| subscription.topic);

@@ -47,6 +47,7 @@ impl Story {
             acknowledged_min: 1,
             faults_min: 1,
             shows_removals_by_epoch: false,
+            has_broker: false,
             has_batches: false,
         };
         let up = (1..=n_voters).map(|node| HistoryEvent::Up { node });

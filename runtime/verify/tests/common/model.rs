@@ -80,6 +80,7 @@ impl Model {
             acknowledged_min: 1,
             faults_min: 1,
             shows_removals_by_epoch: false,
+            has_broker: false,
             has_batches: false,
         };
         let keys = GROUPS.into_iter().flat_map(|group| (0..KEYS).map(move |key| (group, key)));
