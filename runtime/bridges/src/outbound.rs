@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::retry::RetryPolicy;
 use tidings_delivery::supervision::Strategy;
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
@@ -54,7 +55,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         }),
         policy: Arc::new(move |_| policy),
         bridge: Some(status),
-        kinds: None,
+        declaration: Declaration::default(),
         pausing_topics: Vec::new(),
         source: None,
     }

@@ -30,6 +30,7 @@ use std::time::Duration;
 use tidings_types::id::{GroupId, Incarnation, WorkerId};
 use tidings_types::limits::{MEMBER_LEASE, PING_INTERVAL};
 
+use crate::declaration::Declaration;
 use crate::member::held_batch::HeldBatch;
 use crate::member::resume_parts::{ResumeParts, split_report};
 use crate::message::{Resume, ServiceWorkers, SessionId, ToLeader, ToMember};
@@ -56,8 +57,8 @@ pub enum Input {
     /// that makes this process a member of the group.
     ServiceUp {
         group: GroupId,
-        /// Number of workers that it will have.
-        n_workers: usize,
+        /// The event types and limits of the service.
+        declaration: Declaration,
     },
     /// A service is stopping. Its workers get no more events, but their reports are still accepted.
     ServiceDraining { group: GroupId },
@@ -190,14 +191,13 @@ impl Member {
                 self.on_leader_message(now, session, message, out);
             }
             Input::JoinRefused { group, n_removals } => self.on_removed(group, n_removals, out),
-            Input::ServiceUp { group, n_workers } => {
+            Input::ServiceUp { group, declaration: _ } => {
                 let service = self.groups.entry(group).or_default();
                 (service.is_up, service.drains_since) = (true, self.is_draining.then_some(now));
                 if self.is_draining {
                     return self.send(ToLeader::ServiceDraining { group }, out);
                 }
-                let n_workers = u32::try_from(n_workers).unwrap_or(u32::MAX);
-                self.send(ToLeader::ServiceUp { group, n_workers }, out);
+                self.send(ToLeader::ServiceUp { group, n_workers: 0 }, out);
             }
             Input::ServiceDraining { group } => {
                 self.groups.entry(group).or_default().drains_since = Some(now);

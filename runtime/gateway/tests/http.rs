@@ -16,6 +16,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use serde_json::{Value, json};
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::retry::RetryPolicy;
 use tidings_delivery::supervision::Strategy;
 use tidings_delivery::worker_batches::DeliveryResult;
@@ -288,7 +289,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
         workers: 2,
         new_handler: Arc::new(move |_| Box::new(Obedient { released: released.clone() })),
         bridge: None,
-        kinds: None,
+        declaration: Declaration::default(),
         pausing_topics: Vec::new(),
         source: None,
         policy: Arc::new(move |_| HandlerPolicy {

@@ -1,6 +1,7 @@
 //! Sends commands to the replicated log and returns their results.
 
 use ractor::{ActorRef, RpcReplyPort};
+use tidings_delivery::declaration::Declaration;
 use tidings_process::Input;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
@@ -20,9 +21,13 @@ impl CommandClient {
         self.call(|reply| Input::Command { command, reply }).await
     }
 
-    /// Makes this process a member of a group, with this number of workers.
-    pub(crate) async fn join_group(&self, group: GroupId, n_workers: usize) -> CommandResult {
-        self.call(|reply| Input::JoinGroup { group, n_workers, reply }).await
+    /// Makes this process a member of a group, with the event types and limits of its service.
+    pub(crate) async fn join_group(
+        &self,
+        group: GroupId,
+        declaration: Declaration,
+    ) -> CommandResult {
+        self.call(|reply| Input::JoinGroup { group, declaration, reply }).await
     }
 
     async fn call(

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::retry::RetryPolicy;
 use tidings_delivery::supervision::{Restart, Strategy};
 use tidings_delivery::worker_batches::DeliveryResult;
@@ -92,7 +93,7 @@ fn service(journal: &Journal, workers: usize) -> ServiceSpec {
         workers,
         new_handler: Arc::new(move |_| Box::new(Scripted(journal.clone()))),
         bridge: None,
-        kinds: None,
+        declaration: Declaration::default(),
         pausing_topics: Vec::new(),
         source: None,
         policy: Arc::new(move |_| HandlerPolicy {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::dispatcher::Notice;
 use tidings_delivery::member;
 use tidings_delivery::message::BadMessage;
@@ -35,8 +36,8 @@ pub enum Input<R> {
     /// Makes this process a member of a group. If it is removed, it joins again.
     JoinGroup {
         group: GroupId,
-        /// Number of workers that this process will have.
-        n_workers: usize,
+        /// The event types and limits of the service in this process.
+        declaration: Declaration,
         /// Returned in [`Output::Reply`] once the process has joined. Then its workers may start.
         reply: R,
     },

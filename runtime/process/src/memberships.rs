@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, Token};
 
@@ -26,7 +27,7 @@ pub(crate) struct GroupMemberships<R>(BTreeMap<GroupId, Membership<R>>);
 
 #[derive(Debug)]
 struct Membership<R> {
-    n_workers: usize,
+    declaration: Declaration,
     state: State,
     /// Number of removals that the process knows of.
     n_removals: u32,
@@ -49,7 +50,7 @@ enum State {
 #[derive(Debug)]
 pub(crate) enum JoinOutcome<R> {
     /// Joined for the first time: its workers may start.
-    First { n_workers: usize, reply: R },
+    First { declaration: Declaration, reply: R },
     /// Joined again after a removal, or not joined yet.
     Nothing,
     /// The process was removed without knowing it. It must drop the events of the group before it
@@ -71,15 +72,16 @@ impl<R> GroupMemberships<R> {
     pub(crate) fn add(
         &mut self,
         group: GroupId,
-        n_workers: usize,
+        declaration: Declaration,
         reply: R,
     ) -> Option<(R, CommandResult)> {
         let state = State::Outside(Duration::ZERO);
-        let new = Membership { n_workers, state, n_removals: 0, reply: None };
+        let new =
+            Membership { declaration: declaration.clone(), state, n_removals: 0, reply: None };
         let membership = self.0.entry(group).or_insert(new);
         if matches!(membership.state, State::Leaving(_)) {
             // The service runs again.
-            (membership.state, membership.n_workers) = (state, n_workers);
+            (membership.state, membership.declaration) = (state, declaration);
         }
         if membership.state == State::Joined {
             return Some((reply, Ok(CommandReply::Done)));
@@ -184,9 +186,10 @@ impl<R> GroupMemberships<R> {
         match result {
             Ok(_) => {
                 membership.state = State::Joined;
-                let n_workers = membership.n_workers;
+                let declaration = membership.declaration.clone();
                 let reply = membership.reply.take();
-                reply.map_or(JoinOutcome::Nothing, |reply| JoinOutcome::First { n_workers, reply })
+                reply
+                    .map_or(JoinOutcome::Nothing, |reply| JoinOutcome::First { declaration, reply })
             }
             &Err(CommandFailure::Refused(Refused::OutdatedJoin { n_removals }))
                 if membership.n_removals < n_removals =>

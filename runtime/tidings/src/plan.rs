@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::retry::RetryPolicy;
 use tidings_node::service::{HandlerPolicy, TaskSpec};
 
@@ -168,6 +169,17 @@ impl<S> Plan<S> {
     pub const fn from_now(mut self) -> Self {
         self.start = GroupStart::Now;
         self
+    }
+
+    /// The event types and limits, as the leader gets them.
+    pub(crate) fn declaration(&self) -> Declaration {
+        let kind = |planned: &PlannedHandler<S>| planned.kind.to_owned();
+        let batched = self.handlers.iter().filter(|it| matches!(it.runner, Runner::Batch(_)));
+        Declaration {
+            handled: Some(self.handlers.iter().map(kind).collect()),
+            batched: batched.map(kind).collect(),
+            ..Declaration::default()
+        }
     }
 
     pub(crate) fn find(&self, kind: &str) -> HandlerMatch<S> {

@@ -132,7 +132,7 @@ where
     Ok(ServiceSpec {
         group: name,
         topics,
-        kinds: Some(plan.handlers.iter().map(|planned| planned.kind.to_owned()).collect()),
+        declaration: plan.declaration(),
         start: plan.start,
         everywhere: plan.everywhere,
         workers: plan.workers,

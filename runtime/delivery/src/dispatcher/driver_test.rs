@@ -23,6 +23,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{HashSlot, LogIndex, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
+use crate::declaration::Declaration;
 use crate::dispatcher::{Dispatcher, Input, Notice, Output, ReadResult};
 use crate::failure_detector::{self, FailureDetector};
 use crate::member::{self, Member};
@@ -278,8 +279,8 @@ impl World {
 
     /// The process serves a group that it has joined.
     fn begin(&mut self, node: NodeId, group: GroupId) {
-        let n_workers = self.n_workers as usize;
-        self.step_member(node, member::Input::ServiceUp { group, n_workers });
+        let declaration = Declaration::default();
+        self.step_member(node, member::Input::ServiceUp { group, declaration });
         for worker in (0..self.n_workers).map(WorkerId::new) {
             self.workers.entry((node, group, worker)).or_default();
             if !self.workers[&(node, group, worker)].is_up {
@@ -1111,7 +1112,10 @@ impl World {
 
     pub(super) fn serve(&mut self, group: GroupId) {
         self.draining.remove(&group);
-        self.step_member(NODE, member::Input::ServiceUp { group, n_workers: 1 });
+        self.step_member(
+            NODE,
+            member::Input::ServiceUp { group, declaration: Declaration::default() },
+        );
     }
 
     // The end.

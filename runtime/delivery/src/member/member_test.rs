@@ -63,7 +63,7 @@ impl Harness {
         let member = Member::new(Incarnation::new(3), 1);
         let mut harness = Self { member, session: SessionId::default(), worker_incarnation: 0 };
         harness.step(START, Input::Connected);
-        harness.step(START, Input::ServiceUp { group: GROUP, n_workers: 1 });
+        harness.step(START, Input::ServiceUp { group: GROUP, declaration: Default::default() });
         for output in harness.step(START, Input::WorkerUp { group: GROUP, worker: ANN }) {
             if let Output::Send { message: ToLeader::WorkerUp { worker_incarnation, .. }, .. } =
                 output
@@ -156,7 +156,8 @@ fn services_that_start_during_a_drain_get_no_events() {
     assert_eq!(draining(harness.step(START, Input::Drain)), [GROUP]);
     let late = GroupId::new(2);
     for group in [late, GROUP] {
-        let started = harness.step(START, Input::ServiceUp { group, n_workers: 1 });
+        let started =
+            harness.step(START, Input::ServiceUp { group, declaration: Default::default() });
         assert_eq!(draining(started), [group]);
     }
     let resumes =

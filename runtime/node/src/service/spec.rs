@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::retry::RetryPolicy;
 use tidings_delivery::supervision::{Restart, Strategy};
 use tidings_types::id::NodeId;
@@ -70,8 +71,8 @@ pub struct ServiceSpec {
     pub group: GroupName,
     /// Subscribed topics.
     pub topics: Vec<TopicName>,
-    /// The event types that it has a handler for. `None` if it takes all, as a bridge does.
-    pub kinds: Option<Vec<String>>,
+    /// Its event types, batch settings and limits, as the leader gets them.
+    pub declaration: Declaration,
     /// Start position on topics without a subscription.
     pub start: GroupStart,
     /// Whether each process has its own group and receives every event.
@@ -104,7 +105,7 @@ impl ServiceSpec {
         Self {
             group: name,
             topics: Vec::new(),
-            kinds: None,
+            declaration: Declaration::default(),
             start: GroupStart::Earliest,
             everywhere: false,
             workers: 0,

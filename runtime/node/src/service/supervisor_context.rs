@@ -58,7 +58,7 @@ pub(crate) async fn join_group(
     name: GroupName,
     spec: ServiceSpec,
 ) -> Result<Option<GroupId>, CommandError> {
-    let ServiceSpec { topics, start, workers, source, .. } = spec;
+    let ServiceSpec { topics, start, declaration, source, .. } = spec;
     let create = Command::CreateGroup { name, topics, start };
     let CommandReply::Group(group) = node.commands.run(create).await? else {
         return Err(CommandError::Unknown);
@@ -68,6 +68,6 @@ pub(crate) async fn join_group(
         node.skip_copies(group).await?;
         source.set_joined(true);
     }
-    node.commands.join_group(group, workers).await?;
+    node.commands.join_group(group, declaration).await?;
     Ok(Some(group))
 }

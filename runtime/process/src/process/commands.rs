@@ -2,6 +2,7 @@
 
 use std::mem;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::member;
 use tidings_replica::{Input as ReplicaInput, MembershipChange, StepTime};
 use tidings_types::bugs::{Bug, is_planted};
@@ -149,10 +150,10 @@ impl<R> Process<R> {
         &mut self,
         now: StepTime,
         group: GroupId,
-        (n_workers, reply): (usize, R),
+        (declaration, reply): (Declaration, R),
         out: &mut Vec<Output<R>>,
     ) {
-        if let Some((reply, result)) = self.memberships.add(group, n_workers, reply) {
+        if let Some((reply, result)) = self.memberships.add(group, declaration, reply) {
             out.push(Output::Reply { reply, result });
         }
         self.join_due_groups(now, out);
@@ -228,8 +229,8 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         match self.memberships.replied(group, token, &result, now.mono) {
-            JoinOutcome::First { n_workers, reply } => {
-                let service_up = member::Input::ServiceUp { group, n_workers };
+            JoinOutcome::First { declaration, reply } => {
+                let service_up = member::Input::ServiceUp { group, declaration };
                 self.work.push_back(Work::Member(service_up));
                 if self.drain != Drain::No {
                     self.memberships.leave(group);

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::dispatcher;
 use tidings_delivery::member;
 use tidings_delivery::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
@@ -126,7 +127,7 @@ impl Node {
         let command = Command::CreateGroup { name, topics, start: GroupStart::Earliest };
         self.step(Input::Command { command, reply: 1 });
         let Some((1, Ok(CommandReply::Group(group)))) = self.reply() else { panic!("no group") };
-        self.step(Input::JoinGroup { group, n_workers: 1, reply: 2 });
+        self.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
         assert!(matches!(self.reply(), Some((2, Ok(_)))));
         self.step(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
         while self.deliver() {}
@@ -259,8 +260,11 @@ fn busy_process_leaves_no_group_early() {
     node.step(Input::Wake);
     node.step(Input::Message { from: PEER, message: Message::IsLeader });
     let group = GroupId::new(1);
-    node.step(Input::JoinGroup { group, n_workers: 1, reply: 2 });
-    node.step(Input::Member(member::Input::ServiceUp { group, n_workers: 1 }));
+    node.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
+    node.step(Input::Member(member::Input::ServiceUp {
+        group,
+        declaration: Declaration::default(),
+    }));
     node.step(Input::Member(member::Input::Drain));
     node.now = Duration::from_millis(1_200);
     node.step(Input::Wake);

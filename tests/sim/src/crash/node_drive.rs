@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::member;
 use tidings_delivery::worker_batches::{DeliveryResult, WorkerBatches};
 use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
@@ -122,7 +123,11 @@ impl<'a> Node<'a> {
 
     /// Joins the group and starts its worker.
     pub(crate) fn serve(&mut self, group: GroupId) -> Result<(), Stop> {
-        let joined = self.command(Input::JoinGroup { group, n_workers: 1, reply: () })?;
+        let joined = self.command(Input::JoinGroup {
+            group,
+            declaration: Declaration::default(),
+            reply: (),
+        })?;
         joined.map_err(|failure| Stop::wrong(format!("the service cannot join: {failure:?}")))?;
         self.input(Input::Member(member::Input::WorkerUp { group, worker: WORKER }))
     }

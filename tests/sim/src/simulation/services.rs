@@ -1,5 +1,6 @@
 //! Services of a process: they join their groups and start their workers.
 
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::member;
 use tidings_process::Input;
 use tidings_types::id::{GroupId, WorkerId};
@@ -18,12 +19,11 @@ impl Simulation {
         let groups = self.admin.groups().iter().zip(self.plan.serves(at));
         let served: Vec<GroupId> =
             groups.filter(|(_, serves)| *serves).map(|(group, _)| *group).collect();
-        let n_workers = self.plan.n_workers as usize;
         for group in served {
             let Some(running) = self.running_mut(at) else { return };
             if running.services.insert(group) {
-                let reply = Caller::Service(group);
-                self.send_input(at, Input::JoinGroup { group, n_workers, reply });
+                let (declaration, reply) = (Declaration::default(), Caller::Service(group));
+                self.send_input(at, Input::JoinGroup { group, declaration, reply });
             }
         }
     }
