@@ -32,7 +32,7 @@ use tidings_types::layout::frame::{FrameHeader, FrameKind};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::NODE_ADMITTED_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{LogIndex, Offset, Position, SlotEpoch, Term};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::{ByteGate, OpenBatch};
 
@@ -239,12 +239,14 @@ fn settle(group: &mut Group<'_>) {
 }
 
 fn delivery((n, event): (u64, &tidings_types::layout::records::Event)) -> Delivery {
-    let (offset, slot_epoch) = (Offset::new(n), SlotEpoch::new(1));
+    let (offset, epoch) = (Offset::new(n), GroupEpoch::new(1));
     Delivery {
         topic: TOPIC,
         offset,
-        slot_epoch,
+        epoch,
         attempt: 1,
+        n_uncounted: 0,
+        failing_for: Duration::ZERO,
         n_deaths: 0,
         given_up: None,
         event: event.clone(),
@@ -318,7 +320,12 @@ impl Replicated {
         let mut world = Self { state, index, group, next: 0, n_published: 0, founding: Vec::new() };
         let name = GroupName::new("readers").expect("it is one");
         let topics = vec![TopicName::new(SignedUp::TOPIC).expect("it is one")];
-        let create = Command::CreateGroup { name, topics, start: GroupStart::Earliest };
+        let create = Command::CreateGroup {
+            name,
+            topics,
+            start: GroupStart::Earliest,
+            types: Default::default(),
+        };
         let mut effects = Vec::new();
         world.apply(&entry(SectionKind::Command, &create.encode()), &mut effects);
         let group = world.state.groups().next().expect("just made").id;
@@ -433,7 +440,7 @@ impl Delivered {
 }
 
 fn done(delivery: &Delivery) -> Outcome {
-    let &Delivery { topic, offset, slot_epoch, attempt, .. } = delivery;
+    let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
     let duration = Duration::from_micros(1);
-    Outcome { topic, offset, slot_epoch, attempt, result: DeliveryResult::Done, duration }
+    Outcome { topic, offset, epoch, attempt, result: DeliveryResult::Done, duration }
 }

@@ -47,7 +47,7 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
 /// Names that the project used before 0.1, what to write instead, and the files that may use them
 /// in another sense. They are searched in all texts, tests included, and inside identifiers.
 const RETIRED: [(&str, &str, &[&str]); 6] = [
-    ("lane", "hash slot", &[]),
+    ("lane", "key queue", &[]),
     (
         "mailbox",
         "subscription",

@@ -290,7 +290,7 @@ impl Dispatcher {
             }
             Effect::GroupChanged(snapshot) => self.apply_snapshot(snapshot, now_ms, out),
             Effect::SeekApplied(snapshot) => self.restart_group(snapshot, now_ms, out),
-            Effect::SlotsReassigned { group, .. }
+            Effect::MembersChanged { group, .. }
             | Effect::Settled { group, .. }
             | Effect::Failed { group, .. }
             | Effect::Suspected { group, .. }

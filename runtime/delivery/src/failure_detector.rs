@@ -119,7 +119,7 @@ impl FailureDetector {
                             self.set_members(group.group, &group.members, now)
                         }
                         Effect::GroupRemoved { group } => drop(self.groups.remove(group)),
-                        Effect::SlotsReassigned { group, members, .. } => {
+                        Effect::MembersChanged { group, members, .. } => {
                             self.set_members(*group, members, now);
                         }
                         _ => {}
@@ -204,6 +204,8 @@ impl FailureDetector {
 
 #[cfg(test)]
 mod tests {
+    use tidings_types::offset::GroupEpoch;
+
     use super::*;
 
     const GROUP: GroupId = GroupId::new(1);
@@ -212,9 +214,9 @@ mod tests {
 
     fn reassigned(members: &[NodeId]) -> Vec<Effect> {
         let members = members.iter().map(|&node| (node, Incarnation::new(1))).collect();
-        vec![Effect::SlotsReassigned {
+        vec![Effect::MembersChanged {
             group: GROUP,
-            slots: Vec::new(),
+            epoch: GroupEpoch::FIRST,
             members,
             removals: Vec::new(),
         }]

@@ -26,7 +26,7 @@ use tidings_types::limits::{
     DELIVERY_EVENTS_MAX, GROUP_WORKERS_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
     WORKER_WINDOW_EVENTS,
 };
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
 
@@ -157,7 +157,7 @@ pub struct ResumeEvent {
     pub topic: TopicId,
     pub offset: Offset,
     pub key_hash: u64,
-    pub slot_epoch: SlotEpoch,
+    pub epoch: GroupEpoch,
     pub attempt: u32,
     /// The number of the redrive, if the event was a dead letter before.
     pub redrive: Option<u64>,

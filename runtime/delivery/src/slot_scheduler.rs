@@ -14,8 +14,31 @@
 use std::collections::VecDeque;
 
 use tidings_types::id::WorkerId;
-use tidings_types::limits::HASH_SLOTS;
-use tidings_types::offset::{HashSlot, SlotEpoch};
+use tidings_types::offset::GroupEpoch;
+
+/// Hash slots: slices of a group's keys.
+pub const HASH_SLOTS: usize = 256;
+
+/// One of the [`HASH_SLOTS`] slices of a group's keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct HashSlot(u8);
+
+impl HashSlot {
+    /// The slot of a key.
+    pub const fn of(key_hash: u64) -> Self {
+        Self((key_hash >> 56) as u8)
+    }
+
+    /// Index in a table of all slots.
+    pub const fn idx(self) -> usize {
+        self.0 as usize
+    }
+
+    /// All slots in order.
+    pub fn all() -> impl Iterator<Item = Self> {
+        (0..=u8::MAX).map(Self)
+    }
+}
 
 /// Index of a member in the caller's list.
 pub type MemberIdx = u32;
@@ -38,7 +61,7 @@ pub struct SlotScheduler {
 #[derive(Clone, Debug, Default)]
 struct SlotState {
     owner: Option<MemberIdx>,
-    epoch: SlotEpoch,
+    epoch: GroupEpoch,
     in_use: Option<SlotUse>,
     is_ready: bool,
 }
@@ -57,7 +80,7 @@ impl Default for SlotScheduler {
 
 impl SlotScheduler {
     /// Slots have new owners. The caller must [offer](Self::offer) them again.
-    pub fn reassign(&mut self, owners: impl Iterator<Item = (Option<MemberIdx>, SlotEpoch)>) {
+    pub fn reassign(&mut self, owners: impl Iterator<Item = (Option<MemberIdx>, GroupEpoch)>) {
         for (state, (owner, epoch)) in self.states.iter_mut().zip(owners) {
             state.owner = owner;
             state.epoch = epoch;
@@ -66,12 +89,12 @@ impl SlotScheduler {
         self.ready.iter_mut().for_each(VecDeque::clear);
     }
 
-    pub fn epoch(&self, slot: HashSlot) -> SlotEpoch {
+    pub fn epoch(&self, slot: HashSlot) -> GroupEpoch {
         self.state(slot).epoch
     }
 
     /// Whether the slot still has this epoch.
-    pub fn is_current(&self, slot: HashSlot, epoch: SlotEpoch) -> bool {
+    pub fn is_current(&self, slot: HashSlot, epoch: GroupEpoch) -> bool {
         self.state(slot).epoch == epoch
     }
 
@@ -99,7 +122,7 @@ impl SlotScheduler {
     }
 
     /// Takes the next ready slot of this member, with its epoch.
-    pub fn next_ready(&mut self, owner: MemberIdx) -> Option<(HashSlot, SlotEpoch)> {
+    pub fn next_ready(&mut self, owner: MemberIdx) -> Option<(HashSlot, GroupEpoch)> {
         loop {
             let slot = self.ready.get_mut(owner as usize)?.pop_front()?;
             let state = self.state_mut(slot);
@@ -169,7 +192,7 @@ mod tests {
     const BEN: WorkerRef = WorkerRef { member_idx: OTHER, worker: WorkerId::new(1) };
 
     fn reassign_all(slots: &mut SlotScheduler, owner: MemberIdx, epoch: u32) {
-        slots.reassign((0..HASH_SLOTS).map(|_| (Some(owner), SlotEpoch::new(epoch))));
+        slots.reassign((0..HASH_SLOTS).map(|_| (Some(owner), GroupEpoch::new(epoch))));
     }
 
     /// A slot must be ready only when it is owned, offered and free, and only for its owner. The
@@ -184,7 +207,7 @@ mod tests {
         slots.offer(slot);
         slots.offer(slot);
         assert_eq!(slots.next_ready(OTHER), None);
-        assert_eq!(slots.next_ready(OURS), Some((slot, SlotEpoch::new(1))));
+        assert_eq!(slots.next_ready(OURS), Some((slot, GroupEpoch::new(1))));
         assert_eq!(slots.next_ready(OURS), None);
 
         slots.acquire(slot, ANN, 2);
@@ -213,10 +236,10 @@ mod tests {
         slots.offer(slot);
         assert_eq!(slots.next_ready(OTHER), None);
         assert!(slots.can_acquire(slot, ANN) && !slots.can_acquire(slot, BEN));
-        assert!(!slots.is_current(slot, SlotEpoch::new(1)));
+        assert!(!slots.is_current(slot, GroupEpoch::new(1)));
         assert!(!slots.release(slot, ANN));
         assert!(slots.release(slot, ANN));
         slots.offer(slot);
-        assert_eq!(slots.next_ready(OTHER), Some((slot, SlotEpoch::new(2))));
+        assert_eq!(slots.next_ready(OTHER), Some((slot, GroupEpoch::new(2))));
     }
 }

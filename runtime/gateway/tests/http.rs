@@ -653,7 +653,12 @@ fn unused_groups_and_topics_are_removed() {
     let command = |command| served.services_runtime.block_on(core.command(command)).unwrap();
     let (name, topics) =
         (GroupName::new("former").unwrap(), vec![TopicName::new("users").unwrap()]);
-    let created = command(Command::CreateGroup { name, topics, start: GroupStart::Earliest });
+    let created = command(Command::CreateGroup {
+        name,
+        topics,
+        start: GroupStart::Earliest,
+        types: Default::default(),
+    });
     let CommandReply::Group(group) = created else { panic!("{created:?}") };
     let change =
         |body| served.ask("PUT", "/v1/topics/users", "content-type: application/json\r\n", body);

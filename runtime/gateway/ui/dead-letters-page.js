@@ -13,6 +13,7 @@ const REASONS = {
   undecodable: 'cannot be decoded',
   operator: 'given up by an operator',
   process_died: 'its handler ended the process',
+  waited_too_long: 'its handler asked to wait for too long',
 };
 const SHOWN = 6;
 /** After a redrive nothing is chosen, so that a second click does not redrive another one. */

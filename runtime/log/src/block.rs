@@ -2,12 +2,16 @@
 
 use tidings_types::effect::OffsetRange;
 use tidings_types::layout::records::{Event, Records};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 /// Consecutive events of one topic, as they were published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     pub offset_range: OffsetRange,
+    /// The entry that contains them. With `at`, it orders the blocks of all topics.
+    pub index: LogIndex,
+    /// Start of their records section in the entry's data.
+    pub at: u32,
     /// When the log stored them: wall time of the leader in milliseconds since 1970.
     pub stored_ms: u64,
     pub records: Records,

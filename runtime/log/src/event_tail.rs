@@ -17,8 +17,8 @@ pub(crate) struct EventTail {
 }
 
 impl EventTail {
-    pub(crate) fn push(&mut self, index: LogIndex, block: Block) {
-        self.order.push_back((index, block.offset_range.topic));
+    pub(crate) fn push(&mut self, block: Block) {
+        self.order.push_back((block.index, block.offset_range.topic));
         self.by_topic.entry(block.offset_range.topic).or_default().push_back(block);
     }
 

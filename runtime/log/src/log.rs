@@ -320,10 +320,8 @@ impl Log {
             events.index.accept(&accepted.offset_range, section);
         }
         if let (true, Ok(records)) = (is_in_tail, records) {
-            events.tail.push(
-                accepted.index,
-                Block { offset_range: accepted.offset_range, stored_ms, records },
-            );
+            let &Accepted { offset_range, index, at, .. } = accepted;
+            events.tail.push(Block { offset_range, index, at, stored_ms, records });
         }
     }
 

@@ -190,5 +190,6 @@ fn block(
         return Err(damaged("the section belongs to another topic"));
     }
     let offset_range = OffsetRange { topic, first: section.first, n_events: section.n_events };
-    Ok(Block { offset_range, stored_ms: stored_ms(&frame.body), records })
+    let (index, at) = (frame.header.index, section.at);
+    Ok(Block { offset_range, index, at, stored_ms: stored_ms(&frame.body), records })
 }

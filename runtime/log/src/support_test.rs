@@ -106,6 +106,8 @@ pub(crate) fn events(number: u64, topics: &[(u32, usize)]) -> Entry {
 pub(crate) struct Model {
     pub(crate) ids: BTreeMap<TopicId, Vec<String>>,
     pub(crate) applied: LogIndex,
+    /// Entry and start of each section by its first event, except for those before a checkpoint.
+    places: BTreeMap<(TopicId, Offset), (LogIndex, u32)>,
 }
 
 impl Model {
@@ -123,6 +125,7 @@ impl Model {
                 };
                 ids.extend(records.events().map(|event| event.unwrap().id().to_owned()));
                 let (at, records) = (section.at, section.body);
+                self.places.insert((offset_range.topic, offset_range.first), (entry.index, at));
                 let accepted = Accepted { offset_range, index: entry.index, at, records };
                 log.accepted(&accepted, stored_ms(&entry.data));
             }
@@ -158,7 +161,7 @@ impl Model {
             let topic = TopicId::new(topic.parse().unwrap());
             ids.insert(topic, rest.split(' ').map(str::to_owned).collect());
         }
-        Self { ids, applied: checkpoint.index }
+        Self { ids, applied: checkpoint.index, places: BTreeMap::new() }
     }
 
     /// Opens the log and applies all replayed entries.
@@ -186,6 +189,11 @@ impl Model {
                 };
                 let first = blocks.first().unwrap().offset_range.first.get() as usize;
                 assert!(first <= at, "block starts at {first}, after {at}");
+                for block in &blocks {
+                    if let Some(&place) = self.places.get(&(topic, block.offset_range.first)) {
+                        assert_eq!((block.index, block.at), place);
+                    }
+                }
                 let read = blocks.iter().flat_map(|block| block.records.events());
                 for (offset, event) in (first..).zip(read) {
                     assert_eq!(event.unwrap().id(), ids[offset]);

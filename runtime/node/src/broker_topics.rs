@@ -136,7 +136,7 @@ pub(crate) fn shown_position(offset: Offset, copy: Option<&Event>) -> EventPosit
 
 /// The fencing token of a delivery.
 pub fn fence_of(delivery: &Delivery) -> u64 {
-    CopiedFrom::fence(&delivery.event).unwrap_or_else(|| delivery.slot_epoch.get().into())
+    CopiedFrom::fence(&delivery.event).unwrap_or_else(|| delivery.epoch.get().into())
 }
 
 /// Decides which copied events a service may handle.

@@ -129,7 +129,7 @@ pub(crate) struct ReturnedWork {
 mod tests {
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Records, RecordsBuilder};
-    use tidings_types::offset::{Offset, SlotEpoch};
+    use tidings_types::offset::{GroupEpoch, Offset};
 
     use super::*;
 
@@ -149,8 +149,10 @@ mod tests {
         Delivery {
             topic,
             offset,
-            slot_epoch: SlotEpoch::new(1),
+            epoch: GroupEpoch::new(1),
             attempt: 1,
+            n_uncounted: 0,
+            failing_for: Duration::ZERO,
             n_deaths: 0,
             given_up: None,
             event,

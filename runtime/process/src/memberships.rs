@@ -6,7 +6,7 @@
 //! undo a later removal.
 //!
 //! A process leaves a group when the outcomes of all its events are confirmed. Other members take
-//! over its hash slots then, and repeat nothing.
+//! over its keys then, and repeat nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use tidings_types::limits::{
     GROUPS_MAX, MESSAGE_BYTES_MAX, PRODUCERS_MAX, TOPICS_MAX,
 };
 use tidings_types::name::TopicName;
-use tidings_types::offset::{LogIndex, Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::naive_test::records;
 use crate::producers::{Producers, SequenceCheck};
@@ -89,8 +89,9 @@ fn error_texts_of_failed_attempts_are_limited() {
     let fail = |state: &mut StateMachine, offsets: std::ops::Range<u64>| {
         let failed_attempt = |offset| FailedAttempt {
             offset: Offset::new(offset),
-            slot_epoch: SlotEpoch::ZERO,
+            epoch: GroupEpoch::FIRST,
             class: FailureClass::Panic,
+            is_counted: true,
             retry_at_ms: 9,
             message: "x".repeat(MESSAGE_BYTES_MAX),
         };
@@ -100,7 +101,7 @@ fn error_texts_of_failed_attempts_are_limited() {
     };
     let waiting = |n_bytes, attempts| {
         let message = "x".repeat(n_bytes);
-        EventState::Waiting { attempts, retry_at_ms: 9, message }
+        EventState::Waiting { attempts, n_uncounted: 0, retry_at_ms: 9, message }
     };
     (0..n_fit).step_by(1_024).for_each(|start| fail(&mut state, start..start + 1_024));
     assert_eq!(event_state(&state, n_fit - 1), waiting(MESSAGE_BYTES_MAX, 1));

@@ -19,7 +19,7 @@ use thiserror::Error;
 use tidings_types::codec;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::{
-    ALL_SUBSCRIPTIONS_MAX, CHECKPOINT_BYTES_MAX, DEAD_LETTER_BYTES_MAX, GROUPS_MAX, HASH_SLOTS,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, DEAD_LETTER_BYTES_MAX, GROUPS_MAX,
     ID_BYTES_MAX, NAME_BYTES_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
     SCHEDULED_EVENTS_MAX, SUSPECTS_MAX, TOPICS_MAX,
 };
@@ -33,8 +33,8 @@ use crate::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
 use crate::schedule::{HANDLERS_FACTOR, Schedule};
 use crate::state::StateMachine;
 
-/// Owner and epoch of a slot.
-const SLOT_BYTES: usize = 9;
+/// The length before a text or a list.
+const LENGTH_BYTES: usize = 8;
 /// A batch result: a variant and its fields.
 const ANSWER_BYTES: usize = 24;
 /// The end of a topic at a purge point.
@@ -46,7 +46,8 @@ const _: () = assert!(
     DEAD_LETTER_BYTES_MAX
         + FAILED_MESSAGE_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
-        + GROUPS_MAX * (FIELDS_BYTES + NAME_BYTES_MAX + HASH_SLOTS * SLOT_BYTES)
+        + GROUPS_MAX * (FIELDS_BYTES + NAME_BYTES_MAX)
+        + ALL_TYPES_MAX * (LENGTH_BYTES + ID_BYTES_MAX)
         + ALL_SUBSCRIPTIONS_MAX * FIELDS_BYTES
         + SUSPECTS_MAX * FIELDS_BYTES
         + HANDLERS_FACTOR * SCHEDULED_EVENTS_MAX * (FIELDS_BYTES + ID_BYTES_MAX)
@@ -252,7 +253,7 @@ impl StateMachine {
 #[cfg(test)]
 mod tests {
     use tidings_types::id::{Incarnation, NodeId, ProducerId, Sequence, TopicId};
-    use tidings_types::layout::command::{Command, GroupStart};
+    use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
     use tidings_types::layout::entry::{EntryBuilder, SectionKind};
     use tidings_types::layout::records::RecordsBuilder;
     use tidings_types::name::{GroupName, TopicName};
@@ -265,6 +266,7 @@ mod tests {
             name: GroupName::new("group").unwrap(),
             topics: vec![TopicName::new("topic").unwrap()],
             start: GroupStart::Earliest,
+            types: DeclaredTypes::Add(vec!["t.v1".to_owned()]),
         };
         let mut builder = EntryBuilder::with_capacity(0);
         builder.push(SectionKind::Command, &Command::Checkpoint.encode());

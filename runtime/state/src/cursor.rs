@@ -16,7 +16,6 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::layout::acks::AckRange;
-use tidings_types::limits::ACKED_RANGES_MAX;
 use tidings_types::offset::Offset;
 
 /// The ack floor of a subscription and the ranges settled above it.
@@ -61,8 +60,6 @@ impl Cursor {
         } else {
             self.ranges.insert(start, end);
         }
-        // Limits on events in flight also bound the number of gaps between ranges.
-        assert!(self.ranges.len() <= ACKED_RANGES_MAX, "more gaps than events in flight");
     }
 
     /// Number of settled events above the ack floor.
@@ -108,7 +105,7 @@ impl Cursor {
             }
             below = range_end;
         }
-        below <= end && self.ranges.len() <= ACKED_RANGES_MAX
+        below <= end
     }
 
     /// The last range that starts at or below the offset.

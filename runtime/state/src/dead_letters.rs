@@ -16,9 +16,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_types::effect::{RedrivenEvent, Refused, is_retry_waiting};
+use tidings_types::effect::{FailureRecord, RedrivenEvent, Refused, is_retry_waiting};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
+use tidings_types::layout::acks::FailedAttempt;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::GROUP_DEAD_LETTERS_MAX;
@@ -60,8 +61,7 @@ pub(crate) type Originals = BTreeMap<(TopicId, Offset), Bytes>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Redriving {
     order: u64,
-    attempts: u32,
-    retry_at_ms: u64,
+    failures: FailureRecord,
     records: Bytes,
 }
 
@@ -71,8 +71,7 @@ impl Redriving {
             topic,
             offset,
             number: self.order,
-            attempts: self.attempts,
-            retry_at_ms: self.retry_at_ms,
+            failures: self.failures,
             records: self.records.clone(),
         }
     }
@@ -140,31 +139,35 @@ impl DeadLetters {
         let order = self.n_ever_redriven;
         self.n_ever_redriven += 1;
         let records = dead_letter.records.clone();
-        let redriving = Redriving { order, attempts: 0, retry_at_ms: 0, records };
+        let redriving = Redriving { order, failures: FailureRecord::default(), records };
         let effect = redriving.as_effect(event_ref);
         self.redriven.insert(event_ref, redriving);
         Some(effect)
     }
 
-    /// Failed attempts on a redriven event, and when it is retried.
-    pub(crate) fn attempts(&self, topic: TopicId, offset: Offset) -> Option<(u32, u64)> {
-        let redriving = self.redriven.get(&(topic, offset));
-        redriving.map(|redriving| (redriving.attempts, redriving.retry_at_ms))
+    /// The failed attempts on a redriven event.
+    pub(crate) fn failures(&self, topic: TopicId, offset: Offset) -> Option<FailureRecord> {
+        self.redriven.get(&(topic, offset)).map(|redriving| redriving.failures)
     }
 
-    /// Counts a failed attempt on a redriven event and returns the number of failed attempts.
-    pub(crate) fn fail(&mut self, topic: TopicId, offset: Offset, retry_at_ms: u64) -> Option<u32> {
-        let redriving = self.redriven.get_mut(&(topic, offset))?;
-        redriving.attempts = redriving.attempts.saturating_add(1);
-        redriving.retry_at_ms = retry_at_ms;
-        Some(redriving.attempts)
+    /// Records a failed attempt on a redriven event and returns all its failures since the redrive.
+    pub(crate) fn fail(
+        &mut self,
+        topic: TopicId,
+        failed_attempt: &FailedAttempt,
+        now_ms: u64,
+    ) -> Option<FailureRecord> {
+        let redriving = self.redriven.get_mut(&(topic, failed_attempt.offset))?;
+        redriving.failures.add(failed_attempt.is_counted, failed_attempt.retry_at_ms, now_ms);
+        Some(redriving.failures)
     }
 
     /// Retries a redriven event without waiting for its back-off. `false`: it was not waiting.
     pub(crate) fn retry_now(&mut self, topic: TopicId, offset: Offset) -> bool {
         let redriving = self.redriven.get_mut(&(topic, offset));
-        let redriving = redriving.filter(|redriving| is_retry_waiting(redriving.retry_at_ms));
-        redriving.map(|redriving| redriving.retry_at_ms = 0).is_some()
+        let redriving =
+            redriving.filter(|redriving| is_retry_waiting(redriving.failures.retry_at_ms));
+        redriving.map(|redriving| redriving.failures.retry_at_ms = 0).is_some()
     }
 
     /// Deletes a dead letter permanently. `false`: it does not exist.

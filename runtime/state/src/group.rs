@@ -1,26 +1,27 @@
-//! A consumer group: its subscriptions, members, slots and dead letters.
+//! A consumer group: its subscriptions, event types, members and dead letters.
 //!
-//! Outcomes are always checked in the same order: does the event exist, is it already settled, was
-//! its slot reassigned. A redriven event counts as settled in its subscription but is still open
+//! Outcomes are always checked in the same order: does the event exist, is it already settled, is
+//! its epoch current. A redriven event counts as settled in its subscription but is still open
 //! here; outcomes then apply to the redriven event.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::bugs::{Bug, is_planted};
-use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused, Refused, given_up};
+use tidings_types::effect::{
+    Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, given_up, given_up_ms,
+};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass};
 use tidings_types::layout::command::Suspect;
 use tidings_types::name::GroupName;
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::dead_letters::{DeadLetterView, DeadLetters};
 use crate::purge_points::offset_of;
 use crate::quota::Quota;
-use crate::slot_assignment::SlotAssignment;
 use crate::subscription::Subscription;
 use crate::topics::Topics;
 
@@ -47,7 +48,9 @@ pub(crate) struct Group {
     /// Encoded after all groups in a checkpoint.
     #[serde(skip)]
     pub(crate) removals: Removals,
-    pub(crate) slots: SlotAssignment,
+    /// The event types that some version of its service handles.
+    pub(crate) types: Arc<BTreeSet<String>>,
+    pub(crate) epoch: GroupEpoch,
     pub(crate) dead_letters: DeadLetters,
     /// Paused by an operator. Encoded after all groups in a checkpoint.
     #[serde(skip)]
@@ -69,7 +72,8 @@ impl Group {
             subscriptions: BTreeMap::new(),
             members: BTreeMap::new(),
             removals: BTreeMap::new(),
-            slots: SlotAssignment::without_owner(),
+            types: Arc::default(),
+            epoch: GroupEpoch::FIRST,
             dead_letters: DeadLetters::default(),
             is_paused: false,
             suspects: Suspects::new(),
@@ -85,11 +89,10 @@ impl Group {
 
     /// Adds a member. `false`: it already was one.
     pub(crate) fn join(&mut self, node: NodeId, incarnation: Incarnation) -> bool {
-        let before = self.members.insert(node, incarnation);
-        if before == Some(incarnation) {
+        if self.members.insert(node, incarnation) == Some(incarnation) {
             return false;
         }
-        self.slots.assign(&self.members, before.map(|_| node));
+        self.fence();
         true
     }
 
@@ -99,8 +102,14 @@ impl Group {
         let n_removals = self.n_removals(node, incarnation).saturating_add(1);
         self.removals.insert(node, (incarnation, n_removals));
         self.idle_since_ms = now_ms;
-        self.slots.assign(&self.members, None);
+        self.fence();
         true
+    }
+
+    /// Starts the next epoch. Of earlier deliveries only successes still count.
+    const fn fence(&mut self) {
+        // No delivery in flight is four billion epochs old, and a replica must never panic.
+        self.epoch = GroupEpoch::new(self.epoch.get().wrapping_add(1));
     }
 
     /// The subscriptions with unsettled events below these starts, which are sorted by topic.
@@ -122,7 +131,7 @@ impl Group {
         self.subscriptions.get(&topic).map_or_else(Vec::new, |found| found.cursor().gaps(end))
     }
 
-    /// Checks an outcome of an event, except for its slot.
+    /// Checks an outcome of an event, except for its epoch.
     fn check_open(
         &self,
         topic: TopicId,
@@ -144,16 +153,16 @@ impl Group {
         &self,
         topic: TopicId,
         offset: Offset,
-        slot_epoch: SlotEpoch,
+        epoch: GroupEpoch,
         topics: &Topics,
     ) -> Result<(), OutcomeRefused> {
         self.check_open(topic, offset, topics)?;
-        let is_owners = self.slots.is_current(slot_epoch) || is_planted(Bug::NoLeaseEpoch);
-        if is_owners { Ok(()) } else { Err(OutcomeRefused::SlotReassigned) }
+        let is_current = epoch == self.epoch || is_planted(Bug::NoLeaseEpoch);
+        if is_current { Ok(()) } else { Err(OutcomeRefused::StaleEpoch) }
     }
 
     /// Settles events that were handled, redriven ones too. A success always counts, even if it is
-    /// repeated or comes from a former slot owner, because the work is done.
+    /// repeated or comes from a former member, because the work is done.
     ///
     /// # Errors
     /// If one of the events does not exist; then none is settled.
@@ -180,48 +189,49 @@ impl Group {
         subscription.settle(events, quota);
     }
 
-    /// Counts a failed attempt and returns the number of failed attempts.
+    /// Records an attempt that failed at the cluster time `now_ms`. Returns all failures of the event.
     pub(crate) fn fail(
         &mut self,
         topic: TopicId,
         failed_attempt: &FailedAttempt,
+        now_ms: u64,
         topics: &Topics,
         quota: &mut Quota,
-    ) -> Result<u32, OutcomeRefused> {
-        self.check(topic, failed_attempt.offset, failed_attempt.slot_epoch, topics)?;
-        Ok(self.count_failure(topic, failed_attempt, quota))
+    ) -> Result<FailureRecord, OutcomeRefused> {
+        self.check(topic, failed_attempt.offset, failed_attempt.epoch, topics)?;
+        Ok(self.record_failure(topic, failed_attempt, now_ms, quota))
     }
 
-    /// Counts a failed attempt on an event that is not settled.
-    fn count_failure(
+    /// Records a failed attempt on an event that is not settled.
+    fn record_failure(
         &mut self,
         topic: TopicId,
         failed_attempt: &FailedAttempt,
+        now_ms: u64,
         quota: &mut Quota,
-    ) -> u32 {
-        let &FailedAttempt { offset, retry_at_ms, .. } = failed_attempt;
-        if let Some(attempts) = self.dead_letters.fail(topic, offset, retry_at_ms) {
-            return attempts;
+    ) -> FailureRecord {
+        if let Some(failures) = self.dead_letters.fail(topic, failed_attempt, now_ms) {
+            return failures;
         }
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
-        subscription.fail(failed_attempt, quota)
+        subscription.fail(failed_attempt, now_ms, quota)
     }
 
-    /// A process died while it handled an event. Returns the number of such deaths, the number of
-    /// failed attempts and the retry time; `None` if the death does not count or too many events are
-    /// suspected.
+    /// A process died while it handled an event. Returns the number of such deaths and the failures
+    /// of the event; `None` if the death does not count or too many events are suspected.
     pub(crate) fn suspect(
         &mut self,
         suspect: &Suspect,
+        now_ms: u64,
         topics: &Topics,
         quota: &mut Quota,
-    ) -> Option<(u32, u32, u64)> {
+    ) -> Option<(u32, FailureRecord)> {
         let &Suspect { topic, offset, n_deaths: n_known, .. } = suspect;
         self.check_open(topic, offset, topics).ok()?;
         let failed = self.subscriptions.get(&topic).and_then(|it| it.failed(offset));
-        let failed = failed.map(|failed| (failed.attempts, failed.retry_at_ms));
-        let (attempts, retry_at_ms) =
-            failed.or_else(|| self.dead_letters.attempts(topic, offset)).unwrap_or_default();
+        let failures = failed.map(|failed| failed.failures);
+        let failures =
+            failures.or_else(|| self.dead_letters.failures(topic, offset)).unwrap_or_default();
         if let Some(n_deaths) = self.suspects.get_mut(&(topic, offset)) {
             if n_known < *n_deaths || is_planted(Bug::UncountedDeath) {
                 return None;
@@ -229,23 +239,22 @@ impl Group {
             // It was delivered alone, so this death is its fault.
             *n_deaths += 1;
             let n_deaths = *n_deaths;
-            // An event that is given up stays so.
-            let retry_at_ms = given_up(retry_at_ms).map_or(0, |_| retry_at_ms);
             let failed_attempt = FailedAttempt {
                 offset,
-                slot_epoch: SlotEpoch::ZERO,
+                epoch: self.epoch,
                 class: FailureClass::ProcessDied,
-                retry_at_ms,
+                is_counted: true,
+                // An event that is given up stays so.
+                retry_at_ms: given_up(failures.retry_at_ms).map_or(0, given_up_ms),
                 message: "the process died while it handled the event".to_owned(),
             };
-            let attempts = self.count_failure(topic, &failed_attempt, quota);
-            return Some((n_deaths, attempts, retry_at_ms));
+            return Some((n_deaths, self.record_failure(topic, &failed_attempt, now_ms, quota)));
         }
         if !quota.reserve_suspect() {
             return None;
         }
         self.suspects.insert((topic, offset), 1);
-        Some((1, attempts, retry_at_ms))
+        Some((1, failures))
     }
 
     fn clear_suspects(&mut self, topic: TopicId, events: Range<Offset>, quota: &mut Quota) {
@@ -267,7 +276,7 @@ impl Group {
             .is_some_and(|subscription| subscription.retry_now(offset))
     }
 
-    /// Settles an event by storing it as a dead letter. Without a slot epoch it may be in flight
+    /// Settles an event by storing it as a dead letter. Without an epoch it may be in flight
     /// anywhere.
     ///
     /// # Errors
@@ -275,13 +284,13 @@ impl Group {
     pub(crate) fn add_dead_letter(
         &mut self,
         dead_letter: DeadLetterView,
-        slot_epoch: Option<SlotEpoch>,
+        epoch: Option<GroupEpoch>,
         topics: &Topics,
         quota: &mut Quota,
     ) -> Result<(), OutcomeRefused> {
         let (topic, offset) = (dead_letter.topic, dead_letter.offset);
-        match slot_epoch {
-            Some(slot_epoch) => self.check(topic, offset, slot_epoch, topics)?,
+        match epoch {
+            Some(epoch) => self.check(topic, offset, epoch, topics)?,
             None => self.check_open(topic, offset, topics)?,
         }
         if !self.dead_letters.add(dead_letter, quota) {
@@ -311,7 +320,7 @@ impl Group {
         subscription.seek(to, quota);
         self.dead_letters.forget_from(topic, to, quota);
         self.clear_suspects(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
-        self.slots.fence();
+        self.fence();
         Ok(())
     }
 
@@ -324,7 +333,8 @@ impl Group {
             group,
             name: self.name.clone(),
             subscriptions: self.subscriptions.iter().map(subscription).collect(),
-            slots: self.slots.owners().to_vec(),
+            types: BTreeSet::clone(&self.types),
+            epoch: self.epoch,
             members: self.members(),
             removals: self.removal_counts(),
             redriven: self.dead_letters.redriven(),
@@ -334,9 +344,9 @@ impl Group {
     }
 
     /// The effect of a change of members.
-    pub(crate) fn slots_reassigned(&self, group: GroupId) -> Effect {
-        let (slots, members) = (self.slots.owners().to_vec(), self.members());
-        Effect::SlotsReassigned { group, slots, members, removals: self.removal_counts() }
+    pub(crate) fn members_changed(&self, group: GroupId) -> Effect {
+        let (epoch, members) = (self.epoch, self.members());
+        Effect::MembersChanged { group, epoch, members, removals: self.removal_counts() }
     }
 
     fn removal_counts(&self) -> Vec<(NodeId, Incarnation, u32)> {
@@ -360,7 +370,6 @@ impl Group {
         }) && self.suspects.iter().all(|(&(topic, offset), &n_deaths)| {
             let is_open = self.check_open(topic, offset, topics).is_ok();
             0 < n_deaths && is_open && quota.reserve_suspect()
-        }) && self.slots.is_sound()
-            && self.dead_letters.is_sound(quota)
+        }) && self.dead_letters.is_sound(quota)
     }
 }

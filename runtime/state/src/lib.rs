@@ -10,12 +10,10 @@
 //!     records       topics: next offset        producers: next sequence, last results
 //!     acks,         groups: cursors, attempts, dead letters, redriven events
 //!     transactions
-//!     commands      groups: members, slots and their epochs
+//!     commands      groups: members, epoch, event types
 //! ```
 
 // In reading order; each module uses only those above it.
-mod slot_assignment;
-
 mod cursor;
 
 mod quota;

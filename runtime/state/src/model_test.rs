@@ -6,17 +6,19 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use tidings_types::effect::{BatchReply, Effect, given_up_ms};
+use tidings_types::effect::{BatchReply, Effect, NEVER_MS, given_up_ms};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason, GroupStart, Suspect};
+use tidings_types::layout::command::{
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, Suspect,
+};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{LogIndex, Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::dead_letters::DeadLetterView;
 use crate::naive_test::{Model, records};
@@ -36,7 +38,7 @@ enum Op {
         group: u32,
         topic: u32,
         ranges: Vec<(u64, u32)>,
-        failures: Vec<(u64, Fence)>,
+        failures: Vec<(u64, Fence, bool)>,
     },
     Transaction {
         group: u32,
@@ -107,6 +109,11 @@ enum Op {
         name: u8,
         topics: Vec<u8>,
         start: GroupStart,
+        types: DeclaredTypes,
+    },
+    ForgetType {
+        group: u32,
+        event_type: String,
     },
     Join {
         group: u32,
@@ -151,8 +158,8 @@ enum Op {
 
 type Entries = Vec<(u64, Vec<Op>, bool)>;
 
-/// The slot of an outcome, and how many reassignments ago it was delivered.
-type Fence = (u8, u32);
+/// How many epochs ago the event of an outcome was delivered.
+type Fence = u32;
 
 /// One of few groups, so that operations interact; sometimes one that does not exist.
 fn group_number() -> impl Strategy<Value = u32> + Clone {
@@ -165,14 +172,23 @@ fn topic_number() -> impl Strategy<Value = u32> + Clone {
 }
 
 fn fence() -> impl Strategy<Value = Fence> {
-    (any::<u8>(), prop_oneof![6 => Just(0), 1 => 1_u32..3])
+    prop_oneof![6 => Just(0), 1 => 1_u32..3]
+}
+
+fn event_type() -> impl Strategy<Value = String> {
+    (1_u8..4).prop_map(|version| format!("t.v{version}"))
+}
+
+fn declared_types() -> impl Strategy<Value = DeclaredTypes> {
+    let types = || prop::collection::vec(event_type(), 0..3);
+    prop_oneof![types().prop_map(DeclaredTypes::Add), types().prop_map(DeclaredTypes::Replace)]
 }
 
 fn outcome() -> impl Strategy<Value = Op> {
     let offset = 0_u64..10;
     let event_ref = (group_number(), topic_number(), offset.clone());
     let ranges = prop::collection::vec((0_u64..10, 1_u32..4), 0..3);
-    let failures = prop::collection::vec((0_u64..10, fence()), 0..3);
+    let failures = prop::collection::vec((0_u64..10, fence(), any::<bool>()), 0..3);
     let emitted =
         prop::collection::vec((topic_number(), prop_oneof![1 => Just(0), 9 => 1_u32..3]), 0..3);
     let dead_letters = prop::collection::vec((topic_number(), offset), 0..16);
@@ -236,8 +252,10 @@ fn other() -> impl Strategy<Value = Op> {
     let garbage = (prop::sample::select(kinds.to_vec()), prop::collection::vec(9_u8.., 0..16));
     prop_oneof![
         1 => (0_u8..4).prop_map(|name| Op::CreateTopic { name }),
-        2 => (0_u8..3, topics, start)
-            .prop_map(|(name, topics, start)| Op::CreateGroup { name, topics, start }),
+        2 => (0_u8..3, topics, start, declared_types())
+            .prop_map(|(name, topics, start, types)| Op::CreateGroup { name, topics, start, types }),
+        1 => (group_number(), event_type())
+            .prop_map(|(group, event_type)| Op::ForgetType { group, event_type }),
         4 => (member.clone(), prop_oneof![2 => Just(0), 2 => Just(1), 1 => 2_u32..4])
             .prop_map(|((group, node, incarnation), n_removals)| {
                 Op::Join { group, node, incarnation, n_removals }
@@ -290,7 +308,12 @@ fn sweep() -> impl Strategy<Value = Vec<Op>> {
 /// Entries, usually after one that creates two groups with members on two topics, so that later
 /// operations have an effect.
 fn entries() -> impl Strategy<Value = Entries> {
-    let group = |name| Op::CreateGroup { name, topics: vec![0, 1], start: GroupStart::Earliest };
+    let group = |name| Op::CreateGroup {
+        name,
+        topics: vec![0, 1],
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(vec!["t.v1".to_owned()]),
+    };
     let join = |group| Op::Join { group, node: 1, incarnation: 1, n_removals: 0 };
     let setup = (0, vec![group(0), group(1), join(1), join(2)], false);
     let setup = prop_oneof![4 => Just(vec![setup]), 1 => Just(Vec::new())];
@@ -319,15 +342,17 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
         }
         Op::Acks { group, topic, ranges, failures } => {
             let range = |&(start, len): &_| AckRange { start: Offset::new(start), len };
-            let failed_attempt = |&(offset, fence): &_| FailedAttempt {
+            let failed_attempt = |&(offset, fence, is_counted): &_| FailedAttempt {
                 offset: Offset::new(offset),
-                slot_epoch: epoch(model, group, fence),
+                epoch: epoch(model, group, fence),
                 class: FailureClass::Error,
-                // Some events are given up.
-                retry_at_ms: if offset == 5 {
-                    given_up_ms(DeadReason::Fatal)
-                } else {
-                    offset * 100
+                is_counted,
+                // Some events are given up or paused.
+                retry_at_ms: match (offset, is_counted) {
+                    (5, true) => given_up_ms(DeadReason::Fatal),
+                    (5, false) => given_up_ms(DeadReason::WaitedTooLong),
+                    (1 | 2, true) => NEVER_MS,
+                    _ => offset * 100,
                 },
                 message: format!("attempt on {offset} failed"),
             };
@@ -345,7 +370,7 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
                 group: GroupId::new(group),
                 topic: TopicId::new(topic),
                 offset: Offset::new(offset),
-                slot_epoch: epoch(model, group, fence),
+                epoch: epoch(model, group, fence),
                 emitted: emitted.collect(),
             };
             (SectionKind::Transaction, transaction.encode())
@@ -359,7 +384,7 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
                 group: GroupId::SCHEDULER,
                 topic: TopicId::SCHEDULED,
                 offset: Offset::new(offset),
-                slot_epoch: SlotEpoch::ZERO,
+                epoch: GroupEpoch::ZERO,
                 emitted: vec![section],
             };
             (SectionKind::Transaction, transaction.encode())
@@ -389,17 +414,13 @@ fn command(op: Op, model: &Model) -> Command {
                 group: GroupId::new(group),
                 topic: TopicId::new(topic),
                 offset: Offset::new(offset),
-                slot_epoch: epoch(model, group, fence),
+                epoch: epoch(model, group, fence),
                 reason: DeadReason::Fatal,
                 message: "attempts exhausted".to_owned(),
-                attempts: fence.1,
+                attempts: fence,
                 records: plain_records(topic, is_whole.into()).to_vec(),
             };
-            match offset % 4 {
-                0 => Command::DeadLetter(dead_letter),
-                1 => Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: true },
-                _ => Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false },
-            }
+            Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: offset % 4 == 1 }
         }
         op @ (Op::Reaction { .. } | Op::Schedule { .. } | Op::CancelScheduled { .. }) => {
             publishing_command(op, model)
@@ -426,9 +447,12 @@ fn command(op: Op, model: &Model) -> Command {
             Command::Seek { group, topic, to: Offset::new(to) }
         }
         Op::CreateTopic { name } => Command::CreateTopic { name: topic_name(name) },
-        Op::CreateGroup { name, topics, start } => {
+        Op::ForgetType { group, event_type } => {
+            Command::ForgetType { group: GroupId::new(group), event_type }
+        }
+        Op::CreateGroup { name, topics, start, types } => {
             let topics = topics.into_iter().map(topic_name).collect();
-            Command::CreateGroup { name: group_name(name), topics, start }
+            Command::CreateGroup { name: group_name(name), topics, start, types }
         }
         Op::Join { group, node, incarnation, n_removals } => {
             let (group, node) = (GroupId::new(group), NodeId::new(node));
@@ -463,7 +487,7 @@ fn publishing_command(op: Op, model: &Model) -> Command {
                 group: GroupId::new(group),
                 topic: TopicId::new(topic),
                 offset: Offset::new(offset),
-                slot_epoch: epoch(model, group, (0, 0)),
+                epoch: epoch(model, group, 0),
                 reason: DeadReason::Fatal,
                 // The text of the last attempt is used.
                 message: String::new(),
@@ -506,9 +530,8 @@ fn event_refs(event_refs: &[(u32, u64)]) -> Vec<(TopicId, Offset)> {
     event_refs.iter().map(|&(topic, offset)| (TopicId::new(topic), Offset::new(offset))).collect()
 }
 
-fn epoch(model: &Model, group: u32, (slot, n_ago): Fence) -> SlotEpoch {
-    let n_moves = model.n_moves(GroupId::new(group), slot).saturating_sub(n_ago);
-    SlotEpoch::new(n_moves << 8 | u32::from(slot))
+fn epoch(model: &Model, group: u32, n_ago: Fence) -> GroupEpoch {
+    GroupEpoch::new(model.epoch(GroupId::new(group)).saturating_sub(n_ago))
 }
 
 /// Records without a producer, as in a transaction or a dead letter.
@@ -592,7 +615,7 @@ fn compare(entries: Entries, report: &mut impl FnMut(&Effect)) -> StateMachine {
 }
 
 /// All kinds of effects, with the reason if something was refused.
-const KINDS: [&str; 43] = [
+const KINDS: [&str; 44] = [
     "Accepted",
     "BatchReply ResultExpired",
     "BatchReply Malformed",
@@ -611,6 +634,7 @@ const KINDS: [&str; 43] = [
     "CommandApplied NoSuchGroup",
     "CommandApplied NoSuchOffset",
     "CommandApplied NoSuchTopic",
+    "CommandApplied NoSuchType",
     "CommandApplied NotACheckpoint",
     "CommandApplied NotOnlyPayload",
     "CommandApplied PurgePinned",
@@ -624,16 +648,16 @@ const KINDS: [&str; 43] = [
     "GroupChanged",
     "GroupRemoved",
     "Lost",
+    "MembersChanged",
     "OutcomeRefused AlreadySettled",
     "OutcomeRefused NoSuchEvent",
-    "OutcomeRefused SlotReassigned",
+    "OutcomeRefused StaleEpoch",
     "Paused",
     "Purge",
     "Redriven",
     "RetryNow",
     "SeekApplied",
     "Settled",
-    "SlotsReassigned",
     "TopicCreated",
     "TopicRemoved",
 ];
@@ -734,6 +758,7 @@ proptest! {
             name: group_name(0),
             topics: vec![topic_name(0)],
             start: GroupStart::Now,
+            types: DeclaredTypes::default(),
         };
         builder.push(SectionKind::Command, &setup.encode());
         let kinds = [

@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tidings_types::effect::{
-    Accepted, BatchReply, CommandReply, Effect, FailedEvent, GroupSnapshot, OffsetRange,
-    OutcomeRefused, RedrivenEvent, Refused, SlotOwner, SubscriptionSnapshot, given_up,
+    Accepted, BatchReply, CommandReply, Effect, FailedEvent, FailureRecord, GroupSnapshot,
+    NEVER_MS, OffsetRange, OutcomeRefused, RedrivenEvent, Refused, SubscriptionSnapshot, given_up,
 };
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
-use tidings_types::layout::command::{Command, DeadLetter, GroupStart, Suspect};
+use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, Suspect};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::PURGE_POINTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{LogIndex, Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::dead_letters::DeadLetterView;
 use crate::state::StateMachine;
@@ -60,7 +60,7 @@ struct Group {
     is_removed: bool,
     starts: BTreeMap<TopicId, u64>,
     settled: BTreeSet<EventRef>,
-    failed: BTreeMap<EventRef, (u32, u64, String)>,
+    failed: BTreeMap<EventRef, (FailureRecord, String)>,
     dead: BTreeMap<EventRef, DeadLetterView>,
     redriven: Vec<RedrivenEvent>,
     n_ever_redriven: u64,
@@ -74,7 +74,8 @@ struct Group {
     members: BTreeMap<NodeId, Incarnation>,
     /// When the last member left.
     idle_since_ms: u64,
-    slots: Vec<(Option<NodeId>, u32)>,
+    epoch: u32,
+    types: BTreeSet<String>,
 }
 
 /// A records section with `n_events` small events.
@@ -136,9 +137,9 @@ impl Model {
         self.producers.get(&producer).map_or(0, |producer| producer.answers.len() as u64)
     }
 
-    pub(super) fn n_moves(&self, group: GroupId, slot: u8) -> u32 {
+    pub(super) fn epoch(&self, group: GroupId) -> u32 {
         let group = self.groups.get(group.get() as usize - 1);
-        group.map_or(0, |group| group.slots[usize::from(slot)].1)
+        group.map_or(0, |group| group.epoch)
     }
 
     pub(super) fn end(&self, topic: TopicId) -> Option<u64> {
@@ -238,7 +239,7 @@ impl Model {
         &mut self,
         group: GroupId,
         event_ref: EventRef,
-        epoch: SlotEpoch,
+        epoch: GroupEpoch,
     ) -> Option<OutcomeRefused> {
         let end = self.end(event_ref.0).unwrap_or(0);
         let Some(group) = self.group(group) else {
@@ -250,9 +251,7 @@ impl Model {
         if group.is_settled(event_ref) && group.redriven_idx(event_ref).is_none() {
             return Some(OutcomeRefused::AlreadySettled);
         }
-        let (slot, n_moves) = (epoch.get() % 256, epoch.get() / 256);
-        let is_current = group.slots[slot as usize].1 == n_moves;
-        (!is_current).then_some(OutcomeRefused::SlotReassigned)
+        (epoch.get() != group.epoch).then_some(OutcomeRefused::StaleEpoch)
     }
 
     fn apply_acks(&mut self, body: Bytes) -> Result<(), Refused> {
@@ -278,12 +277,13 @@ impl Model {
         for failure in acks.failed_attempts {
             let (offset, retry_at_ms) = (failure.offset, failure.retry_at_ms);
             let event_ref = (topic, offset.get());
-            let effect = match self.refusal(id, event_ref, failure.slot_epoch) {
+            let effect = match self.refusal(id, event_ref, failure.epoch) {
                 Some(why) => Effect::OutcomeRefused { group: id, topic, offset, why },
                 None => {
-                    let group = self.group(id).unwrap();
-                    let attempts = group.fail(event_ref, retry_at_ms, failure.message);
-                    Effect::Failed { group: id, topic, offset, attempts, retry_at_ms }
+                    let failure = (failure.is_counted, retry_at_ms, failure.message);
+                    let now_ms = self.ts_ms;
+                    let failures = self.group(id).unwrap().fail(event_ref, failure, now_ms);
+                    Effect::Failed { group: id, topic, offset, failures }
                 }
             };
             self.effects.push(effect);
@@ -307,7 +307,7 @@ impl Model {
             if self.scheduled.get_mut(offset.get() as usize).and_then(Option::take).is_none() {
                 return Ok(());
             }
-        } else if let Some(why) = self.refusal(group, event_ref, transaction.slot_epoch) {
+        } else if let Some(why) = self.refusal(group, event_ref, transaction.epoch) {
             self.effects.push(Effect::OutcomeRefused { group, topic, offset, why });
             return Ok(());
         }
@@ -365,9 +365,10 @@ impl Model {
                 let is_new = self.topic(&name).is_none();
                 Ok(CommandReply::Topic { topic: self.ensure_topic(name), is_new })
             }
-            Command::CreateGroup { name, topics, start } => {
-                Ok(CommandReply::Group(self.create_group(name, topics, start)))
+            Command::CreateGroup { name, topics, start, types } => {
+                Ok(CommandReply::Group(self.create_group(name, topics, start, types)))
             }
+            Command::ForgetType { group, event_type } => self.forget_type(group, event_type),
             Command::JoinGroup { group, node, incarnation } => {
                 self.join(group, node, incarnation, 0)
             }
@@ -377,7 +378,6 @@ impl Model {
             Command::LeaveGroup { group, node, incarnation } => {
                 self.leave(group, node, incarnation)
             }
-            Command::DeadLetter(dead_letter) => self.dead_letter(dead_letter, self.ts_ms, false),
             Command::AddDeadLetter { dead_letter, wall_ms, is_forced } => {
                 self.dead_letter(dead_letter, wall_ms, is_forced)
             }
@@ -428,11 +428,10 @@ impl Model {
         let mut effects = Vec::new();
         for (topic, offset) in dead_letters {
             if let Some(dead_letter) = found.dead.remove(&(topic, offset.get())) {
-                let (attempts, retry_at_ms, records) = (0, 0, dead_letter.records);
+                let (failures, records) = (FailureRecord::default(), dead_letter.records);
                 let number = found.n_ever_redriven;
                 found.n_ever_redriven += 1;
-                let dead_letter =
-                    RedrivenEvent { topic, offset, number, attempts, retry_at_ms, records };
+                let dead_letter = RedrivenEvent { topic, offset, number, failures, records };
                 found.redriven.push(dead_letter.clone());
                 effects.push(Effect::Redriven { group, dead_letter });
             }
@@ -453,8 +452,8 @@ impl Model {
             let event_ref = (topic, offset.get());
             let redriven = found.redriven_idx(event_ref).map(|idx| &mut found.redriven[idx]);
             let retry_at_ms = match redriven {
-                Some(dead_letter) => Some(&mut dead_letter.retry_at_ms),
-                None => found.failed.get_mut(&event_ref).map(|failed| &mut failed.1),
+                Some(dead_letter) => Some(&mut dead_letter.failures.retry_at_ms),
+                None => found.failed.get_mut(&event_ref).map(|failed| &mut failed.0.retry_at_ms),
             };
             let is_waiting = |ms: &&mut u64| **ms > 0 && given_up(**ms).is_none();
             if let Some(retry_at_ms) = retry_at_ms.filter(is_waiting) {
@@ -468,10 +467,11 @@ impl Model {
     }
 
     fn report_death(&mut self, events: &[Suspect]) {
+        let now_ms = self.ts_ms;
         for &Suspect { group, topic, offset, n_deaths: n_known } in events {
             let event_ref = (topic, offset.get());
-            let refusal = self.refusal(group, event_ref, SlotEpoch::ZERO);
-            if refusal.is_some_and(|why| why != OutcomeRefused::SlotReassigned) {
+            let refusal = self.refusal(group, event_ref, GroupEpoch::ZERO);
+            if refusal.is_some_and(|why| why != OutcomeRefused::StaleEpoch) {
                 continue;
             }
             let found = self.group(group).unwrap();
@@ -480,23 +480,17 @@ impl Model {
                 continue;
             }
             found.suspects.insert(event_ref, n_deaths);
-            let (mut attempts, mut retry_at_ms) = match found.redriven_idx(event_ref) {
-                Some(idx) => (found.redriven[idx].attempts, found.redriven[idx].retry_at_ms),
-                None => found.failed.get(&event_ref).map_or((0, 0), |failed| (failed.0, failed.1)),
+            let mut failures = match found.redriven_idx(event_ref) {
+                Some(idx) => found.redriven[idx].failures,
+                None => found.failed.get(&event_ref).map(|failed| failed.0).unwrap_or_default(),
             };
             if 1 < n_deaths {
-                let message = "the process died while it handled the event";
-                retry_at_ms = if given_up(retry_at_ms).is_some() { retry_at_ms } else { 0 };
-                attempts = found.fail(event_ref, retry_at_ms, message.to_owned());
+                let message = "the process died while it handled the event".to_owned();
+                let retry_at_ms =
+                    given_up(failures.retry_at_ms).map_or(0, |_| failures.retry_at_ms);
+                failures = found.fail(event_ref, (true, retry_at_ms, message), now_ms);
             }
-            self.effects.push(Effect::Suspected {
-                group,
-                topic,
-                offset,
-                n_deaths,
-                attempts,
-                retry_at_ms,
-            });
+            self.effects.push(Effect::Suspected { group, topic, offset, n_deaths, failures });
         }
     }
 
@@ -515,10 +509,10 @@ impl Model {
         found.members.remove(&node);
         found.removals.push((node, member));
         found.idle_since_ms = now_ms;
-        let slots = found.assign(None);
+        let epoch = found.next_epoch();
         let members = found.members.clone().into_iter().collect();
         let removals = found.removal_counts();
-        self.effects.push(Effect::SlotsReassigned { group, slots, members, removals });
+        self.effects.push(Effect::MembersChanged { group, epoch, members, removals });
         Ok(CommandReply::Done)
     }
 
@@ -543,10 +537,10 @@ impl Model {
         }
         let before = found.members.insert(node, incarnation);
         if before != Some(incarnation) {
-            let slots = found.assign(before.map(|_| node));
+            let epoch = found.next_epoch();
             let members = found.members.clone().into_iter().collect();
             let removals = found.removal_counts();
-            self.effects.push(Effect::SlotsReassigned { group, slots, members, removals });
+            self.effects.push(Effect::MembersChanged { group, epoch, members, removals });
         }
         Ok(CommandReply::Done)
     }
@@ -598,7 +592,7 @@ impl Model {
             .redriven
             .retain(|dead_letter| is_before((dead_letter.topic, dead_letter.offset.get())));
         found.originals.retain(|event_ref, _| is_before(*event_ref));
-        found.slots.iter_mut().for_each(|(_, n_moves)| *n_moves += 1);
+        found.next_epoch();
         let (idx, _) = (0..).zip(&self.groups).find(|(n, _)| GroupId::new(n + 1) == group).unwrap();
         let snapshot = self.snapshot(group, &self.groups[idx as usize]);
         self.effects.push(Effect::SeekApplied(snapshot));
@@ -727,6 +721,7 @@ impl Model {
         name: GroupName,
         topics: Vec<TopicName>,
         start: GroupStart,
+        types: DeclaredTypes,
     ) -> GroupId {
         let known = self.groups.iter().position(|group| group.name == name && !group.is_removed);
         let idx = known.unwrap_or(self.groups.len());
@@ -746,10 +741,16 @@ impl Model {
                 removals: Vec::new(),
                 members: BTreeMap::new(),
                 idle_since_ms: self.ts_ms,
-                slots: vec![(None, 0); 256],
+                epoch: 1,
+                types: BTreeSet::new(),
             });
         }
-        let mut has_changed = known.is_none();
+        let types_before = self.groups[idx].types.clone();
+        match types {
+            DeclaredTypes::Add(types) => self.groups[idx].types.extend(types),
+            DeclaredTypes::Replace(types) => self.groups[idx].types = types.into_iter().collect(),
+        }
+        let mut has_changed = known.is_none() || self.groups[idx].types != types_before;
         let mut is_replayed = false;
         for name in topics {
             let topic = self.ensure_topic(name);
@@ -776,6 +777,15 @@ impl Model {
         GroupId::new(idx as u32 + 1)
     }
 
+    fn forget_type(&mut self, group: GroupId, event_type: String) -> Result<CommandReply, Refused> {
+        if !self.group(group).ok_or(Refused::NoSuchGroup { group })?.types.remove(&event_type) {
+            return Err(Refused::NoSuchType { event_type });
+        }
+        let snapshot = self.snapshot(group, &self.groups[group.get() as usize - 1]);
+        self.effects.push(Effect::GroupChanged(snapshot));
+        Ok(CommandReply::Done)
+    }
+
     fn dead_letter(
         &mut self,
         dead_letter: DeadLetter,
@@ -789,9 +799,8 @@ impl Model {
         }
         self.group(group).ok_or(Refused::NoSuchGroup { group })?;
         let event_ref = (topic, offset.get());
-        let refusal = self.refusal(group, event_ref, dead_letter.slot_epoch);
-        if let Some(why) =
-            refusal.filter(|why| !(is_forced && *why == OutcomeRefused::SlotReassigned))
+        let refusal = self.refusal(group, event_ref, dead_letter.epoch);
+        if let Some(why) = refusal.filter(|why| !(is_forced && *why == OutcomeRefused::StaleEpoch))
         {
             if is_forced {
                 return Err(Refused::Outcome(why));
@@ -800,7 +809,7 @@ impl Model {
             return Ok(CommandReply::Done);
         }
         let found = self.group(group).unwrap();
-        let last_error = found.failed.get(&event_ref).cloned().unwrap_or_default().2;
+        let last_error = found.failed.get(&event_ref).cloned().unwrap_or_default().1;
         found.settle(event_ref);
         let DeadLetter { reason, message, attempts, records, .. } = dead_letter;
         let message = if message.is_empty() { last_error } else { message };
@@ -830,10 +839,9 @@ impl Model {
                 }
             }
             let failed = group.failed.iter().filter(|(event_ref, _)| event_ref.0 == topic);
-            let failed = failed.map(|(event_ref, &(attempts, retry_at_ms, _))| FailedEvent {
+            let failed = failed.map(|(event_ref, &(failures, _))| FailedEvent {
                 offset: Offset::new(event_ref.1),
-                attempts,
-                retry_at_ms,
+                failures,
             });
             let failed = failed.collect();
             let (floor, end) = (Offset::new(floor), Offset::new(end));
@@ -843,7 +851,8 @@ impl Model {
             group: id,
             name: group.name.clone(),
             subscriptions: group.starts.keys().map(subscription).collect(),
-            slots: group.slots(),
+            types: group.types.clone(),
+            epoch: GroupEpoch::new(group.epoch),
             members: group.members.clone().into_iter().collect(),
             removals: group.removal_counts(),
             redriven: group.redriven.clone(),
@@ -905,6 +914,7 @@ impl Model {
         let subscription = |subscription: &SubscriptionSnapshot| {
             let (topic, end) = (subscription.topic, subscription.end);
             let waits = |offset: &u64| !group.is_settled((topic, *offset));
+            let is_paused = |failed: &FailedEvent| failed.failures.retry_at_ms == NEVER_MS;
             let n_acked_above = subscription.acked.iter().map(|range| u64::from(range.len)).sum();
             SubscriptionView {
                 topic,
@@ -913,7 +923,7 @@ impl Model {
                 lag: (0..end.get()).filter(waits).count() as u64,
                 n_acked_above,
                 n_failed: subscription.failed.len(),
-                n_paused: 0,
+                n_paused: subscription.failed.iter().filter(|it| is_paused(it)).count(),
             }
         };
         GroupView {
@@ -921,6 +931,7 @@ impl Model {
             name: snapshot.name,
             members: snapshot.members,
             subscriptions: snapshot.subscriptions.iter().map(subscription).collect(),
+            types: snapshot.types,
             n_dead: group.dead.len(),
             n_redriven: group.redriven.len(),
             is_paused: group.is_paused,
@@ -942,9 +953,9 @@ impl Model {
         if group.is_settled(event_ref) {
             return EventState::Acked;
         }
-        let (attempts, retry_at_ms, message) =
+        let (FailureRecord { attempts, n_uncounted, retry_at_ms, .. }, message) =
             group.failed.get(&event_ref).cloned().unwrap_or_default();
-        EventState::Waiting { attempts, retry_at_ms, message }
+        EventState::Waiting { attempts, n_uncounted, retry_at_ms, message }
     }
 }
 
@@ -980,37 +991,32 @@ impl Group {
         }
     }
 
-    fn fail(&mut self, event_ref: EventRef, retry_at_ms: u64, message: String) -> u32 {
-        if let Some(idx) = self.redriven_idx(event_ref) {
-            let dead_letter = &mut self.redriven[idx];
-            dead_letter.attempts += 1;
-            dead_letter.retry_at_ms = retry_at_ms;
-            return dead_letter.attempts;
-        }
-        let attempts = self.failed.get(&event_ref).map_or(0, |failed| failed.0) + 1;
-        self.failed.insert(event_ref, (attempts, retry_at_ms, message));
-        attempts
-    }
-
-    fn assign(&mut self, restarted: Option<NodeId>) -> Vec<SlotOwner> {
-        for (slot, (owner, n_moves)) in (0_u64..).zip(&mut self.slots) {
-            let nodes = self.members.keys();
-            let best = nodes.max_by_key(|node| mix(mix(u64::from(node.get())) ^ slot)).copied();
-            if best != *owner || (best.is_some() && best == restarted) {
-                *owner = best;
-                *n_moves += 1;
+    fn fail(
+        &mut self,
+        event_ref: EventRef,
+        (is_counted, retry_at_ms, message): (bool, u64, String),
+        now_ms: u64,
+    ) -> FailureRecord {
+        let failures = match self.redriven_idx(event_ref) {
+            Some(idx) => &mut self.redriven[idx].failures,
+            None => {
+                let failed = self.failed.entry(event_ref).or_default();
+                failed.1 = message;
+                &mut failed.0
             }
-        }
-        self.slots()
+        };
+        *failures = FailureRecord {
+            attempts: failures.attempts + 1,
+            n_uncounted: failures.n_uncounted + u32::from(!is_counted),
+            retry_at_ms,
+            since_ms: if failures.attempts == 0 { now_ms } else { failures.since_ms },
+        };
+        *failures
     }
 
-    fn slots(&self) -> Vec<SlotOwner> {
-        let slots = (0_u32..).zip(&self.slots);
-        let owner = |(slot, &(owner, n_moves))| SlotOwner {
-            owner,
-            epoch: SlotEpoch::new(n_moves * 256 + slot),
-        };
-        slots.map(owner).collect()
+    fn next_epoch(&mut self) -> GroupEpoch {
+        self.epoch += 1;
+        GroupEpoch::new(self.epoch)
     }
 }
 
@@ -1020,11 +1026,4 @@ fn unchangeable(records: &Bytes) -> Option<(TopicId, String, String, Vec<u8>)> {
     let event = records.events().next()?.ok()?;
     let event = event.as_new();
     Some((records.topic, event.id.to_owned(), event.kind.to_owned(), event.key.to_vec()))
-}
-
-/// The finalizer of SplitMix64.
-fn mix(z: u64) -> u64 {
-    let z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
 }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::bugs::{Bug, is_planted};
-use tidings_types::effect::{FailedEvent, NEVER_MS, SubscriptionSnapshot, is_retry_waiting};
+use tidings_types::effect::{
+    FailedEvent, FailureRecord, NEVER_MS, SubscriptionSnapshot, is_retry_waiting,
+};
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailedAttempt;
 use tidings_types::offset::Offset;
@@ -26,8 +28,7 @@ pub(crate) struct Subscription {
 /// The failed attempts on one event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FailedAttempts {
-    pub(crate) attempts: u32,
-    pub(crate) retry_at_ms: u64,
+    pub(crate) failures: FailureRecord,
     /// The last error text; empty if the quota was used up.
     pub(crate) message: Arc<str>,
 }
@@ -76,31 +77,36 @@ impl Subscription {
         self.cursor = Cursor::new(to);
     }
 
-    /// Counts a failed attempt on an unsettled event and returns the number of failed attempts.
-    pub(crate) fn fail(&mut self, failed_attempt: &FailedAttempt, quota: &mut Quota) -> u32 {
-        assert!(!self.cursor.is_acked(failed_attempt.offset), "a settled event cannot fail");
-        let before = self.failed.remove(&failed_attempt.offset);
-        let n_before = before.as_ref().map_or(0, |failed| failed.attempts);
-        if let Some(before) = before {
+    /// Records a failed attempt on an unsettled event and returns all its failures.
+    pub(crate) fn fail(
+        &mut self,
+        failed_attempt: &FailedAttempt,
+        now_ms: u64,
+        quota: &mut Quota,
+    ) -> FailureRecord {
+        let &FailedAttempt { offset, is_counted, retry_at_ms, .. } = failed_attempt;
+        assert!(!self.cursor.is_acked(offset), "a settled event cannot fail");
+        let mut failures = FailureRecord::default();
+        if let Some(before) = self.failed.remove(&offset) {
             quota.release_message(&before.message);
+            failures = before.failures;
         }
-        let attempts = n_before.saturating_add(1);
+        failures.add(is_counted, retry_at_ms, now_ms);
         let message = quota.reserve_message(&failed_attempt.message);
-        let failed = FailedAttempts { attempts, retry_at_ms: failed_attempt.retry_at_ms, message };
-        self.failed.insert(failed_attempt.offset, failed);
-        attempts
+        self.failed.insert(offset, FailedAttempts { failures, message });
+        failures
     }
 
     /// Retries a failed event without waiting for its back-off. `false`: it was not waiting.
     pub(crate) fn retry_now(&mut self, offset: Offset) -> bool {
         let failed = self.failed.get_mut(&offset);
-        let failed = failed.filter(|failed| is_retry_waiting(failed.retry_at_ms));
-        failed.map(|failed| failed.retry_at_ms = 0).is_some()
+        let failed = failed.filter(|failed| is_retry_waiting(failed.failures.retry_at_ms));
+        failed.map(|failed| failed.failures.retry_at_ms = 0).is_some()
     }
 
     /// Number of events that wait for an operator.
     pub(crate) fn n_paused(&self) -> usize {
-        self.failed.values().filter(|failed| failed.retry_at_ms == NEVER_MS).count()
+        self.failed.values().filter(|failed| failed.failures.retry_at_ms == NEVER_MS).count()
     }
 
     /// The events with failed attempts.
@@ -110,11 +116,10 @@ impl Subscription {
 
     /// The position as the dispatcher needs it; `end` is the topic's next offset.
     pub(crate) fn snapshot(&self, topic: TopicId, end: Offset) -> SubscriptionSnapshot {
-        let failed = self.failed.iter().map(|(&offset, failed)| FailedEvent {
-            offset,
-            attempts: failed.attempts,
-            retry_at_ms: failed.retry_at_ms,
-        });
+        let failed = self
+            .failed
+            .iter()
+            .map(|(&offset, failed)| FailedEvent { offset, failures: failed.failures });
         SubscriptionSnapshot {
             topic,
             floor: self.cursor.floor(),

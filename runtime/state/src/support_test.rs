@@ -3,11 +3,11 @@
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
-use tidings_types::layout::command::{Command, DeadLetter, DeadReason, GroupStart};
+use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::limits::MESSAGE_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
@@ -40,7 +40,8 @@ pub(super) fn create_group(
 ) -> Result<CommandReply, Refused> {
     let name = GroupName::new(name).unwrap();
     let topics = topics.iter().map(|topic| TopicName::new(topic).unwrap()).collect();
-    command(state, Command::CreateGroup { name, topics, start: GroupStart::Earliest })
+    let types = DeclaredTypes::default();
+    command(state, Command::CreateGroup { name, topics, start: GroupStart::Earliest, types })
 }
 
 pub(super) fn names(prefix: &str, n_names: usize) -> Vec<String> {
@@ -57,17 +58,18 @@ pub(super) fn with_events(n_events: u32) -> StateMachine {
 }
 
 pub(super) fn add_dead_letter(state: &mut StateMachine, offset: u64, records: &[u8]) -> Effect {
-    let dead_letter = Command::DeadLetter(DeadLetter {
+    let dead_letter = DeadLetter {
         group: GROUP,
         topic: TOPIC,
         offset: Offset::new(offset),
-        slot_epoch: SlotEpoch::ZERO,
+        epoch: GroupEpoch::FIRST,
         reason: DeadReason::Fatal,
         message: "x".repeat(2 * MESSAGE_BYTES_MAX),
         attempts: 1,
         records: records.to_vec(),
-    });
-    apply(state, SectionKind::Command, &dead_letter.encode()).swap_remove(0)
+    };
+    let add = Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false };
+    apply(state, SectionKind::Command, &add.encode()).swap_remove(0)
 }
 
 pub(super) fn redrive(state: &mut StateMachine, offset: u64) -> Result<CommandReply, Refused> {

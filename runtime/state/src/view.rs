@@ -1,5 +1,6 @@
 //! Read-only views of the state for operators: topics, groups, dead letters and single events.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -33,6 +34,8 @@ pub struct GroupView {
     pub name: GroupName,
     pub members: Vec<(NodeId, Incarnation)>,
     pub subscriptions: Vec<SubscriptionView>,
+    /// The event types, with their versions, that some version of the group's service handles.
+    pub types: BTreeSet<String>,
     /// Number of dead letters.
     pub n_dead: usize,
     /// Number of redriven events that are not settled yet.
@@ -68,6 +71,8 @@ pub struct RetryingEventView {
     pub offset: Offset,
     /// Failed attempts so far; for a redriven event, since the redrive.
     pub attempts: u32,
+    /// How many of these failures do not count against the retry policy.
+    pub n_uncounted: u32,
     /// Earliest time of the next attempt, in milliseconds of cluster time; [`NEVER_MS`] if the
     /// event is paused.
     ///
@@ -86,6 +91,8 @@ pub enum EventState {
     Waiting {
         /// Failed attempts so far.
         attempts: u32,
+        /// How many of these failures do not count against the retry policy.
+        n_uncounted: u32,
         /// Earliest time of the next attempt, in milliseconds of cluster time.
         retry_at_ms: u64,
         /// The last error text.
@@ -173,13 +180,14 @@ impl StateMachine {
         group.flat_map(|group| {
             let of_subscription = |(&topic, subscription)| retrying_events_of(topic, subscription);
             let redriven = group.dead_letters.redriven().into_iter();
-            let redriven = redriven.filter(|dead_letter| dead_letter.attempts > 0);
+            let redriven = redriven.filter(|dead_letter| dead_letter.failures.attempts > 0);
             group.subscriptions.iter().flat_map(of_subscription).chain(redriven.map(
                 |dead_letter| RetryingEventView {
                     topic: dead_letter.topic,
                     offset: dead_letter.offset,
-                    attempts: dead_letter.attempts,
-                    retry_at_ms: dead_letter.retry_at_ms,
+                    attempts: dead_letter.failures.attempts,
+                    n_uncounted: dead_letter.failures.n_uncounted,
+                    retry_at_ms: dead_letter.failures.retry_at_ms,
                     message: String::new(),
                 },
             ))
@@ -207,9 +215,11 @@ impl StateMachine {
             return EventState::Acked;
         }
         let failed = subscription.failed(offset);
+        let failures = failed.map(|failed| failed.failures).unwrap_or_default();
         EventState::Waiting {
-            attempts: failed.map_or(0, |failed| failed.attempts),
-            retry_at_ms: failed.map_or(0, |failed| failed.retry_at_ms),
+            attempts: failures.attempts,
+            n_uncounted: failures.n_uncounted,
+            retry_at_ms: failures.retry_at_ms,
             message: failed.map_or(String::new(), |failed| failed.message.as_ref().to_owned()),
         }
     }
@@ -223,6 +233,7 @@ impl StateMachine {
             name: group.name.clone(),
             members: group.members.iter().map(|(&node, &start)| (node, start)).collect(),
             subscriptions: subscriptions.collect(),
+            types: BTreeSet::clone(&group.types),
             n_dead: group.dead_letters.n_dead(),
             n_redriven: group.dead_letters.n_redriven(),
             is_paused: group.is_paused,
@@ -246,8 +257,9 @@ fn retrying_events_of(
     subscription.failed_events().map(move |(offset, failed)| RetryingEventView {
         topic,
         offset,
-        attempts: failed.attempts,
-        retry_at_ms: failed.retry_at_ms,
+        attempts: failed.failures.attempts,
+        n_uncounted: failed.failures.n_uncounted,
+        retry_at_ms: failed.failures.retry_at_ms,
         message: failed.message.as_ref().to_owned(),
     })
 }

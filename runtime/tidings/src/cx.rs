@@ -60,7 +60,7 @@ impl Cx {
         self.delivery.attempt
     }
 
-    /// Fencing token: grows whenever the event's key moves to another process.
+    /// Fencing token: grows whenever a process joins or leaves the group.
     ///
     /// A process that was suspended cannot know that its events were given to another one. If your own
     /// database keeps the highest token of each key and refuses writes with a lower one, a late

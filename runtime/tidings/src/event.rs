@@ -52,18 +52,6 @@ pub trait Event: Sized + Send + Sync + 'static {
     fn decode(payload: &[u8]) -> Result<Self, DecodeError>;
 }
 
-/// A wire name without its version: `user.signed_up` for `user.signed_up.v1`.
-pub(crate) fn kind_without_version(kind: &str) -> &str {
-    match kind.rsplit_once(".v") {
-        Some((base, version)) if is_number(version) => base,
-        _ => kind,
-    }
-}
-
-fn is_number(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
-}
-
 /// Id of a published event: a UUIDv7 in text form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EventId([u8; ID_BYTES]);
@@ -94,19 +82,5 @@ impl fmt::Debug for EventId {
 impl Serialize for EventId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.as_str())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::kind_without_version;
-
-    #[test]
-    fn version_is_removed_from_the_wire_name() {
-        assert_eq!(kind_without_version("user.signed_up.v1"), "user.signed_up");
-        assert_eq!(kind_without_version("user.signed_up.v12"), "user.signed_up");
-        for plain in ["user.signed_up", "user.vip", "user.v", "v1"] {
-            assert_eq!(kind_without_version(plain), plain);
-        }
     }
 }

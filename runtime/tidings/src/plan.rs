@@ -10,13 +10,14 @@ use tidings_delivery::declaration::Declaration;
 use tidings_delivery::retry::RetryPolicy;
 use tidings_node::service::{HandlerPolicy, TaskSpec};
 
+use tidings_types::event::kind_without_version;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
     ATTEMPTS_DEFAULT, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
 };
 
 use crate::context::{Probes, ServiceContext};
-use crate::event::{Event, kind_without_version};
+use crate::event::Event;
 use crate::failure::Handled;
 use crate::handle::{BatchFn, Handle, HandlerInput, Runner, SingleEventFn};
 

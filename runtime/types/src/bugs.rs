@@ -39,7 +39,7 @@ pub enum Bug {
     CursorMaxNotContiguous,
     /// An event is acked when it is delivered.
     CursorBeforeEffect,
-    /// Outcomes count even if the slot has a new owner.
+    /// Outcomes count even if the group has a new epoch.
     NoLeaseEpoch,
     /// A dead letter is written after its event is settled.
     DlqAfterCursor,

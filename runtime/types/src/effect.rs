@@ -5,6 +5,8 @@
 
 mod refused;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 pub use crate::effect::refused::{OutcomeRefused, Refused};
@@ -12,30 +14,34 @@ use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::AckRange;
 use crate::layout::command::DeadReason;
 use crate::name::{GroupName, TopicName};
-use crate::offset::{LogIndex, Offset, SlotEpoch};
+use crate::offset::{GroupEpoch, LogIndex, Offset};
 
 /// Sentinel retry time: never retried automatically. The event and its key stay paused until an
 /// operator retries it.
 pub const NEVER_MS: u64 = u64::MAX;
 
-/// Retry times of an event that is given up after its last attempt. They are long past, so the event
-/// is delivered at once: not to be handled, but so that its service can react.
-const GIVEN_UP_MS: u64 = 1;
-const GIVEN_UP_FATAL_MS: u64 = 2;
-
-/// The retry time that marks an event as given up for this reason.
+/// The retry time that marks an event as given up for this reason. It is long past, so the event is
+/// due at once: not to be handled, but so that its service can react and it becomes a dead letter.
 pub const fn given_up_ms(reason: DeadReason) -> u64 {
     match reason {
-        DeadReason::Fatal => GIVEN_UP_FATAL_MS,
-        _ => GIVEN_UP_MS,
+        DeadReason::AttemptsExhausted => 1,
+        DeadReason::Fatal => 2,
+        DeadReason::Undecodable => 3,
+        DeadReason::Operator => 4,
+        DeadReason::ProcessDied => 5,
+        DeadReason::WaitedTooLong => 6,
     }
 }
 
 /// Why an event with this retry time is given up. `None` if it is not.
 pub const fn given_up(retry_at_ms: u64) -> Option<DeadReason> {
     match retry_at_ms {
-        GIVEN_UP_MS => Some(DeadReason::AttemptsExhausted),
-        GIVEN_UP_FATAL_MS => Some(DeadReason::Fatal),
+        1 => Some(DeadReason::AttemptsExhausted),
+        2 => Some(DeadReason::Fatal),
+        3 => Some(DeadReason::Undecodable),
+        4 => Some(DeadReason::Operator),
+        5 => Some(DeadReason::ProcessDied),
+        6 => Some(DeadReason::WaitedTooLong),
         _ => None,
     }
 }
@@ -44,6 +50,32 @@ pub const fn given_up(retry_at_ms: u64) -> Option<DeadReason> {
 /// an operator.
 pub const fn is_retry_waiting(retry_at_ms: u64) -> bool {
     0 < retry_at_ms && given_up(retry_at_ms).is_none()
+}
+
+/// The failed attempts on an event that is not settled. The default is an event without any.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct FailureRecord {
+    /// All failed attempts so far.
+    pub attempts: u32,
+    /// How many of these failures do not count against the retry policy.
+    pub n_uncounted: u32,
+    /// Earliest time of the next attempt, in milliseconds of cluster time. [`NEVER_MS`] if an
+    /// operator must retry the event, and [`given_up_ms`] if it is given up.
+    pub retry_at_ms: u64,
+    /// Time of the first failure, in milliseconds of cluster time.
+    pub since_ms: u64,
+}
+
+impl FailureRecord {
+    /// Adds a failure that happened at the cluster time `now_ms`.
+    pub const fn add(&mut self, is_counted: bool, retry_at_ms: u64, now_ms: u64) {
+        if self.attempts == 0 {
+            self.since_ms = now_ms;
+        }
+        self.attempts = self.attempts.saturating_add(1);
+        self.n_uncounted = self.n_uncounted.saturating_add(!is_counted as u32);
+        self.retry_at_ms = retry_at_ms;
+    }
 }
 
 /// One change that an applied entry made.
@@ -56,13 +88,13 @@ pub enum Effect {
     Accepted(Accepted),
     /// A topic was created.
     TopicCreated { topic: TopicId, name: TopicName },
-    /// A group was created or subscribed to more topics.
+    /// A group was created or subscribed to more topics, or its event types changed.
     GroupChanged(GroupSnapshot),
-    /// A group's members changed, and with them the owners of its slots.
-    SlotsReassigned {
+    /// A group's members changed, and with them its epoch.
+    MembersChanged {
         group: GroupId,
-        /// The owners of all slots, indexed by slot.
-        slots: Vec<SlotOwner>,
+        /// The new epoch.
+        epoch: GroupEpoch,
         /// The current members.
         members: Vec<(NodeId, Incarnation)>,
         /// For each node the incarnation that was removed last, and how often.
@@ -70,17 +102,8 @@ pub enum Effect {
     },
     /// A group settled events: they were acked or, with `dead`, became dead letters.
     Settled { group: GroupId, topic: TopicId, range: AckRange, dead: bool },
-    /// An attempt failed and was counted; the event will be retried.
-    Failed {
-        group: GroupId,
-        topic: TopicId,
-        offset: Offset,
-        /// Failed attempts so far.
-        attempts: u32,
-        /// Earliest time of the next attempt, in cluster time; [`NEVER_MS`] if an operator must
-        /// retry it.
-        retry_at_ms: u64,
-    },
+    /// An attempt failed; `failures` includes it.
+    Failed { group: GroupId, topic: TopicId, offset: Offset, failures: FailureRecord },
     /// A process died while it handled the event, which is delivered alone from now on.
     Suspected {
         group: GroupId,
@@ -88,10 +111,7 @@ pub enum Effect {
         offset: Offset,
         /// How many processes have died so.
         n_deaths: u32,
-        /// Failed attempts so far.
-        attempts: u32,
-        /// As in [`Effect::Failed`].
-        retry_at_ms: u64,
+        failures: FailureRecord,
     },
     /// An outcome was refused and changed nothing.
     OutcomeRefused { group: GroupId, topic: TopicId, offset: Offset, why: OutcomeRefused },
@@ -160,23 +180,16 @@ pub struct Accepted {
     pub records: Bytes,
 }
 
-/// The member that owns a slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct SlotOwner {
-    /// `None` while the group has no member.
-    pub owner: Option<NodeId>,
-    /// Changes with every reassignment; fences outcomes of earlier owners.
-    pub epoch: SlotEpoch,
-}
-
 /// Everything the dispatcher needs to start serving a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupSnapshot {
     pub group: GroupId,
     pub name: GroupName,
     pub subscriptions: Vec<SubscriptionSnapshot>,
-    /// The owners of all slots, indexed by slot.
-    pub slots: Vec<SlotOwner>,
+    /// The event types, with their versions, that some version of the group's service handles.
+    pub types: BTreeSet<String>,
+    /// Failures, transactions and dead letters of other epochs are refused.
+    pub epoch: GroupEpoch,
     pub members: Vec<(NodeId, Incarnation)>,
     /// For each node the incarnation that was removed last, and how often.
     pub removals: Vec<(NodeId, Incarnation, u32)>,
@@ -206,10 +219,7 @@ pub struct SubscriptionSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedEvent {
     pub offset: Offset,
-    /// Failed attempts so far.
-    pub attempts: u32,
-    /// Earliest time of the next attempt, in cluster time.
-    pub retry_at_ms: u64,
+    pub failures: FailureRecord,
 }
 
 /// A dead letter that is delivered again.
@@ -219,10 +229,8 @@ pub struct RedrivenEvent {
     pub offset: Offset,
     /// Counts the group's redrives: tells repeated redrives of one event apart.
     pub number: u64,
-    /// Failed attempts since the redrive.
-    pub attempts: u32,
-    /// Earliest time of the next attempt, in cluster time.
-    pub retry_at_ms: u64,
+    /// The failed attempts since the redrive.
+    pub failures: FailureRecord,
     /// A records section with only this event.
     pub records: Bytes,
 }
@@ -248,4 +256,26 @@ pub enum CommandReply {
     Discarded(u32),
     /// The command was applied.
     Done,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An event that waits for the dead-letter quota is stored as given up, whatever the reason.
+    #[test]
+    fn retry_time_keeps_every_reason_for_giving_up() {
+        for reason in [
+            DeadReason::Fatal,
+            DeadReason::AttemptsExhausted,
+            DeadReason::Undecodable,
+            DeadReason::Operator,
+            DeadReason::ProcessDied,
+            DeadReason::WaitedTooLong,
+        ] {
+            assert_eq!(given_up(given_up_ms(reason)), Some(reason));
+            assert!(!is_retry_waiting(given_up_ms(reason)));
+        }
+        assert_eq!([0, 1_000, NEVER_MS].map(given_up), [None; 3]);
+    }
 }

@@ -110,6 +110,16 @@ impl NewEvent<'_> {
     }
 }
 
+/// An event type without its version: `user.signed_up` for `user.signed_up.v1`. A type without a
+/// version is returned as it is.
+pub fn kind_without_version(kind: &str) -> &str {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    match kind.rsplit_once(".v") {
+        Some((base, version)) if is_number(version) => base,
+        _ => kind,
+    }
+}
+
 fn is_word(word: &str) -> bool {
     (1..=ID_BYTES_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_graphic())
 }
@@ -181,6 +191,15 @@ mod tests {
         ));
         assert!(matches!(NewEvent { id: "", ..GOOD }.check(), Err(BadEvent::Id { .. })));
         assert!(matches!(NewEvent { kind: "a b", ..GOOD }.check(), Err(BadEvent::Kind { .. })));
+    }
+
+    #[test]
+    fn version_is_removed_from_the_type() {
+        assert_eq!(kind_without_version("user.signed_up.v1"), "user.signed_up");
+        assert_eq!(kind_without_version("user.signed_up.v12"), "user.signed_up");
+        for plain in ["user.signed_up", "user.vip", "user.v", "v1"] {
+            assert_eq!(kind_without_version(plain), plain);
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Hash of event keys, which decides their hash slot.
+//! Hash of event keys, by which delivery keeps the order per key.
 //!
 //! xxh3 with seed 0, because it is stable across versions and machines. Hashers of maps are not.
 

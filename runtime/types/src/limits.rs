@@ -152,8 +152,6 @@ const _: () = assert!(
 
 // Delivery: a batch must fit into the window that it is sent in.
 
-/// Hash slots: slices of a group's keys.
-pub const HASH_SLOTS: usize = 256;
 /// Events in one delivered batch.
 pub const DELIVERY_EVENTS_MAX: usize = 64;
 /// Events in one delivered batch, unless the service sets a size for its batch handlers.
@@ -184,8 +182,6 @@ pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 8_192;
 pub const GROUP_BLOCKED_EVENTS_MAX: usize = 10_000;
 /// Events of one group that were read and are not delivered yet.
 pub const GROUP_QUEUED_EVENTS_MAX: usize = 2_048;
-/// Ranges settled above the ack floor of one subscription.
-pub const ACKED_RANGES_MAX: usize = 20_000;
 /// Dead letters of one group.
 pub const GROUP_DEAD_LETTERS_MAX: usize = 10_000;
 /// Bytes of the dead letters of all groups.
@@ -204,6 +200,10 @@ pub const GROUPS_MAX: usize = 10_000;
 pub const GROUP_SUBSCRIPTIONS_MAX: usize = 1_000;
 /// Subscriptions of all groups.
 pub const ALL_SUBSCRIPTIONS_MAX: usize = 100_000;
+/// Event types that one group remembers.
+pub const GROUP_TYPES_MAX: usize = 2_000;
+/// Event types that all groups together remember.
+pub const ALL_TYPES_MAX: usize = 100_000;
 /// Events that wait for their time, over all topics.
 pub const SCHEDULED_EVENTS_MAX: usize = 100_000;
 /// Bytes of these events. They are written again before a purge deletes them, so they must be small
@@ -255,11 +255,6 @@ const _: () = assert!(
     "every queued event may turn out to be blocked"
 );
 const _: () = assert!(
-    GROUP_IN_FLIGHT_EVENTS_MAX + GROUP_BLOCKED_EVENTS_MAX <= ACKED_RANGES_MAX,
-    "directly below each range is a delivered event that is not settled, so there are at most as \
-     many ranges as such events"
-);
-const _: () = assert!(
     EVENT_BYTES_MAX <= DEAD_LETTER_BYTES_MAX,
     "the largest event must be able to become a dead letter"
 );
@@ -275,7 +270,7 @@ const _: () = assert!(
 pub const LEADER_LEASE: Duration = Duration::from_millis(250);
 /// A member may start events for this time after sending a ping that the leader answered.
 pub const MEMBER_LEASE: Duration = Duration::from_millis(700);
-/// A member without pings for this time is removed from its groups, and its slots are reassigned.
+/// A member without pings for this time is removed from its groups, and others get its events.
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of a member's pings, and of the leader's check for missing ones.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
@@ -291,7 +286,7 @@ pub const RESUME_PART_BYTES_MAX: usize = 256 * KIB;
 
 const _: () = assert!(
     LEADER_LEASE.as_millis() + MEMBER_LEASE.as_millis() < MEMBER_TIMEOUT.as_millis(),
-    "leases granted by a former leader must expire before the next leader reassigns a slot"
+    "leases granted by a former leader must expire before the next leader removes a member"
 );
 const _: () = assert!(
     3 * PING_INTERVAL.as_millis() <= MEMBER_LEASE.as_millis() - PING_INTERVAL.as_millis(),

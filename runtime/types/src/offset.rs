@@ -1,4 +1,4 @@
-//! Typed positions: offsets, log positions, Raft indexes and terms, hash slots and their epochs.
+//! Typed positions: offsets, log positions, Raft indexes and terms, and the epochs of groups.
 //!
 //! No interface uses a raw `u64` for a position, so that two kinds cannot be confused.
 
@@ -7,8 +7,6 @@ use std::num::ParseIntError;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-
-use crate::limits::HASH_SLOTS;
 
 macro_rules! place {
     ($(#[$doc:meta])* $name:ident($inner:ty), $show:literal) => {
@@ -82,32 +80,14 @@ place!(
     Term(u64), "{}"
 );
 place!(
-    /// Fencing number of a slot's owner: changes with every reassignment. Only the state machine
-    /// creates epochs; all others only compare them for equality.
-    SlotEpoch(u32), "{}"
+    /// Fencing number of a group. It starts at 1 and grows by one with every join, leave and seek.
+    /// Only the state machine creates epochs.
+    GroupEpoch(u32), "{}"
 );
 
-/// One of the [`HASH_SLOTS`] slices of a group's keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct HashSlot(u8);
-
-const _: () = assert!(HASH_SLOTS == 1 << 8, "a slot number is a byte");
-
-impl HashSlot {
-    /// The slot of a key. Must never change: all nodes must agree on it to keep the order per key.
-    pub const fn of(key_hash: u64) -> Self {
-        Self((key_hash >> 56) as u8)
-    }
-
-    /// Index in a table of all slots.
-    pub const fn idx(self) -> usize {
-        self.0 as usize
-    }
-
-    /// All slots in order.
-    pub fn all() -> impl Iterator<Item = Self> {
-        (0..=u8::MAX).map(Self)
-    }
+impl GroupEpoch {
+    /// The epoch of a new group.
+    pub const FIRST: Self = Self(1);
 }
 
 /// Where an event is stored. The log has one partition, 0; other brokers can have several.

@@ -17,7 +17,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 /// Segment size: a few entries.
 pub const SEGMENT: u64 = 64 << 10;
@@ -177,7 +177,12 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
     let (start, node) = (GroupStart::Earliest, NodeId::new(1));
     let incarnation = Incarnation::new(1);
     let join = Command::JoinGroup { group: GroupId::new(1), node, incarnation };
-    let create = Command::CreateGroup { name: group, topics: topics.to_vec(), start };
+    let create = Command::CreateGroup {
+        name: group,
+        topics: topics.to_vec(),
+        start,
+        types: Default::default(),
+    };
     let mut sections = vec![
         (SectionKind::Command, create.encode().into()),
         (SectionKind::Command, join.encode().into()),
@@ -186,13 +191,14 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         let topic = 1 + u32::try_from(sequence % 2).expect("it is small");
         sections.push((SectionKind::Records, batch(topic, sequence / 2, 3)));
     }
-    let (group, topic, slot_epoch) = (GroupId::new(1), TopicId::new(1), SlotEpoch::new(1));
+    let (group, topic, epoch) = (GroupId::new(1), TopicId::new(1), GroupEpoch::new(2));
     let ranges = vec![AckRange { start: Offset::new(0), len: 2 }];
     let (class, message) = (FailureClass::Timeout, "too slow".to_owned());
     let failed_attempts = vec![FailedAttempt {
         offset: Offset::new(3),
-        slot_epoch,
+        epoch,
         class,
+        is_counted: true,
         retry_at_ms: 9_000,
         message,
     }];
@@ -200,17 +206,18 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
     let emitted = RecordsBuilder::with_capacity(0);
     let emitted = emitted.finish(TopicId::new(2), ProducerId::NONE, Sequence::new(0));
     let offset = Offset::new(4);
-    let transaction = Transaction { group, topic, offset, slot_epoch, emitted: vec![emitted] };
-    let dead = Command::DeadLetter(DeadLetter {
+    let transaction = Transaction { group, topic, offset, epoch, emitted: vec![emitted] };
+    let dead_letter = DeadLetter {
         group,
         topic,
         offset: Offset::new(3),
-        slot_epoch,
+        epoch,
         reason: DeadReason::AttemptsExhausted,
         message: "too slow".to_owned(),
         attempts: 3,
         records: batch(1, 0, 1).to_vec(),
-    });
+    };
+    let dead = Command::AddDeadLetter { dead_letter, wall_ms: 9_000, is_forced: false };
     let redrive = Command::Redrive { group, dead_letters: vec![(topic, Offset::new(3))] };
     let leave = Command::LeaveGroup { group, node, incarnation };
     sections.push((SectionKind::Acks, acks.encode()));

@@ -7,20 +7,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use crate::slot_scheduler::HashSlot;
 use bytes::Bytes;
 use tidings_state::{EventState, StateMachine};
 use tidings_types::effect::{Effect, OffsetRange, Refused, given_up_ms};
 use tidings_types::event::NewEvent;
 use tidings_types::id::WorkerId;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
-use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::{DELIVERY_BYTES_MAX, DELIVERY_EVENTS_MAX};
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{HashSlot, LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::declaration::Declaration;
@@ -232,7 +232,12 @@ impl World {
         for (name, topics) in [("a", &names[..2]), ("b", &names[..])] {
             let name = GroupName::new(name).unwrap();
             let start = GroupStart::Earliest;
-            self.command(Command::CreateGroup { name, topics: topics.to_vec(), start });
+            self.command(Command::CreateGroup {
+                name,
+                topics: topics.to_vec(),
+                start,
+                types: Default::default(),
+            });
         }
         let [users, orders, mails] = names.map(|name| self.state.topic_id(&name).unwrap());
         self.topics = vec![users, orders];
@@ -766,7 +771,7 @@ impl World {
                 }
                 self.log.entry(topic).or_default().push((accepted.offset_range, records));
             }
-            Effect::SlotsReassigned { group, members, .. } => self.fence(*group, members),
+            Effect::MembersChanged { group, members, .. } => self.fence(*group, members),
             Effect::Failed { .. } => self.n_failures_counted += 1,
             &Effect::Settled { group, topic, range, dead: true } => {
                 *self.n_ends.entry((group, topic, range.start)).or_default() += 1;
@@ -880,12 +885,19 @@ impl World {
     }
 
     /// Another leader has given up the event with this key.
-    pub(super) fn give_up_elsewhere(&mut self, group: GroupId, topic: TopicId, at: u64, key: &str) {
+    pub(super) fn give_up_elsewhere(
+        &mut self,
+        group: GroupId,
+        topic: TopicId,
+        at: u64,
+        _key: &str,
+    ) {
         let snapshots = self.state.group_snapshots();
         let snapshot = snapshots.iter().find(|snapshot| snapshot.group == group).unwrap();
         let failed_attempt = FailedAttempt {
             offset: Offset::new(at),
-            slot_epoch: snapshot.slots[HashSlot::of(key_hash(key.as_bytes(), "")).idx()].epoch,
+            epoch: snapshot.epoch,
+            is_counted: true,
             class: FailureClass::Error,
             retry_at_ms: given_up_ms(DeadReason::AttemptsExhausted),
             message: "too often".to_owned(),

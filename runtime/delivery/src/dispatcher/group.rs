@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use tidings_types::bugs::{Bug, is_planted};
-use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused, SlotOwner};
+use tidings_types::effect::{Effect, FailureRecord, GroupSnapshot, OutcomeRefused};
 use tidings_types::id::{Incarnation, NodeId, TopicId};
 use tidings_types::limits::GROUP_BLOCKED_EVENTS_MAX;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::dispatcher::breaker::{CircuitBreaker, FailureRate};
 use crate::dispatcher::group_members::GroupMembers;
@@ -77,15 +77,15 @@ impl GroupDispatcher {
         for &(topic, offset, n_deaths) in &snapshot.suspects {
             self.suspect((topic, offset), n_deaths, None, step.now_ms);
         }
-        self.reassign_slots(&snapshot.slots, &snapshot.members, &snapshot.removals, step);
+        self.reassign_slots(snapshot.epoch, &snapshot.members, &snapshot.removals, step);
     }
 
     /// Applies an effect of the log on this group.
     pub(super) fn apply_effect(&mut self, effect: &Effect, step: &mut StepContext<'_>) {
         let Self { read_queue, queues, outcome_queue, .. } = self;
         match effect {
-            Effect::SlotsReassigned { slots, members, removals, .. } => {
-                self.reassign_slots(slots, members, removals, step);
+            Effect::MembersChanged { epoch, members, removals, .. } => {
+                self.reassign_slots(*epoch, members, removals, step);
             }
             &Effect::Settled { topic, range, dead, .. } => {
                 let end = range.start.plus(range.len.into());
@@ -94,13 +94,15 @@ impl GroupDispatcher {
                     self.outcome_queue.dead_letter_added();
                 }
             }
-            &Effect::Failed { topic, offset, attempts, retry_at_ms, .. } => {
+            &Effect::Failed { topic, offset, failures, .. } => {
+                let FailureRecord { attempts, retry_at_ms, .. } = failures;
                 match read_queue.find(topic, offset) {
                     Some(id) => queues.set_attempts(id, attempts, retry_at_ms, step.now_ms),
                     None => read_queue.record_failure(topic, offset, attempts, retry_at_ms),
                 }
             }
-            &Effect::Suspected { topic, offset, n_deaths, attempts, retry_at_ms, .. } => {
+            &Effect::Suspected { topic, offset, n_deaths, failures, .. } => {
+                let FailureRecord { attempts, retry_at_ms, .. } = failures;
                 if read_queue.find(topic, offset).is_none() && 0 < attempts {
                     read_queue.record_failure(topic, offset, attempts, retry_at_ms);
                 }
@@ -113,7 +115,7 @@ impl GroupDispatcher {
                     self.settle(topic, (offset, offset.next()), step.now_ms);
                 }
                 // It is proposed again with the new slot epoch.
-                OutcomeRefused::SlotReassigned => {}
+                OutcomeRefused::StaleEpoch => {}
                 OutcomeRefused::DeadLettersFull => outcome_queue.dead_letter_refused(step),
             },
             &Effect::RetryNow { topic, offset, .. } => match read_queue.find(topic, offset) {
@@ -154,7 +156,7 @@ impl GroupDispatcher {
     /// Applies changed members and slot owners.
     fn reassign_slots(
         &mut self,
-        slots: &[SlotOwner],
+        epoch: GroupEpoch,
         members: &[(NodeId, Incarnation)],
         removals: &[(NodeId, Incarnation, u32)],
         step: &mut StepContext<'_>,
@@ -163,8 +165,11 @@ impl GroupDispatcher {
             self.return_all_events(member_idx, step);
             self.members.send_removed(member_idx, step);
         }
-        let member_idx = |slot: &SlotOwner| slot.owner.and_then(|node| self.members.find(node));
-        self.queues.reassign_slots(slots.iter().map(|slot| (member_idx(slot), slot.epoch)));
+        let member_idx =
+            |slot: usize| self.members.find(members.get(slot % members.len().max(1))?.0);
+        self.queues.reassign_slots(
+            (0..crate::slot_scheduler::HASH_SLOTS).map(|slot| (member_idx(slot), epoch)),
+        );
         self.outcome_queue.slots_reassigned();
         self.queues.offer_all();
     }

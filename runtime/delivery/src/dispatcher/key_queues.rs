@@ -5,9 +5,10 @@
 
 mod suspects;
 
+use crate::slot_scheduler::{HASH_SLOTS, HashSlot};
 use tidings_types::layout::records::Event;
-use tidings_types::limits::{DELIVERY_BYTES_MAX, HASH_SLOTS};
-use tidings_types::offset::{HashSlot, SlotEpoch};
+use tidings_types::limits::DELIVERY_BYTES_MAX;
+use tidings_types::offset::GroupEpoch;
 
 use crate::dispatcher::in_flight::{InFlightBatches, Reported};
 use crate::dispatcher::slot_queue::{Eligible, SlotQueue};
@@ -72,7 +73,7 @@ impl KeyQueues {
                 }
                 n_bytes += n_more;
                 queue.take(next, tracked);
-                tracked.get_mut(next.id).slot_epoch = epoch;
+                tracked.get_mut(next.id).epoch = epoch;
                 ids.push(Some(next.id));
                 if is_suspect {
                     is_full = true;
@@ -93,7 +94,7 @@ impl KeyQueues {
     pub(super) fn resume_event(
         &mut self,
         id: TrackedId,
-        epoch: SlotEpoch,
+        epoch: GroupEpoch,
         worker_ref: Option<WorkerRef>,
     ) {
         let tracked = self.tracked.get(id);
@@ -104,7 +105,7 @@ impl KeyQueues {
         }
         let (queue, tracked) = self.queue(slot);
         queue.resume_event(id, tracked);
-        tracked.get_mut(id).slot_epoch = epoch;
+        tracked.get_mut(id).epoch = epoch;
         if let Some(worker_ref) = worker_ref {
             self.slots.acquire_resumed(slot, worker_ref);
         }
@@ -271,14 +272,14 @@ impl KeyQueues {
     /// Slots have new owners. The caller must [offer](Self::offer_all) them again.
     pub(super) fn reassign_slots(
         &mut self,
-        owners: impl Iterator<Item = (Option<MemberIdx>, SlotEpoch)>,
+        owners: impl Iterator<Item = (Option<MemberIdx>, GroupEpoch)>,
     ) {
         self.slots.reassign(owners);
     }
 
     /// The epoch with which the log accepts an outcome of the event. It is newer than that of the
     /// delivery if another member has taken over the slot since.
-    pub(super) fn slot_epoch(&self, id: TrackedId) -> SlotEpoch {
+    pub(super) fn epoch(&self, id: TrackedId) -> GroupEpoch {
         self.slots.epoch(self.tracked.get(id).slot())
     }
 

@@ -8,7 +8,7 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, Suspect};
 use tidings_types::limits::{GROUP_WORKERS_MAX, MEMBER_TIMEOUT, SUSPECT_ALONE_MAX};
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::dispatcher::driver_test::{NODE, World};
@@ -463,7 +463,7 @@ fn resume_batch(group: GroupId, topic: TopicId, offset: u64, batch: u64) -> Resu
         topic,
         offset: Offset::new(offset),
         key_hash: key_hash(b"k", ""),
-        slot_epoch: SlotEpoch::new(1),
+        epoch: GroupEpoch::new(1),
         attempt: 1,
         redrive: None,
         result: None,
@@ -564,7 +564,7 @@ fn reports_on_other_events_are_refused() {
     let outcome = |topic: TopicId, offset| Outcome {
         topic,
         offset: Offset::new(offset),
-        slot_epoch: SlotEpoch::new(1),
+        epoch: GroupEpoch::new(1),
         attempt: 1,
         result: DeliveryResult::Done,
         duration: Duration::ZERO,
@@ -614,7 +614,7 @@ fn random_messages_cause_no_panic() {
                 let outcomes = vec![Outcome {
                     topic: topics[pick(2) as usize],
                     offset: Offset::new(pick(10)),
-                    slot_epoch: SlotEpoch::new(1),
+                    epoch: GroupEpoch::new(1),
                     attempt: 1,
                     result: result(pick(5)),
                     duration: Duration::ZERO,

@@ -98,9 +98,9 @@ impl OutcomeQueue {
     ) {
         queues.succeed(id, true, step.now_ms);
         let tracked = queues.tracked().get(id);
-        let (topic, offset, slot_epoch) = (tracked.topic, tracked.offset, queues.slot_epoch(id));
+        let (topic, offset, epoch) = (tracked.topic, tracked.offset, queues.epoch(id));
         let n_bytes = emitted.iter().map(Bytes::len).sum();
-        let transaction = Transaction { group: step.group, topic, offset, slot_epoch, emitted };
+        let transaction = Transaction { group: step.group, topic, offset, epoch, emitted };
         let (number, delivery_id) = (self.n_transactions_made, tracked.delivery_id);
         self.n_transactions_made += 1;
         self.transactions.push_back(PendingTransaction {
@@ -141,7 +141,7 @@ impl OutcomeQueue {
             group: step.group,
             topic: tracked.topic,
             offset: tracked.offset,
-            slot_epoch: tracked.slot_epoch,
+            epoch: tracked.epoch,
             reason,
             message: cut_message(message).to_owned(),
             // The last attempt of an event that is given up is counted already.
@@ -196,7 +196,7 @@ impl OutcomeQueue {
         {
             let Some(mut pending) = self.transactions.pop_front() else { break };
             if queues.tracked().awaits_commit(pending.id, pending.delivery_id) {
-                pending.transaction.slot_epoch = queues.slot_epoch(pending.id);
+                pending.transaction.epoch = queues.epoch(pending.id);
                 self.n_transactions_in_flight += 1;
                 self.transaction_bytes_in_flight += pending.n_bytes;
                 let body = pending.transaction.encode();
@@ -209,7 +209,7 @@ impl OutcomeQueue {
         {
             let Some(mut pending) = self.dead_letters.pop_front() else { break };
             if queues.tracked().awaits_commit(pending.id, pending.delivery_id) {
-                pending.dead_letter.slot_epoch = queues.slot_epoch(pending.id);
+                pending.dead_letter.epoch = queues.epoch(pending.id);
                 self.n_dead_letters_in_flight += 1;
                 let body = pending.command(step.wall_ms).encode().into();
                 step.propose(PendingProposal::DeadLetter(pending), body);
@@ -225,7 +225,7 @@ impl OutcomeQueue {
         // An attempt that was counted meanwhile must not be proposed again: it would count twice.
         failures.retain(|it| queues.tracked().awaits_commit(it.id, it.delivery_id));
         for pending in &mut failures {
-            pending.failed_attempt.slot_epoch = queues.slot_epoch(pending.id);
+            pending.failed_attempt.epoch = queues.epoch(pending.id);
         }
         if done.is_empty() && failures.is_empty() {
             self.acks_ended(topic);
@@ -266,7 +266,7 @@ impl OutcomeQueue {
                 failures.retain(|it| awaits_commit(queues, it.id, it.delivery_id));
                 for pending in failures {
                     let (id, failed_attempt) = (pending.id, &pending.failed_attempt);
-                    if failed_attempt.slot_epoch == queues.slot_epoch(id) {
+                    if failed_attempt.epoch == queues.epoch(id) {
                         let attempts = queues.tracked().get(id).attempts;
                         queues.set_attempts(id, attempts, failed_attempt.retry_at_ms, step.now_ms);
                     } else {
@@ -277,7 +277,7 @@ impl OutcomeQueue {
             PendingProposal::Transaction(pending)
                 if awaits_commit(queues, pending.id, pending.delivery_id) =>
             {
-                if pending.transaction.slot_epoch == queues.slot_epoch(pending.id) {
+                if pending.transaction.epoch == queues.epoch(pending.id) {
                     // The emitted events cannot be published, and another attempt would emit the
                     // same ones.
                     let reason = (DeadReason::Fatal, "the emitted events cannot be published");
@@ -289,7 +289,7 @@ impl OutcomeQueue {
             PendingProposal::DeadLetter(pending)
                 if awaits_commit(queues, pending.id, pending.delivery_id) =>
             {
-                if pending.dead_letter.slot_epoch == queues.slot_epoch(pending.id) {
+                if pending.dead_letter.epoch == queues.epoch(pending.id) {
                     self.dead_letters_after_ms =
                         self.dead_letters_after_ms.max(step.now_ms + DEAD_LETTER_PAUSE_MS);
                 }

@@ -163,7 +163,8 @@ impl ReadQueue {
         dead_letter: &RedrivenEvent,
         add: impl FnOnce(ArrivedEvent) -> TrackedId,
     ) {
-        let &RedrivenEvent { topic, offset, number, attempts, retry_at_ms, .. } = dead_letter;
+        let &RedrivenEvent { topic, offset, number, failures, .. } = dead_letter;
+        let (attempts, retry_at_ms) = (failures.attempts, failures.retry_at_ms);
         let records = Records::parse(dead_letter.records.clone());
         let event = records.ok().and_then(|records| records.events().next());
         let (Some(Ok(event)), Entry::Vacant(entry)) = (event, self.redriven.entry((topic, offset)))

@@ -149,8 +149,9 @@ fn failed_attempt(
 ) -> FailedAttempt {
     FailedAttempt {
         offset: tracked.offset,
-        slot_epoch: tracked.slot_epoch,
+        epoch: tracked.epoch,
         class,
+        is_counted: true,
         retry_at_ms,
         message: cut_message(message).to_owned(),
     }

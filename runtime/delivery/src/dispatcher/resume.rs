@@ -142,10 +142,9 @@ impl GroupDispatcher {
                 to_confirm &= !bit;
             }
             if let (ResumeAction::New(id), Some(result)) = (action, event.result) {
-                let ResumeEvent { topic, offset, slot_epoch, attempt, .. } = event;
+                let ResumeEvent { topic, offset, epoch, attempt, .. } = event;
                 let duration = Duration::ZERO;
-                results
-                    .push((id, Outcome { topic, offset, slot_epoch, attempt, result, duration }));
+                results.push((id, Outcome { topic, offset, epoch, attempt, result, duration }));
             }
         }
         let (group, batch) = (step.group, resumed.batch);
@@ -194,10 +193,10 @@ impl GroupDispatcher {
             && tracked.redrive == event.redrive
             && !tracked.is_settled
             && tracked.position.is_none();
-        let is_same_delivery = counts && tracked.slot_epoch == event.slot_epoch;
+        let is_same_delivery = counts && tracked.epoch == event.epoch;
         match tracked.stage() {
             DeliveryStage::Unread | DeliveryStage::Queued | DeliveryStage::Blocked if counts => {
-                queues.resume_event(id, event.slot_epoch, is_in_flight.then_some(worker_ref));
+                queues.resume_event(id, event.epoch, is_in_flight.then_some(worker_ref));
                 ResumeAction::New(id)
             }
             DeliveryStage::Done | DeliveryStage::DeadLettering | DeliveryStage::Failing

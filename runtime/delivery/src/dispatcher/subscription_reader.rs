@@ -88,7 +88,11 @@ impl SubscriptionReader {
             subscription.settle_ahead(range.start, range.start.plus(range.len.into()));
         }
         for failed in &snapshot.failed {
-            subscription.record_failure(failed.offset, failed.attempts, failed.retry_at_ms);
+            subscription.record_failure(
+                failed.offset,
+                failed.failures.attempts,
+                failed.failures.retry_at_ms,
+            );
         }
         subscription
     }

@@ -22,6 +22,7 @@ use std::collections::BinaryHeap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
+use crate::slot_scheduler::HashSlot;
 use tidings_types::effect::NEVER_MS;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
@@ -29,7 +30,7 @@ use tidings_types::limits::{
     DELIVERY_EVENTS_MAX, GROUP_BLOCKED_EVENTS_MAX, GROUP_IN_FLIGHT_EVENTS_MAX,
     GROUP_QUEUED_EVENTS_MAX, RESUME_BATCHES_MAX,
 };
-use tidings_types::offset::{HashSlot, Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::worker_batches::Delivery;
 
@@ -111,7 +112,7 @@ pub(super) struct TrackedEvent {
     /// Processes that died while they handled it. If there are any, the event is a suspect.
     pub(super) n_deaths: u32,
     /// Slot epoch of the last delivery.
-    pub(super) slot_epoch: SlotEpoch,
+    pub(super) epoch: GroupEpoch,
     /// Number of the last delivery in this group. It tells the outcome of this delivery from that
     /// of an earlier one: an event can be delivered again, or fail again, before the reply to a
     /// proposal arrives.
@@ -147,8 +148,10 @@ impl TrackedEvent {
             given_up: self.final_error().map(Arc::new),
             topic: self.topic,
             offset: self.offset,
-            slot_epoch: self.slot_epoch,
+            epoch: self.epoch,
             attempt: self.attempts.saturating_add(1),
+            n_uncounted: 0,
+            failing_for: std::time::Duration::ZERO,
             n_deaths: self.n_deaths,
             event: self.event.clone().expect("a queued event has its content"),
         }
@@ -214,7 +217,7 @@ impl TrackedEvents {
             retry_at_ms,
             last_error: None,
             n_deaths: 0,
-            slot_epoch: SlotEpoch::ZERO,
+            epoch: GroupEpoch::ZERO,
             delivery_id: 0,
             is_settled: false,
             position: None,

@@ -1,7 +1,7 @@
 //! Held batch: a batch at this member, until all of its outcomes are confirmed.
 
 use tidings_types::id::{GroupId, TopicId, WorkerId};
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::message::{ResumeBatch, ResumeEvent};
 use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
@@ -28,7 +28,7 @@ struct HeldEvent {
     topic: TopicId,
     offset: Offset,
     key_hash: u64,
-    slot_epoch: SlotEpoch,
+    epoch: GroupEpoch,
     attempt: u32,
 }
 
@@ -39,9 +39,9 @@ impl HeldBatch {
         redriven: Vec<(u32, u64)>,
     ) -> Self {
         let events = |delivery: &Delivery| {
-            let &Delivery { topic, offset, slot_epoch, attempt, .. } = delivery;
+            let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
             let key_hash = delivery.event.key_hash;
-            HeldEvent { topic, offset, key_hash, slot_epoch, attempt }
+            HeldEvent { topic, offset, key_hash, epoch, attempt }
         };
         Self {
             worker,
@@ -117,7 +117,7 @@ impl HeldBatch {
                     topic: event.topic,
                     offset: event.offset,
                     key_hash: event.key_hash,
-                    slot_epoch: event.slot_epoch,
+                    epoch: event.epoch,
                     attempt: event.attempt,
                     redrive: redrive(count(position)),
                     result: result.cloned(),

@@ -6,7 +6,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, ProducerId, Sequence, TopicId, WorkerId};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::{MEMBER_LEASE, PING_INTERVAL};
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::member::{Input, Member, Output};
 use crate::message::{Resume, ResumeBatch, SessionId, ToLeader, ToMember};
@@ -26,8 +26,10 @@ fn delivery(offset: u64) -> Delivery {
     Delivery {
         topic,
         offset,
-        slot_epoch: SlotEpoch::new(1),
+        epoch: GroupEpoch::new(1),
         attempt: 1,
+        n_uncounted: 0,
+        failing_for: Duration::ZERO,
         n_deaths: 0,
         given_up: None,
         event,
@@ -38,7 +40,7 @@ fn report(batch: u64, offsets: &[u64], result: &DeliveryResult, is_last: bool) -
     let outcome = |&offset: &u64| Outcome {
         topic: TopicId::new(1),
         offset: Offset::new(offset),
-        slot_epoch: SlotEpoch::new(1),
+        epoch: GroupEpoch::new(1),
         attempt: 1,
         result: result.clone(),
         duration: Duration::ZERO,

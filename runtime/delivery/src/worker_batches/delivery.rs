@@ -10,17 +10,21 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 /// One delivery of an event to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
     pub topic: TopicId,
     pub offset: Offset,
-    /// The epoch of the event's hash slot at delivery.
-    pub slot_epoch: SlotEpoch,
+    /// The group's epoch at the delivery.
+    pub epoch: GroupEpoch,
     /// Number of the attempt, from 1.
     pub attempt: u32,
+    /// How many of the earlier attempts do not count against the retry policy.
+    pub n_uncounted: u32,
+    /// Time since the first failure; zero at the first attempt.
+    pub failing_for: Duration,
     /// Processes that died while they handled it. If there are any, it is delivered alone.
     pub n_deaths: u32,
     /// The event is given up. It is not to be handled again, but the service can react. The result
@@ -89,7 +93,7 @@ impl DeliveryResult {
 pub struct Outcome {
     pub topic: TopicId,
     pub offset: Offset,
-    pub slot_epoch: SlotEpoch,
+    pub epoch: GroupEpoch,
     pub attempt: u32,
     pub result: DeliveryResult,
     /// How long the handler ran.
@@ -110,7 +114,7 @@ impl Outcome {
             text.truncate(cut_message(text).len());
             text.shrink_to_fit();
         }
-        let &Delivery { topic, offset, slot_epoch, attempt, .. } = delivery;
-        Self { topic, offset, slot_epoch, attempt, result, duration }
+        let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
+        Self { topic, offset, epoch, attempt, result, duration }
     }
 }

@@ -8,7 +8,7 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::{BATCH_QUICK, MESSAGE_BYTES_MAX};
-use tidings_types::offset::{Offset, SlotEpoch};
+use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
 use super::*;
@@ -21,8 +21,18 @@ fn delivery(offset: u64, key: &str) -> Delivery {
     let topic = TopicId::new(1);
     let section = builder.finish(topic, ProducerId::NONE, Sequence::new(0));
     let event = Records::parse(section).unwrap().events().next().unwrap().unwrap();
-    let (offset, slot_epoch) = (Offset::new(offset), SlotEpoch::ZERO);
-    Delivery { topic, offset, slot_epoch, attempt: 1, n_deaths: 0, given_up: None, event }
+    let (offset, epoch) = (Offset::new(offset), GroupEpoch::ZERO);
+    Delivery {
+        topic,
+        offset,
+        epoch,
+        attempt: 1,
+        n_uncounted: 0,
+        failing_for: Duration::ZERO,
+        n_deaths: 0,
+        given_up: None,
+        event,
+    }
 }
 
 fn batch(keys: &[&str]) -> Vec<Delivery> {

@@ -37,7 +37,12 @@ fn a_command_changes_the_group_that_it_names() {
     for node in 1..=3 {
         let name = GroupName::new(format!("sales.n{node}")).unwrap();
         let topics = vec![TopicName::new("orders").unwrap()];
-        let create = Command::CreateGroup { name, topics, start: GroupStart::Earliest };
+        let create = Command::CreateGroup {
+            name,
+            topics,
+            start: GroupStart::Earliest,
+            types: Default::default(),
+        };
         nodes[0].services_runtime.block_on(core.command(create)).unwrap();
     }
     let is_paused = |group: usize| {

@@ -16,7 +16,12 @@ fn with_idle_group() -> Served {
     let served = Served::start_in_memory();
     let (name, topics) =
         (GroupName::new("readers").unwrap(), vec![TopicName::new("users").unwrap()]);
-    let create = Command::CreateGroup { name, topics, start: GroupStart::Earliest };
+    let create = Command::CreateGroup {
+        name,
+        topics,
+        start: GroupStart::Earliest,
+        types: Default::default(),
+    };
     served.services_runtime.block_on(served.core.as_ref().unwrap().command(create)).unwrap();
     served
 }

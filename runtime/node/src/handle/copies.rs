@@ -150,7 +150,7 @@ impl NodeHandle {
     /// Before an operator gives up a copy, publishes its dead letter for the broker, as a worker would.
     /// Does nothing for other events.
     pub(super) async fn send_to_broker(&self, forced: &DeadLetter) -> Result<(), CommandError> {
-        let &DeadLetter { topic, offset, slot_epoch, reason, attempts, .. } = forced;
+        let &DeadLetter { topic, offset, epoch, reason, attempts, .. } = forced;
         let target = self.shared.topics.name(topic).and_then(|name| name.dead_letter_topic());
         let event = only_event(forced.records.clone().into());
         let copied = event.as_ref().and_then(CopiedFrom::of);
@@ -160,8 +160,17 @@ impl NodeHandle {
         let target = self.publisher.topic(&target).await?;
         let given_up = Some(Arc::new(FinalError { reason, message: forced.message.clone() }));
         let attempt = attempts + 1;
-        let delivery =
-            Delivery { topic, offset, slot_epoch, attempt, n_deaths: 0, given_up, event };
+        let delivery = Delivery {
+            topic,
+            offset,
+            epoch,
+            attempt,
+            n_uncounted: 0,
+            failing_for: std::time::Duration::ZERO,
+            n_deaths: 0,
+            given_up,
+            event,
+        };
         let event = dead_letter(&self.publisher, &delivery, copied, 0).and_then(only_event);
         let event = event.ok_or(CommandError::NotProposed)?;
         let published = self.publisher.publish(target, &event.as_new()).await;

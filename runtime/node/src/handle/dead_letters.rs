@@ -11,7 +11,7 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
 use tidings_types::layout::records::single_event;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{EventPosition, Offset, SlotEpoch};
+use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
 
 use crate::api::{DeadLetterInfo, EventInfo, time_text};
 use crate::error::{CallError, CommandError, EditError, FindError};
@@ -198,7 +198,7 @@ impl NodeHandle {
             group: id,
             topic: topic_id,
             offset,
-            slot_epoch: SlotEpoch::ZERO,
+            epoch: GroupEpoch::ZERO,
             reason: DeadReason::Operator,
             message: cut_message(reason).to_owned(),
             attempts: attempts.unwrap_or_default(),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use ractor::ActorRef;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, WorkerId};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, DeclaredTypes};
 use tidings_types::name::GroupName;
 use tidings_types::seam::SplitMix;
 
@@ -52,14 +52,19 @@ impl SupervisorContext {
     }
 }
 
-/// Creates the group if it does not exist, and joins it.
+/// Creates the group if it does not exist, declares the service's event types, and joins the group.
 pub(crate) async fn join_group(
     node: &NodeHandle,
     name: GroupName,
     spec: ServiceSpec,
 ) -> Result<Option<GroupId>, CommandError> {
-    let ServiceSpec { topics, start, declaration, source, .. } = spec;
-    let create = Command::CreateGroup { name, topics, start };
+    let ServiceSpec { topics, start, everywhere, declaration, source, .. } = spec;
+    let kinds = declaration.handled.iter().flatten().cloned().collect();
+    // If no other process can run the group, no other version of the service can handle an event.
+    let is_only_member = everywhere || node.shared.carrier.is_none();
+    let types =
+        if is_only_member { DeclaredTypes::Replace(kinds) } else { DeclaredTypes::Add(kinds) };
+    let create = Command::CreateGroup { name, topics, start, types };
     let CommandReply::Group(group) = node.commands.run(create).await? else {
         return Err(CommandError::Unknown);
     };

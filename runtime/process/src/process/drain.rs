@@ -50,7 +50,7 @@ impl<R> Process<R> {
         }
     }
 
-    /// Leaves the groups whose services have stopped. Otherwise their hash slots would wait until
+    /// Leaves the groups whose services have stopped. Otherwise their events would wait until
     /// this process is silent for too long, or for ever if it keeps running.
     fn leave_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         if self.detector.is_none() {

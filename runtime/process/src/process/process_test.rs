@@ -124,7 +124,12 @@ impl Node {
     /// A group that reads the topic, with one worker.
     fn join(&mut self) -> GroupId {
         let (name, topics) = (GroupName::new("g").unwrap(), vec![TopicName::new("t").unwrap()]);
-        let command = Command::CreateGroup { name, topics, start: GroupStart::Earliest };
+        let command = Command::CreateGroup {
+            name,
+            topics,
+            start: GroupStart::Earliest,
+            types: Default::default(),
+        };
         self.step(Input::Command { command, reply: 1 });
         let Some((1, Ok(CommandReply::Group(group)))) = self.reply() else { panic!("no group") };
         self.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
@@ -315,7 +320,7 @@ fn work_of_an_earlier_term_is_dropped() {
     let outcome = |result| Outcome {
         topic: TOPIC,
         offset: Default::default(),
-        slot_epoch: Default::default(),
+        epoch: Default::default(),
         attempt: 1,
         result,
         duration: Duration::ZERO,

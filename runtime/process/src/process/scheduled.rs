@@ -11,7 +11,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::TICK;
-use tidings_types::offset::SlotEpoch;
+use tidings_types::offset::GroupEpoch;
 
 use crate::interface::Output;
 use crate::leader::Leader;
@@ -65,7 +65,7 @@ impl<R> Process<R> {
                 group: GroupId::SCHEDULER,
                 topic: TopicId::SCHEDULED,
                 offset,
-                slot_epoch: SlotEpoch::ZERO,
+                epoch: GroupEpoch::ZERO,
                 emitted: vec![section],
             };
             let token = if number == n_events {

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
-use tidings_types::layout::command::{Command, GroupStart, Suspect};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, Suspect};
 use tidings_types::layout::records::Records;
-use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUPS_MAX};
+use tidings_types::limits::{
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
+    ID_BYTES_MAX,
+};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
@@ -29,9 +32,10 @@ pub(super) fn apply(
     let command = Command::parse(body).map_err(|_| Refused::Malformed)?;
     match command {
         Command::CreateTopic { name } => create_topic(state, name, effects),
-        Command::CreateGroup { name, topics, start } => {
-            create_group(state, name, topics, start, effects).map(CommandReply::Group)
+        Command::CreateGroup { name, topics, start, types } => {
+            create_group(state, name, (topics, start), types, effects).map(CommandReply::Group)
         }
+        Command::ForgetType { group, event_type } => forget_type(state, group, event_type, effects),
         Command::JoinGroup { group, node, incarnation } => {
             join(state, group, (node, incarnation, 0), effects).map(|()| CommandReply::Done)
         }
@@ -41,10 +45,6 @@ pub(super) fn apply(
         }
         Command::LeaveGroup { group, node, incarnation } => {
             leave(state, group, node, incarnation, effects).map(|()| CommandReply::Done)
-        }
-        Command::DeadLetter(dead_letter) => {
-            let wall_ms = state.ts_ms;
-            outcomes::apply_dead_letter(state, (dead_letter, wall_ms), false, effects)
         }
         Command::AddDeadLetter { dead_letter, wall_ms, is_forced } => {
             outcomes::apply_dead_letter(state, (dead_letter, wall_ms), is_forced, effects)
@@ -113,16 +113,17 @@ fn create_topic(
     Ok(CommandReply::Topic { topic, is_new: true })
 }
 
-/// Creates the group and its topics, or adds topics. Repeating it changes nothing.
+/// Creates the group and its topics, or adds topics and changes the event types. Repeating it changes nothing.
 fn create_group(
     state: &mut StateMachine,
     name: GroupName,
-    topics: Vec<TopicName>,
-    start: GroupStart,
+    (topics, start): (Vec<TopicName>, GroupStart),
+    types: DeclaredTypes,
     effects: &mut Vec<Effect>,
 ) -> Result<GroupId, Refused> {
     let known = state.group_ids.get(&name).copied();
     check_group(state, known, &topics)?;
+    let types = types_after(state, known, types)?;
     let group = known.unwrap_or_else(|| {
         let group = GroupId::new(state.last_group.get() + 1);
         state.last_group = group;
@@ -130,7 +131,9 @@ fn create_group(
         state.groups.insert(group, Arc::new(Group::new(name, state.ts_ms)));
         group
     });
-    let mut has_changed = known.is_none();
+    let found = group_mut(&mut state.groups, group).expect("known or just made");
+    let mut has_changed = known.is_none() || *found.types != types;
+    found.types = Arc::new(types);
     let mut is_replayed = false;
     for name in topics {
         let topic = state.topics.id(&name).unwrap_or_else(|| {
@@ -191,6 +194,42 @@ fn check_group(
     Ok(())
 }
 
+/// The event types that a group remembers after a declaration, if no limit forbids them.
+fn types_after(
+    state: &StateMachine,
+    known: Option<GroupId>,
+    declared: DeclaredTypes,
+) -> Result<BTreeSet<String>, Refused> {
+    let before = known.and_then(|group| state.groups.get(&group)).map(|group| &*group.types);
+    let types: BTreeSet<String> = match declared {
+        DeclaredTypes::Add(added) => before.into_iter().flatten().cloned().chain(added).collect(),
+        DeclaredTypes::Replace(types) => types.into_iter().collect(),
+    };
+    if types.iter().any(|event_type| ID_BYTES_MAX < event_type.len()) {
+        return Err(Refused::Malformed);
+    }
+    let n_everywhere: usize = state.groups.values().map(|group| group.types.len()).sum();
+    let n_elsewhere = n_everywhere - before.map_or(0, BTreeSet::len);
+    if GROUP_TYPES_MAX < types.len() || ALL_TYPES_MAX < n_elsewhere + types.len() {
+        return Err(Refused::TooManyTypes);
+    }
+    Ok(types)
+}
+
+fn forget_type(
+    state: &mut StateMachine,
+    group: GroupId,
+    event_type: String,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let found = group_mut(&mut state.groups, group)?;
+    if !Arc::make_mut(&mut found.types).remove(&event_type) {
+        return Err(Refused::NoSuchType { event_type });
+    }
+    effects.push(Effect::GroupChanged(found.snapshot(group, &state.topics)));
+    Ok(CommandReply::Done)
+}
+
 /// A node's newest incarnation is remembered for all groups, because commands of older ones may
 /// arrive late.
 fn join(
@@ -210,7 +249,7 @@ fn join(
         return Err(Refused::OutdatedJoin { n_removals: n_actual });
     }
     if found.join(node, incarnation) {
-        effects.push(found.slots_reassigned(group));
+        effects.push(found.members_changed(group));
     }
     Ok(())
 }
@@ -227,25 +266,18 @@ fn leave(
         return Err(Refused::StaleIncarnation);
     }
     if found.leave(node, state.ts_ms) {
-        effects.push(found.slots_reassigned(group));
+        effects.push(found.members_changed(group));
     }
     Ok(())
 }
 
 fn report_death(state: &mut StateMachine, events: &[Suspect], effects: &mut Vec<Effect>) {
-    let StateMachine { groups, topics, quota, .. } = state;
+    let StateMachine { groups, topics, quota, ts_ms, .. } = state;
     for suspect in events {
         let &Suspect { group, topic, offset, .. } = suspect;
         let Ok(found) = group_mut(groups, group) else { continue };
-        if let Some((n_deaths, attempts, retry_at_ms)) = found.suspect(suspect, topics, quota) {
-            effects.push(Effect::Suspected {
-                group,
-                topic,
-                offset,
-                n_deaths,
-                attempts,
-                retry_at_ms,
-            });
+        if let Some((n_deaths, failures)) = found.suspect(suspect, *ts_ms, topics, quota) {
+            effects.push(Effect::Suspected { group, topic, offset, n_deaths, failures });
         }
     }
 }

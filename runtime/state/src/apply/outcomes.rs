@@ -27,8 +27,8 @@ pub(super) fn apply_acks(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let acks = Acks::parse(body).map_err(|_| Refused::Malformed)?;
-    let Acks { group, topic, ranges, failed_attempts: failures } = acks;
-    let StateMachine { groups, topics, quota, .. } = state;
+    let Acks { group, topic, ranges, failed_attempts } = acks;
+    let StateMachine { groups, topics, quota, ts_ms, .. } = state;
     let mut found = group_mut(groups, group).ok();
     for range in ranges {
         let result = match &mut found {
@@ -40,14 +40,14 @@ pub(super) fn apply_acks(
             Err(why) => Effect::OutcomeRefused { group, topic, offset: range.start, why },
         });
     }
-    for failure in failures {
+    for failure in failed_attempts {
         let result = match &mut found {
-            Some(found) => found.fail(topic, &failure, topics, quota),
+            Some(found) => found.fail(topic, &failure, *ts_ms, topics, quota),
             None => Err(OutcomeRefused::NoSuchEvent),
         };
-        let (offset, retry_at_ms) = (failure.offset, failure.retry_at_ms);
+        let offset = failure.offset;
         effects.push(match result {
-            Ok(attempts) => Effect::Failed { group, topic, offset, attempts, retry_at_ms },
+            Ok(failures) => Effect::Failed { group, topic, offset, failures },
             Err(why) => Effect::OutcomeRefused { group, topic, offset, why },
         });
     }
@@ -71,7 +71,7 @@ pub(super) fn apply_transaction(
         let topic = records.topic;
         state.topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
     }
-    let Transaction { group, topic, offset, slot_epoch, .. } = transaction;
+    let Transaction { group, topic, offset, epoch, .. } = transaction;
     if group == GroupId::SCHEDULER {
         // An event that was cancelled meanwhile is not appended.
         if Arc::make_mut(&mut state.schedule).remove(offset) {
@@ -81,7 +81,7 @@ pub(super) fn apply_transaction(
     }
     state.schedule.check_room(&emitted, true)?;
     let checked = match state.groups.get(&group) {
-        Some(found) => found.check(topic, offset, slot_epoch, &state.topics),
+        Some(found) => found.check(topic, offset, epoch, &state.topics),
         None => Err(OutcomeRefused::NoSuchEvent),
     };
     if let Err(why) = checked {
@@ -124,7 +124,7 @@ pub(super) fn apply_dead_letter(
     is_forced: bool,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let DeadLetter { group, topic, offset, slot_epoch, .. } = dead_letter;
+    let DeadLetter { group, topic, offset, epoch, .. } = dead_letter;
     let records = Bytes::from(dead_letter.records);
     let parsed = Records::parse(records.clone()).map_err(|_| Refused::Malformed)?;
     records::check(&parsed)?;
@@ -145,8 +145,8 @@ pub(super) fn apply_dead_letter(
     };
     let StateMachine { groups, topics, quota, .. } = state;
     let found = group_mut(groups, group)?;
-    let slot_epoch = (!is_forced).then_some(slot_epoch);
-    effects.push(match found.add_dead_letter(dead_letter, slot_epoch, topics, quota) {
+    let epoch = (!is_forced).then_some(epoch);
+    effects.push(match found.add_dead_letter(dead_letter, epoch, topics, quota) {
         Ok(()) => settled(group, topic, offset, true),
         Err(why) if is_forced => return Err(Refused::Outcome(why)),
         Err(why) => Effect::OutcomeRefused { group, topic, offset, why },

@@ -4,8 +4,9 @@ use thiserror::Error;
 
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
-    ALL_SUBSCRIPTIONS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_DEAD_LETTERS_MAX, GROUP_SUBSCRIPTIONS_MAX,
-    GROUPS_MAX, SCHEDULED_BYTES_MAX, SCHEDULED_EVENTS_MAX, TOPICS_MAX,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, DEAD_LETTER_BYTES_MAX, GROUP_DEAD_LETTERS_MAX,
+    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, SCHEDULED_BYTES_MAX,
+    SCHEDULED_EVENTS_MAX, TOPICS_MAX,
 };
 use crate::offset::{LogIndex, Offset};
 use crate::retry::RetryClass;
@@ -18,9 +19,9 @@ pub enum OutcomeRefused {
     /// The event was acked or dead-lettered before.
     #[error("event is already settled")]
     AlreadySettled,
-    /// The reporting worker no longer owns the slot.
-    #[error("hash slot was reassigned after the delivery")]
-    SlotReassigned,
+    /// The group's members changed after the delivery, or an operator moved the group.
+    #[error("the group's epoch changed after the delivery")]
+    StaleEpoch,
     /// The group has no such subscription, or the topic has no such event.
     #[error("event does not exist in any subscription of the group")]
     NoSuchEvent,
@@ -117,6 +118,13 @@ pub enum Refused {
     /// The purge would delete events that wait for their time.
     #[error("cannot purge: scheduled events must be written again before")]
     PurgesScheduled,
+    #[error(
+        "event type limit reached: {GROUP_TYPES_MAX} types per group, {ALL_TYPES_MAX} over all \
+         groups; `tidings group forget` removes types that are no longer used"
+    )]
+    TooManyTypes,
+    #[error("group does not remember the event type {event_type:?}")]
+    NoSuchType { event_type: String },
 }
 
 impl Refused {
@@ -135,11 +143,13 @@ impl Refused {
             | Self::NotACheckpoint { .. }
             | Self::NoSuchDeadLetter { .. }
             | Self::NoSuchOffset { .. }
+            | Self::NoSuchType { .. }
             | Self::Outcome(_)
             | Self::OutdatedJoin { .. } => RetryClass::AfterRefresh,
             Self::TooManyTopics
             | Self::TooManyGroups
             | Self::TooManySubscriptions
+            | Self::TooManyTypes
             | Self::StaleIncarnation
             | Self::NotOnlyPayload
             | Self::GroupInUse { .. }

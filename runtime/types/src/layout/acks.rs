@@ -3,13 +3,12 @@
 //! ```text
 //!   group u32 · topic u32 · n_ranges u32 · n_failures u32
 //!   range    start u64 · len u32                                            (n_ranges times)
-//!   failure  offset u64 · slot epoch u32 · class u8 · retry at u64
+//!   failure  offset u64 · epoch u32 · class u8 · is counted u8 · retry at u64
 //!            message len u16 · message                                      (n_failures times)
 //! ```
 //!
-//! Ranges contain successful events. A failure counts as an attempt and contains the earliest time
-//! of the next one, in cluster time. A dead letter is a command instead, because it includes the
-//! payload.
+//! Ranges contain successful events. A failure contains the earliest time of the next attempt, in
+//! cluster time. A dead letter is a command instead, because it includes the payload.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -17,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::byte_reader::{ByteReader, Malformed};
 use crate::id::{GroupId, TopicId};
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::offset::{Offset, SlotEpoch};
+use crate::offset::{GroupEpoch, Offset};
 
 /// Why an attempt failed. The numbers are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,9 +68,11 @@ pub struct AckRange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedAttempt {
     pub offset: Offset,
-    /// The slot epoch of the delivery.
-    pub slot_epoch: SlotEpoch,
+    /// The group's epoch at the delivery.
+    pub epoch: GroupEpoch,
     pub class: FailureClass,
+    /// Whether the failure uses one of the attempts that the retry policy allows.
+    pub is_counted: bool,
     /// Earliest time of the next attempt, in milliseconds of cluster time.
     pub retry_at_ms: u64,
     /// The error text, truncated to [`MESSAGE_BYTES_MAX`].
@@ -104,8 +105,9 @@ impl Acks {
         for failed_attempt in &self.failed_attempts {
             let message = cut_message(&failed_attempt.message);
             bytes.put_u64_le(failed_attempt.offset.get());
-            bytes.put_u32_le(failed_attempt.slot_epoch.get());
+            bytes.put_u32_le(failed_attempt.epoch.get());
             bytes.put_u8(failed_attempt.class as u8);
+            bytes.put_u8(failed_attempt.is_counted.into());
             bytes.put_u64_le(failed_attempt.retry_at_ms);
             bytes.put_u16_le(u16::try_from(message.len()).expect("just truncated"));
             bytes.put_slice(message.as_bytes());
@@ -139,14 +141,19 @@ impl Acks {
 
 fn read_failure(reader: &mut ByteReader) -> Result<FailedAttempt, Malformed> {
     let offset = Offset::new(reader.u64()?);
-    let slot_epoch = SlotEpoch::new(reader.u32()?);
+    let epoch = GroupEpoch::new(reader.u32()?);
     let class = FailureClass::of(reader.u8()?).ok_or(reader.malformed("unknown failure class"))?;
+    let is_counted = match reader.u8()? {
+        0 => false,
+        1 => true,
+        _ => return Err(reader.malformed("flag is neither 0 nor 1")),
+    };
     let retry_at_ms = reader.u64()?;
     let n_bytes = reader.u16()?;
     let message = reader.bytes(n_bytes.into())?;
     let message = String::from_utf8(message.to_vec());
     let message = message.map_err(|_| reader.malformed("message is not UTF-8"))?;
-    Ok(FailedAttempt { offset, slot_epoch, class, retry_at_ms, message })
+    Ok(FailedAttempt { offset, epoch, class, is_counted, retry_at_ms, message })
 }
 
 /// Truncates an error text to [`MESSAGE_BYTES_MAX`], between characters.
@@ -171,8 +178,9 @@ mod tests {
             ranges: vec![AckRange { start: Offset::new(3), len: 4 }],
             failed_attempts: vec![FailedAttempt {
                 offset: Offset::new(5),
-                slot_epoch: SlotEpoch::new(6),
+                epoch: GroupEpoch::new(6),
                 class: FailureClass::Panic,
+                is_counted: true,
                 retry_at_ms: 7,
                 message: message.to_owned(),
             }],
@@ -182,7 +190,7 @@ mod tests {
     #[test]
     fn acks_have_their_golden_bytes() {
         let golden = b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\
-            \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x07\0\0\0\0\0\0\0\x02\0no";
+            \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x07\0\0\0\0\0\0\0\x02\0no";
         assert_eq!(sample("no").encode(), &golden[..]);
         assert_eq!(Acks::parse(Bytes::from_static(golden)), Ok(sample("no")));
     }

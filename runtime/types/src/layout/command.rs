@@ -8,7 +8,7 @@ use super::byte_reader::Malformed;
 use crate::codec;
 use crate::id::{GroupId, Incarnation, NodeId, TopicId};
 use crate::name::{GroupName, TopicName};
-use crate::offset::{LogIndex, Offset, SlotEpoch};
+use crate::offset::{GroupEpoch, LogIndex, Offset};
 
 /// A command with the version of its encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,13 +21,16 @@ pub enum VersionedCommand {
 pub enum Command {
     /// Creates a topic if it does not exist.
     CreateTopic { name: TopicName },
-    /// Creates a group, or adds topics to an existing one. Missing topics are created.
+    /// Creates a group, or adds topics to an existing one and changes its event types. Missing topics
+    /// are created.
     CreateGroup {
         name: GroupName,
         /// The topics to subscribe to.
         topics: Vec<TopicName>,
         /// Initial position on newly subscribed topics.
         start: GroupStart,
+        /// The event types that the group's service handles.
+        types: DeclaredTypes,
     },
     /// A process joins a group. It replaces an older incarnation of its node at once.
     JoinGroup { group: GroupId, node: NodeId, incarnation: Incarnation },
@@ -38,8 +41,6 @@ pub enum Command {
         /// An older incarnation changes nothing.
         incarnation: Incarnation,
     },
-    /// [`Command::AddDeadLetter`] without a wall time. Only in old logs.
-    DeadLetter(DeadLetter),
     /// Delivers dead letters again, ahead of queued events with the same key.
     Redrive {
         group: GroupId,
@@ -104,7 +105,7 @@ pub enum Command {
         dead_letter: DeadLetter,
         /// Wall time of its proposer, to show to operators.
         wall_ms: u64,
-        /// An operator gives the event up, wherever it is. Otherwise its slot epoch must be current.
+        /// An operator gives the event up, wherever it is. Otherwise its epoch must be current.
         is_forced: bool,
     },
     /// A process died while it handled these events, so one of them may have killed it. From now on
@@ -142,6 +143,26 @@ pub enum Command {
         /// Ids of events. Unknown ones are ignored.
         ids: Vec<String>,
     },
+    /// Removes an event type from the types that a group remembers. Its events then no longer wait
+    /// for a member that handles them.
+    ForgetType { group: GroupId, event_type: String },
+}
+
+/// How a service changes the event types that its group remembers. Each type has its version, as in
+/// `user.signed_up.v1`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeclaredTypes {
+    /// The group also keeps its other types, because other processes may run another version.
+    Add(Vec<String>),
+    /// The group forgets its other types, because no other process runs it.
+    Replace(Vec<String>),
+}
+
+impl Default for DeclaredTypes {
+    /// Changes nothing.
+    fn default() -> Self {
+        Self::Add(Vec::new())
+    }
 }
 
 /// An event that a process handled when it died.
@@ -178,6 +199,8 @@ pub enum DeadReason {
     Operator,
     /// The process died each time that the event was handled.
     ProcessDied,
+    /// The handler kept asking to wait, beyond its limit.
+    WaitedTooLong,
 }
 
 impl DeadReason {
@@ -189,6 +212,7 @@ impl DeadReason {
             Self::Undecodable => "undecodable",
             Self::Operator => "operator",
             Self::ProcessDied => "process_died",
+            Self::WaitedTooLong => "waited_too_long",
         }
     }
 }
@@ -199,8 +223,8 @@ pub struct DeadLetter {
     pub group: GroupId,
     pub topic: TopicId,
     pub offset: Offset,
-    /// The slot epoch of the delivery.
-    pub slot_epoch: SlotEpoch,
+    /// The group's epoch at the delivery.
+    pub epoch: GroupEpoch,
     pub reason: DeadReason,
     /// The last error text.
     pub message: String,
@@ -249,21 +273,21 @@ mod tests {
         let create = Command::CreateTopic { name: topic };
         assert_eq!(create.encode(), b"\0\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0users");
         let purge = Command::Purge { index: LogIndex::new(9) };
-        assert_eq!(purge.clone().encode(), b"\0\0\0\0\x07\0\0\0\x09\0\0\0\0\0\0\0");
+        assert_eq!(purge.clone().encode(), b"\0\0\0\0\x06\0\0\0\x09\0\0\0\0\0\0\0");
         assert_eq!(Command::parse(&purge.clone().encode()), Ok(purge));
         let discard =
             Command::DiscardDeadLetters { group: GroupId::new(2), dead_letters: Vec::new() };
-        assert_eq!(discard.encode(), b"\0\0\0\0\x0A\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0");
+        assert_eq!(discard.encode(), b"\0\0\0\0\x09\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0");
         let (group, topic) = (GroupId::new(2), TopicId::new(3));
         let edit =
             Command::EditDeadLetter { group, topic, offset: Offset::new(4), records: vec![5] };
         let golden =
-            b"\0\0\0\0\x0B\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x05";
+            b"\0\0\0\0\x0A\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x05";
         assert_eq!(edit.encode(), golden);
         let pause = Command::SetPaused { group, is_paused: true };
-        assert_eq!(pause.encode(), b"\0\0\0\0\x0C\0\0\0\x02\0\0\0\x01");
+        assert_eq!(pause.encode(), b"\0\0\0\0\x0B\0\0\0\x02\0\0\0\x01");
         let seek = Command::Seek { group, topic, to: Offset::new(4) };
-        let golden = b"\0\0\0\0\x0D\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
+        let golden = b"\0\0\0\0\x0C\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
         assert_eq!(seek.encode(), golden);
     }
 

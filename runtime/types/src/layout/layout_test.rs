@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::strategy::Union;
 
 use super::acks::{AckRange, Acks, FailedAttempt, FailureClass};
-use super::command::{Command, DeadLetter, DeadReason, GroupStart, Suspect};
+use super::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, Suspect};
 use super::entry::{EntryBuilder, EntryData, SectionKind};
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use super::headers;
@@ -16,7 +16,7 @@ use super::transaction::Transaction;
 use crate::event::NewEvent;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
 use crate::name::{GroupName, TopicName};
-use crate::offset::{LogIndex, Offset, Position, SlotEpoch, Term};
+use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
 
 fn offset() -> impl Strategy<Value = Offset> {
     any::<u64>().prop_map(Offset::new)
@@ -30,8 +30,8 @@ fn group() -> impl Strategy<Value = GroupId> {
     any::<u32>().prop_map(GroupId::new)
 }
 
-fn slot_epoch() -> impl Strategy<Value = SlotEpoch> {
-    any::<u32>().prop_map(SlotEpoch::new)
+fn epoch() -> impl Strategy<Value = GroupEpoch> {
+    any::<u32>().prop_map(GroupEpoch::new)
 }
 
 fn topic_name() -> impl Strategy<Value = TopicName> {
@@ -54,14 +54,15 @@ fn acks() -> impl Strategy<Value = Acks> {
         [FailureClass::Error, FailureClass::Panic, FailureClass::Timeout, FailureClass::RetryIn];
     let failed_attempt = (
         offset(),
-        slot_epoch(),
+        epoch(),
         prop::sample::select(classes.to_vec()),
+        any::<bool>(),
         any::<u64>(),
         "\\PC{0,20}",
     );
     let failed_attempt =
-        failed_attempt.prop_map(|(offset, slot_epoch, class, retry_at_ms, message)| {
-            FailedAttempt { offset, slot_epoch, class, retry_at_ms, message }
+        failed_attempt.prop_map(|(offset, epoch, class, is_counted, retry_at_ms, message)| {
+            FailedAttempt { offset, epoch, class, is_counted, retry_at_ms, message }
         });
     let (ranges, failed_attempts) =
         (prop::collection::vec(range, 0..9), prop::collection::vec(failed_attempt, 0..9));
@@ -72,12 +73,12 @@ fn acks() -> impl Strategy<Value = Acks> {
 
 fn transaction() -> impl Strategy<Value = Transaction> {
     let emitted = prop::collection::vec(content().prop_map(Bytes::from), 0..5);
-    (group(), topic(), offset(), slot_epoch(), emitted).prop_map(
-        |(group, topic, offset, slot_epoch, emitted)| Transaction {
+    (group(), topic(), offset(), epoch(), emitted).prop_map(
+        |(group, topic, offset, epoch, emitted)| Transaction {
             group,
             topic,
             offset,
-            slot_epoch,
+            epoch,
             emitted,
         },
     )
@@ -90,15 +91,16 @@ fn dead_letter() -> impl Strategy<Value = DeadLetter> {
         DeadReason::Undecodable,
         DeadReason::Operator,
         DeadReason::ProcessDied,
+        DeadReason::WaitedTooLong,
     ];
-    let place = (group(), topic(), offset(), slot_epoch());
+    let place = (group(), topic(), offset(), epoch());
     let rest = (prop::sample::select(reasons.to_vec()), "\\PC{0,20}", any::<u32>(), content());
     (place, rest).prop_map(
-        |((group, topic, offset, slot_epoch), (reason, message, attempts, records))| DeadLetter {
+        |((group, topic, offset, epoch), (reason, message, attempts, records))| DeadLetter {
             group,
             topic,
             offset,
-            slot_epoch,
+            epoch,
             reason,
             message,
             attempts,
@@ -110,6 +112,11 @@ fn dead_letter() -> impl Strategy<Value = DeadLetter> {
 fn suspect() -> impl Strategy<Value = Suspect> {
     (group(), topic(), offset(), any::<u32>())
         .prop_map(|(group, topic, offset, n_deaths)| Suspect { group, topic, offset, n_deaths })
+}
+
+fn declared_types() -> impl Strategy<Value = DeclaredTypes> {
+    let types = || prop::collection::vec("\\PC{0,20}", 0..4);
+    prop_oneof![types().prop_map(DeclaredTypes::Add), types().prop_map(DeclaredTypes::Replace)]
 }
 
 fn purges() -> impl Strategy<Value = Command> {
@@ -147,8 +154,13 @@ fn command() -> impl Strategy<Value = Command> {
     let dead_letters = || prop::collection::vec((topic(), offset()), 0..9);
     Union::new([
         topic_name().prop_map(|name| Command::CreateTopic { name }).boxed(),
-        (group_name(), topics, start)
-            .prop_map(|(name, topics, start)| Command::CreateGroup { name, topics, start })
+        (group_name(), topics, start, declared_types())
+            .prop_map(|(name, topics, start, types)| Command::CreateGroup {
+                name,
+                topics,
+                start,
+                types,
+            })
             .boxed(),
         member()
             .prop_map(|(group, node, start)| {
@@ -168,7 +180,9 @@ fn command() -> impl Strategy<Value = Command> {
                 Command::RejoinGroup { group, node, incarnation, n_removals }
             })
             .boxed(),
-        dead_letter().prop_map(Command::DeadLetter).boxed(),
+        (group(), "\\PC{0,20}")
+            .prop_map(|(group, event_type)| Command::ForgetType { group, event_type })
+            .boxed(),
         (dead_letter(), any::<(u64, bool)>())
             .prop_map(|(dead_letter, (wall_ms, is_forced))| Command::AddDeadLetter {
                 dead_letter,
@@ -217,25 +231,25 @@ fn kind_of(command: &Command) -> u8 {
         Command::CreateGroup { .. } => 1,
         Command::JoinGroup { .. } => 2,
         Command::LeaveGroup { .. } => 3,
-        Command::DeadLetter(_) => 4,
-        Command::Redrive { .. } => 5,
-        Command::Checkpoint => 6,
-        Command::Purge { .. } => 7,
-        Command::RejoinGroup { .. } => 8,
-        Command::RetryNow { .. } => 9,
-        Command::DiscardDeadLetters { .. } => 10,
-        Command::EditDeadLetter { .. } => 11,
-        Command::SetPaused { .. } => 12,
-        Command::Seek { .. } => 13,
-        Command::AddDeadLetter { .. } => 14,
-        Command::ReportDeath { .. } => 15,
-        Command::PurgePast { .. } => 16,
-        Command::SetDrops { .. } => 17,
-        Command::RemoveGroup { .. } => 18,
-        Command::RemoveTopic { .. } => 19,
-        Command::Schedule { .. } => 20,
-        Command::AddDeadLetterEmitting { .. } => 21,
-        Command::CancelScheduled { .. } => 22,
+        Command::Redrive { .. } => 4,
+        Command::Checkpoint => 5,
+        Command::Purge { .. } => 6,
+        Command::RejoinGroup { .. } => 7,
+        Command::RetryNow { .. } => 8,
+        Command::DiscardDeadLetters { .. } => 9,
+        Command::EditDeadLetter { .. } => 10,
+        Command::SetPaused { .. } => 11,
+        Command::Seek { .. } => 12,
+        Command::AddDeadLetter { .. } => 13,
+        Command::ReportDeath { .. } => 14,
+        Command::PurgePast { .. } => 15,
+        Command::SetDrops { .. } => 16,
+        Command::RemoveGroup { .. } => 17,
+        Command::RemoveTopic { .. } => 18,
+        Command::Schedule { .. } => 19,
+        Command::AddDeadLetterEmitting { .. } => 20,
+        Command::CancelScheduled { .. } => 21,
+        Command::ForgetType { .. } => 22,
     }
 }
 

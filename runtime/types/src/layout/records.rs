@@ -214,7 +214,7 @@ impl Iterator for Events {
 /// Between nodes it has the same layout as in a section and is validated on receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Decides the event's hash slot.
+    /// Events with equal hashes are handled in order.
     pub key_hash: u64,
     /// The publisher's wall time in milliseconds since 1970.
     pub time_ms: u64,

@@ -3,7 +3,7 @@
 //! It is applied completely or not at all.
 //!
 //! ```text
-//!   group u32 · topic u32 · offset u64 · slot epoch u32 · n u32
+//!   group u32 · topic u32 · offset u64 · epoch u32 · n u32
 //!   len u32 · records section without producer and sequence (both zero)      (n times)
 //! ```
 
@@ -12,7 +12,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::byte_reader::{ByteReader, Malformed};
 use super::records::Records;
 use crate::id::{GroupId, TopicId};
-use crate::offset::{Offset, SlotEpoch};
+use crate::offset::{GroupEpoch, Offset};
 
 /// The ack of one event and the events that its handler emitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,8 +22,8 @@ pub struct Transaction {
     pub topic: TopicId,
     /// Offset of the handled event.
     pub offset: Offset,
-    /// The slot epoch of the delivery.
-    pub slot_epoch: SlotEpoch,
+    /// The group's epoch at the delivery.
+    pub epoch: GroupEpoch,
     /// Emitted events: one records section per topic.
     pub emitted: Vec<Bytes>,
 }
@@ -36,7 +36,7 @@ impl Transaction {
         bytes.put_u32_le(self.group.get());
         bytes.put_u32_le(self.topic.get());
         bytes.put_u64_le(self.offset.get());
-        bytes.put_u32_le(self.slot_epoch.get());
+        bytes.put_u32_le(self.epoch.get());
         bytes.put_u32_le(length(self.emitted.len()));
         for section in &self.emitted {
             bytes.put_u32_le(length(section.len()));
@@ -52,7 +52,7 @@ impl Transaction {
         let group = GroupId::new(reader.u32()?);
         let topic = TopicId::new(reader.u32()?);
         let offset = Offset::new(reader.u64()?);
-        let slot_epoch = SlotEpoch::new(reader.u32()?);
+        let epoch = GroupEpoch::new(reader.u32()?);
         let n_emitted = reader.u32()?;
         let mut emitted = Vec::new();
         for _ in 0..n_emitted {
@@ -60,7 +60,7 @@ impl Transaction {
             emitted.push(reader.bytes(len)?);
         }
         reader.end()?;
-        Ok(Self { group, topic, offset, slot_epoch, emitted })
+        Ok(Self { group, topic, offset, epoch, emitted })
     }
 
     /// Parses the headers of the emitted records sections.
@@ -81,7 +81,7 @@ mod tests {
             group: GroupId::new(1),
             topic: TopicId::new(2),
             offset: Offset::new(3),
-            slot_epoch: SlotEpoch::new(4),
+            epoch: GroupEpoch::new(4),
             emitted: vec![Bytes::from_static(b"xy")],
         };
         let golden = b"\x01\0\0\0\x02\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\x01\0\0\0\x02\0\0\0xy";

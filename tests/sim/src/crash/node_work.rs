@@ -26,7 +26,12 @@ pub(crate) fn create(node: &mut Node<'_>) -> Result<(), Stop> {
     let name = |_| Stop::wrong("a name is refused");
     let topics = vec![TopicName::new("users").map_err(name)?];
     let name = GroupName::new("mail").map_err(name)?;
-    let command = Command::CreateGroup { name, topics, start: GroupStart::Earliest };
+    let command = Command::CreateGroup {
+        name,
+        topics,
+        start: GroupStart::Earliest,
+        types: Default::default(),
+    };
     let result = node.command(Input::Command { command, reply: () })?;
     if result != Ok(CommandReply::Group(GROUP)) {
         return Err(Stop::wrong(format!("the group cannot be created: {result:?}")));

@@ -41,7 +41,12 @@ impl Admin {
         let groups = plan.groups.iter().enumerate().map(|(number, reads)| {
             let name = GroupName::new(format!("group-{number}")).expect("the name is valid");
             let topics = reads.iter().map(|topic| topic_name(*topic)).collect();
-            Command::CreateGroup { name, topics, start: GroupStart::Earliest }
+            Command::CreateGroup {
+                name,
+                topics,
+                start: GroupStart::Earliest,
+                types: Default::default(),
+            }
         });
         let todo = topics.chain(groups).map(AdminRequest::Command).collect();
         Self { todo, in_flight: None, n_requests: 0, topics: Vec::new(), groups: Vec::new() }

@@ -5,7 +5,7 @@ use tidings_state::RetryingEventView;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
 use tidings_types::layout::records::single_event;
-use tidings_types::offset::SlotEpoch;
+use tidings_types::offset::GroupEpoch;
 
 use crate::simulation::Simulation;
 use crate::simulation::admin::AdminRequest;
@@ -71,7 +71,7 @@ fn force_dead_letter(
         group,
         topic,
         offset,
-        slot_epoch: SlotEpoch::ZERO,
+        epoch: GroupEpoch::ZERO,
         reason: DeadReason::Operator,
         message: "the operator gives it up".to_owned(),
         attempts,

@@ -4,9 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tidings_process::Note;
-use tidings_types::effect::{Accepted, Effect, SlotOwner};
+use tidings_types::effect::{Accepted, Effect};
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::records::Records;
+use tidings_types::offset::GroupEpoch;
 use tidings_verify::history::HistoryEvent;
 
 use crate::payload;
@@ -23,7 +24,7 @@ impl Simulation {
                 }
                 self.record_status(at);
                 for group in &groups {
-                    self.membership(group.group, &group.slots, &group.members);
+                    self.membership(group.group, group.epoch, &group.members);
                 }
             }
             Note::Applied(effects) => self.applied(at, &effects),
@@ -54,8 +55,8 @@ impl Simulation {
                 }
                 // Only the leader's view counts, because it delivers by what it has applied,
                 // possibly later than others.
-                Effect::SlotsReassigned { group, slots, members, .. } if self.node(at).leads() => {
-                    self.membership(*group, slots, members);
+                Effect::MembersChanged { group, epoch, members, .. } if self.node(at).leads() => {
+                    self.membership(*group, *epoch, members);
                 }
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::GroupChanged(snapshot) => {
@@ -122,14 +123,8 @@ impl Simulation {
     }
 
     /// Records which members were removed from a group since the last report.
-    fn membership(
-        &mut self,
-        group: GroupId,
-        slots: &[SlotOwner],
-        members: &[(NodeId, Incarnation)],
-    ) {
-        // Each reassignment increments the epoch of its slot, so the sum orders the reports.
-        let epoch: u64 = slots.iter().map(|slot| u64::from(slot.epoch.get())).sum();
+    fn membership(&mut self, group: GroupId, epoch: GroupEpoch, members: &[(NodeId, Incarnation)]) {
+        let epoch = u64::from(epoch.get());
         let (known_epoch, known) = self.memberships.entry(group).or_default();
         // Ignores reports of replicas that are behind.
         if epoch <= *known_epoch {

@@ -142,7 +142,7 @@ impl Simulation {
             key: content.key,
             is_whole: content.is_whole,
             attempt: delivery.attempt,
-            epoch: Some(u64::from(delivery.slot_epoch.get())),
+            epoch: Some(u64::from(delivery.epoch.get())),
         });
         let Some(worker) = self.worker(at, key) else { return };
         worker.run += 1;

@@ -15,7 +15,8 @@ pub(crate) struct DeadLetterFilterArgs {
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// Only with this reason: fatal, attempts_exhausted, undecodable, operator or process_died
+    /// Only with this reason: fatal, attempts_exhausted, undecodable, operator, process_died or
+    /// waited_too_long
     #[arg(long)]
     reason: Option<String>,
     /// Only with this text in the last error

@@ -59,7 +59,7 @@ impl KeyQueues {
 
     /// The event gets an outcome without a delivery.
     pub(in crate::dispatcher) fn claim(&mut self, id: TrackedId) {
-        let epoch = self.slot_epoch(id);
+        let epoch = self.epoch(id);
         self.tracked.claim(id, epoch);
     }
 }

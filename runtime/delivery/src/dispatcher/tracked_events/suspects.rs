@@ -3,7 +3,7 @@
 //! Each one is held back until it can be delivered alone, so that another death shows whether it is
 //! to blame.
 
-use tidings_types::offset::SlotEpoch;
+use tidings_types::offset::GroupEpoch;
 
 use super::{DeliveryStage, TrackedEvents, TrackedId};
 
@@ -53,11 +53,11 @@ impl TrackedEvents {
     }
 
     /// The event gets an outcome without a delivery.
-    pub(in crate::dispatcher) fn claim(&mut self, id: TrackedId, slot_epoch: SlotEpoch) {
+    pub(in crate::dispatcher) fn claim(&mut self, id: TrackedId, epoch: GroupEpoch) {
         self.unhold(id);
         self.n_deliveries += 1;
         let delivery_id = self.n_deliveries;
         let tracked = self.get_mut(id);
-        (tracked.delivery_id, tracked.slot_epoch) = (delivery_id, slot_epoch);
+        (tracked.delivery_id, tracked.epoch) = (delivery_id, epoch);
     }
 }

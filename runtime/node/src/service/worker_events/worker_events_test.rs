@@ -8,7 +8,7 @@ use tidings_delivery::worker_batches::BatchId;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, ProducerId, Sequence};
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::offset::{EventPosition, Offset, SlotEpoch};
+use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
 
 use super::*;
 use crate::testkit::TestCore;
@@ -27,8 +27,10 @@ fn delivery(offset: u64) -> Delivery {
     Delivery {
         topic: TopicId::new(1),
         offset: Offset::new(offset),
-        slot_epoch: SlotEpoch::new(1),
+        epoch: GroupEpoch::new(1),
         attempt: 1,
+        n_uncounted: 0,
+        failing_for: Duration::ZERO,
         n_deaths: 0,
         given_up: None,
         event,
