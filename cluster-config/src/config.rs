@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::nodes::split_address;
 use tidings_types::id::NodeId;
-use tidings_types::limits::DRAIN_TIMEOUT;
+use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT};
 
 /// Default HTTP port of a node.
 pub const HTTP_PORT_DEFAULT: u16 = 7270;
@@ -26,6 +26,7 @@ pub struct Config {
     pub cluster: ClusterConfig,
     pub http: HttpConfig,
     pub replica: ReplicaConfig,
+    pub delivery: DeliveryConfig,
     pub retention: RetentionConfig,
     pub log: LogConfig,
     /// For commands that talk to a node.
@@ -90,6 +91,13 @@ pub enum TimeoutProfile {
     Normal,
     /// Three times longer, for slow or overloaded machines.
     Relaxed,
+}
+
+/// Delivery of events to the groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeliveryConfig {
+    /// Memory of the leader for events that wait for a worker or are being handled, over all groups.
+    pub bytes: u64,
 }
 
 /// How long events are kept.
@@ -256,6 +264,12 @@ impl Default for BrokerConfig {
             ca_file: PathBuf::new(),
             options: BTreeMap::new(),
         }
+    }
+}
+
+impl Default for DeliveryConfig {
+    fn default() -> Self {
+        Self { bytes: PAYLOAD_BYTES_DEFAULT as u64 }
     }
 }
 

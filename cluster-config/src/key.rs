@@ -160,6 +160,14 @@ pub const KEYS: &[Key] = &[
         show: |config| show_word(config.replica.timeouts, &TIMEOUT_PROFILES),
     },
     Key {
+        name: "delivery.bytes",
+        doc: "Memory of the leader for events that wait for a worker or are being handled. One group\n\
+              uses at most half of it. Raise it to handle more large events at the same time.",
+        kind: ValueKind::Text,
+        set: |config, text| put(&mut config.delivery.bytes, parse_size(text)),
+        show: |config| show_size(config.delivery.bytes),
+    },
+    Key {
         name: "retention.age",
         doc: "Older events are deleted. An event that a group has not settled is kept longer.",
         kind: ValueKind::Text,

@@ -366,6 +366,7 @@ mod tests {
             ("TIDINGS_NODE__DRAIN_TIMEOUT", "1h"),
             ("TIDINGS_HTTP__PORT", "65536"),
             ("TIDINGS_CLUSTER__NODES", "n1=a:1,n1=b:1"),
+            ("TIDINGS_DELIVERY__BYTES", "7MiB"),
             ("TIDINGS_RETENTION__AGE", "1s"),
             ("TIDINGS_RETENTION__BYTES", "1MiB"),
             ("TIDINGS_LOG__LEVEL", " "),

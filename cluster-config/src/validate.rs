@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_types::limits::SEGMENT_BYTES;
+use tidings_types::limits::{EVENT_BYTES_MAX, SEGMENT_BYTES};
 use tidings_types::name::TopicName;
 
 use crate::config::{BrokerConfig, Config, Secret};
@@ -14,6 +14,8 @@ const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const RETENTION_AGE_MIN: Duration = Duration::from_secs(60);
 const PARTITIONS_MAX: u16 = 256;
+/// A group caches waiting events in an eighth of it, and the largest event must fit there.
+const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
 /// Only whole segments are deleted, and never the last two.
 const RETENTION_BYTES_MIN: u64 = 4 * SEGMENT_BYTES;
 
@@ -40,6 +42,11 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         let wanted = format!("needs at least {TOKEN_BYTES_MIN} visible ASCII characters");
         check(key, is_token(token), wanted);
     }
+    check(
+        "delivery.bytes",
+        config.delivery.bytes >= DELIVERY_BYTES_MIN,
+        format!("must be at least {} MiB", DELIVERY_BYTES_MIN >> 20),
+    );
     let retention = &config.retention;
     check(
         "retention.age",

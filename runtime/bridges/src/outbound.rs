@@ -35,6 +35,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         // What the target does not accept now is no fault of the event. Later events of its key wait.
         retry: RetryPolicy { attempts: u32::MAX, ..RetryPolicy::default() },
         timeout: TIMEOUT,
+        wait_limit: Duration::MAX,
         on_max_attempts: OnMaxAttempts::DeadLetter,
         reacts: false,
     };

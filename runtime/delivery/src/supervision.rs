@@ -91,6 +91,8 @@ pub struct Supervision {
     children: Vec<Child>,
     /// A child and the others that restart with it, while some of them have not exited.
     joint_restart: Option<JointRestart>,
+    /// Children that were asked to stop and have not exited. Counted, because there can be thousands.
+    n_stopping: usize,
     n_tickets: u64,
     has_given_up: bool,
 }
@@ -135,8 +137,14 @@ impl Supervision {
         };
         let children = restarts.iter().map(child).collect();
         let joint_restart = Some(JointRestart { first: 0, after: Duration::ZERO });
-        let mut supervision =
-            Self { strategy, children, joint_restart, n_tickets: 0, has_given_up: false };
+        let mut supervision = Self {
+            strategy,
+            children,
+            joint_restart,
+            n_stopping: 0,
+            n_tickets: 0,
+            has_given_up: false,
+        };
         supervision.continue_restart(actions);
         supervision
     }
@@ -160,6 +168,7 @@ impl Supervision {
         actions: &mut Vec<SupervisorAction>,
     ) {
         let child = self.children.get_mut(idx).expect("the number is that of a child");
+        self.n_stopping -= usize::from(child.phase == ChildPhase::Stopping);
         if self.has_given_up {
             child.phase = ChildPhase::Stopped;
             return;
@@ -216,7 +225,7 @@ impl Supervision {
 
     /// Whether all children have stopped for good.
     pub fn is_over(&self) -> bool {
-        self.children.iter().all(|child| child.phase == ChildPhase::Stopped)
+        self.n_stopping == 0 && self.children.iter().all(|child| child.phase == ChildPhase::Stopped)
     }
 
     /// Whether a child was asked to stop and has not exited.
@@ -254,6 +263,7 @@ impl Supervision {
             match child.phase {
                 ChildPhase::Running => {
                     child.phase = ChildPhase::Stopping;
+                    self.n_stopping += 1;
                     actions.push(SupervisorAction::Stop(idx));
                 }
                 ChildPhase::Starting(_) => child.phase = ChildPhase::Waiting,
@@ -265,8 +275,7 @@ impl Supervision {
     /// Starts the children of a joint restart once all of them have exited.
     fn continue_restart(&mut self, actions: &mut Vec<SupervisorAction>) {
         let Some(JointRestart { first, after }) = self.joint_restart else { return };
-        let restarting = self.children.iter().skip(first);
-        if restarting.clone().any(|child| child.phase == ChildPhase::Stopping) {
+        if 0 < self.n_stopping {
             return;
         }
         self.joint_restart = None;

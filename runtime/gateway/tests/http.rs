@@ -295,6 +295,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
         policy: Arc::new(move |_| HandlerPolicy {
             retry,
             timeout: Duration::from_secs(30),
+            wait_limit: Duration::MAX,
             on_max_attempts: OnMaxAttempts::DeadLetter,
             reacts: false,
         }),

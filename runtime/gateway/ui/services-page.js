@@ -298,6 +298,9 @@ function treeView(service) {
             ),
           ),
         ),
+        tree.omitted
+          ? h('p.soft', `${count(tree.omitted, 'more worker')}; ${tree.busy} of all are busy`)
+          : null,
       ),
     ),
     elsewhere.map((place) =>

@@ -103,7 +103,7 @@ impl LocalView {
                 problems: local_problems(shared),
                 ..NodeInfo::default()
             },
-            services: shared.registry.all().iter().map(summary).collect(),
+            services: shared.registry.read(|services| services.iter().map(summary).collect()),
             publishers: shared.topics.publishers(),
             deliveries: shared.groups.deliveries(now),
             bridges: shared.bridges.values().map(|bridge| bridge.info(wall_ms)).collect(),

@@ -99,6 +99,7 @@ fn service(journal: &Journal, workers: usize) -> ServiceSpec {
         policy: Arc::new(move |_| HandlerPolicy {
             retry,
             timeout: Duration::from_secs(2),
+            wait_limit: Duration::MAX,
             on_max_attempts: OnMaxAttempts::DeadLetter,
             reacts: false,
         }),

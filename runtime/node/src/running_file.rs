@@ -5,36 +5,46 @@
 //! and then no event is suspected.
 //!
 //! ```text
-//!   header   magic u64                                                      (2 KiB)
-//!   slot     (group u32 · topic u32 · offset u64 · deaths u32) × n · 0 u32  (2 KiB for each worker)
+//!   header   magic u64
+//!   slot     (group u32 · topic u32 · offset u64 · deaths u32) × capacity      group 0: no event
 //! ```
+//!
+//! A worker gets its slot with its first batch, and a larger one when a batch does not fit. So the
+//! file stays small with thousands of workers, although a batch can have a thousand events.
 
+use std::cmp::Reverse;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::{Buf, BufMut, TryGetError};
+use bytes::{Buf, BufMut};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Suspect;
-use tidings_types::limits::DELIVERY_EVENTS_MAX;
+use tidings_types::limits::{DELIVERY_EVENTS_MAX, SECTION_BYTES_MAX, SUSPECTS_MAX};
 use tidings_types::offset::Offset;
 use tracing::warn;
 
 /// Name of the file in the data directory.
 const NAME: &str = "running";
 const MAGIC: [u8; 8] = *b"tidingsR";
-const SLOT_BYTES: usize = 2_048;
-const _: () = assert!(4 + 20 * DELIVERY_EVENTS_MAX <= SLOT_BYTES, "a batch fits into its slot");
+const EVENT_BYTES: usize = 20;
+static ZEROS: [u8; EVENT_BYTES * DELIVERY_EVENTS_MAX] = [0; _];
+
+const _: () = assert!(
+    2 * EVENT_BYTES * SUSPECTS_MAX <= SECTION_BYTES_MAX,
+    "the report of a death must fit into the log, or the node would never join its groups"
+);
 
 /// The running events of all workers of this process.
 #[derive(Debug, Default)]
 pub(crate) struct RunningFile {
     /// `None` if the events are not written, as in tests in memory.
     file: Option<File>,
-    n_slots: AtomicU64,
+    /// Size of all slots.
+    n_bytes: AtomicU64,
     has_failed: AtomicBool,
 }
 
@@ -66,9 +76,24 @@ impl RunningFile {
 
     /// The slot of a worker.
     pub(crate) fn slot(self: &Arc<Self>, group: GroupId) -> RunningSlot {
-        let number = 1 + self.n_slots.fetch_add(1, Ordering::Relaxed);
-        let at = number * SLOT_BYTES as u64;
-        RunningSlot { file: Arc::clone(self), group, at, is_written: AtomicBool::new(false) }
+        RunningSlot { file: Arc::clone(self), group, extent: Mutex::default() }
+    }
+
+    fn put(&self, bytes: &[u8], at: u64) {
+        if let Some(file) = &self.file
+            && let Err(error) = file.write_all_at(bytes, MAGIC.len() as u64 + at)
+        {
+            self.failed(&error);
+        }
+    }
+
+    /// Overwrites the events of a slot from this byte on.
+    fn clear(&self, extent: &mut Extent, from: usize) {
+        if from < extent.n_written {
+            let zeros = ZEROS.get(from..extent.n_written).expect("a batch is bounded");
+            self.put(zeros, extent.at + from as u64);
+        }
+        extent.n_written = from;
     }
 }
 
@@ -77,29 +102,34 @@ impl RunningFile {
 pub(crate) struct RunningSlot {
     file: Arc<RunningFile>,
     pub(crate) group: GroupId,
+    extent: Mutex<Extent>,
+}
+
+/// Where a slot is, in bytes after the header.
+#[derive(Debug, Default)]
+struct Extent {
     at: u64,
-    is_written: AtomicBool,
+    capacity: usize,
+    n_written: usize,
 }
 
 impl RunningSlot {
     /// Writes the [encoded](encode) events of a batch that starts.
     pub(crate) fn write(&self, note: &[u8]) {
-        self.is_written.store(true, Ordering::Relaxed);
-        self.put(note);
+        let mut extent = self.extent.lock().unwrap_or_else(PoisonError::into_inner);
+        if extent.capacity < note.len() {
+            self.file.clear(&mut extent, 0);
+            extent.capacity = (note.len() / EVENT_BYTES).next_power_of_two() * EVENT_BYTES;
+            extent.at = self.file.n_bytes.fetch_add(extent.capacity as u64, Ordering::Relaxed);
+        }
+        self.file.put(note, extent.at);
+        self.file.clear(&mut extent, note.len());
     }
 
     /// Clears the slot when the returned value is dropped: the handler has returned, has panicked or
     /// was cancelled, so none of its events has killed the process.
     pub(crate) const fn clear_on_drop(&self) -> ClearOnDrop<'_> {
         ClearOnDrop(self)
-    }
-
-    fn put(&self, slot: &[u8]) {
-        if let Some(file) = &self.file.file
-            && let Err(error) = file.write_all_at(slot, self.at)
-        {
-            self.file.failed(&error);
-        }
     }
 }
 
@@ -108,9 +138,8 @@ pub(crate) struct ClearOnDrop<'a>(&'a RunningSlot);
 
 impl Drop for ClearOnDrop<'_> {
     fn drop(&mut self) {
-        if self.0.is_written.swap(false, Ordering::Relaxed) {
-            self.0.put(&[0; 4]);
-        }
+        let mut extent = self.0.extent.lock().unwrap_or_else(PoisonError::into_inner);
+        self.0.file.clear(&mut extent, 0);
     }
 }
 
@@ -123,26 +152,28 @@ pub(crate) fn encode(events: impl Iterator<Item = Suspect>, note: &mut Vec<u8>) 
         note.put_u64_le(offset.get());
         note.put_u32_le(n_deaths);
     }
-    note.put_u32_le(0);
 }
 
 /// The events in all slots; none if the bytes are not such a file.
+///
+/// Of more events than the log accepts as suspects, it keeps those with the most deaths. If the culprit
+/// is left out, a later death finds it among fewer events.
 fn parse(bytes: &[u8]) -> Vec<Suspect> {
-    let slots = if bytes.starts_with(&MAGIC) { bytes } else { &[] };
-    slots.chunks(SLOT_BYTES).skip(1).flat_map(parse_slot).collect()
+    let slots = bytes.strip_prefix(&MAGIC).unwrap_or_default();
+    let events = slots.chunks_exact(EVENT_BYTES).map(parse_event);
+    let mut suspects: Vec<_> = events.filter(|event| event.group.get() != 0).collect();
+    suspects.sort_by_key(|suspect| Reverse(suspect.n_deaths));
+    suspects.truncate(SUSPECTS_MAX);
+    suspects
 }
 
-fn parse_slot(mut slot: &[u8]) -> Vec<Suspect> {
-    std::iter::from_fn(|| parse_event(&mut slot).ok().filter(|it| it.group.get() != 0)).collect()
-}
-
-fn parse_event(slot: &mut &[u8]) -> Result<Suspect, TryGetError> {
-    Ok(Suspect {
-        group: GroupId::new(slot.try_get_u32_le()?),
-        topic: TopicId::new(slot.try_get_u32_le()?),
-        offset: Offset::new(slot.try_get_u64_le()?),
-        n_deaths: slot.try_get_u32_le()?,
-    })
+fn parse_event(mut bytes: &[u8]) -> Suspect {
+    Suspect {
+        group: GroupId::new(bytes.get_u32_le()),
+        topic: TopicId::new(bytes.get_u32_le()),
+        offset: Offset::new(bytes.get_u64_le()),
+        n_deaths: bytes.get_u32_le(),
+    }
 }
 
 #[cfg(test)]
@@ -173,6 +204,7 @@ mod tests {
             encode(offsets.map(event), &mut note);
             note
         };
+        first.write(&note(7..8));
         first.write(&note(0..DELIVERY_EVENTS_MAX as u64));
         assert_eq!(open().1.len(), DELIVERY_EVENTS_MAX);
         first.write(&note(64..66));
@@ -187,5 +219,27 @@ mod tests {
             std::fs::write(folder.path().join(NAME), garbage).unwrap();
             assert!(open().1.len() <= garbage.len() / 20);
         }
+    }
+
+    /// Thousands of workers must neither make the file large, nor the report of a death too large for
+    /// the log. An event that was suspected before must stay in the report.
+    #[test]
+    fn many_workers_make_a_small_file_and_a_bounded_report() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = Arc::new(RunningFile::open(folder.path()).unwrap().0);
+        file.reset();
+        let (group, topic, mut note) = (GroupId::new(5), TopicId::new(7), Vec::new());
+        let event =
+            |offset, n_deaths| Suspect { group, topic, offset: Offset::new(offset), n_deaths };
+        for worker in 0..4_096 {
+            encode((0..4).map(|idx| event(4 * worker + idx, 0)), &mut note);
+            file.slot(group).write(&note);
+        }
+        encode([event(99_999, 2)].into_iter(), &mut note);
+        file.slot(group).write(&note);
+
+        assert!(folder.path().join(NAME).metadata().unwrap().len() < 400_000);
+        let suspects = RunningFile::open(folder.path()).unwrap().1;
+        assert_eq!((suspects.len(), suspects.first()), (SUSPECTS_MAX, Some(&event(99_999, 2))));
     }
 }

@@ -1,9 +1,11 @@
 //! The supervision trees of this process, as clients and other nodes get them.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use tidings_delivery::supervision::{Restart, Strategy};
 use tidings_delivery::worker_batches::Delivery;
+use tidings_types::limits::HANDLER_BLOCKED_AFTER;
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 
@@ -11,6 +13,9 @@ use crate::api::{ChildInfo, RunningInfo, ServiceInfo};
 use crate::broker_topics::shown_position;
 use crate::service_registry::{ChildState, ChildStatus, ServiceStatus};
 use crate::shared::Shared;
+
+/// Workers that a tree lists. The dashboard asks for the trees again and again.
+const LISTED_WORKERS_MAX: usize = 64;
 
 impl Shared {
     /// The trees of all services of this process.
@@ -28,6 +33,10 @@ impl Shared {
 
     fn service_info(&self, group: &GroupName, service: &ServiceStatus) -> ServiceInfo {
         let now = self.clock.now();
+        let (n_children, n_workers) = (service.children.len(), service.n_workers as usize);
+        let (tasks, workers) = service.children.split_at(n_children.saturating_sub(n_workers));
+        let listed = tasks.iter().chain(notable_workers(workers, now));
+        let children: Vec<_> = listed.map(|child| self.child_info(child, now)).collect();
         ServiceInfo {
             group: group.to_string(),
             node: self.name.clone(),
@@ -42,7 +51,9 @@ impl Shared {
             }
             .to_owned(),
             restarts: service.n_restarts,
-            children: service.children.iter().map(|child| self.child_info(child, now)).collect(),
+            busy: workers.iter().filter_map(running_since).count() as u32,
+            omitted: (n_children - children.len()) as u32,
+            children,
         }
     }
 
@@ -82,4 +93,24 @@ impl Shared {
             blocked_ms: inbox.and_then(|inbox| inbox.blocked_for(now)).map(millis),
         }
     }
+}
+
+/// The workers that an operator most likely looks for, in start order.
+fn notable_workers(workers: &[ChildStatus], now: Duration) -> Vec<&ChildStatus> {
+    let mut ranked: Vec<_> = workers.iter().enumerate().collect();
+    ranked.sort_by_cached_key(|(_, worker)| {
+        let blocked = worker.inbox.as_ref().and_then(|inbox| inbox.blocked_for(now));
+        let is_blocked = blocked.is_some_and(|blocked| HANDLER_BLOCKED_AFTER <= blocked);
+        let is_down = worker.state != ChildState::Running;
+        let running_for = running_since(worker).map(|since| now.saturating_sub(since));
+        Reverse((is_blocked, is_down, worker.last_reason.is_some(), running_for))
+    });
+    ranked.truncate(LISTED_WORKERS_MAX);
+    ranked.sort_unstable_by_key(|&(idx, _)| idx);
+    ranked.into_iter().map(|(_, worker)| worker).collect()
+}
+
+/// When the event that a worker handles has started.
+fn running_since(worker: &ChildStatus) -> Option<Duration> {
+    worker.inbox.as_ref()?.with_batches(|batches| batches.running().map(|running| running.since))
 }

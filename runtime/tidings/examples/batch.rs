@@ -22,7 +22,8 @@ impl Service for Archive {
     const GROUP: &'static str = "archive";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on::<Batch<ReadingTaken>>(|handler| handler)
+        // A batch starts with 50 events, or when its oldest event has waited for 100 ms.
+        plan.workers(1).on::<Batch<ReadingTaken>>(|handler| handler).batch(50, 100.millis())
     }
 }
 

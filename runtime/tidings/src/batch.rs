@@ -18,7 +18,11 @@ use crate::event::Event;
 use crate::failure::Failure;
 use crate::publish::Publisher;
 
-/// Up to 64 events of one type, in order. Use it for sinks that commit once per batch.
+/// Several events of one type, in order. Use it for sinks that commit once per batch.
+///
+/// It has up to 64 events, unless [`Plan::batch`](crate::plan::Plan::batch) sets another size. If the
+/// handler fails the whole batch, each event is retried alone. `retry_in` then applies to each event;
+/// `fatal` and `skip` apply only to a batch of one, and otherwise count as a failed attempt.
 #[derive(Debug)]
 pub struct Batch<E> {
     pub(crate) items: Vec<Item<E>>,
@@ -95,7 +99,7 @@ impl<E> Item<E> {
         self.delivery.offset
     }
 
-    /// Number of this attempt, starting at 1.
+    /// Number of this attempt, as [`Cx::attempt`](crate::cx::Cx::attempt).
     pub const fn attempt(&self) -> u32 {
         self.delivery.attempt
     }

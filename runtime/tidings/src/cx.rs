@@ -55,7 +55,8 @@ impl Cx {
         self.delivery.offset
     }
 
-    /// Number of this attempt, starting at 1.
+    /// Number of this call for the event, starting at 1. It can exceed the attempts of the retry policy,
+    /// because `retry_in` and failures during an outage do not count against that policy.
     pub const fn attempt(&self) -> u32 {
         self.delivery.attempt
     }

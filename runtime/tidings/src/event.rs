@@ -32,7 +32,9 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// Wire name of the type, with its version: `user.signed_up.v1`.
     ///
     /// A group that handles only `user.signed_up.v1` dead-letters `user.signed_up.v2` events. It
-    /// ignores events of types that it does not handle in any version.
+    /// ignores events of types that it does not handle in any version. Such an event goes to another
+    /// process instead, or waits, if another version of the service handles its type: see
+    /// [`Plan::ignore`](crate::plan::Plan::ignore).
     const KIND: &'static str;
 
     /// Ordering key. Events with equal keys are handled in the order in which they were published.

@@ -3,12 +3,17 @@
 //! | in the handler | effect |
 //! |---|---|
 //! | `?` | the event is retried with back-off, until its attempts are used up |
-//! | `.retry_in(delay)?` | the event is retried after this delay, until its attempts are used up |
+//! | `.retry_in(delay)?` | the event is retried after this delay and uses no attempt, for up to 24 hours |
 //! | `.fatal()?` | the event becomes a dead letter at once |
 //! | `.skip(reason)?` | the event is acknowledged without a retry; its history shows the reason |
 //!
-//! `?` is the safe default: the event is retried and nothing is lost. Only errors with `?`, panics and
-//! timeouts can open the group's circuit breaker, which pauses delivery while most events fail.
+//! `?` is the safe default: the event is retried and nothing is lost. A failing event blocks only
+//! later events of its key.
+//!
+//! Each event type has a circuit breaker. It opens when five different events have failed since the
+//! last success, and any success closes it. While it is open, new events still get their first
+//! attempt, but retries take turns, one per second, and failures use no attempt. So an outage does not
+//! turn the backlog into dead letters. Only errors with `?`, panics and timeouts can open it.
 
 use std::error::Error;
 use std::fmt;
@@ -50,8 +55,8 @@ impl Failure {
         Self { action: FailureAction::Retry, message: reason.into_message() }
     }
 
-    /// The event is retried after `delay`, for example when a server sent `Retry-After`. This
-    /// counts as an attempt, and blocks later events with the same key.
+    /// The event is retried after `delay`, for example when a server sent `Retry-After`. It blocks
+    /// later events with the same key, and uses no attempt: see [`FailureExt::retry_in`].
     pub fn retryable_in<K>(delay: Duration, reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::RetryIn(delay), message: reason.into_message() }
     }
@@ -164,6 +169,10 @@ pub trait FailureExt<K>: Sized {
 
     /// Retries the event after this delay if this is an error:
     /// `mailer.send(&mail).await.retry_in(5.mins())?`.
+    ///
+    /// This uses no attempt. It ends with the [`wait_limit`](crate::plan::HandlerPlan::wait_limit) of
+    /// the type, by default 24 hours after the event's first failure. The delay is at least 100 ms and
+    /// at most a year.
     ///
     /// # Errors
     /// The same error, as a [`Failure`] with this delay.

@@ -53,8 +53,8 @@ pub trait Handle<E: HandlerInput>: Sized + Send + 'static {
     /// letter is stored without them. After a crash it can run again.
     ///
     /// It runs after a fatal error, after the last attempt, also if that ended in a panic or a timeout,
-    /// and after three deaths of the process. It does not run for an event that cannot be decoded or
-    /// that an operator gives up.
+    /// after the wait limit of `retry_in`, and after three deaths of the process. It does not run
+    /// for an event that cannot be decoded or that an operator gives up.
     fn on_dead_letter(
         &mut self,
         event: E,

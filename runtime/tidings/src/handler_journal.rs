@@ -12,6 +12,7 @@
 //!   ignore TIME GROUP WORKER TOPIC OFFSET ID
 //! ```
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -24,7 +25,6 @@ use rustix::time::{ClockId, clock_gettime};
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::broker_topics::{CopiedFrom, fence_of};
 use tidings_types::id::TopicId;
-use tidings_types::offset::Offset;
 
 /// Exit code of a node whose journal is not read any more: it must not handle events unnoticed.
 const EXIT_UNREAD: i32 = 3;
@@ -207,10 +207,15 @@ fn entry(
     delivery: &Delivery,
     step: HandlerStep,
 ) -> JournalEntry {
-    let copied = CopiedFrom::of(&delivery.event);
-    let offset = copied.map_or(delivery.offset.get(), |copied| copied.position.number());
+    let (_, offset) = place_of(delivery);
     let (group, topic) = (group.to_owned(), topic.to_owned());
     JournalEntry { at_us: now_us(), group, worker, topic, offset, step }
+}
+
+/// Topic and position of an event. The offsets of a broker's topic repeat in each partition.
+fn place_of(delivery: &Delivery) -> (TopicId, u64) {
+    let copied = CopiedFrom::of(&delivery.event);
+    (delivery.topic, copied.map_or(delivery.offset.get(), |copied| copied.position.number()))
 }
 
 /// Publishers choose ids freely, and an id must be one word of a line.
@@ -261,14 +266,14 @@ impl Drop for RunningHandler {
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct RunningBatch {
-    /// With the topic and offset of each event. Empty without a journal.
-    handlers: Vec<((TopicId, Offset), RunningHandler)>,
+    /// By the topic and position of each event. Empty without a journal.
+    handlers: BTreeMap<(TopicId, u64), RunningHandler>,
     has_several: bool,
 }
 
 impl RunningBatch {
     pub(crate) const fn new(n_events: usize) -> Self {
-        Self { handlers: Vec::new(), has_several: 1 < n_events }
+        Self { handlers: BTreeMap::new(), has_several: 1 < n_events }
     }
 
     pub(crate) fn add(&mut self, delivery: &Delivery, mut handler: RunningHandler) {
@@ -276,7 +281,7 @@ impl RunningBatch {
             // After a panic or a timeout, only the first event of each key loses an attempt.
             handler.entry.step = HandlerStep::Void;
         }
-        self.handlers.push(((delivery.topic, delivery.offset), handler));
+        self.handlers.insert(place_of(delivery), handler);
     }
 
     /// Ends the handlers. `results` has all events of the batch, in the order of delivery.
@@ -287,17 +292,16 @@ impl RunningBatch {
         if self.handlers.is_empty() {
             return;
         }
-        let mut failed_keys = Vec::new();
+        let mut failed_keys = BTreeSet::new();
         for (delivery, result) in results {
             let key = delivery.event.key_hash;
             let result =
                 if failed_keys.contains(&key) { &DeliveryResult::NotStarted } else { result };
             if !result.is_success() {
-                failed_keys.push(key);
+                failed_keys.insert(key);
             }
-            let place = (delivery.topic, delivery.offset);
-            if let Some(idx) = self.handlers.iter().position(|(other, _)| *other == place) {
-                self.handlers.swap_remove(idx).1.end(result);
+            if let Some(handler) = self.handlers.remove(&place_of(delivery)) {
+                handler.end(result);
             }
         }
     }

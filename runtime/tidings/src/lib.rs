@@ -70,9 +70,12 @@
 //! - Events are delivered *at least* once. As the idempotency key for side effects, use
 //!   [`Cx::event_id`](cx::Cx::event_id), which is the same at each attempt.
 //! - An event that cannot be decoded, or has an unknown version of a known type, becomes a dead
-//!   letter. Events of types that the group does not handle are ignored.
-//! - A [`Batch`](batch::Batch) handler takes up to 64 events at once, for sinks that commit once
-//!   per batch.
+//!   letter. Events of types that no version of the service handles are ignored. During a deploy,
+//!   an event goes only to a process that handles or [ignores](plan::Plan::ignore) its type.
+//! - An event waits only for earlier events of its own key, for a free worker, or for a
+//!   [`Limit`](limit::Limit) that you set.
+//! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per
+//!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
 //! - A service with [`everywhere`](plan::Plan::everywhere) in its plan receives every event in each
 //!   process, for read models.
 //!
@@ -118,6 +121,8 @@ mod worker_context;
 pub mod handle;
 
 mod run;
+
+pub mod limit;
 
 pub mod plan;
 

@@ -12,11 +12,10 @@
 //! Order per key is kept: an event is in a later step than its predecessor with the same key, or
 //! after it in the same batch. If an event fails, later events with its key are not handled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
-use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
 use crate::handle::BatchFn;
 use crate::handler_journal::RunningBatch;
@@ -44,7 +43,7 @@ pub(crate) async fn run_mixed_batch<S: Send>(
         worker_context.ignored(&started.delivery, events);
     }
     let mut running = RunningBatch::new(started_events.len());
-    let mut failed_keys = Vec::new();
+    let mut failed_keys = BTreeSet::new();
     for (run, idxs) in steps(&started_events) {
         let mut batch = Vec::with_capacity(idxs.len());
         for &idx in &idxs {
@@ -67,7 +66,7 @@ pub(crate) async fn run_mixed_batch<S: Send>(
             }
             let result = results.next().expect("a batch has a result for each event");
             if !result.is_success() {
-                failed_keys.push(started.delivery.event.key_hash);
+                failed_keys.insert(started.delivery.event.key_hash);
             }
             started.result = Some(result);
         }
@@ -84,7 +83,8 @@ pub(crate) async fn run_mixed_batch<S: Send>(
 fn gather<S>(plan: &Plan<S>, events: &mut WorkerEvents, first: Delivery) -> Vec<StartedEvent<S>> {
     let may_have_more = is_first_attempt(&first);
     let mut started_events: Vec<_> = started(plan, first).into_iter().collect();
-    while may_have_more && started_events.len() < DELIVERY_EVENTS_MAX {
+    let size = plan.batching.unwrap_or_default().size;
+    while may_have_more && started_events.len() < size {
         let next = events.peek().filter(is_first_attempt);
         let Some(next) = next.and_then(|next| started(plan, next)) else { break };
         // Without a lease, no further event may start.
@@ -97,7 +97,7 @@ fn gather<S>(plan: &Plan<S>, events: &mut WorkerEvents, first: Delivery) -> Vec<
 }
 
 fn is_first_attempt(delivery: &Delivery) -> bool {
-    delivery.attempt <= 1
+    delivery.attempt <= 1 && delivery.given_up.is_none()
 }
 
 /// `None` if the event must be handled alone.
@@ -113,24 +113,15 @@ fn started<S>(plan: &Plan<S>, delivery: Delivery) -> Option<StartedEvent<S>> {
 /// Batches in the order in which they must run: the handler and the indexes of its events.
 fn steps<S>(started_events: &[StartedEvent<S>]) -> Vec<(BatchFn<S>, Vec<usize>)> {
     let mut steps = BTreeMap::new();
-    // The last step of each key. There are few keys, so a search is faster than a map.
-    let mut last_steps: Vec<(u64, (u32, usize))> = Vec::new();
+    let mut last_step_by_key = BTreeMap::new();
     for (idx, started) in started_events.iter().enumerate() {
         let Some((handler_idx, run)) = started.handler else { continue };
         let key = started.delivery.event.key_hash;
-        let step = match last_steps.iter_mut().find(|(other, _)| *other == key) {
-            Some((_, last)) => {
-                if last.1 != handler_idx {
-                    *last = (last.0 + 1, handler_idx);
-                }
-                *last
-            }
-            None => {
-                last_steps.push((key, (0, handler_idx)));
-                (0, handler_idx)
-            }
-        };
-        steps.entry(step).or_insert_with(|| (run, Vec::new())).1.push(idx);
+        let step = last_step_by_key.entry(key).or_insert((0_u32, handler_idx));
+        if step.1 != handler_idx {
+            *step = (step.0 + 1, handler_idx);
+        }
+        steps.entry(*step).or_insert_with(|| (run, Vec::new())).1.push(idx);
     }
     steps.into_values().collect()
 }

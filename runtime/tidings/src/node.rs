@@ -284,6 +284,7 @@ impl Node {
             broker,
             relaxed: self.config.replica.timeouts == TimeoutProfile::Relaxed,
             drain_timeout: self.config.node.drain_timeout,
+            payload_bytes: usize::try_from(self.config.delivery.bytes).unwrap_or(usize::MAX),
             retention: Retention { age, bytes, idle_group },
             ..NodeOptions::new(&self.config.node.data_dir)
         };

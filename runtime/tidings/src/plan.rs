@@ -6,26 +6,29 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_delivery::declaration::Declaration;
+use tidings_delivery::declaration::{Batching, Declaration, TenantLimit};
 use tidings_delivery::retry::RetryPolicy;
 use tidings_node::service::{HandlerPolicy, TaskSpec};
 
 use tidings_types::event::kind_without_version;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
-    ATTEMPTS_DEFAULT, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
+    ATTEMPTS_DEFAULT, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN, WAIT_LIMIT_DEFAULT,
 };
 
 use crate::context::{Probes, ServiceContext};
 use crate::event::Event;
 use crate::failure::Handled;
 use crate::handle::{BatchFn, Handle, HandlerInput, Runner, SingleEventFn};
+use crate::limit::Limit;
 
 pub use tidings_delivery::supervision::{Restart, Strategy};
 pub use tidings_node::service::OnMaxAttempts;
 
 /// Default number of workers per process.
 pub const WORKERS_DEFAULT: usize = 8;
+/// Longest time that [`Plan::batch`] may let events wait for more events.
+pub const BATCH_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 /// What a service subscribes to, how many workers it runs, and what happens on failure. Every
 /// setting has a default.
@@ -34,6 +37,11 @@ pub struct Plan<S> {
     pub(crate) everywhere: bool,
     pub(crate) start: GroupStart,
     pub(crate) handlers: Vec<PlannedHandler<S>>,
+    pub(crate) ignored: Vec<&'static str>,
+    pub(crate) limits: Vec<Limit>,
+    /// Each with the character that ends a tenant's prefix.
+    pub(crate) tenant_limits: Vec<(char, Limit)>,
+    pub(crate) batching: Option<Batching>,
     pub(crate) tasks: Vec<TaskSpec>,
     pub(crate) strategy: Strategy,
 }
@@ -54,7 +62,7 @@ pub(crate) enum HandlerMatch<S> {
     Batch(usize, BatchFn<S>),
     /// Only this other version of the type has a handler.
     OtherVersion(&'static str),
-    /// The type has no handler.
+    /// The type has no handler, or the plan ignores it.
     Unknown,
 }
 
@@ -65,12 +73,20 @@ impl<S> Plan<S> {
             everywhere: false,
             start: GroupStart::Earliest,
             handlers: Vec::new(),
+            ignored: Vec::new(),
+            limits: Vec::new(),
+            tenant_limits: Vec::new(),
+            batching: None,
             tasks: Vec::new(),
             strategy: Strategy::OneForOne,
         }
     }
 
-    /// Workers per process, 8 by default: the number of keys handled in parallel.
+    /// Workers per process, from 1 to 4,096 and 8 by default: the number of keys handled in parallel.
+    ///
+    /// A worker handles one event at a time, so handlers of 200 ms need 200 workers for 1,000 events
+    /// per second. An idle worker costs a few KiB and no thread. But each worker builds its own service
+    /// value: create a connection pool or an HTTP client once, and give each value a clone of it.
     #[must_use]
     pub const fn workers(mut self, n_workers: usize) -> Self {
         self.workers = n_workers;
@@ -91,6 +107,66 @@ impl<S> Plan<S> {
             policy: plan(HandlerPlan::new()).policy,
             runner: E::runner(),
         });
+        self
+    }
+
+    /// Acknowledges events of this type without a handler. `kind` is the wire name with its version,
+    /// such as `order.shipped.v1`.
+    ///
+    /// A group remembers each type that a version of its service has handled. An event of such a type
+    /// waits, and blocks its key, until a process handles or ignores the type. So use this when you
+    /// remove a handler, or to release the keys after a rollback. It also skips one version of a type
+    /// whose other version has a handler; otherwise such an event becomes a dead letter.
+    ///
+    /// It does not subscribe to a topic. A type that also has a handler is a
+    /// [`PlanError::HandledAndIgnored`](crate::service::PlanError::HandledAndIgnored).
+    #[must_use]
+    pub fn ignore(mut self, kind: &'static str) -> Self {
+        self.ignored.push(kind);
+        self
+    }
+
+    /// Limits the handlers of the whole group, across all its processes. Default: no limit.
+    ///
+    /// If there are several limits, or versions of the service with different limits, the strictest
+    /// one applies. With `[broker]` or [`everywhere`](Self::everywhere), it applies to each process.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # fn plan<S: Service>(plan: Plan<S>) -> Plan<S> {
+    /// plan.workers(256)
+    ///     .limit(Limit::concurrency(200).per_second(500))
+    ///     .limit_per_key_prefix(':', Limit::per_second(10))
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn limit(mut self, limit: impl Into<Limit>) -> Self {
+        self.limits.push(limit.into());
+        self
+    }
+
+    /// As [`limit`](Self::limit), for each tenant separately. A tenant at its limit holds up no other.
+    ///
+    /// The tenant of an event is its key up to the first `separator`: `acme` for the key `acme:17`. A
+    /// key without the separator is its own tenant, and events without a key share one. Two different
+    /// separators are a [`PlanError::TwoSeparators`](crate::service::PlanError::TwoSeparators).
+    #[must_use]
+    pub fn limit_per_key_prefix(mut self, separator: char, limit: impl Into<Limit>) -> Self {
+        self.tenant_limits.push((separator, limit.into()));
+        self
+    }
+
+    /// Size and wait of the batches for [`Batch`](crate::batch::Batch) handlers. Default: 64 events, and
+    /// no wait.
+    ///
+    /// A batch starts when `size` events are ready, or when its oldest event has waited for `wait`.
+    /// It ends earlier at 1 MiB of events. An event that has failed before is handled alone.
+    ///
+    /// `size` is 1 to 1,024, `wait` is at most an hour, and the plan needs a `Batch` handler.
+    /// Otherwise the node does not start, with a [`PlanError`](crate::service::PlanError).
+    #[must_use]
+    pub const fn batch(mut self, size: usize, wait: Duration) -> Self {
+        self.batching = Some(Batching { size, wait });
         self
     }
 
@@ -176,10 +252,17 @@ impl<S> Plan<S> {
     pub(crate) fn declaration(&self) -> Declaration {
         let kind = |planned: &PlannedHandler<S>| planned.kind.to_owned();
         let batched = self.handlers.iter().filter(|it| matches!(it.runner, Runner::Batch(_)));
+        let tenant_limit = self.tenant_limits.first().map(|&(separator, _)| TenantLimit {
+            separator,
+            limit: Limit::strictest(self.tenant_limits.iter().map(|&(_, limit)| limit)),
+        });
         Declaration {
             handled: Some(self.handlers.iter().map(kind).collect()),
             batched: batched.map(kind).collect(),
-            ..Declaration::default()
+            ignored: self.ignored.iter().map(|&kind| kind.to_owned()).collect(),
+            batching: self.batching.unwrap_or_default(),
+            limit: Limit::strictest(self.limits.iter().copied()),
+            tenant_limit,
         }
     }
 
@@ -189,6 +272,9 @@ impl<S> Plan<S> {
                 Runner::Each(run) => HandlerMatch::Each(run),
                 Runner::Batch(run) => HandlerMatch::Batch(idx, run),
             };
+        }
+        if self.ignored.contains(&kind) {
+            return HandlerMatch::Unknown;
         }
         let other_version = self
             .handlers
@@ -231,7 +317,8 @@ impl<S> fmt::Debug for Plan<S> {
 /// Defaults: a timeout of 30 s and 20 attempts. Each delay is random, between zero and a limit that
 /// doubles from 100 ms to 30 s. Together the delays take about three minutes (176 s on average, 351 s
 /// at most). Then the event becomes a dead letter. A retrying event blocks only events with the same
-/// key.
+/// key. Failures use no attempt while the circuit breaker of the type is open, and neither does
+/// [`retry_in`](crate::failure::FailureExt::retry_in).
 #[derive(Clone, Copy, Debug)]
 pub struct HandlerPlan {
     policy: HandlerPolicy,
@@ -241,7 +328,8 @@ impl HandlerPlan {
     pub(crate) fn new() -> Self {
         let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).policy;
         let (timeout, on_max_attempts) = (HANDLER_TIMEOUT_DEFAULT, OnMaxAttempts::DeadLetter);
-        Self { policy: HandlerPolicy { retry, timeout, on_max_attempts, reacts: true } }
+        let wait_limit = WAIT_LIMIT_DEFAULT;
+        Self { policy: HandlerPolicy { retry, timeout, wait_limit, on_max_attempts, reacts: true } }
     }
 
     /// Timeout of one handler call. When it expires, the call is cancelled and the attempt has
@@ -259,7 +347,20 @@ impl HandlerPlan {
         self
     }
 
-    /// What happens after the last attempt.
+    /// How long the handler may keep an event waiting with
+    /// [`retry_in`](crate::failure::FailureExt::retry_in), counted from the event's first failure.
+    /// Default: 24 hours.
+    ///
+    /// A delay is never shortened. But if the handler asks to wait again after this time, the event
+    /// becomes a dead letter with the reason `waited_too_long`, or its key is paused, as
+    /// [`on_max_attempts`](Self::on_max_attempts) says.
+    #[must_use]
+    pub const fn wait_limit(mut self, wait_limit: Duration) -> Self {
+        self.policy.wait_limit = wait_limit;
+        self
+    }
+
+    /// What happens after the last attempt, and after the [`wait_limit`](Self::wait_limit).
     #[must_use]
     pub const fn on_max_attempts(mut self, on_max_attempts: OnMaxAttempts) -> Self {
         self.policy.on_max_attempts = on_max_attempts;

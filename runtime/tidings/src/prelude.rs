@@ -9,6 +9,7 @@ pub use crate::cx::Cx;
 pub use crate::event::Event;
 pub use crate::failure::{Failure, FailureExt, FinalError, Handled};
 pub use crate::handle::Handle;
+pub use crate::limit::Limit;
 pub use crate::node::Node;
 pub use crate::plan::OnMaxAttempts::{self, DeadLetter, PauseKey};
 pub use crate::plan::{Plan, Restart, Retry, Strategy};

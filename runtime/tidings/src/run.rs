@@ -3,6 +3,7 @@
 //! Per event it spawns no task, allocates nothing and copies no content. A span is created only if
 //! the log filter enables it with `tidings::event=debug`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
@@ -14,7 +15,7 @@ use crate::context::ServiceContext;
 use crate::cx::Cx;
 use crate::emit::Emitted;
 use crate::event::Event;
-use crate::failure::{Failure, Handled};
+use crate::failure::{Failure, FailureAction, Handled};
 use crate::handle::{Handle, HandlerInput, Runner};
 use crate::handler_journal::RunningBatch;
 use crate::worker_context::WorkerContext;
@@ -93,7 +94,7 @@ async fn run_batch<E: Event, S: Handle<Batch<E>>>(
     let mut batch = Batch { items: Vec::with_capacity(deliveries.len()) };
     let mut cx =
         BatchCx { context: Arc::clone(&worker_context.context), item_outcomes: Vec::new() };
-    let mut undecodable_keys = Vec::new();
+    let mut undecodable_keys = BTreeSet::new();
     let mut last_error = None;
     let mut results = Vec::with_capacity(deliveries.len());
     for mut delivery in deliveries {
@@ -110,7 +111,7 @@ async fn run_batch<E: Event, S: Handle<Batch<E>>>(
                 results.push(None);
             }
             Err(error) => {
-                undecodable_keys.push(delivery.event.key_hash);
+                undecodable_keys.insert(delivery.event.key_hash);
                 results.push(Some(worker_context.undecodable(&delivery, &error)));
             }
         }
@@ -178,9 +179,11 @@ async fn batch_results(
         let handled = match (failure, &handled) {
             (Some(failure), _) => Err(failure),
             (None, Ok(())) => Ok(()),
+            (None, Err(all)) if is_alone || matches!(all.action(), FailureAction::RetryIn(_)) => {
+                Err(all.copy_for_event())
+            }
             // It is not known which event failed, so `fatal` or `skip` cannot apply to all of them.
             // Each event is retried alone, where the failure keeps its meaning.
-            (None, Err(all)) if is_alone => Err(all.copy_for_event()),
             (None, Err(all)) => Err(Failure::retryable(all.to_string())),
         };
         results.push(result(worker_context, events, &delivery, emitted, handled).await);

@@ -3,27 +3,32 @@
 use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use thiserror::Error;
+use tidings_delivery::declaration::Batching;
 use tidings_delivery::worker_batches::DeliveryResult;
 use tidings_node::service::{
     Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec, TaskSpec,
     WorkerEvents,
 };
 use tidings_types::layout::command::GroupStart;
-use tidings_types::limits::{GROUP_WORKERS_MAX, SERVICE_TASKS_MAX};
+use tidings_types::limits::{
+    DELIVERY_EVENTS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX, SERVICE_TASKS_MAX,
+};
 use tidings_types::name::{BadName, GroupName, TopicName};
 use tidings_types::retry::RetryClass;
 
 use crate::context::{Probes, ServiceContext};
 use crate::mixed_batch::run_mixed_batch;
-use crate::plan::{HandlerMatch, HandlerPlan, Plan};
+use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, HandlerPlan, Plan};
 use crate::worker_context::WorkerContext;
 
 /// A microservice: a consumer group with its subscriptions, workers and handlers.
 ///
 /// Each worker is an actor, and the value of the service is its state. So caches and connections
 /// need no locks. A restart creates a new value: do not keep anything in it that must not be lost.
+/// Each worker has its own value, so many workers should share one pool of connections.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a service",
     note = "add `impl Service for {Self}` with its `GROUP` and its `plan`"
@@ -96,6 +101,72 @@ pub enum PlanError {
         /// Number of workers in the plan.
         workers: usize,
     },
+    /// An event type has a handler and is also ignored.
+    #[error("group {group}: plan handles and ignores {kind}; remove one of the two")]
+    HandledAndIgnored {
+        /// Name of the group.
+        group: &'static str,
+        /// The event type.
+        kind: &'static str,
+    },
+    /// No event can have the type that the plan ignores.
+    #[error("group {group}: ignored type {kind:?} must have 1 to {ID_BYTES_MAX} bytes")]
+    IgnoredType {
+        /// Name of the group.
+        group: &'static str,
+        /// The invalid type.
+        kind: &'static str,
+    },
+    /// The plan handles and ignores too many event types.
+    #[error("group {group}: {n_types} event types exceed the limit of {GROUP_TYPES_MAX}")]
+    TooManyTypes {
+        /// Name of the group.
+        group: &'static str,
+        /// Number of handled and ignored types.
+        n_types: usize,
+    },
+    /// A limit is zero, so no event could start.
+    #[error("group {group}: {method} has {setting}(0), so no event could start; the least is 1")]
+    ZeroLimit {
+        /// Name of the group.
+        group: &'static str,
+        /// `limit` or `limit_per_key_prefix`.
+        method: &'static str,
+        /// `concurrency` or `per_second`.
+        setting: &'static str,
+    },
+    /// The limits per key prefix do not agree on where a prefix ends.
+    #[error("group {group}: key prefixes end at {first:?} and at {second:?}; use one separator")]
+    TwoSeparators {
+        /// Name of the group.
+        group: &'static str,
+        /// The separator of the first limit.
+        first: char,
+        /// The other separator.
+        second: char,
+    },
+    /// The size of batches is out of bounds.
+    #[error("group {group}: batches of {size} events; allowed are 1 to {DELIVERY_EVENTS_MAX}")]
+    BatchSize {
+        /// Name of the group.
+        group: &'static str,
+        /// The size in the plan.
+        size: usize,
+    },
+    /// Batches wait too long.
+    #[error("group {group}: a batch wait of {wait:?} exceeds the limit of {BATCH_WAIT_MAX:?}")]
+    BatchWait {
+        /// Name of the group.
+        group: &'static str,
+        /// The wait in the plan.
+        wait: Duration,
+    },
+    /// The plan sets the size of batches, but no handler takes them.
+    #[error("group {group}: plan has `.batch(…)` and no batch handler; add `.on::<Batch<E>>(…)`")]
+    NoBatchHandler {
+        /// Name of the group.
+        group: &'static str,
+    },
 }
 
 impl PlanError {
@@ -122,6 +193,9 @@ where
         return Err(PlanError::Workers { group, workers: plan.workers });
     }
     check_tasks(&plan)?;
+    check_types(&plan)?;
+    check_limits(&plan)?;
+    check_batching(&plan)?;
     if let Some(journal) = &probes.journal {
         if matches!(plan.start, GroupStart::Replay) {
             journal.add_replay(group);
@@ -165,6 +239,51 @@ fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     twice.map_or(Ok(()), |(_, task)| Err(PlanError::TaskTwice { group, task: task.name }))
 }
 
+fn check_types<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+    let (group, n_types) = (S::GROUP, plan.handlers.len() + plan.ignored.len());
+    if GROUP_TYPES_MAX < n_types {
+        return Err(PlanError::TooManyTypes { group, n_types });
+    }
+    for &kind in &plan.ignored {
+        if !(1..=ID_BYTES_MAX).contains(&kind.len()) {
+            return Err(PlanError::IgnoredType { group, kind });
+        }
+        if plan.handlers.iter().any(|planned| planned.kind == kind) {
+            return Err(PlanError::HandledAndIgnored { group, kind });
+        }
+    }
+    Ok(())
+}
+
+fn check_limits<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+    let group = S::GROUP;
+    let of_group = plan.limits.iter().map(|limit| ("limit", limit));
+    let of_tenants = plan.tenant_limits.iter().map(|(_, limit)| ("limit_per_key_prefix", limit));
+    for (method, limit) in of_group.chain(of_tenants) {
+        if let Some(setting) = limit.zero_setting() {
+            return Err(PlanError::ZeroLimit { group, method, setting });
+        }
+    }
+    let mut separators = plan.tenant_limits.iter().map(|&(separator, _)| separator);
+    let Some(first) = separators.next() else { return Ok(()) };
+    let other = separators.find(|separator| *separator != first);
+    other.map_or(Ok(()), |second| Err(PlanError::TwoSeparators { group, first, second }))
+}
+
+fn check_batching<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+    let group = S::GROUP;
+    let Some(Batching { size, wait }) = plan.batching else { return Ok(()) };
+    if !(1..=DELIVERY_EVENTS_MAX).contains(&size) {
+        Err(PlanError::BatchSize { group, size })
+    } else if BATCH_WAIT_MAX < wait {
+        Err(PlanError::BatchWait { group, wait })
+    } else if plan.declaration().batched.is_empty() {
+        Err(PlanError::NoBatchHandler { group })
+    } else {
+        Ok(())
+    }
+}
+
 fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
     let group = S::GROUP;
     let mut topics = Vec::new();
@@ -191,7 +310,8 @@ fn pausing_topics<S>(plan: &Plan<S>) -> Vec<TopicName> {
 fn lookup<S>(plan: &Plan<S>) -> PolicyLookup {
     let policies: Vec<(&str, HandlerPolicy)> =
         plan.handlers.iter().map(|planned| (planned.kind, planned.policy)).collect();
-    let default = HandlerPlan::new().policy();
+    // Without a handler, nothing can react to a dead letter.
+    let default = HandlerPolicy { reacts: false, ..HandlerPlan::new().policy() };
     Arc::new(move |kind| {
         let found = policies.iter().find(|(planned, _)| *planned == kind);
         found.map_or(default, |(_, policy)| *policy)

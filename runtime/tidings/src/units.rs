@@ -10,6 +10,8 @@ pub trait Units {
     fn secs(self) -> Duration;
     /// A duration in minutes.
     fn mins(self) -> Duration;
+    /// A duration in hours.
+    fn hours(self) -> Duration;
 }
 
 impl Units for u64 {
@@ -24,6 +26,10 @@ impl Units for u64 {
     fn mins(self) -> Duration {
         Duration::from_secs(self * 60)
     }
+
+    fn hours(self) -> Duration {
+        Duration::from_secs(self * 3_600)
+    }
 }
 
 #[cfg(test)]
@@ -32,6 +38,6 @@ mod tests {
 
     #[test]
     fn units_are_consistent() {
-        assert_eq!((2.secs(), 3.mins()), (2_000.millis(), 180.secs()));
+        assert_eq!((2.secs(), 3.mins(), 4.hours()), (2_000.millis(), 180.secs(), 240.mins()));
     }
 }

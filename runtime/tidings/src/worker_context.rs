@@ -74,16 +74,10 @@ impl WorkerContext {
         events: &WorkerEvents,
     ) -> DeliveryResult {
         let message = failure.to_string();
-        let retry = |message| events.failed(delivery, FailureClass::Error, message);
         let result = match failure.action() {
             FailureAction::Fatal => events.fatal(delivery, message),
-            FailureAction::Retry => retry(message),
-            FailureAction::RetryIn(after) => match retry(message) {
-                DeliveryResult::Retry { message, .. } => {
-                    DeliveryResult::Retry { after, class: FailureClass::RetryIn, message }
-                }
-                dead => dead,
-            },
+            FailureAction::Retry => events.failed(delivery, FailureClass::Error, message),
+            FailureAction::RetryIn(after) => events.retry_in(delivery, after, message),
             FailureAction::Skip => DeliveryResult::Skipped { reason: message },
         };
         self.log(delivery, &result, None);
@@ -147,16 +141,24 @@ impl WorkerContext {
             let (group, event_id) = (self.context.group(), delivery.event.id());
             info!(group, event_id, kind = delivery.event.kind(), reason, "event skipped");
         }
+        // The leader does not count a failure while the circuit breaker is open.
+        let unless = match result {
+            DeliveryResult::GiveUp { reason: DeadReason::AttemptsExhausted, .. }
+            | DeliveryResult::Retry { class: FailureClass::Error, .. } => {
+                ", unless the circuit breaker is open"
+            }
+            _ => "",
+        };
         let (next, error) = match result {
             DeliveryResult::Retry { after: Duration::MAX, message, .. } => {
-                ("key paused; run `tidings group retry`".to_owned(), message)
+                (format!("key paused{unless}; run `tidings group retry`"), message)
             }
             DeliveryResult::Retry { after, message, .. } => {
                 (format!("retry in {after:.1?}"), message)
             }
             DeliveryResult::DeadLetter { reason, message }
             | DeliveryResult::GiveUp { reason, message, .. } => {
-                (format!("dead letter, {}", reason.as_str()), message)
+                (format!("dead letter, {}{unless}", reason.as_str()), message)
             }
             _ => return,
         };

@@ -192,6 +192,8 @@ pub const EVENT_DEATHS_MAX: u32 = 3;
 pub const SUSPECT_ALONE_MAX: Duration = Duration::from_secs(60);
 /// Events of all groups that are delivered alone, because a process died while it handled them.
 pub const SUSPECTS_MAX: usize = 10_000;
+/// Bytes of events that a leader holds for delivery, unless `delivery.bytes` sets another size.
+pub const PAYLOAD_BYTES_DEFAULT: usize = 64 * MIB;
 /// Topics in a cluster.
 pub const TOPICS_MAX: usize = 10_000;
 /// Groups in a cluster.
@@ -221,6 +223,9 @@ pub const ATTEMPTS_DEFAULT: u32 = 20;
 pub const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Longest delay of the default back-off.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// How long after its first failure a handler may keep an event waiting, unless the service configures
+/// another time.
+pub const WAIT_LIMIT_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
 /// Timeout of a handler for one event, unless the service configures another one.
 pub const HANDLER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// Period over which a circuit breaker counts failures.

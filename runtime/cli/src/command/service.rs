@@ -64,10 +64,14 @@ fn of_service(service: &ServiceInfo) -> String {
     let restarts = count_noun(*restarts, "restart");
     let mut lines = vec![format!("{group}   {state} on {node}   {strategy}   {restarts}")];
     lines.extend(service.reason.iter().map(|reason| format!("│  {reason}")));
-    let n_children = service.children.len();
-    for (idx, child) in service.children.iter().enumerate() {
-        let branch = if idx + 1 == n_children { "└─" } else { "├─" };
-        lines.push(format!("{branch} {}", of_child(child)));
+    let mut children: Vec<_> = service.children.iter().map(of_child).collect();
+    if 0 < service.omitted {
+        let omitted = count_noun(service.omitted.into(), "more worker");
+        children.push(format!("{omitted}   {} of all {} are busy", service.busy, service.workers));
+    }
+    for (idx, child) in children.iter().enumerate() {
+        let branch = if idx + 1 == children.len() { "└─" } else { "├─" };
+        lines.push(format!("{branch} {child}"));
     }
     lines.join("\n")
 }
@@ -165,6 +169,8 @@ mod tests {
             ├─ worker 0   running 1m 1s   at users @7 e-7 attempt 2 for 4s, 2 behind it   \
             HAS NOT YIELDED for 4s   1 restart   last: no such host\n\
             └─ worker 1   running 1m 1s";
-        assert_eq!(tree(&[service]), expected);
+        assert_eq!(tree(std::slice::from_ref(&service)), expected);
+        let large = tree(&[ServiceInfo { workers: 102, busy: 40, omitted: 100, ..service }]);
+        assert!(large.ends_with("\n└─ 100 more workers   40 of all 102 are busy"), "{large}");
     }
 }

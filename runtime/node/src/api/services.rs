@@ -22,8 +22,13 @@ pub struct ServiceInfo {
     pub strategy: String,
     /// Restarts of all children since the node started.
     pub restarts: u64,
-    /// Tasks and workers, in start order.
+    /// Workers whose handler is running.
+    pub busy: u32,
+    /// Tasks and workers, in start order. Of more than 64 workers, these are the 64 that stand out most:
+    /// workers that are blocked, do not run, have crashed, or have run their event longest.
     pub children: Vec<ChildInfo>,
+    /// Workers that `children` leaves out.
+    pub omitted: u32,
 }
 
 /// A worker or a task.

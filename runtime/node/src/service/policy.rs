@@ -12,7 +12,9 @@ pub struct HandlerPolicy {
     pub retry: RetryPolicy,
     /// Longest time that the handler may take for one event.
     pub timeout: Duration,
-    /// What happens after the last attempt.
+    /// How long after its first failure the handler may keep an event waiting without using attempts.
+    pub wait_limit: Duration,
+    /// What happens after the last attempt, and after the wait limit.
     pub on_max_attempts: OnMaxAttempts,
     /// Whether the handler takes events that are given up, to react before they become dead letters.
     pub reacts: bool,
@@ -29,8 +31,8 @@ pub enum OnMaxAttempts {
     /// The key is paused: the event and all later ones with the same key are blocked until an
     /// operator retries it. Choose this if order matters more than progress.
     ///
-    /// Other keys are not affected until 10,000 events of the group are blocked; then the whole
-    /// group is paused.
+    /// Other keys are not affected until 1,000,000 events of the group wait; then the group reads no
+    /// further events.
     PauseKey,
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidings_delivery::declaration::Declaration;
 use tidings_delivery::retry::RetryPolicy;
@@ -99,6 +100,7 @@ impl ServiceSpec {
         let policy = HandlerPolicy {
             retry: RetryPolicy::default(),
             timeout: HANDLER_TIMEOUT_DEFAULT,
+            wait_limit: Duration::MAX,
             on_max_attempts: OnMaxAttempts::DeadLetter,
             reacts: false,
         };

@@ -25,6 +25,11 @@ use crate::service::policy::{OnMaxAttempts, PolicyLookup};
 use crate::worker_inbox::WorkerInbox;
 use crate::worker_lease::WorkerLease;
 
+/// Shortest delay that a handler can ask for. Such retries use no attempt, so without it they could spin.
+const RETRY_IN_MIN: Duration = Duration::from_millis(100);
+/// Longest delay that a handler can ask for. An endless one would mean a paused key.
+const RETRY_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+
 /// What a worker needs to handle and report events; shared with its supervisor.
 #[derive(Clone)]
 pub(crate) struct WorkerParts {
@@ -80,17 +85,28 @@ impl WorkerParts {
         }
         let policy = (self.policy)(delivery.event.kind());
         let mut rng = self.rng.lock().expect("nobody panics while holding the lock");
-        match decide(&policy.retry, delivery.attempt, &mut *rng) {
+        let n_counted = delivery.attempt.saturating_sub(delivery.n_uncounted);
+        match decide(&policy.retry, n_counted, &mut *rng) {
             RetryDecision::Again { after } => DeliveryResult::Retry { after, class, message },
-            RetryDecision::Dead => match policy.on_max_attempts {
-                OnMaxAttempts::DeadLetter => {
-                    self.give_up(delivery, (DeadReason::AttemptsExhausted, class), message)
-                }
-                // Only an operator can retry it.
-                OnMaxAttempts::PauseKey => {
-                    DeliveryResult::Retry { after: Duration::MAX, class, message }
-                }
-            },
+            RetryDecision::Dead => {
+                self.stop_retrying(delivery, (DeadReason::AttemptsExhausted, class), message)
+            }
+        }
+    }
+
+    /// Result after the last attempt or the wait limit: a dead letter or a paused key.
+    fn stop_retrying(
+        &self,
+        delivery: &Delivery,
+        (reason, class): (DeadReason, FailureClass),
+        message: String,
+    ) -> DeliveryResult {
+        match (self.policy)(delivery.event.kind()).on_max_attempts {
+            OnMaxAttempts::DeadLetter => self.give_up(delivery, (reason, class), message),
+            // Only an operator can retry it.
+            OnMaxAttempts::PauseKey => {
+                DeliveryResult::Retry { after: Duration::MAX, class, message }
+            }
         }
     }
 
@@ -240,9 +256,11 @@ impl WorkerEvents {
     }
 
     /// Whether the handler gets the event. An event that was given up only goes to a service that
-    /// reacts to it.
+    /// reacts to it, and only if it could be decoded.
     fn is_taken(&self, next: &Delivery) -> bool {
-        next.given_up.is_none() || (self.parts.policy)(next.event.kind()).reacts
+        next.given_up.as_ref().is_none_or(|error| {
+            error.reason != DeadReason::Undecodable && (self.parts.policy)(next.event.kind()).reacts
+        })
     }
 
     /// Returns the next event without starting it.
@@ -274,6 +292,21 @@ impl WorkerEvents {
         message: String,
     ) -> DeliveryResult {
         self.parts.failure_result(delivery, class, message)
+    }
+
+    /// Result of an attempt whose handler asked to wait: a retry that uses no attempt, until the wait
+    /// limit of the event's type.
+    pub fn retry_in(
+        &self,
+        delivery: &Delivery,
+        after: Duration,
+        message: String,
+    ) -> DeliveryResult {
+        let class = FailureClass::RetryIn;
+        if (self.parts.policy)(delivery.event.kind()).wait_limit <= delivery.failing_for {
+            return self.parts.stop_retrying(delivery, (DeadReason::WaitedTooLong, class), message);
+        }
+        DeliveryResult::Retry { after: after.clamp(RETRY_IN_MIN, RETRY_IN_MAX), class, message }
     }
 
     /// Result of a fatal error: the event becomes a dead letter.

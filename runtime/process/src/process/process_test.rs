@@ -14,7 +14,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, Token, TopicId, WorkerId};
 use tidings_types::layout::command::{Command, GroupStart};
-use tidings_types::limits::CALL_TIMEOUT;
+use tidings_types::limits::{CALL_TIMEOUT, PAYLOAD_BYTES_DEFAULT};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::ByteGate;
@@ -76,6 +76,7 @@ impl Node {
             replica,
             timeout_factor,
             suspects: Vec::new(),
+            payload_bytes: PAYLOAD_BYTES_DEFAULT,
             batches: batches.clone(),
             rng,
         };

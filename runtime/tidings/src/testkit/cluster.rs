@@ -1,5 +1,7 @@
 //! Several nodes in one test, under one paused clock.
 
+use std::collections::BTreeMap;
+
 use tidings_node::testkit::TestNetwork;
 use tidings_types::id::NodeId;
 use tokio::time::sleep;
@@ -8,7 +10,7 @@ use crate::event::Event;
 use crate::publish::Published;
 use crate::testkit::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 
-/// A cluster in a test: all nodes run the same services.
+/// A cluster in a test. All nodes run the same services, until [`TestCluster::deploy`] changes them.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -39,7 +41,10 @@ use crate::testkit::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 #[derive(Debug)]
 pub struct TestCluster {
     network: TestNetwork,
+    /// For nodes without a version of their own.
     services: TestNodeBuilder,
+    /// The services of the nodes to which another version was deployed.
+    versions: BTreeMap<u16, TestNodeBuilder>,
     /// Nodes 1, 2, …; in between, each can be stopped.
     nodes: Vec<Slot>,
 }
@@ -56,7 +61,7 @@ impl TestCluster {
     pub(super) async fn start(services: TestNodeBuilder, n_nodes: u16) -> Self {
         let network = TestNetwork::new(n_nodes);
         let nodes = (0..n_nodes).map(|_| Slot::Stopped(StoppedNode::new())).collect();
-        let mut cluster = Self { network, services, nodes };
+        let mut cluster = Self { network, services, versions: BTreeMap::new(), nodes };
         for node in 1..=n_nodes {
             cluster.restart(node).await;
         }
@@ -152,9 +157,23 @@ impl TestCluster {
         let Slot::Stopped(stopped) = std::mem::replace(self.slot(node), Slot::Changing) else {
             panic!("node {node} runs already")
         };
-        let (services, network) = (self.services.clone(), self.network.clone());
+        let services = self.versions.get(&node).unwrap_or(&self.services).clone();
+        let network = self.network.clone();
         let started = services.start_as(NodeId::new(node.into()), Some(network), stopped).await;
         *self.slot(node) = Slot::Running(Box::new(started));
+    }
+
+    /// Runs another version of the services on one node from now on, as a step of a rolling deploy. A
+    /// running node is [stopped](TestCluster::stop) first. `services` comes from [`TestNode::builder`].
+    ///
+    /// # Panics
+    /// If there is no such node.
+    pub async fn deploy(&mut self, node: u16, services: TestNodeBuilder) {
+        if matches!(self.slot(node), Slot::Running(_)) {
+            self.stop(node).await;
+        }
+        self.versions.insert(node, services);
+        self.restart(node).await;
     }
 
     /// Starts a new node, which joins the cluster, and returns it. The number of nodes that vote stays

@@ -13,6 +13,7 @@ use tidings_process::{CommandResult, Input, Leader, Message, Note, Output, Parts
 use tidings_replica::{CommitMark, RecoveredLog, Replica, ReplicaOptions, StepTime};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
+use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
 use tidings_types::seam::SplitMix;
 
 use crate::crash::node_promises::{NodePromises, Sent};
@@ -60,6 +61,7 @@ impl<'a> Node<'a> {
             replica: Some((Box::new(replica), opened)),
             timeout_factor: None,
             suspects: Vec::new(),
+            payload_bytes: PAYLOAD_BYTES_DEFAULT,
             batches: std::sync::Arc::default(),
             rng: SplitMix::new(identity.incarnation.get()),
         };

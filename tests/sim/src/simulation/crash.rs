@@ -11,6 +11,7 @@ use tidings_process::{Parts, Process};
 use tidings_replica::{Output, RecoveredLog, Replica, ReplicaOptions};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::Suspect;
+use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
 use tidings_types::limits::TICK;
 use tidings_types::sync::ByteGate;
 use tidings_verify::history::HistoryEvent;
@@ -59,6 +60,7 @@ impl Simulation {
             replica,
             timeout_factor: (self.nodes.len() > 1 || self.plan.grows()).then_some(1),
             suspects: self.node(at).suspects.clone(),
+            payload_bytes: PAYLOAD_BYTES_DEFAULT,
             batches: Arc::clone(&batches),
             rng: self.rng.generator(),
         };

@@ -1,0 +1,63 @@
+//! Many workers for slow handlers, with limits for the whole service and for each tenant.
+//!
+//! Run it with `cargo run -p tidings --example limits`.
+
+use std::sync::{Arc, Mutex};
+
+use tidings::prelude::*;
+use tidings::testkit::TestNode;
+use tokio::time::{Instant, sleep};
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "webhooks", kind = "webhook.due.v2", key = endpoint)]
+struct WebhookDue {
+    /// The tenant and its endpoint, such as `acme:17`.
+    endpoint: String,
+}
+
+/// Each worker has its own value. So all of them share the log of calls, as they would an HTTP client.
+#[derive(Clone, Default)]
+struct Webhooks {
+    calls: Arc<Mutex<Vec<(String, Instant)>>>,
+}
+
+impl Service for Webhooks {
+    const GROUP: &'static str = "webhooks";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(256)
+            .on::<WebhookDue>(|handler| handler.wait_limit(6.hours())) // for `retry_in`
+            .ignore("webhook.due.v1") // an earlier version of the service handled it
+            .limit(Limit::concurrency(200).per_second(500)) // across all processes
+            .limit_per_key_prefix(':', Limit::per_second(10))
+    }
+}
+
+impl Handle<WebhookDue> for Webhooks {
+    async fn handle(&mut self, due: WebhookDue, _: &mut Cx) -> Handled {
+        self.calls.lock().expect("no handler panics").push((due.endpoint, Instant::now()));
+        sleep(200.millis()).await; // the request
+        Ok(())
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), PublishError> {
+    let webhooks = Webhooks::default();
+    let calls = Arc::clone(&webhooks.calls);
+    let node = TestNode::start(move || webhooks.clone()).await;
+    let flood = (0..100).map(|number| WebhookDue { endpoint: format!("acme:{number}") });
+    node.publisher().publish_all(&flood.collect::<Vec<_>>()).await?;
+    node.publish(WebhookDue { endpoint: "initech:1".to_owned() }).await;
+    let published = Instant::now();
+
+    node.wait_until_settled("webhooks").await;
+    let calls = calls.lock().expect("no handler panics");
+    let waited = |tenant: &str| {
+        let of_tenant = calls.iter().filter(|(endpoint, _)| endpoint.starts_with(tenant));
+        of_tenant.map(|(_, at)| *at - published).max().expect("the tenant was called")
+    };
+    assert!(8.secs() < waited("acme"), "the flood is spread over about ten seconds");
+    assert!(waited("initech") < 1.secs(), "the other tenant does not wait for it");
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! Limits that an author sets on the handlers of a service, across all its processes.
+
+use std::num::NonZeroU32;
+
+use tidings_delivery::declaration;
+
+/// How many handlers may run at the same time, and how many attempts may start in a second.
+///
+/// Pass it to [`Plan::limit`](crate::plan::Plan::limit) for the whole group, or to
+/// [`Plan::limit_per_key_prefix`](crate::plan::Plan::limit_per_key_prefix) for each tenant. Events over
+/// a limit wait in the log; they do not fail and use no attempt.
+///
+/// ```
+/// # use tidings::prelude::*;
+/// let connections = Limit::concurrency(200);
+/// let quota = Limit::per_second(500);
+/// let both = Limit::concurrency(200).per_second(500);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limit {
+    concurrency: Option<u32>,
+    per_second: Option<u32>,
+}
+
+/// A [`Limit`] on concurrency, to which a rate can be added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConcurrencyLimit(u32);
+
+impl Limit {
+    /// At most `n_calls` handler calls run at the same time. For a group, a batch is one call. For a
+    /// tenant, each of its keys in a batch is one call.
+    ///
+    /// Zero is a [`PlanError::ZeroLimit`](crate::service::PlanError::ZeroLimit).
+    #[must_use]
+    pub const fn concurrency(n_calls: u32) -> ConcurrencyLimit {
+        ConcurrencyLimit(n_calls)
+    }
+
+    /// At most `n_attempts` attempts start in a second, on average. Retries count, and so does each
+    /// event of a batch. Events without a handler do not count.
+    ///
+    /// Zero is a [`PlanError::ZeroLimit`](crate::service::PlanError::ZeroLimit).
+    #[must_use]
+    pub const fn per_second(n_attempts: u32) -> Self {
+        Self { concurrency: None, per_second: Some(n_attempts) }
+    }
+
+    /// The name of a setting that is zero, and so would let no event start.
+    pub(crate) const fn zero_setting(self) -> Option<&'static str> {
+        match self {
+            Self { concurrency: Some(0), .. } => Some("concurrency"),
+            Self { per_second: Some(0), .. } => Some("per_second"),
+            _ => None,
+        }
+    }
+
+    /// The strictest of several limits, as the leader gets it.
+    pub(crate) fn strictest(limits: impl Iterator<Item = Self>) -> declaration::Limit {
+        let declared = limits.map(|limit| declaration::Limit {
+            concurrency: limit.concurrency.and_then(NonZeroU32::new),
+            per_second: limit.per_second.and_then(NonZeroU32::new),
+        });
+        declared.fold(declaration::Limit::default(), declaration::Limit::strictest)
+    }
+}
+
+impl ConcurrencyLimit {
+    /// Also limits the rate, as [`Limit::per_second`] does.
+    #[must_use]
+    pub const fn per_second(self, n_attempts: u32) -> Limit {
+        Limit { concurrency: Some(self.0), per_second: Some(n_attempts) }
+    }
+}
+
+impl From<ConcurrencyLimit> for Limit {
+    fn from(ConcurrencyLimit(n_calls): ConcurrencyLimit) -> Self {
+        Self { concurrency: Some(n_calls), per_second: None }
+    }
+}
