@@ -4,11 +4,19 @@ mod disk;
 
 mod sample;
 
+mod keys;
+
 mod load;
+
+mod commits;
+
+mod sink;
+
+mod member;
 
 mod node;
 
-mod sink;
+mod ideal;
 
 mod publish;
 
@@ -20,23 +28,27 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
+use crate::command::bench::ideal::Ideal;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{Output, count};
+use crate::output::{Output, count, count_noun};
 
 /// The benchmarks.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Publish as fast as possible: durably stored events per second
     Publish(publish::Args),
-    /// Publish and handle: events per second that every group has handled
+    #[command(about = e2e::ABOUT.lines().next(), long_about = e2e::ABOUT)]
     E2e(e2e::Args),
     /// Publish at a steady rate: age of each event when its handler starts
     Latency(latency::Args),
     /// Write and fdatasync as the log does: the upper bound for durable publishes
     Disk(disk::Args),
+    /// A further node of a benchmark; started by `e2e`
+    #[command(hide = true)]
+    Member(member::Args),
 }
 
 pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
@@ -45,6 +57,7 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
         Command::E2e(args) => e2e::run(context, args),
         Command::Latency(args) => latency::run(context, args),
         Command::Disk(args) => disk::run(context, args),
+        Command::Member(args) => member::run(args),
     }
 }
 
@@ -75,6 +88,33 @@ struct BenchResult {
     /// Delay of the calls behind the requested rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     late_p99_us: Option<f64>,
+    #[serde(flatten)]
+    delivery: Option<Delivery>,
+}
+
+/// The part of a result that describes workers and handlers.
+#[derive(Debug, Serialize)]
+struct Delivery {
+    /// Of each group, on all nodes.
+    workers: u64,
+    failing_keys: u64,
+    /// Of all groups.
+    failed_attempts: u64,
+    /// `None` if handlers do nothing.
+    #[serde(flatten)]
+    ideal: Option<Ideal>,
+}
+
+impl Delivery {
+    /// Indented lines.
+    fn text(&self) -> String {
+        let mut text = format!("  {} in each group", count_noun(self.workers, "worker"));
+        if 0 < self.failing_keys {
+            let keys = count_noun(self.failing_keys, "failing key");
+            text += &format!("; {keys} had {}", count_noun(self.failed_attempts, "attempt"));
+        }
+        self.ideal.iter().fold(text, |text, ideal| format!("{text}\n{}", ideal.text()))
+    }
 }
 
 impl BenchResult {
@@ -97,13 +137,37 @@ fn per_second(n_events: u64, wall_s: f64) -> f64 {
     (n_events as f64 / wall_s.max(1e-9)).round()
 }
 
-/// Histogram of durations: nanosecond resolution, up to one minute.
-#[derive(Clone, Debug)]
+/// Histogram of durations: nanosecond resolution, up to one hour.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(into = "TimeCounts", from = "TimeCounts")]
 struct Times(Histogram<u64>);
+
+/// Nanoseconds, and how often they were recorded.
+type TimeCounts = Vec<(u64, u64)>;
+
+impl From<Times> for TimeCounts {
+    fn from(times: Times) -> Self {
+        times.0.iter_recorded().map(|it| (it.value_iterated_to(), it.count_at_value())).collect()
+    }
+}
+
+impl From<TimeCounts> for Times {
+    fn from(counts: TimeCounts) -> Self {
+        let mut times = Self::new();
+        counts.into_iter().for_each(|(time, count)| times.0.saturating_record_n(time, count));
+        times
+    }
+}
+
+impl Default for Times {
+    fn default() -> Self {
+        Self::new()
+    }
+}
 
 impl Times {
     fn new() -> Self {
-        let longest = 60_000_000_000;
+        let longest = 3_600_000_000_000;
         Self(Histogram::new_with_bounds(1, longest, 3).expect("the bounds are valid"))
     }
 
@@ -144,6 +208,7 @@ impl Times {
             ack_p50_us: None,
             ack_p99_us: None,
             late_p99_us: None,
+            delivery: None,
         }
     }
 }
@@ -162,10 +227,11 @@ fn give(output: &Output, result: &BenchResult, unit: &str) -> Result<(), CliErro
         let BenchResult { bench, events, wall_s, p50_us, p99_us, p999_us, max_us, .. } = result;
         let per_second = count(result.events_per_s as u64);
         let n_mib_per_second = result.events_per_s * result.size as f64 / f64::from(1 << 20);
+        let delivery = result.delivery.as_ref().map(|it| it.text() + "\n").unwrap_or_default();
         format!(
             "{bench}: {per_second} {unit}/s ~ {n_mib_per_second:.2} MiB/s   ({} {unit} of {} B in \
-             {wall_s:.2} s)\n  p50 {p50_us} µs   p99 {p99_us} µs   p99.9 {p999_us} µs   max \
-             {max_us} µs\n  durable: {}",
+             {wall_s:.2} s)\n{delivery}  p50 {p50_us} µs   p99 {p99_us} µs   p99.9 {p999_us} µs   \
+             max {max_us} µs\n  durable: {}",
             count(*events),
             result.size,
             result.durable

@@ -11,9 +11,11 @@ use tidings_config::quantity::{parse_duration, parse_size};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
+use crate::command::bench::commits::Commits;
 use crate::command::bench::load::refused;
 use crate::command::bench::sample::Sample;
-use crate::command::bench::{Times, give, node, sink};
+use crate::command::bench::sink::Handlers;
+use crate::command::bench::{Times, give, node};
 use crate::command::{process, progress};
 use crate::context::Context;
 use crate::error::CliError;
@@ -43,28 +45,28 @@ pub(crate) struct Args {
 pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     process::run(async {
         let Args { rate, wall, size, keys, node } = args;
-        let tally = sink::HandledTimes::new();
-        let bench_node =
-            node::BenchNode::start(context, node, |node| sink::add(node, 1, &tally)).await?;
+        let bench_node = node::BenchNode::start(context, node, Some(&Handlers::IDLE)).await?;
+        let commits = Commits::new(bench_node.running.handle(), Handlers::IDLE.group_names());
         let steady = Steady { rate, wall, size: size as usize, keys };
         let bar = progress::events(&context.output, Some(steady.n_events()));
         let began = Instant::now();
         let (sender, receiver) = mpsc::channel(OUTSTANDING_MAX);
         let publisher = bench_node.running.publisher();
         let published = async {
+            let first = commits.end().await?;
             let both =
                 tokio::try_join!(steady.publish(publisher, sender, &bar), answers(receiver))?;
-            tally.wait(steady.n_events(), &bar).await?;
+            commits.wait(first..first + steady.n_events(), Duration::ZERO, &bar).await?;
             Ok::<_, CliError>(both)
         };
         let published = published.await;
         bar.finish_and_clear();
         let duration = began.elapsed();
         let setup = bench_node.setup(steady.size, 1);
-        bench_node.stop().await;
+        let tally = bench_node.stop().await;
         let (late, answers) = published?;
         let measured =
-            tally.times().result("latency", duration, &setup).at_rate(rate, &answers, &late);
+            tally?.ages.result("latency", duration, &setup).at_rate(rate, &answers, &late);
         give(&context.output, &measured, "events")?;
         context.output.next_here(&["tidings bench disk", "tidings bench publish"]);
         Ok(())

@@ -5,14 +5,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tidings::Node;
+use tidings::api::GroupInfo;
 use tidings::node::Running;
 use tidings_config::config::{ClusterConfig, Config};
 use tidings_config::load;
 use tidings_config::nodes::show_nodes;
 use tidings_types::id::NodeId;
 use tidings_verify::harness::node_process::{NodeCommand, NodeProcess};
+use tokio::time::{sleep, timeout};
 
-use crate::command::bench::Setup;
+use crate::command::bench::commits::failed;
+use crate::command::bench::sink::{self, Handlers, LOG_LEVEL, SharedTally, Tally};
+use crate::command::bench::{Setup, member};
 use crate::command::cluster_flags::parse_n_nodes;
 use crate::command::process;
 use crate::context::{Context, NodeFlags};
@@ -20,6 +24,8 @@ use crate::error::CliError;
 use crate::launcher::temporary;
 
 const WARM_UP: Duration = Duration::from_millis(300);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct BenchLocation {
@@ -35,25 +41,29 @@ pub(super) struct BenchLocation {
 pub(super) struct BenchNode {
     pub(super) running: Running,
     n_nodes: u16,
-    /// Killed when they are dropped.
-    others: Vec<NodeProcess>,
+    /// Whether the other nodes run the services, too.
+    are_others_members: bool,
+    /// With their data directories. They are killed when they are dropped.
+    others: Vec<(NodeProcess, PathBuf)>,
+    tally: SharedTally,
     dir: Dir,
 }
 
 impl BenchNode {
-    /// Starts a node with the services that `add` adds.
+    /// Starts the nodes. Slow handlers run on all of them, and others only in this process.
     pub(super) async fn start(
         context: &Context,
         args: BenchLocation,
-        add: impl FnOnce(Node) -> Node,
+        handlers: Option<&Handlers>,
     ) -> Result<Self, CliError> {
         let loaded = load(context.node_options(&NodeFlags::default()))?;
-        process::start_logging(&loaded, "warn")?;
+        process::start_logging(&loaded, LOG_LEVEL)?;
         let (dir, n_nodes) = (Dir::new(args.data), args.nodes);
         let mut config: Config = loaded.config;
         config.node.data_dir = dir.path().to_owned();
         config.http.port = 0;
         config.bridges.clear();
+        let of_others = handlers.filter(|handlers| handlers.is_slow());
         let mut others = Vec::new();
         if n_nodes > 1 {
             for (node, (_, cluster)) in temporary::nodes(dir.path(), (n_nodes, 0))? {
@@ -61,14 +71,42 @@ impl BenchNode {
                 if node == config.node.id {
                     (config.cluster, config.node.data_dir) = (cluster, data_dir);
                 } else {
-                    others.push(start_other(node, &cluster, &data_dir)?);
+                    others.push((start_other(node, &cluster, &data_dir, of_others)?, data_dir));
                 }
             }
         }
-        let (running, _) = process::start(add(Node::with(config))).await?;
+        let (mut node, tally) = (Node::with(config), SharedTally::default());
+        if let Some(handlers) = handlers {
+            node = sink::add(node, handlers, &tally);
+        }
+        let (running, _) = process::start(node).await?;
+        let are_others_members = of_others.is_some();
+        let started = Self { running, n_nodes, are_others_members, others, tally, dir };
+        if let Some(handlers) = handlers {
+            let joined = timeout(JOIN_TIMEOUT, started.wait_for_members(handlers)).await;
+            joined.map_err(|_| failed(format!("not all workers run after {JOIN_TIMEOUT:?}")))?;
+        }
         // Links and leases are new. A benchmark measures a node that has run for a while.
-        tokio::time::sleep(WARM_UP).await;
-        Ok(Self { running, n_nodes, others, dir })
+        sleep(WARM_UP).await;
+        Ok(started)
+    }
+
+    /// Number of nodes that run the services.
+    pub(super) fn n_members(&self) -> u64 {
+        if self.are_others_members { self.n_nodes.into() } else { 1 }
+    }
+
+    async fn wait_for_members(&self, handlers: &Handlers) {
+        let is_complete = |group: GroupInfo| {
+            let n_running: u64 = group.workers_by_node.iter().map(|it| u64::from(it.running)).sum();
+            group.members.len() as u64 == self.n_members()
+                && n_running == self.n_members() * handlers.workers
+        };
+        for name in handlers.group_names() {
+            while !self.running.handle().group(&name).await.is_ok_and(is_complete) {
+                sleep(JOIN_POLL_INTERVAL).await;
+            }
+        }
     }
 
     /// What the results say about this node.
@@ -85,33 +123,47 @@ impl BenchNode {
         Setup { size, groups, nodes: self.n_nodes, durable }
     }
 
-    /// Stops the node and all its workers.
-    pub(super) async fn stop(self) {
+    /// Stops the nodes. Returns what their handlers have measured.
+    pub(super) async fn stop(self) -> Result<Tally, CliError> {
         self.running.stop().await;
-        drop(self.others);
+        let mut tally = self.tally.take();
+        for (mut process, data_dir) in self.others {
+            if self.are_others_members {
+                process.terminate()?;
+                process.wait(member::EXIT_TIMEOUT).await?;
+                tally.add(&member::take_tally(&data_dir)?);
+            }
+        }
         drop(self.dir);
+        Ok(tally)
     }
 }
 
-/// Starts a node without services. Ctrl-C reaches it, too.
+/// Starts a node, with services if there are handlers. Ctrl-C reaches it, too.
 fn start_other(
     node: NodeId,
     cluster: &ClusterConfig,
     data_dir: &Path,
+    handlers: Option<&Handlers>,
 ) -> Result<NodeProcess, CliError> {
     fs::create_dir_all(data_dir)?;
-    let arguments = ["serve", "--quiet", "--port", "0", "--log-level", "warn", "--node"];
-    let arguments = arguments.map(str::to_owned).into_iter().chain([node.to_string()]);
-    let arguments = arguments.chain(["--data".to_owned(), data_dir.display().to_string()]);
-    let command = NodeCommand {
-        path: std::env::current_exe()?,
-        arguments: arguments.collect(),
-        variables: temporary::variables([
-            ("cluster.nodes", show_nodes(&cluster.nodes)),
-            ("cluster.certs", cluster.certs.display().to_string()),
-        ]),
-        log: data_dir.with_extension("log"),
-    };
+    let path = std::env::current_exe()?;
+    let mut arguments = vec!["attached".to_owned(), "--".to_owned(), path.display().to_string()];
+    match handlers {
+        Some(handlers) => {
+            arguments.extend(["bench", "member"].map(str::to_owned));
+            arguments.extend(handlers.flags());
+        }
+        None => arguments.extend(["serve", "--quiet", "--log-level", "warn"].map(str::to_owned)),
+    }
+    let variables = temporary::variables([
+        ("node.id", node.to_string()),
+        ("node.data_dir", data_dir.display().to_string()),
+        ("http.port", "0".to_owned()),
+        ("cluster.nodes", show_nodes(&cluster.nodes)),
+        ("cluster.certs", cluster.certs.display().to_string()),
+    ]);
+    let command = NodeCommand { path, arguments, variables, log: data_dir.with_extension("log") };
     Ok(NodeProcess::start(command.command()?)?)
 }
 

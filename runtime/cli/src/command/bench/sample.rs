@@ -1,33 +1,61 @@
 //! The event of the benchmarks: a payload of the requested size that starts with its send time.
 
-use std::fmt::Display;
-use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::fmt::{self, Display};
+use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
 use tidings::Event;
 use tidings::codec::{DecodeError, EncodeError};
 
 const TIME_BYTES: usize = 8;
-
-static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+const FAILING_PREFIX: &str = "failing-";
 
 /// A payload with its send time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     sent: Duration,
-    key: u64,
+    key: Key,
     size: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Key {
+    Healthy(u64),
+    Failing(u64),
+}
+
+impl Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Healthy(number) => number.fmt(f),
+            Self::Failing(number) => write!(f, "{FAILING_PREFIX}{number}"),
+        }
+    }
+}
+
+/// The time of a clock that all processes of this machine share.
+fn now() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }
 
 impl Sample {
     /// Created with the current time.
     pub(super) fn now(key: u64, size: usize) -> Self {
-        Self { sent: BEGAN.elapsed(), key, size }
+        Self { sent: now(), key: Key::Healthy(key), size }
+    }
+
+    /// An event for which handlers always fail. No other event has its key.
+    pub(super) fn failing(key: u64, size: usize) -> Self {
+        Self { sent: now(), key: Key::Failing(key), size }
+    }
+
+    pub(super) fn is_failing_key(key: &[u8]) -> bool {
+        key.starts_with(FAILING_PREFIX.as_bytes())
     }
 
     /// Time since it was sent.
     pub(super) fn age(&self) -> Duration {
-        BEGAN.elapsed().saturating_sub(self.sent)
+        now().saturating_sub(self.sent)
     }
 }
 
@@ -51,7 +79,7 @@ impl Event for Sample {
             .split_first_chunk::<TIME_BYTES>()
             .ok_or_else(|| DecodeError::new("payload does not start with its time"))?;
         let sent = Duration::from_nanos(u64::from_le_bytes(*sent));
-        Ok(Self { sent, key: 0, size: payload.len() })
+        Ok(Self { sent, key: Key::Healthy(0), size: payload.len() })
     }
 }
 

@@ -1,73 +1,149 @@
-//! The services of the benchmarks: each counts its events and records their age.
+//! The services of the benchmarks: each takes its time for an event, and records the event's age.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use indicatif::ProgressBar;
+use serde::{Deserialize, Serialize};
 use tidings::Node;
-use tidings::prelude::{Cx, Handle, Handled, Plan, Service};
+use tidings::plan::WORKERS_DEFAULT;
+use tidings::prelude::{Cx, Failure, Handle, Handled, Plan, Retry, Service};
+use tidings_config::quantity::{parse_duration, show_duration};
+use tidings_types::limits::{
+    GROUP_WORKERS_MAX, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
+};
+use tidings_types::name::GroupName;
 
 use crate::command::bench::Times;
 use crate::command::bench::sample::Sample;
-use crate::error::CliError;
 
+/// Without the warnings about events that fail on purpose.
+pub(super) const LOG_LEVEL: &str = "warn,tidings_node::service=error";
 /// Most groups in one benchmark.
-pub(super) const GROUPS_MAX: usize = 32;
-/// The benchmark fails when no event is handled for this long.
-const STALL_MAX: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const GROUPS_MAX: u64 = 32;
+/// A worker whose handler does nothing takes the lock of the tally once for this many events.
+const AGES_BUFFERED_MAX: usize = 256;
+const HANDLER_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Results of all workers of all groups.
-#[derive(Debug)]
-pub(super) struct HandledTimes {
-    n_handled: AtomicU64,
-    /// Each worker keeps its own histogram and adds it here when it stops.
-    times: Mutex<Times>,
+/// A plan has no arguments, and a process runs one benchmark.
+static HANDLERS: OnceLock<Handlers> = OnceLock::new();
+
+/// The groups of a benchmark, and what their handlers do.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Handlers {
+    /// Number of groups; each handles every event
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=GROUPS_MAX))]
+    pub(super) groups: usize,
+    /// Workers of each group in each process
+    #[arg(long, default_value_t = WORKERS_DEFAULT as u64, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
+    pub(super) workers: u64,
+    /// How long a handler sleeps, as if it called another system
+    #[arg(long, default_value = "0s", value_parser = parse_handler_time, value_name = "DURATION")]
+    pub(super) handler_time: Duration,
+    /// How long a handler sleeps before it fails; by default the handler time
+    #[arg(long, value_parser = parse_handler_time, value_name = "DURATION")]
+    fail_after: Option<Duration>,
 }
 
-impl HandledTimes {
-    pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { n_handled: AtomicU64::new(0), times: Mutex::new(Times::new()) })
+impl Handlers {
+    /// One group whose handlers do nothing.
+    pub(super) const IDLE: Self = Self {
+        groups: 1,
+        workers: WORKERS_DEFAULT as u64,
+        handler_time: Duration::ZERO,
+        fail_after: None,
+    };
+
+    pub(super) const fn is_slow(&self) -> bool {
+        !self.handler_time.is_zero()
     }
 
-    /// Age of the events when they were handled; complete once all workers have stopped.
-    pub(super) fn times(&self) -> Times {
-        self.times.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn failure_time(&self) -> Duration {
+        self.fail_after.unwrap_or(self.handler_time)
     }
 
-    /// Waits until this many events are handled.
-    pub(super) async fn wait(&self, n_events: u64, bar: &ProgressBar) -> Result<(), CliError> {
-        let (mut n_before, mut since) = (0, Instant::now());
-        loop {
-            let n_handled = self.n_handled.load(Ordering::Relaxed);
-            bar.set_position(n_handled);
-            if n_handled >= n_events {
-                return Ok(());
-            }
-            if n_handled > n_before {
-                (n_before, since) = (n_handled, Instant::now());
-            } else if since.elapsed() > STALL_MAX {
-                let what = format!(
-                    "{n_handled} of {n_events} events were handled, and none within {STALL_MAX:?}"
-                );
-                let help = "see its log; --log-level debug shows more".to_owned();
-                return Err(CliError::Node { exit: 4, code: "T0609", what, help });
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    /// The longest call of a handler.
+    pub(super) fn longest_time(&self) -> Duration {
+        self.handler_time.max(self.failure_time())
+    }
+
+    pub(super) fn group_names(&self) -> Vec<GroupName> {
+        let name = |number| GroupName::new(&format!("bench-{number}")).expect("it is valid");
+        (0..self.groups).map(name).collect()
+    }
+
+    /// The flags that give another process the same handlers.
+    pub(super) fn flags(&self) -> [String; 4] {
+        [
+            format!("--groups={}", self.groups),
+            format!("--workers={}", self.workers),
+            format!("--handler-time={}", show_duration(self.handler_time)),
+            format!("--fail-after={}", show_duration(self.failure_time())),
+        ]
+    }
+}
+
+fn parse_handler_time(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
+    if HANDLER_TIME_MAX < time {
+        return Err(format!("{text} exceeds {}", show_duration(HANDLER_TIME_MAX)));
+    }
+    Ok(time)
+}
+
+/// What handlers have measured.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Tally {
+    /// Age of each event at the start of a handler that succeeded.
+    pub(super) ages: Times,
+    /// The sum over these handlers.
+    handler_time: Duration,
+    pub(super) n_failures: u64,
+}
+
+impl Tally {
+    pub(super) fn add(&mut self, other: &Self) {
+        self.ages.add_all(&other.ages);
+        self.handler_time += other.handler_time;
+        self.n_failures += other.n_failures;
+    }
+
+    pub(super) fn mean_handler_time(&self) -> Duration {
+        self.handler_time.div_f64(self.ages.n_events().max(1) as f64)
+    }
+}
+
+/// The tally of all workers of a process.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SharedTally(Arc<Mutex<Tally>>);
+
+impl SharedTally {
+    /// Slow handlers record at once, and the others at the latest when their worker stops.
+    pub(super) fn take(&self) -> Tally {
+        std::mem::take(&mut self.lock())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Tally> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A worker of group number `N`.
 struct Sink<const N: usize> {
-    tally: Arc<HandledTimes>,
-    times: Times,
+    handlers: Handlers,
+    tally: SharedTally,
+    /// Not in the tally yet.
+    ages: Vec<Duration>,
 }
 
 impl<const N: usize> Sink<N> {
-    fn new(tally: &Arc<HandledTimes>) -> Self {
-        Self { tally: Arc::clone(tally), times: Times::new() }
+    fn new(handlers: Handlers, tally: &SharedTally) -> Self {
+        Self { handlers, tally: tally.clone(), ages: Vec::new() }
+    }
+
+    fn record(&mut self, handler_time: Duration) {
+        let mut tally = self.tally.lock();
+        self.ages.drain(..).for_each(|age| tally.ages.add(age));
+        tally.handler_time += handler_time;
     }
 }
 
@@ -75,17 +151,45 @@ impl<const N: usize> Handle<Sample> for Sink<N>
 where
     Self: Service,
 {
-    async fn handle(&mut self, sample: Sample, _: &mut Cx) -> Handled {
-        self.times.add(sample.age());
-        self.tally.n_handled.fetch_add(1, Ordering::Relaxed);
+    async fn handle(&mut self, sample: Sample, cx: &mut Cx) -> Handled {
+        if Sample::is_failing_key(cx.key()) {
+            sleep(self.handlers.failure_time()).await;
+            self.tally.lock().n_failures += 1;
+            return Err(Failure::retryable("failed on purpose"));
+        }
+        let age = sample.age();
+        let handler_time = sleep(self.handlers.handler_time).await;
+        self.ages.push(age);
+        if self.handlers.is_slow() || AGES_BUFFERED_MAX <= self.ages.len() {
+            self.record(handler_time);
+        }
         Ok(())
     }
 }
 
 impl<const N: usize> Drop for Sink<N> {
     fn drop(&mut self) {
-        self.tally.times.lock().unwrap_or_else(PoisonError::into_inner).add_all(&self.times);
+        self.record(Duration::ZERO);
     }
+}
+
+/// Returns how long it really took. A timer would take up to a millisecond even for no time.
+async fn sleep(time: Duration) -> Duration {
+    if time.is_zero() {
+        return time;
+    }
+    let began = Instant::now();
+    tokio::time::sleep(time).await;
+    began.elapsed()
+}
+
+fn plan<S: Handle<Sample>>(plan: Plan<S>) -> Plan<S> {
+    let handlers = HANDLERS.get().expect("`add` has set it");
+    // Failing keys must fail for the whole run.
+    let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
+    let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
+    let plan = plan.from_now().workers(handlers.workers as usize);
+    plan.on::<Sample>(|handler| handler.retry(retry).timeout(timeout))
 }
 
 macro_rules! groups {
@@ -94,21 +198,20 @@ macro_rules! groups {
             impl Service for Sink<$number> {
                 const GROUP: &'static str = $group;
 
-                fn plan(plan: Plan<Self>) -> Plan<Self> {
-                    plan.from_now().on::<Sample>(|handler| handler)
+                fn plan(empty: Plan<Self>) -> Plan<Self> {
+                    plan(empty)
                 }
             }
         )*
 
-        /// Adds the first `n_groups` groups.
-        pub(super) fn add(node: Node, n_groups: usize, tally: &Arc<HandledTimes>) -> Node {
+        /// Adds the groups to the one node of this process.
+        pub(super) fn add(mut node: Node, handlers: &Handlers, tally: &SharedTally) -> Node {
+            let handlers = *HANDLERS.get_or_init(|| *handlers);
             $(
-                let of_group = Arc::clone(tally);
-                let node = if $number < n_groups {
-                    node.service(move || Sink::<$number>::new(&of_group))
-                } else {
-                    node
-                };
+                if $number < handlers.groups {
+                    let tally = tally.clone();
+                    node = node.service(move || Sink::<$number>::new(handlers, &tally));
+                }
             )*
             node
         }
