@@ -105,6 +105,23 @@ fn reads_are_limited_and_contain_the_requested_event() {
     assert_eq!(reader.durable(), writer.durable());
 }
 
+/// Groups keep events for as long as their keys are blocked, and count only their size. So an event
+/// from disk must keep neither the rest of its entry alive nor the buffer of the read.
+#[test]
+fn small_event_from_disk_does_not_keep_the_buffer_of_its_read() {
+    let disk = MemoryDisk::new();
+    let (mut model, mut log, mut writer) = Model::resume(&disk);
+    let entry = events(1, &[(1, 1), (2, 300)]);
+    write(&mut log, &mut writer, vec![entry.clone()], None).unwrap();
+    model.apply(&mut log, &entry);
+    let blocks = log.reader().read_disk(TopicId::new(1), Offset::ZERO, 1 << 20).unwrap();
+    let payload = blocks[0].event(Offset::ZERO).unwrap().payload_bytes();
+    drop(blocks);
+    // The last owner of a buffer takes all of it over, from its own start on.
+    let kept_bytes = payload.try_into_mut().unwrap().capacity();
+    assert!(kept_bytes < 100, "{kept_bytes} bytes");
+}
+
 /// An index file that does not fit to its neighbouring segments must be rebuilt, even if its crcs
 /// match. The test shifts its entries.
 #[test]

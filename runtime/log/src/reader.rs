@@ -127,7 +127,7 @@ impl Reader {
                 Some(known) => known,
                 None => entry_frame(&mut frames, section.position)?,
             };
-            blocks.push(block(&segment, topic, section, &known)?);
+            blocks.push(block(&frames, topic, section, &known)?);
             frame = Some(known);
         }
         Ok(blocks)
@@ -172,18 +172,18 @@ fn entry_frame(frames: &mut Frames, position: Position) -> Result<Frame, ReadErr
 }
 
 fn block(
-    segment: &Segment,
+    frames: &Frames,
     topic: TopicId,
     section: &SectionLocation,
     frame: &Frame,
 ) -> Result<Block, ReadError> {
-    let damaged =
-        |why| ReadError::Damaged { segment: segment.number, position: section.position, why };
+    let segment = frames.segment.number;
+    let damaged = |why| ReadError::Damaged { segment, position: section.position, why };
     let (start, len) = (section.at as usize, section.len as usize);
     if frame.body.len() < start.saturating_add(len) {
         return Err(damaged("the section exceeds its entry"));
     }
-    let records = Records::parse(frame.body.slice(start..start + len));
+    let records = Records::parse(frames.detach(frame.body.slice(start..start + len)));
     let records = records.map_err(|malformed| damaged(malformed.why))?;
     records.check().map_err(|malformed| damaged(malformed.why))?;
     if records.log_topic() != topic {
