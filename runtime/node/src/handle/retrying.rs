@@ -15,6 +15,9 @@ use crate::broker_topics::shown_position;
 use crate::error::{CallError, CommandError, FindError};
 use crate::handle::{NodeHandle, first_and_count};
 
+/// Events that one command retries. A million failing events do not fit into one entry.
+const COMMAND_EVENTS_MAX: usize = 20_000;
+
 /// Selects retrying events of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetrySelection {
@@ -65,10 +68,14 @@ impl NodeHandle {
             }
             RetrySelection::All => self.retrying_offsets(group).await?,
         };
-        match self.run(Command::RetryNow { group, events }).await? {
-            CommandReply::Retried(n_events) => Ok(n_events),
-            _ => Err(CommandError::Unknown.into()),
+        let mut n_retried = 0;
+        for events in events.chunks(COMMAND_EVENTS_MAX) {
+            match self.run(Command::RetryNow { group, events: events.to_vec() }).await? {
+                CommandReply::Retried(n_events) => n_retried += n_events,
+                _ => return Err(CommandError::Unknown.into()),
+            }
         }
+        Ok(n_retried)
     }
 
     async fn retrying_offsets(&self, group: GroupId) -> Result<Vec<(TopicId, Offset)>, CallError> {
