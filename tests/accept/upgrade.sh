@@ -53,7 +53,7 @@ negotiation() {
     local older newer later
     cluster up -n 3 --port 0
     cluster kill n3
-    older=$(hello 1 2) later=$(hello 900 999) newer=$(hello 1 999)
+    older=$(hello 1 3) later=$(hello 900 999) newer=$(hello 1 999)
     local refusal="n1 and n3 have no version in common; update the older one"
     if [ "$older" = "$refusal" ]; then ok "older node" "$older"; else bad "older node" "$older"; fi
     if [ "$later" = "$refusal" ]; then ok "much newer node" "$later"; else bad "much newer node" "$later"; fi

@@ -93,6 +93,10 @@ pub struct GroupInfo {
     /// Of `retrying`: paused until an operator retries them. Their keys are blocked.
     pub paused_events: u64,
     pub dead_letters: u64,
+    /// The bytes of the quota that its dead letters and redriven events hold.
+    pub dead_letter_bytes: u64,
+    /// The group that holds most of the quota, if the quota may refuse this group's next dead letter.
+    pub dead_letter_quota_held_by: Option<String>,
     /// Redriven events that are not settled yet.
     pub redriven: u64,
     pub subscriptions: Vec<SubscriptionInfo>,

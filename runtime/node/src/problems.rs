@@ -233,7 +233,9 @@ fn of_group(group: &GroupInfo, lag: u64) -> Option<ProblemInfo> {
     })
 }
 
-fn paused(GroupInfo { name, service, reason, .. }: &GroupInfo, cause: &str, pending: &str) -> Row {
+fn paused(group: &GroupInfo, cause: &str, pending: &str) -> Row {
+    let GroupInfo { name, service, reason, .. } = group;
+    let holder = group.dead_letter_quota_held_by.as_ref().unwrap_or(name);
     match cause {
         "operator" => (
             2,
@@ -251,6 +253,13 @@ fn paused(GroupInfo { name, service, reason, .. }: &GroupInfo, cause: &str, pend
                  success."
             ),
             format!("tidings group retry {name} --all"),
+        ),
+        "dead_letters_full" if holder != name => (
+            4,
+            "paused",
+            format!("{service} has no room for dead letters: {holder} holds most of the quota"),
+            format!("{pending} Redrive or discard some dead letters of {holder}."),
+            format!("tidings dead ls {holder}"),
         ),
         "dead_letters_full" => (
             4,

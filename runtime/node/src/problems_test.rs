@@ -122,6 +122,20 @@ fn each_state_of_a_group_has_its_problem() {
     assert_eq!(titles(&nodes(ALL_UP), &[almost]), []);
 }
 
+/// A group that cannot store a dead letter must send the operator to the group that holds the quota.
+#[test]
+fn full_dead_letter_quota_names_the_group_that_holds_it() {
+    let mail = GroupInfo {
+        state: "paused".to_owned(),
+        paused_by: Some("dead_letters_full".to_owned()),
+        dead_letter_quota_held_by: Some("billing".to_owned()),
+        ..group("mail")
+    };
+    let problem = problems(&nodes(ALL_UP), &[mail], &[]).swap_remove(0);
+    assert_eq!(problem.title, "mail has no room for dead letters: billing holds most of the quota");
+    assert_eq!(problem.command, "tidings dead ls billing");
+}
+
 /// Events that wait for a node that is down are no second problem.
 #[test]
 fn one_cause_is_one_problem() {

@@ -3,26 +3,27 @@
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, OffsetRange, OutcomeRefused, Refused};
 use tidings_types::id::{ProducerId, Sequence};
-use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, Records};
 use tidings_types::limits::{
-    ALL_SUBSCRIPTIONS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_DEAD_LETTERS_MAX, GROUP_SUBSCRIPTIONS_MAX,
-    GROUPS_MAX, MESSAGE_BYTES_MAX, PRODUCERS_MAX, TOPICS_MAX,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX,
+    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX, MESSAGE_BYTES_MAX,
+    PRODUCERS_MAX, TOPICS_MAX,
 };
-use tidings_types::name::TopicName;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::naive_test::records;
 use crate::producers::{Producers, SequenceCheck};
-use crate::quota::{DEAD_LETTER_OVERHEAD_BYTES, FAILED_MESSAGE_BYTES_MAX};
+use crate::quota::{DEAD_LETTER_OVERHEAD_BYTES, FAILED_MESSAGE_BYTES_MAX, Quota};
 use crate::state::StateMachine;
 use crate::support_test::{
-    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
-    with_events,
+    GROUP, TOPIC, ack, add_dead_letter, add_dead_letter_of, apply, command, create_group,
+    event_state, names, redrive, with_events,
 };
-use crate::view::EventState;
+use crate::view::{DeadLetterLimit, EventState};
 
 fn is_full(effect: &Effect) -> bool {
     matches!(effect, Effect::OutcomeRefused { why: OutcomeRefused::DeadLettersFull, .. })
@@ -30,7 +31,7 @@ fn is_full(effect: &Effect) -> bool {
 
 /// If the dead-letter quota is used up, the next dead letter must be refused and its event stay
 /// unsettled. A redriven event must keep its quota. `n_fit` is the number of dead letters that fit.
-fn fill_and_redrive(mut state: StateMachine, n_fit: u64, section: &[u8]) {
+fn fill_and_redrive(mut state: StateMachine, n_fit: u64, section: &[u8], limit: DeadLetterLimit) {
     for offset in 0..n_fit {
         assert!(matches!(
             add_dead_letter(&mut state, offset, section),
@@ -39,6 +40,7 @@ fn fill_and_redrive(mut state: StateMachine, n_fit: u64, section: &[u8]) {
     }
     assert!(is_full(&add_dead_letter(&mut state, n_fit, section)));
     assert!(matches!(event_state(&state, n_fit), EventState::Waiting { .. }));
+    assert_eq!(state.groups().next().unwrap().dead_letter_limit, Some(limit));
 
     // A redrive releases no quota, so that the event can be dead-lettered again.
     assert_eq!(redrive(&mut state, 3), Ok(CommandReply::Redriven(1)));
@@ -66,7 +68,7 @@ fn fill_and_redrive(mut state: StateMachine, n_fit: u64, section: &[u8]) {
 fn number_of_dead_letters_is_limited() {
     let n_fit = GROUP_DEAD_LETTERS_MAX as u64;
     let section = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
-    fill_and_redrive(with_events(n_fit as u32 + 9), n_fit, &section);
+    fill_and_redrive(with_events(n_fit as u32 + 9), n_fit, &section, DeadLetterLimit::Count);
 }
 
 #[test]
@@ -75,9 +77,58 @@ fn size_of_dead_letters_is_limited() {
     let mut section = small.to_vec();
     section.resize(1 << 20, 0);
     assert_eq!(Records::parse(Bytes::from(section.clone())).unwrap().n_events, 1);
-    let n_fit = DEAD_LETTER_BYTES_MAX / (section.len() + DEAD_LETTER_OVERHEAD_BYTES);
+    let n_fit = DEAD_LETTER_SHARED_BYTES / (section.len() + DEAD_LETTER_OVERHEAD_BYTES);
     assert!(n_fit < GROUP_DEAD_LETTERS_MAX && RECORDS_HEADER_BYTES < section.len());
-    fill_and_redrive(with_events(100), n_fit as u64, &section);
+    let limit = DeadLetterLimit::Bytes { holder: GroupName::new("group").unwrap() };
+    fill_and_redrive(with_events(100), n_fit as u64, &section, limit);
+}
+
+/// One group uses up the shared bytes, and then other groups take all that they get. Each must store
+/// some dead letters, also of the largest events, and must learn who holds the quota.
+#[test]
+fn dead_letters_of_one_group_leave_room_for_other_groups() {
+    let mut state = with_events(10_000);
+    let section_of = |n_bytes| {
+        let mut section = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)).to_vec();
+        section.resize(n_bytes, 0);
+        section
+    };
+    let fill = |state: &mut StateMachine, name: &str, section: &[u8]| {
+        create_group(state, name, &names("topic", 1)).unwrap();
+        let name = GroupName::new(name).unwrap();
+        let group = state.group(&name).unwrap().id;
+        (0..).find(|&offset| is_full(&add_dead_letter_of(state, group, offset, section)));
+        state.group(&name).unwrap()
+    };
+    let (medium, large) = (section_of(100_000), section_of(1 << 20));
+    let holder = fill(&mut state, "group", &medium);
+    assert!(holder.dead_letter_bytes.abs_diff(DEAD_LETTER_SHARED_BYTES) < medium.len());
+
+    let other = fill(&mut state, "mailer", &medium);
+    assert_eq!(other.n_dead, 21);
+    assert_eq!(other.dead_letter_limit, Some(DeadLetterLimit::Bytes { holder: holder.name }));
+    for name in names("large", 5) {
+        assert_eq!(fill(&mut state, &name, &large).n_dead, 2);
+    }
+    // A group that is removed releases its bytes, also while others are above the shared ones.
+    command(&mut state, Command::RemoveGroup { group: other.id }).unwrap();
+    command(&mut state, Command::RemoveGroup { group: holder.id }).unwrap();
+    assert!(state.groups().all(|group| group.dead_letter_limit.is_none()));
+}
+
+/// Even if a hundred groups take all that they get, the next one can store the largest event.
+#[test]
+fn reserve_for_dead_letters_outlasts_many_groups() {
+    let mut quota = Quota::default();
+    for _ in 0..100 {
+        let mut held_bytes = 0;
+        while quota.has_dead_letter_room(held_bytes, 10_000) {
+            assert!(quota.reserve_dead_letters(10_000));
+            held_bytes += 10_000;
+        }
+    }
+    assert!(quota.has_dead_letter_room(0, 2 << 20));
+    assert!(!quota.has_dead_letter_room(0, 8 << 20), "the reserve has a limit too");
 }
 
 /// A failed attempt must count even if the quota has no room for its error text. Settling events
@@ -112,6 +163,59 @@ fn error_texts_of_failed_attempts_are_limited() {
     ack(&mut state, 0, 1);
     fail(&mut state, n_fit..n_fit + 1);
     assert_eq!(event_state(&state, n_fit), waiting(MESSAGE_BYTES_MAX, 2));
+}
+
+/// Blocked keys leave a gap for each of their events. A million gaps must fit into a small checkpoint,
+/// and the events in them must still be settled one by one.
+#[test]
+fn cursor_bears_a_million_gaps() {
+    const N_GAPS: u64 = 1_000_000;
+    let mut state = with_events(1);
+    state.topics.assign_offsets(TOPIC, 200 * N_GAPS as u32 - 1);
+    let range = |gap: u64| AckRange { start: Offset::new(200 * gap + 1), len: 199 };
+    for first in (0..N_GAPS).step_by(50_000) {
+        let ranges = (first..first + 50_000).map(range).collect();
+        let acks = Acks { group: GROUP, topic: TOPIC, ranges, failed_attempts: Vec::new() };
+        apply(&mut state, SectionKind::Acks, &acks.encode());
+    }
+    let position = |state: &StateMachine| {
+        let subscription = state.groups().next().unwrap().subscriptions[0];
+        (subscription.floor.get(), subscription.lag)
+    };
+    assert_eq!(position(&state), (0, N_GAPS));
+    let checkpoint = state.encode();
+    assert!(checkpoint.len() < 3 << 20, "{} bytes", checkpoint.len());
+    let mut restarted = StateMachine::decode(&checkpoint).unwrap();
+    assert!(restarted == state);
+
+    ack(&mut restarted, 200 * 700_000, 1);
+    ack(&mut restarted, 0, 1);
+    assert_eq!(position(&restarted), (200, N_GAPS - 2));
+    ack(&mut restarted, 0, 200 * 20_000);
+    assert_eq!(position(&restarted), (200 * 20_000, N_GAPS - 20_001));
+}
+
+/// A refused declaration must create no group and change no types. Forgetting a type makes room.
+#[test]
+fn number_of_event_types_is_limited() {
+    let mut state = StateMachine::new();
+    let declare = |state: &mut StateMachine, name: &str, types| {
+        let (name, start) = (GroupName::new(name).unwrap(), GroupStart::Earliest);
+        command(state, Command::CreateGroup { name, topics: Vec::new(), start, types }).map(drop)
+    };
+    let (add, replace) = (DeclaredTypes::Add, DeclaredTypes::Replace);
+    let too_long = vec!["t".repeat(ID_BYTES_MAX + 1)];
+    assert_eq!(declare(&mut state, "group", add(too_long)), Err(Refused::Malformed));
+    for name in names("group", ALL_TYPES_MAX / GROUP_TYPES_MAX) {
+        declare(&mut state, &name, add(names("old", GROUP_TYPES_MAX))).unwrap();
+        assert_eq!(declare(&mut state, &name, add(names("new", 1))), Err(Refused::TooManyTypes));
+    }
+    assert_eq!(declare(&mut state, "group", add(names("new", 1))), Err(Refused::TooManyTypes));
+    assert_eq!(state.groups().count(), ALL_TYPES_MAX / GROUP_TYPES_MAX);
+    declare(&mut state, "group-0", replace(names("new", GROUP_TYPES_MAX))).unwrap();
+    let forget = Command::ForgetType { group: GROUP, event_type: "new-7".to_owned() };
+    command(&mut state, forget).unwrap();
+    declare(&mut state, "group", add(names("new", 1))).unwrap();
 }
 
 /// A producer beyond the limit must replace only the one that was idle longest, and the replaced

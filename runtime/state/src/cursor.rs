@@ -10,26 +10,41 @@
 //! Invariants: all events below the ack floor are settled, the event at the ack floor is not, and
 //! no range touches another or the ack floor. So equal sets of settled events give equal cursors in
 //! any order of acks, which replicas depend on.
+//!
+//! Keys that are blocked leave gaps between the ranges, up to a million of them. So a checkpoint has
+//! only the lengths of gaps and ranges, as LEB128 numbers: two or three bytes for each gap.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::layout::acks::AckRange;
 use tidings_types::offset::Offset;
 
+use crate::chunked_map::ChunkedMap;
+
 /// The ack floor of a subscription and the ranges settled above it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "EncodedCursor", try_from = "EncodedCursor")]
 pub(crate) struct Cursor {
     floor: Offset,
     /// Start and exclusive end of each range.
-    ranges: BTreeMap<Offset, Offset>,
+    ranges: ChunkedMap<Offset>,
+    /// Number of events in the ranges.
+    n_acked_above: u64,
+}
+
+/// A cursor as a checkpoint has it.
+#[derive(Serialize, Deserialize)]
+struct EncodedCursor {
+    floor: Offset,
+    /// For each range the length of the gap below it, and its own length.
+    lengths: Vec<u8>,
 }
 
 impl Cursor {
     /// A cursor with nothing settled from `floor` on.
     pub(crate) const fn new(floor: Offset) -> Self {
-        Self { floor, ranges: BTreeMap::new() }
+        Self { floor, ranges: ChunkedMap::new(), n_acked_above: 0 }
     }
 
     /// The ack floor: the first event that is not settled.
@@ -51,26 +66,27 @@ impl Cursor {
         if let Some(left) = self.range_at(start).filter(|left| start <= left.end) {
             start = left.start;
         }
-        while let Some((&merged, &merged_end)) = self.ranges.range(start..=end).next() {
-            self.ranges.remove(&merged);
+        while let Some((merged, merged_end)) = self.ranges.pop_first_in(start..end.next()) {
+            self.n_acked_above -= merged_end.since(merged);
             end = end.max(merged_end);
         }
         if start == self.floor {
             self.floor = end;
         } else {
             self.ranges.insert(start, end);
+            self.n_acked_above += end.since(start);
         }
     }
 
     /// Number of settled events above the ack floor.
-    pub(crate) fn n_acked_above(&self) -> u64 {
-        self.ranges.iter().map(|(&start, &end)| end.since(start)).sum()
+    pub(crate) const fn n_acked_above(&self) -> u64 {
+        self.n_acked_above
     }
 
     /// Number of settled events in this range.
     pub(crate) fn n_acked_in(&self, events: Range<Offset>) -> u64 {
         let floor = self.floor.clamp(events.start, events.end.max(events.start));
-        let above = self.ranges.iter().map(|(&start, &end)| {
+        let above = self.ranges.iter().map(|(start, &end)| {
             let (start, end) = (start.max(events.start), end.min(events.end));
             if start < end { end.since(start) } else { 0 }
         });
@@ -80,7 +96,7 @@ impl Cursor {
     /// The settled ranges above the ack floor, in ascending order.
     pub(crate) fn ranges(&self) -> Vec<AckRange> {
         let mut ranges = Vec::with_capacity(self.ranges.len());
-        self.ranges.iter().for_each(|(&start, &end)| push_range(start..end, &mut ranges));
+        self.ranges.iter().for_each(|(start, &end)| push_range(start..end, &mut ranges));
         ranges
     }
 
@@ -88,7 +104,8 @@ impl Cursor {
     pub(crate) fn gaps(&self, end: Offset) -> Vec<AckRange> {
         let mut gaps = Vec::new();
         let mut start = self.floor;
-        for (&settled, &settled_end) in self.ranges.range(..end) {
+        for (settled, &settled_end) in self.ranges.iter().take_while(|(settled, _)| *settled < end)
+        {
             push_range(start..settled, &mut gaps);
             start = settled_end;
         }
@@ -98,21 +115,69 @@ impl Cursor {
 
     /// Validates a decoded cursor on a topic that ends at `end`.
     pub(crate) fn is_sound(&self, end: Offset) -> bool {
-        let mut below = self.floor;
-        for (&start, &range_end) in &self.ranges {
-            if start <= below || range_end <= start {
-                return false;
-            }
-            below = range_end;
-        }
-        below <= end
+        self.range_at(Offset::new(u64::MAX)).map_or(self.floor, |last| last.end) <= end
     }
 
     /// The last range that starts at or below the offset.
     fn range_at(&self, offset: Offset) -> Option<Range<Offset>> {
-        let (&start, &end) = self.ranges.range(..=offset).next_back()?;
+        let (start, &end) = self.ranges.last_up_to(offset)?;
         Some(start..end)
     }
+}
+
+impl From<Cursor> for EncodedCursor {
+    fn from(cursor: Cursor) -> Self {
+        let mut lengths = Vec::with_capacity(2 * cursor.ranges.len());
+        let mut below = cursor.floor;
+        for (start, &end) in cursor.ranges.iter() {
+            put_length(start.since(below), &mut lengths);
+            put_length(end.since(start), &mut lengths);
+            below = end;
+        }
+        Self { floor: cursor.floor, lengths }
+    }
+}
+
+impl TryFrom<EncodedCursor> for Cursor {
+    type Error = &'static str;
+
+    fn try_from(EncodedCursor { floor, lengths }: EncodedCursor) -> Result<Self, Self::Error> {
+        const INVALID: &str = "a cursor has a length that is zero, too large or truncated";
+        let mut cursor = Self::new(floor);
+        let (mut rest, mut end) = (lengths.as_slice(), floor);
+        while !rest.is_empty() {
+            let mut after = |offset: Offset| {
+                offset.checked_plus(take_length(&mut rest).filter(|length| 0 < *length)?)
+            };
+            let start = after(end).ok_or(INVALID)?;
+            end = after(start).ok_or(INVALID)?;
+            cursor.ranges.insert(start, end);
+            cursor.n_acked_above += end.since(start);
+        }
+        Ok(cursor)
+    }
+}
+
+/// Appends a number in LEB128: seven bits in each byte, whose high bit says that more follow.
+fn put_length(mut length: u64, bytes: &mut Vec<u8>) {
+    while 0x80 <= length {
+        bytes.push(length as u8 | 0x80);
+        length >>= 7;
+    }
+    bytes.push(length as u8);
+}
+
+/// Takes a number of [`put_length`]. `None`: it is truncated or exceeds 64 bits.
+fn take_length(bytes: &mut &[u8]) -> Option<u64> {
+    let mut length = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = *bytes.split_off_first()?;
+        length |= u64::from(byte & 0x7f).checked_mul(1 << shift)?;
+        if byte < 0x80 {
+            return Some(length);
+        }
+    }
+    None
 }
 
 /// Appends a range, which may be longer than one [`AckRange`] can express.
@@ -130,6 +195,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
+    use tidings_types::codec;
 
     use super::*;
 
@@ -154,20 +220,23 @@ mod tests {
         let lens: Vec<_> = cursor.ranges().iter().map(|range| range.len).collect();
         assert_eq!(lens, [u32::MAX, 5]);
         assert_eq!(cursor.n_acked_above(), (1 << 32) + 4);
+        assert_eq!(codec::decode(&codec::encode(&cursor)), Ok(cursor));
     }
 
     #[test]
     fn cursors_that_break_an_invariant_are_rejected() {
-        let end = Offset::new(9);
-        let cursor = |floor, ranges: &[(u64, u64)]| {
-            let offset = |&(start, end)| (Offset::new(start), Offset::new(end));
-            Cursor { floor: Offset::new(floor), ranges: ranges.iter().map(offset).collect() }
+        let is_sound = |floor, lengths: &[u8]| {
+            let encoded = EncodedCursor { floor: Offset::new(floor), lengths: lengths.to_vec() };
+            Cursor::try_from(encoded).is_ok_and(|cursor| cursor.is_sound(Offset::new(9)))
         };
-        assert!(cursor(3, &[(4, 5), (6, 9)]).is_sound(end));
-        assert!(!cursor(3, &[(3, 4)]).is_sound(end), "touches the ack floor");
-        assert!(!cursor(3, &[(4, 5), (5, 6)]).is_sound(end), "touches another range");
-        assert!(!cursor(3, &[(4, 4)]).is_sound(end), "empty");
-        assert!(!cursor(3, &[(4, 10)]).is_sound(end), "beyond the end");
+        assert!(is_sound(3, &[1, 1, 1, 3]));
+        assert!(!is_sound(3, &[0, 1]), "touches the ack floor");
+        assert!(!is_sound(3, &[1, 1, 0, 1]), "touches another range");
+        assert!(!is_sound(3, &[1, 0]), "empty");
+        assert!(!is_sound(3, &[1, 6]) && !is_sound(10, &[]), "beyond the end");
+        assert!(!is_sound(3, &[1]) && !is_sound(3, &[1, 0x81]), "truncated");
+        assert!(!is_sound(u64::MAX, &[1, 1]), "overflows");
+        assert!(!is_sound(3, &[&[0x81][..], &[0x80; 8], &[2, 1]].concat()), "exceeds 64 bits");
     }
 
     proptest! {
@@ -191,6 +260,7 @@ mod tests {
                 let n_within = model.range(start..start + len + 7).count();
                 prop_assert_eq!(cursor.n_acked_in(range(start, start + len + 7)), n_within as u64);
                 prop_assert!(cursor.is_sound(Offset::new(48)));
+                prop_assert_eq!(codec::decode(&codec::encode(&cursor)), Ok(cursor.clone()));
             }
         }
     }

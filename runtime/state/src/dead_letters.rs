@@ -25,7 +25,7 @@ use tidings_types::layout::records::Records;
 use tidings_types::limits::GROUP_DEAD_LETTERS_MAX;
 use tidings_types::offset::Offset;
 
-use crate::quota::Quota;
+use crate::quota::{DEAD_LETTER_OVERHEAD_BYTES, Quota};
 
 /// An event that a group stopped retrying, as shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,13 +50,14 @@ pub(crate) struct DeadLetters {
     redriven: BTreeMap<(TopicId, Offset), Redriving>,
     /// Numbers the redriven events in order.
     n_ever_redriven: u64,
-    /// The original payloads of edited dead letters. Encoded after all groups in a checkpoint.
-    #[serde(skip)]
+    /// The original payloads of edited dead letters.
     originals: Originals,
+    /// The quota that dead letters and redriven events hold.
+    held_bytes: usize,
 }
 
 /// Original events by topic and offset, each as a records section.
-pub(crate) type Originals = BTreeMap<(TopicId, Offset), Bytes>;
+type Originals = BTreeMap<(TopicId, Offset), Bytes>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Redriving {
@@ -97,6 +98,16 @@ impl DeadLetters {
         self.redriven.len()
     }
 
+    /// The bytes of the quota that dead letters and redriven events hold.
+    pub(crate) const fn held_bytes(&self) -> usize {
+        self.held_bytes
+    }
+
+    /// Whether the group has as many dead letters and redriven events as it may have.
+    pub(crate) fn is_at_count_limit(&self) -> bool {
+        GROUP_DEAD_LETTERS_MAX <= self.dead.len() + self.redriven.len()
+    }
+
     pub(crate) fn is_dead(&self, topic: TopicId, offset: Offset) -> bool {
         self.dead.contains_key(&(topic, offset))
     }
@@ -118,9 +129,8 @@ impl DeadLetters {
         if let Some(redriving) = self.redriven.remove(&event_ref) {
             dead_letter.records = redriving.records;
         } else {
-            let n_dead_letters = self.dead.len() + self.redriven.len();
-            let has_place = n_dead_letters < GROUP_DEAD_LETTERS_MAX;
-            if !has_place || !quota.reserve_dead_letter(dead_letter.records.len()) {
+            let n_bytes = self.n_bytes(event_ref, &dead_letter.records);
+            if self.is_at_count_limit() || !self.reserve(n_bytes, quota) {
                 return false;
             }
         }
@@ -200,7 +210,10 @@ impl DeadLetters {
         let published = self.originals.get(&event_ref).unwrap_or(&before.records).clone();
         let kept = if published == records { 0 } else { published.len() };
         let n_before = self.n_bytes(event_ref, &before.records);
-        if !quota.resize_dead_letter(n_before, records.len() + kept) {
+        let n_after = DEAD_LETTER_OVERHEAD_BYTES + records.len() + kept;
+        if n_after <= n_before {
+            self.release(n_before - n_after, quota);
+        } else if !self.reserve(n_after - n_before, quota) {
             return Err(Refused::DeadLettersFull);
         }
         if kept == 0 {
@@ -218,24 +231,30 @@ impl DeadLetters {
         self.originals.get(&(topic, offset))
     }
 
-    /// The originals of all edited dead letters.
-    pub(crate) const fn originals(&self) -> &Originals {
-        &self.originals
-    }
-
-    /// Restores what a checkpoint stores separately.
-    pub(crate) fn restore(&mut self, originals: Originals) {
-        self.originals = originals;
-    }
-
-    /// Size of a dead letter, including the original payload if it was edited.
+    /// The quota of a dead letter, including the original payload if it was edited.
     fn n_bytes(&self, event_ref: (TopicId, Offset), records: &Bytes) -> usize {
-        records.len() + self.originals.get(&event_ref).map_or(0, Bytes::len)
+        let original_bytes = self.originals.get(&event_ref).map_or(0, Bytes::len);
+        DEAD_LETTER_OVERHEAD_BYTES + records.len() + original_bytes
+    }
+
+    /// `false`: the quota has no room for this group.
+    const fn reserve(&mut self, n_bytes: usize, quota: &mut Quota) -> bool {
+        let is_reserved = quota.has_dead_letter_room(self.held_bytes, n_bytes)
+            && quota.reserve_dead_letters(n_bytes);
+        if is_reserved {
+            self.held_bytes += n_bytes;
+        }
+        is_reserved
+    }
+
+    fn release(&mut self, n_bytes: usize, quota: &mut Quota) {
+        quota.release_dead_letters(n_bytes);
+        self.held_bytes -= n_bytes;
     }
 
     /// Releases the quota of a deleted or settled dead letter.
     fn release_quota(&mut self, event_ref: (TopicId, Offset), records: &Bytes, quota: &mut Quota) {
-        quota.release_dead_letter(self.n_bytes(event_ref, records));
+        self.release(self.n_bytes(event_ref, records), quota);
         self.originals.remove(&event_ref);
     }
 
@@ -286,14 +305,14 @@ impl DeadLetters {
         let redriven = self.redriven.iter();
         let redriven =
             redriven.map(|(&event_ref, redriving)| self.n_bytes(event_ref, &redriving.records));
-        let mut payloads = dead.chain(redriven);
+        let n_bytes: usize = dead.chain(redriven).sum();
         let is_keyed = self.dead.iter().all(|(&event_ref, l)| event_ref == (l.topic, l.offset));
         let is_one = self.redriven.keys().all(|event_ref| !self.dead.contains_key(event_ref));
         let mut edited = self.originals.keys();
         let is_kept = edited.all(|event_ref| {
             self.dead.contains_key(event_ref) || self.redriven.contains_key(event_ref)
         });
-        let has_room = payloads.all(|n_bytes| quota.reserve_dead_letter(n_bytes));
+        let has_room = n_bytes == self.held_bytes && quota.reserve_dead_letters(n_bytes);
         n_dead_letters <= GROUP_DEAD_LETTERS_MAX && is_keyed && is_one && is_kept && has_room
     }
 }

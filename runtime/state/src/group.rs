@@ -45,22 +45,15 @@ pub(crate) struct Group {
     pub(crate) name: GroupName,
     pub(crate) subscriptions: BTreeMap<TopicId, Subscription>,
     pub(crate) members: BTreeMap<NodeId, Incarnation>,
-    /// Encoded after all groups in a checkpoint.
-    #[serde(skip)]
     pub(crate) removals: Removals,
     /// The event types that some version of its service handles.
     pub(crate) types: Arc<BTreeSet<String>>,
     pub(crate) epoch: GroupEpoch,
     pub(crate) dead_letters: DeadLetters,
-    /// Paused by an operator. Encoded after all groups in a checkpoint.
-    #[serde(skip)]
+    /// Paused by an operator.
     pub(crate) is_paused: bool,
-    /// Encoded after all groups in a checkpoint.
-    #[serde(skip)]
     pub(crate) suspects: Suspects,
-    /// Cluster time since which it has no member. Only valid without members; encoded after all
-    /// groups in a checkpoint.
-    #[serde(skip)]
+    /// Cluster time since which it has no member. Only valid without members.
     pub(crate) idle_since_ms: u64,
 }
 

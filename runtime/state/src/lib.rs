@@ -14,6 +14,8 @@
 //! ```
 
 // In reading order; each module uses only those above it.
+mod chunked_map;
+
 mod cursor;
 
 mod quota;
@@ -62,4 +64,6 @@ pub use dead_letters::DeadLetterView;
 pub use retention::Retention;
 pub use schedule::ScheduledEvent;
 pub use state::StateMachine;
-pub use view::{EventState, GroupView, RetryingEventView, SubscriptionView, TopicView};
+pub use view::{
+    DeadLetterLimit, EventState, GroupView, RetryingEventView, SubscriptionView, TopicView,
+};

@@ -19,6 +19,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::dead_letters::DeadLetterView;
+use crate::quota::DEAD_LETTER_OVERHEAD_BYTES;
 use crate::state::StateMachine;
 use crate::view::{EventState, GroupView, SubscriptionView, TopicView};
 
@@ -934,6 +935,8 @@ impl Model {
             types: snapshot.types,
             n_dead: group.dead.len(),
             n_redriven: group.redriven.len(),
+            dead_letter_bytes: group.dead_letter_bytes(),
+            dead_letter_limit: None,
             is_paused: group.is_paused,
             idle_since_ms: group.members.is_empty().then_some(group.idle_since_ms),
         }
@@ -972,6 +975,13 @@ impl Group {
             (node, last.1, self.removals.iter().filter(|it| *it == last).count() as u32)
         };
         nodes.into_iter().map(count).collect()
+    }
+
+    fn dead_letter_bytes(&self) -> usize {
+        let dead = self.dead.values().map(|dead_letter| &dead_letter.records);
+        let redriven = self.redriven.iter().map(|dead_letter| &dead_letter.records);
+        let held = dead.chain(redriven).map(|records| records.len() + DEAD_LETTER_OVERHEAD_BYTES);
+        held.chain(self.originals.values().map(Bytes::len)).sum()
     }
 
     fn redriven_idx(&self, (topic, offset): EventRef) -> Option<usize> {

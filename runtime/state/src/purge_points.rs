@@ -32,7 +32,6 @@ struct PurgePoint {
     index: LogIndex,
     /// The end of each topic after this entry, sorted by topic. Shared between clones.
     ends: Arc<Vec<(TopicId, Offset)>>,
-    #[serde(skip)]
     facts: PurgePointFacts,
 }
 
@@ -42,7 +41,7 @@ pub(crate) fn offset_of(offsets: &[(TopicId, Offset)], topic: TopicId) -> Option
     offsets.get(idx).map(|&(_, offset)| offset)
 }
 
-/// What decides when a purge is due. Encoded after all purge points in a checkpoint.
+/// What decides when a purge is due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgePointFacts {
     /// Counts all Checkpoint entries.
@@ -87,21 +86,6 @@ impl PurgePoints {
         self.0.iter().map(|point| (point.index, point.facts, point.ends.as_slice()))
     }
 
-    /// Restores the facts after decoding. `false`: they are invalid.
-    pub(crate) fn restore(&mut self, facts: Vec<PurgePointFacts>) -> bool {
-        let is_sound = facts.len() == self.0.len()
-            && facts.is_sorted_by(|left, right| left.number < right.number);
-        self.0.iter_mut().zip(facts).for_each(|(point, facts)| point.facts = facts);
-        is_sound
-    }
-
-    /// Older versions have no facts, so their purge points count as new.
-    pub(crate) fn restore_as_new(&mut self, now_ms: u64) {
-        for (point, number) in self.0.iter_mut().zip(0..) {
-            point.facts = PurgePointFacts { number, ts_ms: now_ms, log_bytes: 0 };
-        }
-    }
-
     /// The entries up to which a purge is possible, oldest first.
     pub(crate) fn indexes(&self) -> impl Iterator<Item = LogIndex> {
         self.0.iter().map(|purge_point| purge_point.index)
@@ -131,6 +115,7 @@ impl PurgePoints {
         };
         self.0.len() <= PURGE_POINTS_MAX
             && self.0.iter().is_sorted_by(|left, right| left.index < right.index)
+            && self.0.iter().is_sorted_by(|left, right| left.facts.number < right.facts.number)
             && self.0.iter().all(is_real)
     }
 }

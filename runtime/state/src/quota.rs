@@ -1,8 +1,15 @@
 //! Quotas for dead letters and error texts of all groups, which bound the size of a checkpoint.
+//!
+//! Dead letters have bytes that all groups share, and above them a reserve. A fixed part of the reserve
+//! for each of 10,000 groups would be too small for one large event. So a group gets a share of the
+//! bytes that are still free: no group can use up the reserve, and it lasts for hundreds of groups.
 
 use std::sync::Arc;
 
-use tidings_types::limits::{DEAD_LETTER_BYTES_MAX, MESSAGE_BYTES_MAX, SUSPECTS_MAX};
+use tidings_types::limits::{
+    DEAD_LETTER_BYTES_MAX, DEAD_LETTER_RESERVE_SHARES, DEAD_LETTER_SHARED_BYTES, MESSAGE_BYTES_MAX,
+    SUSPECTS_MAX,
+};
 
 /// Bytes of error texts of failed attempts over all groups. Beyond it, attempts are stored without
 /// a text.
@@ -20,31 +27,26 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
-    /// Reserves quota for a dead letter with this payload. `false`: not enough is left.
-    pub(crate) fn reserve_dead_letter(&mut self, payload_bytes: usize) -> bool {
-        let dead_letter_bytes = self.dead_letter_bytes + payload_bytes + DEAD_LETTER_OVERHEAD_BYTES;
-        let has_room = dead_letter_bytes <= DEAD_LETTER_BYTES_MAX;
+    /// Whether a group whose dead letters have `held_bytes` may add `n_bytes`.
+    pub(crate) const fn has_dead_letter_room(&self, held_bytes: usize, n_bytes: usize) -> bool {
+        let free_bytes = DEAD_LETTER_BYTES_MAX - self.dead_letter_bytes;
+        let is_shared = self.dead_letter_bytes + n_bytes <= DEAD_LETTER_SHARED_BYTES;
+        is_shared || (n_bytes <= free_bytes && held_bytes * DEAD_LETTER_RESERVE_SHARES < free_bytes)
+    }
+
+    /// Reserves bytes for dead letters, whichever group holds them. `false`: not enough are left.
+    pub(crate) const fn reserve_dead_letters(&mut self, n_bytes: usize) -> bool {
+        let has_room = n_bytes <= DEAD_LETTER_BYTES_MAX - self.dead_letter_bytes;
         if has_room {
-            self.dead_letter_bytes = dead_letter_bytes;
+            self.dead_letter_bytes += n_bytes;
         }
         has_room
     }
 
-    /// Releases what [`Quota::reserve_dead_letter`] reserved.
-    pub(crate) fn release_dead_letter(&mut self, payload_bytes: usize) {
-        let n_bytes = payload_bytes + DEAD_LETTER_OVERHEAD_BYTES;
+    /// Releases what [`Quota::reserve_dead_letters`] reserved.
+    pub(crate) fn release_dead_letters(&mut self, n_bytes: usize) {
         assert!(n_bytes <= self.dead_letter_bytes, "more released than reserved");
         self.dead_letter_bytes -= n_bytes;
-    }
-
-    /// Adjusts the quota of a dead letter to a new payload size. `false`: not enough is left.
-    pub(crate) fn resize_dead_letter(&mut self, bytes_before: usize, bytes_after: usize) -> bool {
-        self.release_dead_letter(bytes_before);
-        let has_room = self.reserve_dead_letter(bytes_after);
-        if !has_room {
-            assert!(self.reserve_dead_letter(bytes_before), "the old size was just released");
-        }
-        has_room
     }
 
     /// Reserves quota for a suspect. `false`: none is left.
@@ -63,7 +65,7 @@ impl Quota {
     /// Reserves quota for an error text, or returns an empty text if not enough is left.
     pub(crate) fn reserve_message(&mut self, message: &str) -> Arc<str> {
         if FAILED_MESSAGE_BYTES_MAX < self.message_bytes + message.len() {
-            return Arc::from("");
+            return Arc::default();
         }
         self.message_bytes += message.len();
         Arc::from(message)

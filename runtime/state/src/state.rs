@@ -32,14 +32,10 @@ pub struct StateMachine {
     pub(crate) last_group: GroupId,
     /// The newest incarnation of each node that ever joined a group.
     pub(crate) nodes: BTreeMap<NodeId, Incarnation>,
-    /// Not part of the first checkpoint version, so it is encoded separately, after the groups.
-    #[serde(skip)]
     pub(crate) purge_points: PurgePoints,
-    /// Bytes of all entries ever applied; encoded with the purge points.
-    #[serde(skip)]
+    /// Bytes of all entries ever applied.
     pub(crate) log_bytes: u64,
-    /// Encoded after the log. Shared between clones until it changes.
-    #[serde(skip)]
+    /// Shared between clones until it changes.
     pub(crate) schedule: Arc<Schedule>,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,

@@ -2,7 +2,6 @@
 //!
 //! Invariant: an event with failed attempts is not settled.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,6 +14,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailedAttempt;
 use tidings_types::offset::Offset;
 
+use crate::chunked_map::ChunkedMap;
 use crate::cursor::Cursor;
 use crate::quota::Quota;
 
@@ -22,7 +22,9 @@ use crate::quota::Quota;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Subscription {
     cursor: Cursor,
-    failed: BTreeMap<Offset, FailedAttempts>,
+    failed: ChunkedMap<FailedAttempts>,
+    /// Number of failed events that wait for an operator.
+    n_paused: usize,
 }
 
 /// The failed attempts on one event.
@@ -33,10 +35,16 @@ pub(crate) struct FailedAttempts {
     pub(crate) message: Arc<str>,
 }
 
+impl FailedAttempts {
+    const fn is_paused(&self) -> bool {
+        self.failures.retry_at_ms == NEVER_MS
+    }
+}
+
 impl Subscription {
     /// A subscription that starts at `floor`.
     pub(crate) const fn new(floor: Offset) -> Self {
-        Self { cursor: Cursor::new(floor), failed: BTreeMap::new() }
+        Self { cursor: Cursor::new(floor), failed: ChunkedMap::new(), n_paused: 0 }
     }
 
     pub(crate) const fn cursor(&self) -> &Cursor {
@@ -45,11 +53,11 @@ impl Subscription {
 
     /// The failed attempts on an event, if any.
     pub(crate) fn failed(&self, offset: Offset) -> Option<&FailedAttempts> {
-        self.failed.get(&offset)
+        self.failed.get(offset)
     }
 
     /// Number of events with failed attempts.
-    pub(crate) fn n_failed(&self) -> usize {
+    pub(crate) const fn n_failed(&self) -> usize {
         self.failed.len()
     }
 
@@ -58,23 +66,22 @@ impl Subscription {
         let over_gaps = Offset::ZERO..events.end;
         let events = if is_planted(Bug::CursorMaxNotContiguous) { over_gaps } else { events };
         self.cursor.ack(events.clone());
-        if events.end <= events.start {
-            return;
+        while let Some((_, failed)) = self.failed.pop_first_in(events.clone()) {
+            self.release(&failed, quota);
         }
-        while let Some((&offset, _)) = self.failed.range(events.clone()).next() {
-            if let Some(failed) = self.failed.remove(&offset) {
-                quota.release_message(&failed.message);
-            }
-        }
+    }
+
+    /// Accounts for failed attempts that were removed.
+    fn release(&mut self, failed: &FailedAttempts, quota: &mut Quota) {
+        self.n_paused -= usize::from(failed.is_paused());
+        quota.release_message(&failed.message);
     }
 
     /// Moves the position: earlier events are settled, later ones are not. Deletes all failed
     /// attempts.
     pub(crate) fn seek(&mut self, to: Offset, quota: &mut Quota) {
-        for failed in std::mem::take(&mut self.failed).into_values() {
-            quota.release_message(&failed.message);
-        }
-        self.cursor = Cursor::new(to);
+        self.failed.iter().for_each(|(_, failed)| quota.release_message(&failed.message));
+        *self = Self::new(to);
     }
 
     /// Records a failed attempt on an unsettled event and returns all its failures.
@@ -87,31 +94,37 @@ impl Subscription {
         let &FailedAttempt { offset, is_counted, retry_at_ms, .. } = failed_attempt;
         assert!(!self.cursor.is_acked(offset), "a settled event cannot fail");
         let mut failures = FailureRecord::default();
-        if let Some(before) = self.failed.remove(&offset) {
-            quota.release_message(&before.message);
+        if let Some(before) = self.failed.remove(offset) {
+            self.release(&before, quota);
             failures = before.failures;
         }
         failures.add(is_counted, retry_at_ms, now_ms);
         let message = quota.reserve_message(&failed_attempt.message);
-        self.failed.insert(offset, FailedAttempts { failures, message });
+        let failed = FailedAttempts { failures, message };
+        self.n_paused += usize::from(failed.is_paused());
+        self.failed.insert(offset, failed);
         failures
     }
 
     /// Retries a failed event without waiting for its back-off. `false`: it was not waiting.
     pub(crate) fn retry_now(&mut self, offset: Offset) -> bool {
-        let failed = self.failed.get_mut(&offset);
-        let failed = failed.filter(|failed| is_retry_waiting(failed.failures.retry_at_ms));
-        failed.map(|failed| failed.failures.retry_at_ms = 0).is_some()
+        let failed = self.failed.get(offset);
+        let waiting = failed.filter(|failed| is_retry_waiting(failed.failures.retry_at_ms));
+        let Some(mut failed) = waiting.cloned() else { return false };
+        self.n_paused -= usize::from(failed.is_paused());
+        failed.failures.retry_at_ms = 0;
+        self.failed.insert(offset, failed);
+        true
     }
 
     /// Number of events that wait for an operator.
-    pub(crate) fn n_paused(&self) -> usize {
-        self.failed.values().filter(|failed| failed.failures.retry_at_ms == NEVER_MS).count()
+    pub(crate) const fn n_paused(&self) -> usize {
+        self.n_paused
     }
 
     /// The events with failed attempts.
     pub(crate) fn failed_events(&self) -> impl Iterator<Item = (Offset, &FailedAttempts)> {
-        self.failed.iter().map(|(&offset, failed)| (offset, failed))
+        self.failed.iter()
     }
 
     /// The position as the dispatcher needs it; `end` is the topic's next offset.
@@ -119,7 +132,7 @@ impl Subscription {
         let failed = self
             .failed
             .iter()
-            .map(|(&offset, failed)| FailedEvent { offset, failures: failed.failures });
+            .map(|(offset, failed)| FailedEvent { offset, failures: failed.failures });
         SubscriptionSnapshot {
             topic,
             floor: self.cursor.floor(),
@@ -132,12 +145,13 @@ impl Subscription {
     /// Validates a decoded subscription on a topic with these events, and reserves quota for its
     /// error texts.
     pub(crate) fn is_sound(&self, events: Range<Offset>, quota: &mut Quota) -> bool {
-        let is_sound = |(&offset, failed): (&Offset, &FailedAttempts)| {
+        let is_sound = |(offset, failed): (Offset, &FailedAttempts)| {
             let has_room = quota.reserve_message(&failed.message).len() == failed.message.len();
             has_room && offset < events.end && !self.cursor.is_acked(offset)
         };
         events.start <= self.cursor.floor()
             && self.cursor.is_sound(events.end)
             && self.failed.iter().all(is_sound)
+            && self.failed.iter().filter(|(_, failed)| failed.is_paused()).count() == self.n_paused
     }
 }

@@ -58,8 +58,17 @@ pub(super) fn with_events(n_events: u32) -> StateMachine {
 }
 
 pub(super) fn add_dead_letter(state: &mut StateMachine, offset: u64, records: &[u8]) -> Effect {
+    add_dead_letter_of(state, GROUP, offset, records)
+}
+
+pub(super) fn add_dead_letter_of(
+    state: &mut StateMachine,
+    group: GroupId,
+    offset: u64,
+    records: &[u8],
+) -> Effect {
     let dead_letter = DeadLetter {
-        group: GROUP,
+        group,
         topic: TOPIC,
         offset: Offset::new(offset),
         epoch: GroupEpoch::FIRST,

@@ -16,8 +16,7 @@ pub(crate) struct Topic {
     pub(crate) name: TopicName,
     pub(crate) start: Offset,
     pub(crate) end: Offset,
-    /// Whether a purge may delete unsettled events. Encoded after all groups in a checkpoint.
-    #[serde(skip)]
+    /// Whether a purge may delete unsettled events.
     pub(crate) drops: bool,
 }
 

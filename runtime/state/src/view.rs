@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::acks::AckRange;
+use tidings_types::limits::SECTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
@@ -40,10 +41,26 @@ pub struct GroupView {
     pub n_dead: usize,
     /// Number of redriven events that are not settled yet.
     pub n_redriven: usize,
+    /// The bytes of the quota that its dead letters and redriven events hold.
+    pub dead_letter_bytes: usize,
+    /// The limit that may refuse its next dead letter; `None` if even the largest event fits.
+    pub dead_letter_limit: Option<DeadLetterLimit>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
     /// Cluster time since which it has no member; `None` if it has one.
     pub idle_since_ms: Option<u64>,
+}
+
+/// A limit on the dead letters of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeadLetterLimit {
+    /// The group has the largest number that a group may have.
+    Count,
+    /// The bytes that all groups share are used up, and so is the group's reserve.
+    Bytes {
+        /// The group that holds the most bytes, which can be the same group.
+        holder: GroupName,
+    },
 }
 
 /// A group's position on one topic.
@@ -122,12 +139,13 @@ impl StateMachine {
 
     /// All groups, by id.
     pub fn groups(&self) -> impl Iterator<Item = GroupView> {
-        self.groups.iter().map(|(&id, group)| self.view(id, group))
+        let holder = self.dead_letter_holder();
+        self.groups.iter().map(move |(&id, group)| self.view(id, group, holder))
     }
 
     pub fn group(&self, name: &GroupName) -> Option<GroupView> {
         let &id = self.group_ids.get(name)?;
-        self.groups.get(&id).map(|group| self.view(id, group))
+        self.groups.get(&id).map(|group| self.view(id, group, self.dead_letter_holder()))
     }
 
     /// The dead letters of a group, by topic and offset; none if the group does not exist.
@@ -224,7 +242,21 @@ impl StateMachine {
         }
     }
 
-    fn view(&self, id: GroupId, group: &Group) -> GroupView {
+    /// The group whose dead letters hold the most bytes.
+    fn dead_letter_holder(&self) -> Option<&GroupName> {
+        let holder = self.groups.values().max_by_key(|group| group.dead_letters.held_bytes());
+        holder.map(|group| &group.name)
+    }
+
+    fn view(&self, id: GroupId, group: &Group, holder: Option<&GroupName>) -> GroupView {
+        let dead_letter_bytes = group.dead_letters.held_bytes();
+        let dead_letter_limit = if group.dead_letters.is_at_count_limit() {
+            Some(DeadLetterLimit::Count)
+        } else if self.quota.has_dead_letter_room(dead_letter_bytes, SECTION_BYTES_MAX) {
+            None
+        } else {
+            holder.cloned().map(|holder| DeadLetterLimit::Bytes { holder })
+        };
         let subscriptions = group.subscriptions.iter();
         let subscriptions =
             subscriptions.map(|(&topic, subscription)| self.subscription_view(topic, subscription));
@@ -236,6 +268,8 @@ impl StateMachine {
             types: BTreeSet::clone(&group.types),
             n_dead: group.dead_letters.n_dead(),
             n_redriven: group.dead_letters.n_redriven(),
+            dead_letter_bytes,
+            dead_letter_limit,
             is_paused: group.is_paused,
             idle_since_ms: self.idle_since_ms(id),
         }

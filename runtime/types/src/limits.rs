@@ -122,7 +122,7 @@ pub const PURGE_POINTS_MAX: usize = 24;
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 192 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 512 * MIB;
 /// No segment is prepared if less disk space would remain free. Checkpoints, index files and other
 /// programs need some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -184,8 +184,14 @@ pub const GROUP_BLOCKED_EVENTS_MAX: usize = 10_000;
 pub const GROUP_QUEUED_EVENTS_MAX: usize = 2_048;
 /// Dead letters of one group.
 pub const GROUP_DEAD_LETTERS_MAX: usize = 10_000;
-/// Bytes of the dead letters of all groups.
-pub const DEAD_LETTER_BYTES_MAX: usize = 48 * MIB;
+/// Any group may add dead letters until those of all groups have this size.
+pub const DEAD_LETTER_SHARED_BYTES: usize = 48 * MIB;
+/// Bytes of the dead letters of all groups. The part above [`DEAD_LETTER_SHARED_BYTES`] is a reserve
+/// for groups that hold little.
+pub const DEAD_LETTER_BYTES_MAX: usize = 112 * MIB;
+/// A group may use the reserve while the free bytes are more than this many times its own: 2 MiB at
+/// first. A group without dead letters may add any that fits.
+pub const DEAD_LETTER_RESERVE_SHARES: usize = 32;
 /// After so many deaths of a process, the event that it handled becomes a dead letter.
 pub const EVENT_DEATHS_MAX: u32 = 3;
 /// An event that is delivered alone does not hold back others of its kind for longer than this.
@@ -260,8 +266,8 @@ const _: () = assert!(
     "every queued event may turn out to be blocked"
 );
 const _: () = assert!(
-    EVENT_BYTES_MAX <= DEAD_LETTER_BYTES_MAX,
-    "the largest event must be able to become a dead letter"
+    DEAD_LETTER_SHARED_BYTES + 2 * EVENT_BYTES_MAX <= DEAD_LETTER_BYTES_MAX,
+    "the largest event must be able to become a dead letter when the shared bytes are used up"
 );
 const _: () = assert!(
     DEAD_LETTER_BYTES_MAX < CHECKPOINT_BYTES_MAX,

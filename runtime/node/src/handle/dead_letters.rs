@@ -108,7 +108,7 @@ impl NodeHandle {
     ) -> Result<(GroupView, DeadLetterView, Option<Bytes>), FindError> {
         let view = self.find_group(group).await?;
         let (id, topic_name) = (view.id, topic.clone());
-        // Clones only the matching dead letter: together they can take 48 MiB.
+        // Clones only the matching dead letter: together they can take many MiB.
         let query = move |core: &tidings_replica::Replica| {
             let state = core.state();
             let topic = topic_of(state, id, &topic_name)?;

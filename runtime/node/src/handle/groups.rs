@@ -1,6 +1,6 @@
 //! Consumer groups: positions come from the log, workers from all nodes.
 
-use tidings_state::{GroupView, StateMachine, SubscriptionView};
+use tidings_state::{DeadLetterLimit, GroupView, StateMachine, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
@@ -138,6 +138,11 @@ impl NodeHandle {
             retrying: sum(|subscription| subscription.n_failed as u64),
             paused_events: sum(|subscription| subscription.n_paused as u64),
             dead_letters: group.n_dead as u64,
+            dead_letter_bytes: group.dead_letter_bytes as u64,
+            dead_letter_quota_held_by: group.dead_letter_limit.as_ref().map(|limit| match limit {
+                DeadLetterLimit::Count => group.name.to_string(),
+                DeadLetterLimit::Bytes { holder } => holder.to_string(),
+            }),
             redriven: group.n_redriven as u64,
             subscriptions: group
                 .subscriptions

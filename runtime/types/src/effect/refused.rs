@@ -4,7 +4,7 @@ use thiserror::Error;
 
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
-    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, DEAD_LETTER_BYTES_MAX, GROUP_DEAD_LETTERS_MAX,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX,
     GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, SCHEDULED_BYTES_MAX,
     SCHEDULED_EVENTS_MAX, TOPICS_MAX,
 };
@@ -25,10 +25,11 @@ pub enum OutcomeRefused {
     /// The group has no such subscription, or the topic has no such event.
     #[error("event does not exist in any subscription of the group")]
     NoSuchEvent,
-    /// The quota for dead letters is used up. Nothing is dropped, so delivery to the group pauses.
+    /// The quota for dead letters is used up. Nothing is dropped, so the event blocks its key.
     #[error(
         "dead-letter limit reached: {GROUP_DEAD_LETTERS_MAX} events per group or \
-         {DEAD_LETTER_BYTES_MAX} bytes over all groups; redrive or discard some"
+         {DEAD_LETTER_SHARED_BYTES} bytes over all groups and the group's reserve; redrive or \
+         discard some"
     )]
     DeadLettersFull,
 }
@@ -90,8 +91,8 @@ pub enum Refused {
     NotOnlyPayload,
     /// The quota has no room for the edited payload beside the original one.
     #[error(
-        "dead-letter limit reached: {DEAD_LETTER_BYTES_MAX} bytes over all groups; redrive or \
-         discard some"
+        "dead-letter limit reached: {DEAD_LETTER_SHARED_BYTES} bytes over all groups and the \
+         group's reserve; redrive or discard some"
     )]
     DeadLettersFull,
     /// A seek must go to an existing event or to the end of the topic.
