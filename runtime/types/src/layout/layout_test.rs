@@ -119,6 +119,21 @@ fn declared_types() -> impl Strategy<Value = DeclaredTypes> {
     prop_oneof![types().prop_map(DeclaredTypes::Add), types().prop_map(DeclaredTypes::Replace)]
 }
 
+/// Commands that declare topics, groups and event types.
+fn declarations() -> impl Strategy<Value = Command> {
+    let start =
+        prop::sample::select(vec![GroupStart::Earliest, GroupStart::Now, GroupStart::Replay]);
+    let topics = prop::collection::vec(topic_name(), 0..4);
+    prop_oneof![
+        topic_name().prop_map(|name| Command::CreateTopic { name }),
+        (group_name(), topics, start, declared_types()).prop_map(|(name, topics, start, types)| {
+            Command::CreateGroup { name, topics, start, types }
+        }),
+        (group(), "\\PC{0,20}")
+            .prop_map(|(group, event_type)| Command::ForgetType { group, event_type }),
+    ]
+}
+
 fn purges() -> impl Strategy<Value = Command> {
     let past = (any::<u64>(), prop::collection::vec(group(), 0..9));
     prop_oneof![
@@ -147,21 +162,10 @@ fn publishing() -> impl Strategy<Value = Command> {
 
 /// All commands. A new variant that is missing here fails to compile in [`kind_of`].
 fn command() -> impl Strategy<Value = Command> {
-    let start =
-        prop::sample::select(vec![GroupStart::Earliest, GroupStart::Now, GroupStart::Replay]);
-    let topics = prop::collection::vec(topic_name(), 0..4);
     let member = || (group(), any::<u32>(), any::<u64>());
     let dead_letters = || prop::collection::vec((topic(), offset()), 0..9);
     Union::new([
-        topic_name().prop_map(|name| Command::CreateTopic { name }).boxed(),
-        (group_name(), topics, start, declared_types())
-            .prop_map(|(name, topics, start, types)| Command::CreateGroup {
-                name,
-                topics,
-                start,
-                types,
-            })
-            .boxed(),
+        declarations().boxed(),
         member()
             .prop_map(|(group, node, start)| {
                 let (node, incarnation) = (NodeId::new(node), Incarnation::new(start));
@@ -179,9 +183,6 @@ fn command() -> impl Strategy<Value = Command> {
                 let (node, incarnation) = (NodeId::new(node), Incarnation::new(start));
                 Command::RejoinGroup { group, node, incarnation, n_removals }
             })
-            .boxed(),
-        (group(), "\\PC{0,20}")
-            .prop_map(|(group, event_type)| Command::ForgetType { group, event_type })
             .boxed(),
         (dead_letter(), any::<(u64, bool)>())
             .prop_map(|(dead_letter, (wall_ms, is_forced))| Command::AddDeadLetter {
