@@ -29,6 +29,10 @@ mod down;
 
 mod event;
 
+mod group_forget;
+
+mod group_text;
+
 mod group;
 
 mod kill;

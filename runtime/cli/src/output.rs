@@ -6,6 +6,8 @@ use clap::ValueEnum;
 use comfy_table::Table;
 use indicatif::HumanCount;
 use serde::Serialize;
+use tidings::api::printable;
+pub(crate) use tidings::api::shell_quote;
 
 use crate::error::CliError;
 
@@ -113,11 +115,12 @@ impl Output {
     }
 }
 
-/// A table without borders: easy to read, and to split with other tools.
+/// A table without borders: easy to read, and to split with other tools. Cells can hold the data of
+/// users, so their control characters are escaped.
 pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(comfy_table::presets::NOTHING).set_header(header.iter().copied());
-    table.add_rows(rows);
+    table.add_rows(rows.map(|row| row.iter().map(|cell| printable(cell)).collect::<Vec<_>>()));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
@@ -139,16 +142,6 @@ pub(crate) fn count_noun(number: u64, thing: &str) -> String {
 /// What a removal did, or would do.
 pub(crate) const fn removed(dry_run: bool) -> &'static str {
     if dry_run { "would be removed" } else { "removed" }
-}
-
-/// Quotes one word of a command line if a shell would change it.
-pub(crate) fn shell_quote(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/:@%+=,".contains(&byte);
-    // A shell expands a leading ~.
-    if !text.is_empty() && !text.starts_with('~') && text.bytes().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// JSON on one line. A payload may have line breaks between its tokens, where spaces mean the same.

@@ -7,7 +7,8 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tidings_delivery::error::PublishError;
 use tidings_node::error::{
-    CallError, CommandError, EditError, FindError, MembershipError, ReadError, SeekError,
+    CallError, CommandError, EditError, FindError, ForgetError, MembershipError, ReadError,
+    SeekError,
 };
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
@@ -210,6 +211,17 @@ impl From<&SeekError> for Problem {
     }
 }
 
+impl From<&ForgetError> for Problem {
+    fn from(error: &ForgetError) -> Self {
+        let code = match error {
+            ForgetError::NoSuchType { .. } => error_codes::NOT_FOUND,
+            ForgetError::StillHandled { .. } => error_codes::COMMAND_REFUSED,
+            ForgetError::Find(find) => return find.into(),
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
 impl From<&EditError> for Problem {
     fn from(error: &EditError) -> Self {
         match error {
@@ -265,6 +277,7 @@ owned!(
     ReadError,
     EditError,
     FindError,
+    ForgetError,
     SeekError,
     MembershipError,
     PublishError

@@ -44,6 +44,7 @@ fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
         ("/v1/groups/{group}/seek", Leader, post(groups::seek)),
         ("/v1/groups/{group}/pause", Leader, post(groups::pause)),
         ("/v1/groups/{group}/resume", Leader, post(groups::resume)),
+        ("/v1/groups/{group}/forget", Leader, post(groups::forget)),
         ("/v1/groups/{group}/retrying", UpToDateNode, get(groups::retrying)),
         ("/v1/groups/{group}/retry", UpToDateNode, post(groups::retry)),
         ("/v1/groups/{group}/dead-letter", UpToDateNode, post(groups::dead_letter)),

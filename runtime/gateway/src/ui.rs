@@ -49,6 +49,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "app.css",
         "pages.css",
         "app.js",
+        "backlog-view.js",
         "chart.js",
         "cluster-page.js",
         "dead-letters-page.js",

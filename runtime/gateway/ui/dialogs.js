@@ -203,6 +203,18 @@ export function openDiscard(group, selection) {
   }));
 }
 
+export function openForget(group, type) {
+  const path = `/v1/groups/${group}/forget`;
+  countAndConfirm(path, { type }, ({ waiting_events: events, waiting_keys: keys }) => ({
+    title: `Make ${group} forget ${type}?`,
+    text: `Waiting for this type: ${count(events, 'event')} in ${count(keys, 'key')}. Events of this type, also later ones, will be acknowledged unhandled. Other events will be delivered.`,
+    line: `tidings group forget ${group} --type ${quote(type)}`,
+    label: 'Forget',
+    isBad: true,
+    action: () => run(post(path, { type }), () => `${group} has forgotten ${type}.`),
+  }));
+}
+
 /** Moves a group. The node previews the result. */
 export function openSeek(group) {
   const form = { topic: group.subscriptions[0].topic, to: '10m', effect: null };

@@ -1,7 +1,7 @@
 // One event: what did each service do with it, and which events followed?
 
 import { h } from './dom.js';
-import { clock, duration, eventLink, keyLink, position, since, until } from './format.js';
+import { clock, duration, eventLink, failures, keyLink, position, since, until } from './format.js';
 import { keyPage } from './key-page.js';
 import { payloadBlock } from './payload.js';
 import { byAttention, durationOrResult, resultOf } from './results.js';
@@ -259,6 +259,10 @@ function groupRow({ depth, topic, group }, start, left, index) {
       ),
       h('span', { class: tone }, durationOrResult(group)),
     ),
+    group.waits_for
+      ? h('div.failures', h('p.warn', `It waits for ${group.waits_for.text}.`))
+      : null,
+    group.uncounted_attempts ? h('div.failures', h('p.soft', failures(group))) : null,
     help ? h('div.failures', h('p.soft', help)) : null,
     failed.length
       ? failedAttempts(group, failed)

@@ -59,6 +59,17 @@ export function until(time) {
   return ms < 1000 ? 'now' : `in ${age(ms)}`;
 }
 
+/** A key or tenant with its control characters escaped, so that they neither hide nor reorder text. */
+export const printable = (text) =>
+  text.replace(
+    /[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu,
+    (it) => `\\u{${it.codePointAt(0).toString(16)}}`,
+  );
+
+/** The failed attempts of an event, and how many of them do not count against its retry policy. */
+export const failures = ({ failed_attempts: failed, uncounted_attempts: uncounted }) =>
+  count(failed, 'failed attempt') + (uncounted ? ` (${number(uncounted)} not counted)` : '');
+
 export const brief = (text = '') =>
   text.length > 18 ? `${text.slice(0, 7)}…${text.slice(-7)}` : text;
 

@@ -1,9 +1,21 @@
 // Services: which one has a problem, and why?
 
+import { backlogView, typesView } from './backlog-view.js';
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPause, openSeek, restart, resume, retryAll } from './dialogs.js';
-import { age, count, duration, eventLink, number, position, rate, sum, until } from './format.js';
+import {
+  age,
+  count,
+  duration,
+  eventLink,
+  failures,
+  number,
+  position,
+  rate,
+  sum,
+  until,
+} from './format.js';
 import { workersView } from './map-view.js';
 import { problemView } from './problems.js';
 import { colour, get, services, state, stateOf } from './store.js';
@@ -128,12 +140,25 @@ export function servicePage(name) {
       main.handler_ms
         ? fact('Handler', duration(main.handler_ms.p50), `p99 ${duration(main.handler_ms.p99)}`)
         : null,
+      main.backlog?.workers
+        ? fact(
+            'Busy workers',
+            number(main.backlog.busy_workers),
+            `of ${number(main.backlog.workers)}`,
+          )
+        : null,
       fact('Restarts', number(service.restarts)),
       h('div.hour', h('dt', 'Lag, last hour'), lagChart(service)),
     ),
     h(
       'div.columns',
-      h('div', retryingView(service), subscriptionsView(service)),
+      h(
+        'div',
+        backlogView(service),
+        retryingView(service),
+        subscriptionsView(service),
+        typesView(service),
+      ),
       treeView(service),
     ),
   );
@@ -192,7 +217,7 @@ function retryingView(service) {
                   'a',
                   { href: event.id ? eventLink(event) : `#/at/${event.topic}/${event.offset}` },
                   h('span.code', position(event.topic, event)),
-                  h('span.soft', count(event.failed_attempts, 'failed attempt')),
+                  h('span.soft', failures(event)),
                   h(
                     'span.soft',
                     event.next_attempt_at ? until(event.next_attempt_at) : 'waits for an operator',
@@ -294,7 +319,10 @@ function treeView(service) {
                 { class: children[0].state === 'running' ? 'soft' : 'bad' },
                 children[0].state,
               ),
-              h('span.soft', describe(children[0])),
+              h(
+                'span.soft',
+                children.length > 1 && children[0].running ? 'busy' : describe(children[0]),
+              ),
             ),
           ),
         ),
@@ -320,11 +348,23 @@ function treeView(service) {
   );
 }
 
-/** Idle workers share one line, so that an unusual one stands out. */
+/** Busy workers that have a line of their own: those that have run their event longest. */
+const BUSY_SHOWN = 8;
+
+/** Idle workers share one line, and so do many busy ones, so that an unusual one stands out. */
 function fold(children) {
+  const longest = children
+    .filter((child) => child.running)
+    .toSorted((a, b) => b.running.running_ms - a.running.running_ms)
+    .slice(0, BUSY_SHOWN);
   const isPlain = (child) =>
-    !child.running && !child.blocked_ms && !child.restarts && child.name.startsWith('worker');
-  return Map.groupBy(children, (child) => (isPlain(child) ? child.state : child.name));
+    !longest.includes(child) &&
+    !(child.blocked_ms > 1000) &&
+    !child.restarts &&
+    child.name.startsWith('worker');
+  return Map.groupBy(children, (child) =>
+    isPlain(child) ? `${child.state} ${Boolean(child.running)}` : child.name,
+  );
 }
 
 function describe({

@@ -217,6 +217,12 @@ const STATES = {
   stopped: 'stopped',
   paused_keys: 'needs an operator',
   not_running: 'not running',
+  blocking: 'blocks a thread',
+  no_handler: 'lacks a handler',
+  undecodable: 'cannot decode',
+  limited: 'at its limit',
+  backlog_large: 'large backlog',
+  backlog_full: 'stopped reading',
 };
 export const stateOf = (service) =>
   STATES[service.problem?.kind] ??

@@ -5,6 +5,8 @@
 use jiff::civil::date;
 use serde::{Deserialize, Serialize};
 
+mod backlog;
+
 mod bridges;
 
 mod cluster;
@@ -13,6 +15,11 @@ mod events;
 
 mod services;
 
+pub use crate::text::{printable, shell_quote};
+pub use backlog::{
+    BacklogInfo, CircuitBreakerInfo, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo,
+    WaitingTenantInfo,
+};
 pub use bridges::BridgeInfo;
 pub use cluster::{
     CheckInfo, HistoryInfo, HistoryTotals, IncidentInfo, NodeInfo, OverviewInfo, ProblemInfo,
@@ -63,7 +70,7 @@ pub struct GroupInfo {
     pub state: String,
     /// Why it is paused or stopped.
     pub reason: Option<String>,
-    /// `operator`, `circuit_breaker`, `dead_letters_full`, `blocked_events` or `read_error`.
+    /// `operator` or `read_error`.
     pub paused_by: Option<String>,
     /// When it was paused, stopped or began to fail, RFC 3339.
     pub state_since: Option<String>,
@@ -100,18 +107,84 @@ pub struct GroupInfo {
     /// Redriven events that are not settled yet.
     pub redriven: u64,
     pub subscriptions: Vec<SubscriptionInfo>,
+    /// Which keys and tenants wait, and for what. `None` while the leader cannot be asked.
+    pub backlog: Option<BacklogInfo>,
+    /// The event types that a version of its service has handled. Their events wait while no running
+    /// node handles or ignores them.
+    pub types: Vec<EventTypeInfo>,
+}
+
+/// An event type that a group remembers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventTypeInfo {
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The running nodes that have a handler for it.
+    pub handled_by: Vec<String>,
+    /// The running nodes that acknowledge it without a handler, on purpose.
+    pub ignored_by: Vec<String>,
+}
+
+/// Result of forgetting an event type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForgetInfo {
+    pub group: String,
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Keys whose next event has this type, as far as the leader has read.
+    pub waiting_keys: u64,
+    /// The waiting events of these keys. Only the events of this type are acknowledged unhandled.
+    pub waiting_events: u64,
+    /// All unsettled events of the group, including those that the leader has not read.
+    pub lag: u64,
+    /// Only counted; nothing was changed.
+    pub dry_run: bool,
 }
 
 /// The workers of a group on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeWorkersInfo {
     pub node: String,
-    /// State of the service there: `starting`, `running`, `draining` or `stopped`. If the node is not
-    /// up, the state of the node.
+    /// State of the service there: `starting`, `running`, `blocked`, `draining` or `stopped`. If the
+    /// node is not up, the state of the node.
     pub state: String,
     pub workers: u32,
     /// Of `workers`: those that are not stopped or about to restart.
     pub running: u32,
+    /// Of `running`: those that have an event, as the leader counts them.
+    #[serde(default)]
+    pub busy: u32,
+    /// The handler that has blocked its thread longest, if the service is `blocked` there or the
+    /// handler has exceeded its timeout.
+    #[serde(default)]
+    pub blocked_by: Option<BlockedHandlerInfo>,
+    /// The event types of which the service there has decoded none of the last five events or more.
+    #[serde(default)]
+    pub undecodable: Vec<UndecodableInfo>,
+}
+
+/// A handler that blocks its thread, so that no timeout can stop it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedHandlerInfo {
+    /// Such as `worker 3`.
+    pub worker: String,
+    /// Its event, as `TOPIC@OFFSET`.
+    pub event: String,
+    /// When it began to block, RFC 3339.
+    pub since: String,
+}
+
+/// Consecutive events of one type that a service could not decode.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndecodableInfo {
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Number of events.
+    pub events: u64,
+    /// Why the last one could not be decoded.
+    pub last_error: String,
+    /// When the first one failed, RFC 3339.
+    pub since: String,
 }
 
 /// Percentiles of durations, in milliseconds.

@@ -156,6 +156,35 @@ impl SeekError {
     }
 }
 
+/// A group has not forgotten an event type.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum ForgetError {
+    /// The group does not remember the type, so its events do not wait for a handler.
+    #[error("group {group} does not remember the type {kind}; it remembers [{}]", known.join(", "))]
+    NoSuchType { group: String, kind: String, known: Vec<String> },
+    /// Other nodes would acknowledge the events that these nodes can handle.
+    #[error(
+        "{group} still handles {kind} on {}; first deploy a version without that handler there, or \
+         stop those nodes",
+        nodes.join(", ")
+    )]
+    StillHandled { group: String, kind: String, nodes: Vec<String> },
+    /// The group does not exist, or the command failed.
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl ForgetError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::NoSuchType { .. } => RetryClass::AfterRefresh,
+            Self::StillHandled { .. } => RetryClass::Never,
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
 /// Nodes were not removed from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembershipError {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::GroupName;
 
+use crate::api::BacklogInfo;
 use crate::recent_durations::RecentDurations;
 use crate::recent_rate::RecentRate;
 
@@ -24,20 +25,14 @@ pub(crate) struct GroupTable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PauseCause {
     Operator,
-    DeadLettersFull,
-    TooManyBlocked,
     ReadFailed(TopicId),
-    BreakerOpen,
 }
 
 impl PauseCause {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Operator => "operator",
-            Self::DeadLettersFull => "dead_letters_full",
-            Self::TooManyBlocked => "blocked_events",
             Self::ReadFailed(_) => "read_error",
-            Self::BreakerOpen => "circuit_breaker",
         }
     }
 }
@@ -82,6 +77,9 @@ pub(crate) struct DeliverySummary {
     pub(crate) duration_us: Option<(u64, u64)>,
     pub(crate) handled_per_second: f64,
     pub(crate) ignored_per_second: f64,
+    pub(crate) backlog: Option<BacklogInfo>,
+    /// Workers that have an event, by node.
+    pub(crate) busy: BTreeMap<String, u32>,
 }
 
 impl AttemptSummary {
@@ -117,6 +115,10 @@ impl GroupTable {
         self.names.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
         self.pauses.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
+    }
+
+    pub(crate) fn ids(&self) -> Vec<GroupId> {
+        self.names.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
     }
 
     /// The group's name, or its id if the name is unknown.
@@ -167,8 +169,13 @@ impl GroupTable {
         change(attempts.entry(group).or_default());
     }
 
-    /// Everything that is known of delivery, by the groups' names.
-    pub(crate) fn deliveries(&self, now: Duration) -> BTreeMap<String, DeliverySummary> {
+    /// Everything that is known of delivery, by the groups' names. `of_backlog` gives the
+    /// fields that come from a group's backlog.
+    pub(crate) fn deliveries(
+        &self,
+        now: Duration,
+        of_backlog: impl Fn(GroupId) -> DeliverySummary,
+    ) -> BTreeMap<String, DeliverySummary> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner).clone();
         let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let summary = |(id, name): (GroupId, GroupName)| {
@@ -185,6 +192,7 @@ impl GroupTable {
                 duration_us: micros(50).zip(micros(99)),
                 handled_per_second: attempts.handled.per_second(now),
                 ignored_per_second: attempts.ignored.per_second(now),
+                ..of_backlog(id)
             };
             (summary != DeliverySummary::default()).then(|| (name.to_string(), summary))
         };
@@ -204,14 +212,14 @@ mod tests {
     #[test]
     fn group_is_paused_until_its_last_cause_is_removed() {
         let (groups, group) = (GroupTable::default(), GroupId::new(1));
-        groups.add_pause(group, PauseCause::BreakerOpen, pause("it fails"));
-        groups.add_pause(group, PauseCause::DeadLettersFull, pause("full"));
-        let full = (PauseCause::DeadLettersFull, pause("full; and it fails"));
-        assert_eq!(groups.pause_of(group), Some(full));
-        groups.remove_pause(group, PauseCause::BreakerOpen);
+        groups.add_pause(group, PauseCause::ReadFailed(TopicId::new(2)), pause("it fails"));
+        groups.add_pause(group, PauseCause::Operator, pause("maintenance"));
+        let both = (PauseCause::Operator, pause("maintenance; and it fails"));
+        assert_eq!(groups.pause_of(group), Some(both));
+        groups.remove_pause(group, PauseCause::ReadFailed(TopicId::new(2)));
         groups.remove_pause(group, PauseCause::ReadFailed(TopicId::new(1)));
-        assert_eq!(groups.pause_of(group), Some((PauseCause::DeadLettersFull, pause("full"))));
-        groups.remove_pause(group, PauseCause::DeadLettersFull);
+        assert_eq!(groups.pause_of(group), Some((PauseCause::Operator, pause("maintenance"))));
+        groups.remove_pause(group, PauseCause::Operator);
         assert_eq!(groups.pause_of(group), None);
     }
 
@@ -219,7 +227,7 @@ mod tests {
     #[test]
     fn an_operators_pause_outlives_the_leader() {
         let (groups, group) = (GroupTable::default(), GroupId::new(1));
-        groups.add_pause(group, PauseCause::BreakerOpen, pause("it fails"));
+        groups.add_pause(group, PauseCause::ReadFailed(TopicId::new(2)), pause("it fails"));
         groups.add_pause(group, PauseCause::Operator, pause("maintenance"));
         groups.leadership_lost();
         assert_eq!(groups.pause_of(group), Some((PauseCause::Operator, pause("maintenance"))));

@@ -30,6 +30,7 @@ pub(crate) fn local_problems(shared: &Shared) -> Vec<ProblemInfo> {
     problems.extend(disk_full(shared));
     problems.extend(clocks_differ(shared));
     problems.extend(shortages(shared));
+    problems.extend(shared.lock_blockage().problem(&shared.name));
     problems.extend(damaged(shared));
     problems.extend(repaired(shared));
     problems.extend(checkpoint_failed(shared));

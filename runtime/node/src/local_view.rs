@@ -8,11 +8,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidings_log::DiskSpace;
 use tidings_replica::{MemberStatus, ReplicaStatus, Role};
-use tidings_types::id::NodeId;
+use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 
-use crate::api::{BridgeInfo, NodeInfo, time_text};
+use crate::api::{BlockedHandlerInfo, BridgeInfo, NodeInfo, UndecodableInfo, time_text};
+use crate::backlogs::backlog_info;
 use crate::group_table::DeliverySummary;
 use crate::local_problems::local_problems;
 use crate::service_registry::{ChildState, ServiceState, ServiceStatus};
@@ -58,6 +59,13 @@ pub(crate) struct ServiceSummary {
     pub(crate) restarts: u64,
     /// The event types that it has a handler for; `None` if it takes all.
     pub(crate) kinds: Option<Vec<String>>,
+    /// The event types that it acknowledges without a handler, on purpose.
+    pub(crate) ignored: BTreeSet<String>,
+    /// As in [`NodeWorkersInfo`](crate::api::NodeWorkersInfo).
+    pub(crate) blocked_by: Option<BlockedHandlerInfo>,
+    /// Whether its handlers are blocked, or have been unable to run for nearly that long.
+    pub(crate) is_stalling: bool,
+    pub(crate) undecodable: Vec<UndecodableInfo>,
 }
 
 impl LocalView {
@@ -67,21 +75,6 @@ impl LocalView {
         let syncs = shared.syncs.lock().unwrap_or_else(PoisonError::into_inner);
         let fsync_p99 = syncs.percentile(99);
         drop(syncs);
-        let wall_ms_of = |at: Duration| wall_ms.saturating_sub(millis(now.saturating_sub(at)));
-        let summary = |(group, service): (&GroupName, &ServiceStatus)| {
-            (
-                group.to_string(),
-                ServiceSummary {
-                    state: service.state.as_str().to_owned(),
-                    reason: service.reason.clone(),
-                    since_ms: wall_ms_of(service.since),
-                    workers: service.n_workers,
-                    running: n_running(service),
-                    restarts: service.n_restarts,
-                    kinds: service.kinds.clone(),
-                },
-            )
-        };
         let links = shared.carrier.iter().flat_map(|carrier| carrier.links());
         Self {
             node: NodeInfo {
@@ -103,9 +96,9 @@ impl LocalView {
                 problems: local_problems(shared),
                 ..NodeInfo::default()
             },
-            services: shared.registry.read(|services| services.iter().map(summary).collect()),
+            services: services(shared),
             publishers: shared.topics.publishers(),
-            deliveries: shared.groups.deliveries(now),
+            deliveries: shared.groups.deliveries(now, |group| of_backlog(shared, group)),
             bridges: shared.bridges.values().map(|bridge| bridge.info(wall_ms)).collect(),
             members,
             linked: links.filter(|link| link.is_up).map(|link| link.peer).collect(),
@@ -114,6 +107,39 @@ impl LocalView {
 
     pub(crate) fn leads(&self) -> bool {
         self.node.role == "leader" && self.node.state == "up"
+    }
+}
+
+fn services(shared: &Shared) -> BTreeMap<String, ServiceSummary> {
+    let (now, wall_ms) = (shared.clock.now(), shared.clock.wall_ms());
+    let blockage = shared.lock_blockage().clone();
+    let summary = |(group, service): (&GroupName, &ServiceStatus)| {
+        let is_blocked = service.state == ServiceState::Running && blockage.is_blocked(group);
+        let summary = ServiceSummary {
+            state: if is_blocked { "blocked" } else { service.state.as_str() }.to_owned(),
+            reason: service.reason.clone(),
+            since_ms: wall_ms.saturating_sub(millis(now.saturating_sub(service.since))),
+            workers: service.n_workers,
+            running: n_running(service),
+            restarts: service.n_restarts,
+            kinds: service.kinds.clone(),
+            ignored: service.ignored.clone(),
+            blocked_by: blockage.blocked_by(group),
+            is_stalling: blockage.is_stalling(group),
+            undecodable: shared.decode_failures.get(group).map(|it| it.list()).unwrap_or_default(),
+        };
+        (group.to_string(), summary)
+    };
+    shared.registry.read(|services| services.iter().map(summary).collect())
+}
+
+fn of_backlog(shared: &Shared, group: GroupId) -> DeliverySummary {
+    let backlog = shared.backlogs.get(group);
+    let members = backlog.iter().flat_map(|backlog| &backlog.members);
+    DeliverySummary {
+        busy: members.map(|member| (member.node.to_string(), member.n_busy)).collect(),
+        backlog: backlog.map(|backlog| backlog_info(backlog, &shared.topics)),
+        ..DeliverySummary::default()
     }
 }
 

@@ -3,6 +3,7 @@
 //! Counters are atomics, and labels are looked up once per batch. Event ids and keys are never
 //! labels.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+
+use crate::backlog_metrics::BacklogMetrics;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct TopicLabel {
@@ -90,6 +93,7 @@ pub struct Metrics {
     pub(crate) write_bytes: Gauge,
     pub(crate) group_lag: Family<GroupLabel, Gauge>,
     pub(crate) group_oldest_seconds: Family<GroupLabel, Gauge<f64, AtomicU64>>,
+    pub(crate) backlogs: Arc<BacklogMetrics>,
     pub(crate) handler_seconds: Family<OutcomeLabel, Histogram>,
     pub(crate) attempts: Family<OutcomeLabel, Counter>,
     pub(crate) dead_letters: Family<GroupLabel, Counter>,
@@ -141,6 +145,7 @@ impl Metrics {
             in_flight,
             group_lag: Family::default(),
             group_oldest_seconds: Family::default(),
+            backlogs: Arc::default(),
             handler_seconds: Family::new_with_constructor(seconds),
             attempts: Family::default(),
             dead_letters: Family::default(),
@@ -168,6 +173,7 @@ impl Metrics {
             http_requests: Family::default(),
         };
         metrics.register(node);
+        metrics.registry.register_collector(Box::new(Arc::clone(&metrics.backlogs)));
         metrics
     }
 

@@ -76,12 +76,19 @@ fn topic() -> TopicName {
     TopicName::new("users").unwrap()
 }
 
-fn group() -> GroupName {
+pub(crate) fn group() -> GroupName {
     GroupName::new("readers").unwrap()
 }
 
 fn service(journal: &Journal, workers: usize) -> ServiceSpec {
     let journal = journal.clone();
+    service_with(workers, move || Scripted(journal.clone()))
+}
+
+pub(crate) fn service_with<H: Handler + 'static>(
+    workers: usize,
+    new_handler: impl Fn() -> H + Send + Sync + 'static,
+) -> ServiceSpec {
     let retry = RetryPolicy { attempts: 4, ..RetryPolicy::default() };
     ServiceSpec {
         tasks: Vec::new(),
@@ -91,7 +98,7 @@ fn service(journal: &Journal, workers: usize) -> ServiceSpec {
         start: GroupStart::Earliest,
         everywhere: false,
         workers,
-        new_handler: Arc::new(move |_| Box::new(Scripted(journal.clone()))),
+        new_handler: Arc::new(move |_| Box::new(new_handler())),
         bridge: None,
         declaration: Declaration::default(),
         pausing_topics: Vec::new(),
@@ -110,7 +117,7 @@ async fn start_on(disk: Arc<MemoryDisk>, journal: &Journal, workers: usize) -> T
     TestCore::start_on(disk, vec![service(journal, workers)], "nowhere").await.unwrap()
 }
 
-async fn publish(node: &TestCore, key: &str, payload: &str) -> Offset {
+pub(crate) async fn publish(node: &TestCore, key: &str, payload: &str) -> Offset {
     publish_with(node, key, payload, b"").await
 }
 

@@ -1,20 +1,17 @@
 //! What needs attention: one table for the dashboard, `/v1/status` and `tidings status`.
 //!
 //! One cause is one problem: events that wait for a node that is down belong to that node's problem.
-//! What a node finds in itself comes from [`crate::local_problems`].
+//! What a node finds in itself comes from [`crate::local_problems`], and why the events of a group wait
+//! from [`crate::group_problems`].
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::api::{BridgeInfo, GroupInfo, NodeInfo, ProblemInfo};
+use crate::api::{BacklogInfo, BridgeInfo, GroupInfo, NodeInfo, ProblemInfo};
 use crate::bridge_status::bridge_group;
-
-/// Consecutive failed first attempts after which a group is failing. The circuit breaker opens later.
-const FAILURES_MIN: u32 = 5;
-/// A service is too slow if more than this many events wait, one of them for longer than that.
-const BEHIND_EVENTS: u64 = 20;
-const BEHIND_MS: u64 = 10_000;
+use crate::group_problems::GroupProblems;
+use crate::text::count;
 
 /// All problems, the most severe first.
 pub(crate) fn problems(
@@ -33,11 +30,15 @@ pub(crate) fn problems(
         let groups: Vec<_> = groups.iter().filter(is_here).copied().collect();
         problems.extend(of_service(service, &groups));
     }
+    // The problem of a node whose threads are all blocked names the handlers.
+    let blocked = problems.iter().filter(|problem| problem.kind == "handlers_blocked");
+    let blocked: Vec<_> = blocked.map(|problem| problem.node.clone()).collect();
+    problems.retain(|problem| problem.kind != "blocking" || !blocked.contains(&problem.node));
     problems.extend(dead_letters(groups));
     for mut problem in bridges.iter().filter(|it| it.state == "failing").map(of_bridge) {
         let is_symptom = |known: &mut ProblemInfo| {
             known.service == problem.service
-                && matches!(&*known.kind, "behind" | "failing" | "retrying")
+                && matches!(&*known.kind, "behind" | "blocked_key" | "failing" | "retrying")
         };
         for symptom in problems.extract_if(.., is_symptom) {
             problem.severity = problem.severity.max(symptom.severity);
@@ -159,12 +160,20 @@ fn start_command(nodes: &[&NodeInfo]) -> String {
     format!("tidings revive{}", names.collect::<String>())
 }
 
-/// The worst problem of a service, and events of it that wait for someone.
+/// The problems of a service, and events of it that wait for someone.
 fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
     let sum = |count: fn(&GroupInfo) -> u64| groups.iter().map(|group| count(group)).sum::<u64>();
     let lag = sum(|group| group.lag);
-    let worst = groups.iter().filter_map(|group| of_group(group, lag));
-    let mut problems: Vec<_> = worst.max_by_key(|problem| problem.severity).into_iter().collect();
+    let (mut problems, unknown) = (Vec::<ProblemInfo>::new(), BacklogInfo::default());
+    for group in groups {
+        let backlog = group.backlog.as_ref().unwrap_or(&unknown);
+        for problem in (GroupProblems { group, backlog, lag }).all() {
+            // The groups of a service that runs everywhere often have the same problem.
+            if problems.iter().all(|known| known.title != problem.title) {
+                problems.push(problem);
+            }
+        }
+    }
     let is_handled = problems.iter().all(|problem| problem.severity < 3);
     let (n_paused, n_retrying) = (sum(|it| it.paused_events), sum(|it| it.retrying));
     let group = groups.iter().max_by_key(|group| group.retrying);
@@ -202,127 +211,6 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
         });
     }
     problems
-}
-
-/// Severity, kind, title, detail and command.
-type Row = (u8, &'static str, String, String, String);
-
-/// Why a group does not handle its events in time. `lag` is that of its whole service.
-fn of_group(group: &GroupInfo, lag: u64) -> Option<ProblemInfo> {
-    let pending = match lag {
-        0 => "No events are pending.".to_owned(),
-        _ => format!("{} pending, and none is lost.", count(lag, "event is", "events are")),
-    };
-    let (severity, kind, title, detail, command) = match group.paused_by.as_deref() {
-        Some(cause) if group.state != "stopped" => paused(group, cause, &pending),
-        _ => slow_or_stopped(group, &pending)?,
-    };
-    let error = match kind {
-        "stopped" => group.reason.clone(),
-        "failing" => group.last_error.clone(),
-        _ => None,
-    };
-    Some(ProblemInfo {
-        detail,
-        error,
-        since: group.state_since.clone(),
-        service: Some(group.service.clone()),
-        group: Some(group.name.clone()),
-        command,
-        ..problem(severity, kind, title)
-    })
-}
-
-fn paused(group: &GroupInfo, cause: &str, pending: &str) -> Row {
-    let GroupInfo { name, service, reason, .. } = group;
-    let holder = group.dead_letter_quota_held_by.as_ref().unwrap_or(name);
-    match cause {
-        "operator" => (
-            2,
-            "paused",
-            format!("{service} is paused"),
-            format!("Paused by an operator. {pending}"),
-            format!("tidings group resume {name}"),
-        ),
-        "circuit_breaker" => (
-            4,
-            "failing",
-            format!("{service} is failing"),
-            format!(
-                "{pending} One event at a time is tried, and delivery resumes after the first \
-                 success."
-            ),
-            format!("tidings group retry {name} --all"),
-        ),
-        "dead_letters_full" if holder != name => (
-            4,
-            "paused",
-            format!("{service} has no room for dead letters: {holder} holds most of the quota"),
-            format!("{pending} Redrive or discard some dead letters of {holder}."),
-            format!("tidings dead ls {holder}"),
-        ),
-        "dead_letters_full" => (
-            4,
-            "paused",
-            format!("{service} has too many dead letters"),
-            format!("{pending} Fix the cause, then redrive or discard some."),
-            format!("tidings dead ls {name}"),
-        ),
-        _ => (
-            3,
-            "paused",
-            format!("{service} is paused"),
-            reason.clone().unwrap_or_default(),
-            format!("tidings group retrying {name}"),
-        ),
-    }
-}
-
-fn slow_or_stopped(group: &GroupInfo, pending: &str) -> Option<Row> {
-    let GroupInfo { name, service, .. } = group;
-    let stopped_on = group.workers_by_node.iter().find(|node| node.state == "stopped");
-    let is_behind = BEHIND_EVENTS < group.lag && BEHIND_MS < group.oldest_unsettled_ms;
-    Some(match group.state.as_str() {
-        "stopped" => (
-            4,
-            "stopped",
-            format!("{service} has stopped"),
-            format!(
-                "{pending} Fix the cause, then restart the service: it resumes where it stopped."
-            ),
-            format!("tidings service restart {name}"),
-        ),
-        // Once all failed events are dead letters, nothing is failing any more.
-        _ if FAILURES_MIN <= group.consecutive_failures && 0 < group.lag => (
-            4,
-            "failing",
-            format!("{service} is failing"),
-            format!("{pending} Failed events are retried with back-off."),
-            format!("tidings group retrying {name}"),
-        ),
-        _ if let Some(node) = stopped_on => (
-            3,
-            "stopped",
-            format!("{service} has stopped on {}", node.node),
-            "Other nodes handle its events.".to_owned(),
-            format!("tidings service restart {name}"),
-        ),
-        "running" if is_behind => (
-            3,
-            "behind",
-            format!("{service} is falling behind"),
-            format!("{pending} Add workers or nodes, or make the handler faster."),
-            format!("tidings service tree {name}"),
-        ),
-        "not_running" if is_behind => (
-            2,
-            "not_running",
-            format!("No node runs {name}"),
-            format!("{pending} Start its service, or remove the group."),
-            format!("tidings group rm {name}"),
-        ),
-        _ => return None,
-    })
 }
 
 fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
@@ -383,10 +271,6 @@ fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
 
 pub(crate) fn problem(severity: u8, kind: &str, title: impl Into<String>) -> ProblemInfo {
     ProblemInfo { severity, kind: kind.to_owned(), title: title.into(), ..ProblemInfo::default() }
-}
-
-fn count(n: u64, one: &str, many: &str) -> String {
-    format!("{n} {}", if n == 1 { one } else { many })
 }
 
 #[cfg(test)]

@@ -1,7 +1,10 @@
 //! Tests of the table of problems.
 
 use super::*;
-use crate::api::NodeWorkersInfo;
+use crate::api::{
+    CircuitBreakerInfo, NodeWorkersInfo, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo,
+    WaitingTenantInfo,
+};
 
 fn nodes(states: [&str; 3]) -> Vec<NodeInfo> {
     let node = |(n, state): (usize, &str)| NodeInfo {
@@ -35,6 +38,29 @@ fn titles(nodes: &[NodeInfo], groups: &[GroupInfo]) -> Vec<(u8, String)> {
         assert!(!problem.kind.is_empty() && !problem.detail.is_empty(), "{problem:?}");
     }
     found.into_iter().map(|problem| (problem.severity, problem.title)).collect()
+}
+
+fn open_breaker() -> BacklogInfo {
+    let (kind, last_error) = ("a.v1".to_owned(), "no such host".to_owned());
+    let breaker = CircuitBreakerInfo { kind, last_error, since: String::new() };
+    BacklogInfo { circuit_breakers: vec![breaker], ..BacklogInfo::default() }
+}
+
+/// 600 events of one key that wait beside idle workers.
+fn waiting_for(reason: WaitReason) -> BacklogInfo {
+    let (waits_for, events) = (WaitInfo::new(reason, Some("a'.v1")), 600);
+    let (key, topic, tenant) = ("acme:\u{1b}".to_owned(), "users".to_owned(), "acme".to_owned());
+    BacklogInfo {
+        events,
+        events_max: 10_000,
+        payload_bytes_max: 32 << 20,
+        workers: 8,
+        busy_workers: 1,
+        reasons: vec![WaitingCountInfo { waits_for: waits_for.clone(), keys: 1, events }],
+        keys: vec![WaitingKeyInfo { key, events, waits_for, topic, offset: Some(7) }],
+        tenants: vec![WaitingTenantInfo { tenant, keys: 1, events, running: 0 }],
+        ..BacklogInfo::default()
+    }
 }
 
 const ALL_UP: [&str; 3] = ["up"; 3];
@@ -80,8 +106,11 @@ fn each_state_of_a_group_has_its_problem() {
             4,
             "mail is failing",
         ),
-        (paused("circuit_breaker"), 4, "mail is failing"),
-        (paused("dead_letters_full"), 4, "mail has too many dead letters"),
+        (
+            GroupInfo { lag: 1, backlog: Some(open_breaker()), ..group("mail") },
+            4,
+            "mail is failing",
+        ),
         (paused("read_error"), 3, "mail is paused"),
         (paused("operator"), 2, "mail is paused"),
         (
@@ -114,7 +143,7 @@ fn each_state_of_a_group_has_its_problem() {
             titles(&nodes(ALL_UP), std::slice::from_ref(&group)),
             [(severity, title.to_owned())]
         );
-        let names_error = severity == 4 && !title.contains("dead letters");
+        let names_error = severity == 4;
         let problem = problems(&nodes(ALL_UP), &[group], &[]).swap_remove(0);
         assert!(!names_error || problem.error == error(), "{problem:?}");
     }
@@ -122,18 +151,35 @@ fn each_state_of_a_group_has_its_problem() {
     assert_eq!(titles(&nodes(ALL_UP), &[almost]), []);
 }
 
-/// A group that cannot store a dead letter must send the operator to the group that holds the quota.
+/// More workers help only if all are busy. Every other bottleneck must be named instead.
 #[test]
-fn full_dead_letter_quota_names_the_group_that_holds_it() {
-    let mail = GroupInfo {
-        state: "paused".to_owned(),
-        paused_by: Some("dead_letters_full".to_owned()),
-        dead_letter_quota_held_by: Some("billing".to_owned()),
-        ..group("mail")
-    };
-    let problem = problems(&nodes(ALL_UP), &[mail], &[]).swap_remove(0);
-    assert_eq!(problem.title, "mail has no room for dead letters: billing holds most of the quota");
-    assert_eq!(problem.command, "tidings dead ls billing");
+fn lag_is_explained_by_its_bottleneck() {
+    use WaitReason::*;
+    let cases = [
+        (BacklogInfo { busy_workers: 8, ..waiting_for(FreeWorker) }, "behind", "Add workers"),
+        (BacklogInfo { payload_bytes: 31 << 20, ..waiting_for(Read) }, "behind", "delivery.bytes"),
+        (BacklogInfo { unread: 9_000, ..waiting_for(Retry) }, "behind", "9000 events are left"),
+        (waiting_for(Suspect), "behind", "after a process died"),
+        (waiting_for(EarlierEvent), "hot_key", r#"Key "acme:\u{1b}": 600 events"#),
+        (waiting_for(Retry), "blocked_key", "the failed event users@7"),
+        (waiting_for(GroupLimit), "limited", "raise the limit"),
+        (waiting_for(TenantLimit), "limited", r#"600 for "acme""#),
+        (waiting_for(NoHandler), "no_handler", r"tidings group forget mail --type 'a'\''.v1'"),
+        (waiting_for(DeadLetterQuota), "dead_letters_full", "tidings dead ls audit"),
+        (BacklogInfo { events_max: 1_200, ..waiting_for(Retry) }, "backlog_large", "acme"),
+        (BacklogInfo { is_full: true, ..waiting_for(Retry) }, "backlog_full", "acme"),
+    ];
+    for (backlog, kind, words) in cases {
+        let (backlog, oldest_unsettled_ms) = (Some(backlog), 60_000);
+        let mail = GroupInfo { lag: 600, oldest_unsettled_ms, backlog, ..group("mail") };
+        let mail = GroupInfo { dead_letter_quota_held_by: Some("audit".to_owned()), ..mail };
+        let found = problems(&nodes(ALL_UP), &[mail], &[]);
+        let text = |it: &ProblemInfo| format!("{} {} {}", it.title, it.detail, it.command);
+        assert!(found.iter().any(|it| it.kind == kind && text(it).contains(words)), "{found:#?}");
+        let all: String = found.iter().map(text).collect();
+        assert_eq!(all.contains("Add workers"), words == "Add workers", "{all}");
+        assert!(!all.contains('\u{1b}'), "{all}");
+    }
 }
 
 /// Events that wait for a node that is down are no second problem.
@@ -174,7 +220,7 @@ fn an_unreachable_broker_is_a_problem() {
     assert_eq!(problem.command, "tidings bridge show orders");
     assert_eq!(problem.severity, 3);
 
-    let tripped = GroupInfo { paused_by: Some("circuit_breaker".to_owned()), ..group };
+    let tripped = GroupInfo { backlog: Some(open_breaker()), ..group };
     let found = problems(&nodes(ALL_UP), &[tripped], &bridges);
     assert_eq!(found.iter().map(|it| it.severity).collect::<Vec<_>>(), [4]);
 }

@@ -1,6 +1,6 @@
 //! State of the services in this process, written by their supervisors and shown by the API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -84,6 +84,8 @@ pub(crate) struct ServiceStatus {
     pub(crate) strategy: Strategy,
     /// The event types that it has a handler for; `None` if it takes all.
     pub(crate) kinds: Option<Vec<String>>,
+    /// The event types that it acknowledges without a handler, on purpose.
+    pub(crate) ignored: BTreeSet<String>,
     /// In start order.
     pub(crate) children: Vec<ChildStatus>,
 }
@@ -100,6 +102,7 @@ impl ServiceStatus {
             n_restarts: 0,
             strategy,
             kinds: None,
+            ignored: BTreeSet::new(),
             children: Vec::new(),
         }
     }

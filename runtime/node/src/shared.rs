@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_link::Carrier;
 use tidings_log::{Disk, Identity, Reader};
-use tidings_process::Leader;
 use tidings_process::batches::OpenBatches;
+use tidings_process::{Leader, Process};
 use tidings_state::Retention;
 use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};
@@ -22,10 +22,13 @@ use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::backlogs::Backlogs;
+use crate::blocked_services::Blockage;
 use crate::bridge_status::BridgeStatus;
 use crate::broker_topics::{BrokerTopics, EventSource};
 use crate::clock_agreement::ClockStatus;
 use crate::cluster_time::ClusterTime;
+use crate::decode_failures::DecodeFailures;
 use crate::group_table::GroupTable;
 use crate::history::History;
 use crate::history_problems::HistoryFindings;
@@ -64,6 +67,9 @@ pub(crate) struct Shared {
     pub(crate) batches: Arc<OpenBatches>,
     pub(crate) topics: TopicTable,
     pub(crate) groups: GroupTable,
+    pub(crate) backlogs: Backlogs,
+    /// Of the services in this process.
+    pub(crate) decode_failures: BTreeMap<GroupName, Arc<DecodeFailures>>,
     pub(crate) registry: Arc<ServiceRegistry>,
     /// Those of this process.
     pub(crate) bridges: BTreeMap<GroupName, Arc<BridgeStatus>>,
@@ -101,8 +107,8 @@ pub(crate) struct Shared {
     pub(crate) is_draining: AtomicBool,
     /// All events of its services are settled, and it has handed over.
     pub(crate) is_drained: AtomicBool,
-    /// When a task last ran on `services_runtime`, in milliseconds of the monotonic clock.
-    pub(crate) services_ran_ms: Arc<AtomicU64>,
+    /// What the last check for blocked handlers has found.
+    pub(crate) blockage: Mutex<Blockage>,
 }
 
 /// Takes an HTTP request and gives its response, both in the layout of the gateway.
@@ -112,6 +118,15 @@ pub(crate) type HttpHandler =
 impl Shared {
     pub(crate) fn leader(&self) -> Leader {
         *self.leader.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads which events wait, if this node leads. Runs in the PubSub actor.
+    pub(crate) fn refresh_backlogs<R>(&self, process: &Process<R>) {
+        self.backlogs.refresh(process, self.groups.ids(), self.clock.now());
+    }
+
+    pub(crate) fn lock_blockage(&self) -> MutexGuard<'_, Blockage> {
+        self.blockage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn lock_history_findings(&self) -> MutexGuard<'_, HistoryFindings> {

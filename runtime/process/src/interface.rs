@@ -58,6 +58,11 @@ pub enum Input<R> {
     /// From the services and workers of this process. Inputs of the member about connections,
     /// messages and time come from the process itself.
     Member(member::Input),
+    /// The handlers of a group cannot run in this process. It leaves the group without waiting for
+    /// its running events, whose outcomes then do not count. Other members get these events.
+    HandlersBlocked(GroupId),
+    /// The handlers run again, so the process joins the group again.
+    HandlersUnblocked(GroupId),
     /// Stops delivery to a group until it is released, a seek is applied, or a new term starts.
     SuspendDelivery {
         group: GroupId,

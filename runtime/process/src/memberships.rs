@@ -7,6 +7,9 @@
 //!
 //! A process leaves a group when the outcomes of all its events are confirmed. Other members take
 //! over its keys then, and repeat nothing.
+//!
+//! Blocked handlers produce no outcomes. Their process leaves without waiting, and joins again when
+//! they run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,6 +36,8 @@ struct Membership<R> {
     n_removals: u32,
     /// Waits until the process has joined for the first time.
     reply: Option<R>,
+    /// Whether the member has to be told that the service takes events, once the process has joined.
+    is_down: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,13 +49,16 @@ enum State {
     Joined,
     /// The service has stopped. The next attempt to leave the group is due at this time.
     Leaving(Duration),
+    /// The handlers are blocked. The next attempt to leave the group is due at this time; `None` once
+    /// the process has left.
+    Blocked(Option<Duration>),
 }
 
 /// The result of an attempt to join.
 #[derive(Debug)]
 pub(crate) enum JoinOutcome<R> {
-    /// Joined for the first time: its workers may start.
-    First { declaration: Declaration, reply: R },
+    /// Joined for the first time, or after its handlers were blocked: its workers may take events.
+    Up { declaration: Declaration, reply: Option<R> },
     /// Joined again after a removal, or not joined yet.
     Nothing,
     /// The process was removed without knowing it. It must drop the events of the group before it
@@ -76,8 +84,13 @@ impl<R> GroupMemberships<R> {
         reply: R,
     ) -> Option<(R, CommandResult)> {
         let state = State::Outside(Duration::ZERO);
-        let new =
-            Membership { declaration: declaration.clone(), state, n_removals: 0, reply: None };
+        let new = Membership {
+            declaration: declaration.clone(),
+            state,
+            n_removals: 0,
+            reply: None,
+            is_down: true,
+        };
         let membership = self.0.entry(group).or_insert(new);
         if matches!(membership.state, State::Leaving(_)) {
             // The service runs again.
@@ -97,6 +110,27 @@ impl<R> GroupMemberships<R> {
         }
     }
 
+    /// The handlers are blocked. Returns whether the process starts to leave the group.
+    pub(crate) fn block(&mut self, group: GroupId) -> bool {
+        let Some(membership) = self.0.get_mut(&group) else { return false };
+        if matches!(membership.state, State::Leaving(_) | State::Blocked(_)) {
+            return false;
+        }
+        (membership.state, membership.is_down) = (State::Blocked(Some(Duration::ZERO)), true);
+        true
+    }
+
+    /// The handlers run again. A command to leave that is still in flight is a removal like any other.
+    pub(crate) fn unblock(&mut self, group: GroupId) {
+        if let Some(state @ State::Blocked(_)) = self.0.get_mut(&group).map(|it| &mut it.state) {
+            *state = State::Outside(Duration::ZERO);
+        }
+    }
+
+    pub(crate) fn is_blocked(&self, group: GroupId) -> bool {
+        self.0.get(&group).is_some_and(|membership| matches!(membership.state, State::Blocked(_)))
+    }
+
     pub(crate) fn leave_all(&mut self) {
         let groups: Vec<_> = self.0.keys().copied().collect();
         groups.into_iter().for_each(|group| self.leave(group));
@@ -104,6 +138,9 @@ impl<R> GroupMemberships<R> {
 
     /// The process has left the group, or need not leave it.
     pub(crate) fn forget(&mut self, group: GroupId) {
+        if let Some(State::Blocked(at)) = self.0.get_mut(&group).map(|it| &mut it.state) {
+            *at = None;
+        }
         self.0.retain(|of, it| *of != group || !matches!(it.state, State::Leaving(_)));
     }
 
@@ -113,13 +150,17 @@ impl<R> GroupMemberships<R> {
 
     /// The groups that the process has to leave.
     pub(crate) fn leaving(&self) -> impl Iterator<Item = GroupId> {
-        let is_leaving = |membership: &Membership<R>| matches!(membership.state, State::Leaving(_));
+        let is_leaving = |membership: &Membership<R>| {
+            matches!(membership.state, State::Leaving(_) | State::Blocked(Some(_)))
+        };
         self.0.iter().filter(move |(_, it)| is_leaving(it)).map(|(&group, _)| group)
     }
 
     /// The last attempt to leave the group has failed.
     pub(crate) fn retry_to_leave(&mut self, group: GroupId, now: Duration) {
-        if let Some(State::Leaving(at)) = self.0.get_mut(&group).map(|it| &mut it.state) {
+        if let Some(State::Leaving(at) | State::Blocked(Some(at))) =
+            self.0.get_mut(&group).map(|it| &mut it.state)
+        {
             *at = now + RETRY_INTERVAL;
         }
     }
@@ -128,7 +169,7 @@ impl<R> GroupMemberships<R> {
     pub(crate) fn tries_to_leave(&mut self, group: GroupId, now: Duration) -> bool {
         let state = self.0.get_mut(&group).map(|membership| &mut membership.state);
         match state {
-            Some(State::Leaving(at)) if *at <= now => {
+            Some(State::Leaving(at) | State::Blocked(Some(at))) if *at <= now => {
                 *at = now + REPLY_TIMEOUT;
                 true
             }
@@ -140,7 +181,7 @@ impl<R> GroupMemberships<R> {
     pub(crate) fn next_due(&self, now: Duration) -> Option<(GroupId, u32)> {
         let is_due = |membership: &Membership<R>| match membership.state {
             State::Outside(at) | State::Joining(_, at) => at <= now,
-            State::Joined | State::Leaving(_) => false,
+            State::Joined | State::Leaving(_) | State::Blocked(_) => false,
         };
         let due = self.0.iter().find(|(_, membership)| is_due(membership));
         due.map(|(&group, membership)| (group, membership.n_removals))
@@ -166,6 +207,9 @@ impl<R> GroupMemberships<R> {
         self.forget(group);
         let Some(membership) = self.0.get_mut(&group) else { return false };
         membership.n_removals = membership.n_removals.max(n_removals);
+        if matches!(membership.state, State::Blocked(_)) {
+            return false;
+        }
         membership.state = State::Outside(Duration::ZERO);
         true
     }
@@ -186,10 +230,12 @@ impl<R> GroupMemberships<R> {
         match result {
             Ok(_) => {
                 membership.state = State::Joined;
-                let declaration = membership.declaration.clone();
                 let reply = membership.reply.take();
-                reply
-                    .map_or(JoinOutcome::Nothing, |reply| JoinOutcome::First { declaration, reply })
+                if std::mem::take(&mut membership.is_down) || reply.is_some() {
+                    JoinOutcome::Up { declaration: membership.declaration.clone(), reply }
+                } else {
+                    JoinOutcome::Nothing
+                }
             }
             &Err(CommandFailure::Refused(Refused::OutdatedJoin { n_removals }))
                 if membership.n_removals < n_removals =>

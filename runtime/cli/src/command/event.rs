@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{count, count_noun};
 use tidings::api::{
-    AttemptInfo, DeliveryHistoryInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs,
+    AttemptInfo, DeliveryHistoryInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs, printable,
 };
 use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
@@ -66,7 +66,7 @@ fn show(history: &DeliveryHistoryInfo) -> String {
         text.push_str(&format!("\n{}", status_line(group)));
         // After a restart, the attempts are no longer known.
         if let Some(error) = group.error.as_ref().filter(|_| group.attempt_history.is_empty()) {
-            text.push_str(&format!("\n  {error}"));
+            text.push_str(&format!("\n  {}", printable(error)));
         }
         for attempt in &group.attempt_history {
             text.push_str(&format!("\n  {}", tell(attempt)));
@@ -94,7 +94,13 @@ fn status_line(history: &GroupDeliveryInfo) -> String {
     };
     let next = history.next_attempt_at.as_ref();
     let next = next.map(|at| format!(", next attempt at {at}")).unwrap_or_default();
-    format!("{}: {}{failed}{next}", history.group, word_for(history))
+    let uncounted = match history.uncounted_attempts {
+        0 => String::new(),
+        n_uncounted => format!(" ({n_uncounted} not counted)"),
+    };
+    let waits = history.waits_for.as_ref().map(|wait| format!("; waits for {}", wait.text));
+    let waits = waits.unwrap_or_default();
+    format!("{}: {}{failed}{uncounted}{next}{waits}", history.group, word_for(history))
 }
 
 fn word_for(history: &GroupDeliveryInfo) -> &str {
@@ -112,7 +118,8 @@ fn word_for(history: &GroupDeliveryInfo) -> &str {
 
 pub(crate) fn tell(attempt: &AttemptInfo) -> String {
     let AttemptInfo { at, attempt: number, node, worker, duration_us, outcome, message } = attempt;
-    let message = message.as_ref().map(|message| format!(": {message}")).unwrap_or_default();
+    let message =
+        message.as_ref().map(|message| format!(": {}", printable(message))).unwrap_or_default();
     let duration = match outcome.as_str() {
         "ignored" => String::new(),
         _ => format!(" in {} µs", count(*duration_us)),
@@ -131,7 +138,9 @@ mod tests {
             state: state.to_owned(),
             settled_as,
             failed_attempts,
+            uncounted_attempts: 0,
             error: None,
+            waits_for: None,
             next_attempt_at: None,
             attempt_history: Vec::new(),
             emitted: Vec::new(),

@@ -1,10 +1,10 @@
 //! Formats events for people.
 
-use tidings::api::EventInfo;
+use tidings::api::{EventInfo, printable};
 
 /// Two lines: one about the event, one with its payload.
 pub(crate) fn event(topic: &str, event: &EventInfo) -> String {
-    let key = event.key.as_ref().map(|key| format!("  key={key}")).unwrap_or_default();
+    let key = event.key.as_ref().map(|key| format!("  key={}", printable(key))).unwrap_or_default();
     let EventInfo { kind, time, id, .. } = event;
     let position = event.position();
     format!("{topic} @{position}{key}  {kind}  {time}  id {id}\n{}", content(event))

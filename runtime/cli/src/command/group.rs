@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::client::{JSON, NodeClient, segment};
 use crate::command::event_ref::{EventArgs, EventRef};
+use crate::command::{group_forget, group_text};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{Output, count, count_noun, removed, table};
@@ -17,7 +18,7 @@ use tidings::api::{
 pub(crate) enum Command {
     /// List groups
     Ls,
-    /// Show one group and its subscriptions
+    /// Show one group: its subscriptions, the keys and tenants that wait, and its event types
     Show {
         /// Name of the group
         group: String,
@@ -27,7 +28,7 @@ pub(crate) enum Command {
         /// Name of the group
         group: String,
     },
-    /// Resume delivery to a paused group, and close its circuit breaker
+    /// Resume delivery to a paused group, and close its circuit breakers
     Resume {
         /// Name of the group
         group: String,
@@ -47,6 +48,8 @@ pub(crate) enum Command {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Forget an event type that no running node handles; its events are acknowledged unhandled
+    Forget(group_forget::Args),
     /// Remove a group that no node runs, with its positions and dead letters
     Rm {
         /// Name of the group
@@ -139,6 +142,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.one(&resumed, show)?;
             output.next(&[&format!("tidings group show {group}")]);
         }
+        Command::Forget(args) => group_forget::run(&client, output, args).await?,
         Command::Rm { group, dry_run } => remove(&client, output, &group, dry_run).await?,
         Command::Seek { group, topic, to, dry_run } => {
             let path = format!("/v1/groups/{}/seek", segment(&group));
@@ -248,7 +252,7 @@ fn show(group: &GroupInfo) -> String {
         "\n\n{}",
         table(&SUBSCRIPTION_HEADER, group.subscriptions.iter().map(subscription))
     ));
-    text
+    [vec![text], group_text::details(group)].concat().join("\n\n")
 }
 
 fn cells(group: &GroupInfo) -> Vec<String> {
@@ -269,7 +273,11 @@ fn cells(group: &GroupInfo) -> Vec<String> {
 fn retrying(event: &RetryingEventInfo) -> Vec<String> {
     let event_ref = EventRef::new(&event.topic, event.partition, event.offset);
     let next = event.next_attempt_at.clone().unwrap_or_else(|| "paused".to_owned());
-    vec![event_ref.to_string(), event.failed_attempts.to_string(), next, event.message.clone()]
+    let attempts = match event.uncounted_attempts {
+        0 => event.failed_attempts.to_string(),
+        n_uncounted => format!("{} ({n_uncounted} not counted)", event.failed_attempts),
+    };
+    vec![event_ref.to_string(), attempts, next, event.message.clone()]
 }
 
 fn subscription(subscription: &SubscriptionInfo) -> Vec<String> {

@@ -8,7 +8,7 @@ use crate::command::node::nodes_table;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{count, count_noun};
-use tidings::api::{CheckInfo, ProblemInfo, StatusInfo};
+use tidings::api::{CheckInfo, ProblemInfo, StatusInfo, printable};
 
 /// Commands that are suggested for problems.
 const PROBLEMS_SHOWN: usize = 3;
@@ -127,7 +127,8 @@ fn show(status: &StatusInfo) -> String {
 fn problem_lines(problem: &ProblemInfo) -> Vec<String> {
     let ProblemInfo { severity, title, detail, error, .. } = problem;
     let mark = if *severity > 2 { "PROBLEM" } else { "note   " };
-    let error = error.iter().map(|error| format!("             {error}"));
+    let error = error.iter().flat_map(|error| error.lines());
+    let error = error.map(|line| format!("             {}", printable(line)));
     [format!("  {mark}  {title}. {detail}")].into_iter().chain(error).collect()
 }
 

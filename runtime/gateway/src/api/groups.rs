@@ -59,6 +59,26 @@ pub(crate) async fn resume(
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
+struct Forget {
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(default, deserialize_with = "null_as_default")]
+    dry_run: bool,
+}
+
+/// Makes a group forget an event type that no running node handles.
+pub(crate) async fn forget(
+    State(api): State<Api>,
+    PathParams(name): PathParams<String>,
+    request: Request,
+) -> ApiResult {
+    let name = group(name)?;
+    let Forget { kind, dry_run } = api.read_json(request).await?;
+    ok(&api.handle().forget_type(&name, &kind, dry_run).await?)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Seek {
     topic: TopicName,
     to: SeekPosition,

@@ -8,7 +8,7 @@ use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::EventPosition;
 
-use crate::api::{is_zero, time_text};
+use crate::api::{WaitInfo, is_zero, time_text};
 use crate::broker_topics::CopiedFrom;
 use crate::json;
 
@@ -132,6 +132,10 @@ pub struct RetryingEventInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     pub failed_attempts: u32,
+    /// Of `failed_attempts`: those that do not count against the retry policy, because the handler
+    /// asked to wait or a circuit breaker was open.
+    #[serde(default)]
+    pub uncounted_attempts: u32,
     /// Earliest time of the next attempt, in cluster time, RFC 3339; `null` while it is paused.
     pub next_attempt_at: Option<String>,
     /// Text of the last error.
@@ -211,11 +215,18 @@ pub struct GroupDeliveryInfo {
     pub settled_as: Option<SettledAs>,
     /// As recorded in the log.
     pub failed_attempts: u32,
+    /// Of `failed_attempts`: those that do not count against the retry policy, because the handler
+    /// asked to wait or a circuit breaker was open.
+    #[serde(default)]
+    pub uncounted_attempts: u32,
     /// Error text of a dead letter.
     #[serde(default)]
     pub error: Option<String>,
     /// Earliest time of the next attempt, if one is scheduled.
     pub next_attempt_at: Option<String>,
+    /// What an unsettled event waits for, if the backlog of the group shows that.
+    #[serde(default)]
+    pub waits_for: Option<WaitInfo>,
     /// Attempts that this process remembers, oldest first.
     pub attempt_history: Vec<AttemptInfo>,
     /// The events that its handler emitted.

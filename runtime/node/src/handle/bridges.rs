@@ -90,10 +90,6 @@ fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
     if group.state != "running" {
         (bridge.state, bridge.state_since) = (group.state.clone(), group.state_since.clone());
     }
-    // "paused" would suggest that it waits for an operator.
-    if group.paused_by.as_deref() == Some("circuit_breaker") {
-        bridge.state = "failing".to_owned();
-    }
     // The broker may take other keys meanwhile, and the next attempt can be minutes away.
     if group.state == "running" && 0 < group.retrying && bridge.state != "failing" {
         (bridge.state, bridge.state_since) = ("failing".to_owned(), None);
@@ -137,9 +133,7 @@ mod tests {
 
         let name = "bridge.orders".to_owned();
         let group = GroupInfo { name, state: "paused".to_owned(), ..GroupInfo::default() };
-        let tripped = GroupInfo { paused_by: Some("circuit_breaker".to_owned()), ..group.clone() };
         assert_eq!(merge(nodes().into_iter(), &[group])[0].state, "paused");
-        assert_eq!(merge(nodes().into_iter(), &[tripped])[0].state, "failing");
     }
 
     /// Events that one node cannot send, or that the broker does not take, wait while others are copied.

@@ -197,11 +197,18 @@ impl NodeHandle {
         let event_states =
             self.inspect(move |core| event_states(core.state(), topic, offset)).await?;
         let attempts = self.attempts_on(found);
-        let groups = event_states.into_iter().map(|(group, name, event_state, error)| {
-            let attempts = attempts_of(group, &attempts);
-            GroupDeliveryInfo { error, ..self.group_delivery_info(name, &event_state, attempts) }
-        });
-        Ok(groups.collect())
+        let mut groups = Vec::with_capacity(event_states.len());
+        for (group, name, event_state, error) in event_states {
+            let mut info =
+                self.group_delivery_info(name, &event_state, attempts_of(group, &attempts));
+            if matches!(event_state, EventState::Waiting { .. } | EventState::Redriven)
+                && let Some(backlog) = self.backlog(group).await?
+            {
+                info.waits_for = self.waits_for(&backlog, found, 0 < info.failed_attempts).await;
+            }
+            groups.push(GroupDeliveryInfo { error, ..info });
+        }
+        Ok(groups)
     }
 
     fn group_delivery_info(
@@ -230,9 +237,14 @@ impl NodeHandle {
             state,
             settled_as: matches!(event_state, EventState::Acked).then(|| settled_as(&attempts)),
             failed_attempts,
+            uncounted_attempts: match event_state {
+                EventState::Waiting { n_uncounted, .. } => *n_uncounted,
+                _ => 0,
+            },
             next_attempt_at,
             attempt_history: attempts,
             error: None,
+            waits_for: None,
             emitted: Vec::new(),
         }
     }

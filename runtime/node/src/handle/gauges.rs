@@ -67,7 +67,8 @@ impl NodeHandle {
     }
 
     async fn refresh_node(&self) {
-        let Ok(OverviewInfo { nodes, .. }) = self.overview().await else { return };
+        let Ok(OverviewInfo { nodes, groups, .. }) = self.overview().await else { return };
+        self.shared.metrics.backlogs.set(groups);
         let Some(node) = nodes.iter().find(|node| node.name == self.shared.name) else { return };
         let metrics = &self.shared.metrics;
         metrics.entries_behind.set(gauge(node.entries_behind));

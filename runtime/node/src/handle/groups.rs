@@ -33,7 +33,7 @@ impl NodeHandle {
         Ok(self.describe(group).await?)
     }
 
-    async fn describe(&self, group: GroupView) -> Result<GroupInfo, CallError> {
+    pub(super) async fn describe(&self, group: GroupView) -> Result<GroupInfo, CallError> {
         let view = self.cluster_view().await?;
         Ok(self.group_infos(vec![group], &view).await?.swap_remove(0))
     }
@@ -47,7 +47,7 @@ impl NodeHandle {
         self.set_paused(group, true).await
     }
 
-    /// Resumes delivery to a group that an operator or its circuit breaker paused. Idempotent.
+    /// Resumes delivery to a paused group, and closes its circuit breakers. Idempotent.
     ///
     /// # Errors
     /// If the group does not exist, or the command fails.
@@ -149,6 +149,11 @@ impl NodeHandle {
                 .iter()
                 .map(|subscription| self.subscription_info(subscription))
                 .collect(),
+            types: group
+                .types
+                .iter()
+                .map(|kind| view.event_type(group.name.as_str(), kind))
+                .collect(),
             ..GroupInfo::default()
         };
         view.add_workers(&mut info);
@@ -170,6 +175,10 @@ impl NodeHandle {
         info.handled_per_second = delivery.handled_per_second;
         info.ignored_per_second = delivery.ignored_per_second;
         info.consecutive_failures = delivery.consecutive_failures;
+        for place in &mut info.workers_by_node {
+            place.busy = delivery.busy.get(&place.node).copied().unwrap_or_default();
+        }
+        info.backlog = delivery.backlog;
         // Without an event to deliver, an automatic pause has no effect.
         let has_events = 0 < info.lag || 0 < info.redriven;
         // A service that has stopped needs a restart first, so its own reason is what counts.

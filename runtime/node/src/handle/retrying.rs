@@ -116,6 +116,7 @@ impl NodeHandle {
             offset: position.offset.get(),
             id: copy.map(|event| event.id().to_owned()),
             failed_attempts: view.attempts,
+            uncounted_attempts: view.n_uncounted,
             next_attempt_at: (!is_paused).then(|| self.time_text_of(view.retry_at_ms)),
             message: view.message,
         }

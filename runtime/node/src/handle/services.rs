@@ -1,17 +1,15 @@
 //! Shows and restarts services, and checks whether their threads run.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tidings_types::limits::{HANDLER_BLOCKED_AFTER, SERVICES_SILENT_MAX};
+use tidings_types::limits::SERVICES_SILENT_MAX;
 use tidings_types::name::GroupName;
 
 use crate::api::{CheckInfo, RestartInfo, ServiceInfo};
 use crate::error::FindError;
 use crate::handle::NodeHandle;
 use crate::peer_message::PeerRequest;
-use crate::service_registry::ChildStatus;
 
 /// A node shows or restarts its services at once, so one that needs longer is suspended or stuck.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,25 +62,13 @@ impl NodeHandle {
 
     /// Whether the threads of the services can run tasks. Names the handlers that block them.
     pub(super) fn handlers_check(&self) -> CheckInfo {
-        let now = self.shared.clock.now();
-        let ran_ms = self.shared.services_ran_ms.load(Ordering::Relaxed);
-        let silent = now.saturating_sub(Duration::from_millis(ran_ms));
+        let blockage = self.shared.lock_blockage();
+        let silent = blockage.silent;
         let (check, ok) = ("handlers".to_owned(), silent < SERVICES_SILENT_MAX);
         if ok {
             return CheckInfo { check, ok, is_degraded: false, detail: "respond".to_owned() };
         }
-        let services = self.shared.registry.all();
-        let children = services
-            .iter()
-            .flat_map(|(group, service)| service.children.iter().map(move |child| (group, child)));
-        let is_blocked = |child: &ChildStatus| {
-            let blocked = child.inbox.as_ref().and_then(|inbox| inbox.blocked_for(now));
-            blocked.is_some_and(|blocked| HANDLER_BLOCKED_AFTER <= blocked)
-        };
-        let blocked = children.filter(|(_, child)| is_blocked(child));
-        let names: Vec<_> =
-            blocked.map(|(group, child)| format!("{group} {}", child.name)).collect();
-        let names = if names.is_empty() { "unknown code".to_owned() } else { names.join(", ") };
+        let names = blockage.culprits();
         let detail = format!("all threads blocked for {} s by {names}", silent.as_secs());
         CheckInfo { check, ok, is_degraded: false, detail }
     }

@@ -13,7 +13,9 @@ use tidings_types::seam::millis;
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::api::{BridgeInfo, GroupInfo, IncidentInfo, NodeInfo, NodeWorkersInfo, time_text};
+use crate::api::{
+    BridgeInfo, EventTypeInfo, GroupInfo, IncidentInfo, NodeInfo, NodeWorkersInfo, time_text,
+};
 use crate::error::CallError;
 use crate::group_table::DeliverySummary;
 use crate::handle::NodeHandle;
@@ -36,8 +38,11 @@ pub(super) struct ClusterView(Vec<LocalView>);
 impl NodeHandle {
     /// The state of all nodes as they report it, and the last known state of those that do not answer.
     pub(super) async fn cluster_view(&self) -> Result<ClusterView, CallError> {
+        let shared = self.shared.clone();
         let (status, statuses, members, removed) = self
-            .inspect(|core| {
+            .inspect_process(move |process| {
+                shared.refresh_backlogs(process);
+                let core = process.replica().expect("a node has a replica");
                 let removed: Vec<_> = core.removed().collect();
                 (core.status(), core.member_statuses(), core.members(), removed)
             })
@@ -173,13 +178,36 @@ impl ClusterView {
         services.peek().is_some() && services.all(lacks_handler)
     }
 
+    /// Which running nodes handle an event type of a group, and which ignore it.
+    pub(super) fn event_type(&self, group: &str, kind: &str) -> EventTypeInfo {
+        let mut info = EventTypeInfo { kind: kind.to_owned(), ..EventTypeInfo::default() };
+        let is_running = |view: &&LocalView| view.node.state == "up" && view.node.drain.is_none();
+        for view in self.0.iter().filter(is_running) {
+            let Some(service) = view.services.get(group) else { continue };
+            if service.kinds.as_ref().is_none_or(|kinds| kinds.iter().any(|known| known == kind)) {
+                info.handled_by.push(view.node.name.clone());
+            } else if service.ignored.contains(kind) {
+                info.ignored_by.push(view.node.name.clone());
+            }
+        }
+        info
+    }
+
+    /// Whether this node could take more events of the group.
+    pub(super) fn can_serve(&self, node: &str, group: &str) -> bool {
+        let view = self.0.iter().find(|view| view.node.name == node);
+        let view = view.filter(|view| view.node.state == "up" && view.node.drain.is_none());
+        let service = view.and_then(|view| view.services.get(group));
+        service.is_some_and(|service| service.state == "running" && !service.is_stalling)
+    }
+
     /// Adds the workers of a group on all nodes, and the state that follows from them.
     pub(super) fn add_workers<'a>(&'a self, info: &mut GroupInfo) {
         let of_node = |view: &'a LocalView| Some((view, view.services.get(&info.name)?));
         let places: Vec<(&LocalView, &ServiceSummary)> =
             self.0.iter().filter_map(of_node).collect();
         let is_up = |place: &&(&LocalView, _)| place.0.node.state == "up";
-        let states = ["running", "starting", "draining", "stopped"];
+        let states = ["running", "blocked", "starting", "draining", "stopped"];
         let best = states.iter().find_map(|state| {
             places.iter().filter(is_up).find(|(_, service)| service.state == *state)
         });
@@ -198,6 +226,9 @@ impl ClusterView {
                 state: if is_up { service.state.clone() } else { view.node.state.clone() },
                 workers: service.workers,
                 running: if is_up { service.running } else { 0 },
+                busy: 0,
+                blocked_by: service.blocked_by.clone().filter(|_| is_up),
+                undecodable: if is_up { service.undecodable.clone() } else { Vec::new() },
             }
         });
         info.workers_by_node = workers.collect();

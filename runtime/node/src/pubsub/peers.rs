@@ -194,6 +194,7 @@ impl PubSubActor {
                 let Some(replica) = state.process.replica() else {
                     return shared.send(from, &PeerMessage::Reply { id, reply: None });
                 };
+                shared.refresh_backlogs(&state.process);
                 let (status, members) = (replica.status(), replica.member_statuses());
                 self.shared.core.spawn(async move {
                     send_json(&shared, from, id, &LocalView::new(&shared, &status, members));

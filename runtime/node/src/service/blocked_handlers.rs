@@ -3,134 +3,131 @@
 //! It runs on the core's threads, so blocked handlers cannot stop it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
-use tidings_types::seam::{Clock, millis};
-use tokio::runtime::Handle;
+use tidings_types::name::GroupName;
+use tidings_types::seam::millis;
 use tracing::warn;
 
-use crate::metrics::{GroupLabel, Metrics};
-use crate::service_registry::ServiceRegistry;
+use crate::api::{BlockedHandlerInfo, time_text};
+use crate::blocked_services::{Blockage, BlockedWorkers};
+use crate::broker_topics::shown_position;
+use crate::metrics::GroupLabel;
+use crate::service::policy::PolicyLookup;
+use crate::service_registry::ServiceStatus;
+use crate::shared::Shared;
+use crate::worker_inbox::WorkerInbox;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks all workers of this process once a second.
 pub(crate) struct BlockedHandlerMonitor {
-    pub(crate) registry: Weak<ServiceRegistry>,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) metrics: Arc<Metrics>,
-    /// The threads of the services.
-    pub(crate) services_runtime: Handle,
-    /// When a task last ran there.
-    pub(crate) services_ran_ms: Arc<AtomicU64>,
+    shared: Weak<Shared>,
+    /// For the timeouts of handlers.
+    policies: BTreeMap<GroupName, PolicyLookup>,
+    /// The workers that were reported already, with the time since when they are blocked.
+    reported: BTreeMap<(GroupName, String), Duration>,
+}
+
+/// A worker whose handler is being polled.
+struct Poll {
+    group: GroupName,
+    worker: String,
+    /// Workers of its service.
+    n_workers: u32,
+    inbox: Arc<WorkerInbox>,
+    duration: Duration,
 }
 
 impl BlockedHandlerMonitor {
+    pub(crate) fn new(shared: &Arc<Shared>, policies: BTreeMap<GroupName, PolicyLookup>) -> Self {
+        Self { shared: Arc::downgrade(shared), policies, reported: BTreeMap::new() }
+    }
+
     /// Runs until the node is dropped. Each blocked handler is reported once.
-    pub(crate) async fn run(self) {
-        let mut known = BTreeMap::new();
-        let mut probe = self.services_runtime.spawn(async {});
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let Some(registry) = self.registry.upgrade() else { return };
-            if probe.is_finished() {
-                let now_ms = millis(self.clock.now());
-                self.services_ran_ms.store(now_ms, Ordering::Relaxed);
-                probe = self.services_runtime.spawn(async {});
+    pub(crate) async fn run(mut self) {
+        let (mut probe, mut unanswered) = (None, Duration::ZERO);
+        while let Some(shared) = self.shared.upgrade() {
+            // It counts checks instead of reading the clock, because a process that was suspended has
+            // no blocked handlers.
+            if probe.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
+                probe = Some(shared.services_runtime.spawn(async {}));
+                unanswered = Duration::ZERO;
+            } else {
+                unanswered += POLL_INTERVAL;
             }
-            self.check(&registry, &mut known);
+            let blockage = self.check(&shared, unanswered);
+            *shared.lock_blockage() = blockage;
+            drop(shared);
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// `known` maps handlers that were reported already to the time since when they are blocked.
-    fn check(&self, registry: &ServiceRegistry, known: &mut BTreeMap<(String, String), Duration>) {
-        let now = self.clock.now();
-        let mut blocked = BTreeMap::new();
-        for (group, service) in registry.all() {
-            for child in service.children {
-                let Some(inbox) = child.inbox else { continue };
-                let Some(held) =
-                    inbox.blocked_for(now).filter(|held| HANDLER_BLOCKED_AFTER <= *held)
-                else {
-                    continue;
-                };
-                let (child_id, since) = ((group.to_string(), child.name), now.saturating_sub(held));
-                if known.get(&child_id) != Some(&since) {
-                    let running = inbox.with_batches(|batches| batches.running().cloned());
-                    let event_id = running.as_ref().map(|running| running.delivery.event.id());
-                    let (group, child) = (&child_id.0, &child_id.1);
-                    let blocked_s = held.as_secs();
-                    warn!(
-                        group,
-                        child,
-                        event_id,
-                        blocked_s,
-                        "handler blocks its thread: use async calls or tokio::task::spawn_blocking"
-                    );
-                    let label = GroupLabel { group: group.clone() };
-                    self.metrics.handlers_blocked.get_or_create(&label).inc();
-                }
-                blocked.insert(child_id, since);
+    /// `unanswered` is the time for which a task has waited for a thread of the services.
+    fn check(&mut self, shared: &Shared, unanswered: Duration) -> Blockage {
+        let now = shared.clock.now();
+        let mut polls = shared.registry.read(|services| polls(services, now));
+        // Threads that start handlers are busy, and not blocked.
+        let silent = polls.iter().map(|poll| poll.duration).fold(unanswered, Duration::min);
+        polls.retain(|poll| HANDLER_BLOCKED_AFTER <= poll.duration);
+        polls.sort_by_key(|poll| std::cmp::Reverse(poll.duration));
+        let (mut groups, earlier) = (BTreeMap::new(), std::mem::take(&mut self.reported));
+        for Poll { group, worker, n_workers, inbox, duration } in polls {
+            let running = inbox.with_batches(|batches| batches.running().cloned());
+            let (id, since) = ((group.clone(), worker.clone()), now.saturating_sub(duration));
+            if earlier.get(&id) != Some(&since) {
+                warn!(
+                    group = group.as_str(),
+                    child = worker,
+                    event_id = running.as_ref().map(|running| running.delivery.event.id()),
+                    blocked_s = duration.as_secs(),
+                    "handler blocks its thread: use async calls or tokio::task::spawn_blocking"
+                );
+                let label = GroupLabel { group: group.to_string() };
+                shared.metrics.handlers_blocked.get_or_create(&label).inc();
             }
+            self.reported.insert(id, since);
+            let Some((running, policy)) = running.zip(self.policies.get(&group)) else { continue };
+            let (topic, event) = (running.delivery.topic, &running.delivery.event);
+            let overdue =
+                now.saturating_sub(running.since).saturating_sub(policy(event.kind()).timeout);
+            let is_copy = shared.topics.name(topic).is_some_and(|name| name.copied().is_some());
+            let position = shown_position(running.delivery.offset, is_copy.then_some(event));
+            let workers = groups.entry(group).or_insert_with(|| BlockedWorkers {
+                longest: BlockedHandlerInfo {
+                    worker,
+                    event: format!("{}@{position}", shared.topic_text(topic)),
+                    since: time_text(shared.clock.wall_ms().saturating_sub(millis(duration))),
+                },
+                n_blocked: 0,
+                are_all: false,
+                is_overdue: false,
+                all_overdue: Duration::MAX,
+            });
+            workers.n_blocked += 1;
+            workers.are_all = workers.n_blocked == n_workers;
+            workers.is_overdue |= HANDLER_BLOCKED_AFTER <= overdue;
+            workers.all_overdue = workers.all_overdue.min(overdue);
         }
-        *known = blocked;
+        Blockage { silent, groups }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use tidings_delivery::supervision::{Restart, Strategy};
-    use tidings_types::name::GroupName;
-
-    use super::*;
-    use crate::clock::RuntimeClock;
-    use crate::service_registry::{ChildState, ChildStatus, ServiceStatus};
-    use crate::worker_inbox::WorkerInbox;
-
-    /// Each blocking poll must be reported once, and a handler that is polled often must not be
-    /// reported.
-    #[tokio::test(start_paused = true)]
-    async fn each_blocking_poll_is_reported_once() {
-        let (registry, inbox) = (Arc::<ServiceRegistry>::default(), Arc::new(WorkerInbox::new()));
-        let group = GroupName::new("mail").unwrap();
-        let status = ServiceStatus::starting(1, Strategy::OneForOne, Duration::ZERO);
-        registry.add(group.clone(), status, || {});
-        let child = ChildStatus {
-            name: "worker 0".to_owned(),
-            restart: Restart::Permanent,
-            state: ChildState::Running,
-            since: Duration::ZERO,
-            n_restarts: 0,
-            last_reason: None,
-            inbox: Some(Arc::clone(&inbox)),
-        };
-        registry.change(&group, |status| status.children = vec![child]);
-        let (clock, metrics) = (Arc::new(RuntimeClock::start()), Arc::new(Metrics::new("n1")));
-        let label = GroupLabel { group: group.to_string() };
-        let count = || metrics.handlers_blocked.get_or_create(&label).get();
-        let monitor = BlockedHandlerMonitor {
-            registry: Arc::downgrade(&registry),
-            clock: clock.clone(),
-            metrics: Arc::clone(&metrics),
-            services_runtime: Handle::current(),
-            services_ran_ms: Arc::default(),
-        };
-        let mut known = BTreeMap::new();
-        for n_reported in [1, 2] {
-            inbox.poll_started(clock.now());
-            tokio::time::advance(HANDLER_BLOCKED_AFTER - Duration::from_millis(1)).await;
-            monitor.check(&registry, &mut known);
-            assert_eq!(count(), n_reported - 1);
-            for _ in 0..3 {
-                tokio::time::advance(Duration::from_secs(1)).await;
-                monitor.check(&registry, &mut known);
-                assert_eq!(count(), n_reported);
-            }
-            inbox.poll_ended();
-            monitor.check(&registry, &mut known);
-        }
+fn polls(services: &BTreeMap<GroupName, ServiceStatus>, now: Duration) -> Vec<Poll> {
+    let mut polls = Vec::new();
+    for (group, service) in services {
+        polls.extend(service.children.iter().filter_map(|child| {
+            let inbox = child.inbox.as_ref()?;
+            Some(Poll {
+                duration: inbox.blocked_for(now)?,
+                group: group.clone(),
+                worker: child.name.clone(),
+                n_workers: service.n_workers,
+                inbox: Arc::clone(inbox),
+            })
+        }));
     }
+    polls
 }

@@ -1,7 +1,7 @@
 //! Records when a handler is being polled, to detect handlers that block their thread.
 //!
 //! Such a handler occupies a thread of the user's runtime. No timeout can stop it, because the
-//! timeout is polled on the same thread. So it is only reported, by
+//! timeout is polled on the same thread. It is found by
 //! [`blocked_handlers`](super::blocked_handlers).
 
 use std::pin::Pin;

@@ -43,6 +43,12 @@ impl SupervisorContext {
             reports: ReportSender::new(group, self.pubsub.clone()),
             lease: Arc::clone(&self.shared.lease),
             policy: Arc::clone(&spec.policy),
+            decode_failures: self
+                .shared
+                .decode_failures
+                .get(&self.env.group)
+                .cloned()
+                .unwrap_or_default(),
             clock: Arc::clone(&self.shared.clock),
             publisher: self.env.publisher.clone(),
             rng: Arc::new(Mutex::new(SplitMix::new(seed))),

@@ -17,6 +17,7 @@ use tracing::warn;
 
 use crate::broker_dead_letter::dead_letter;
 use crate::broker_topics::{CopiedFrom, EventSource};
+use crate::decode_failures::DecodeFailures;
 use crate::error::CommandError;
 use crate::publish::RawPublisher;
 use crate::report_sender::ReportSender;
@@ -40,6 +41,7 @@ pub(crate) struct WorkerParts {
     pub(crate) reports: ReportSender,
     pub(crate) lease: Arc<WorkerLease>,
     pub(crate) policy: PolicyLookup,
+    pub(crate) decode_failures: Arc<DecodeFailures>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) publisher: RawPublisher,
     /// For retry jitter. A mutex, because the supervisor also uses it after a crash.
@@ -57,6 +59,9 @@ impl WorkerParts {
     }
 
     fn finish(&self, batches: &mut WorkerBatches, result: DeliveryResult, now: Duration) {
+        if let Some(running) = batches.running() {
+            self.decode_failures.record(running.delivery.event.kind(), &result, &*self.clock);
+        }
         let result = match batches.running() {
             Some(running) if self.source.is_some() => {
                 self.with_dead_letter(&running.delivery, result)

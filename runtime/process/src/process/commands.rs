@@ -229,13 +229,13 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         match self.memberships.replied(group, token, &result, now.mono) {
-            JoinOutcome::First { declaration, reply } => {
+            JoinOutcome::Up { declaration, reply } => {
                 let service_up = member::Input::ServiceUp { group, declaration };
                 self.work.push_back(Work::Member(service_up));
                 if self.drain != Drain::No {
                     self.memberships.leave(group);
                 }
-                out.push(Output::Reply { reply, result });
+                out.extend(reply.map(|reply| Output::Reply { reply, result }));
             }
             JoinOutcome::Removed { n_removals } => {
                 self.work.push_back(Work::Member(member::Input::JoinRefused { group, n_removals }));

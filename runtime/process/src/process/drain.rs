@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
+use tidings_delivery::member;
 use tidings_replica::StepTime;
+use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 
 use crate::interface::Output;
@@ -22,6 +24,14 @@ impl<R> Process<R> {
     /// all of its events are settled, and it has tried to hand over.
     pub fn is_drained(&self) -> bool {
         self.drain == Drain::Done
+    }
+
+    /// Starts to leave a group whose handlers are blocked. The member drains first, so that it starts
+    /// no further event if the handlers run again before it has learned of its removal.
+    pub(super) fn handlers_blocked(&mut self, group: GroupId) {
+        if self.detector.is_some() && self.memberships.block(group) {
+            self.work.push_back(Work::Member(member::Input::ServiceDraining { group }));
+        }
     }
 
     /// Does the next step of a drain, if there is one.
@@ -63,7 +73,7 @@ impl<R> Process<R> {
         }
         for group in self.memberships.leaving().collect::<Vec<_>>() {
             if self.leader() != Leader::Unknown
-                && self.member.is_drained(group)
+                && (self.memberships.is_blocked(group) || self.member.is_drained(group))
                 && self.memberships.tries_to_leave(group, now.mono)
             {
                 let (node, incarnation) = (self.node, self.incarnation);

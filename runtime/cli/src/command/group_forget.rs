@@ -1,0 +1,58 @@
+//! `tidings group forget`: lets the events of a type that is gone for good pass unhandled.
+
+use std::io::{self, IsTerminal};
+
+use serde_json::json;
+use tidings::api::ForgetInfo;
+
+use crate::client::{JSON, NodeClient, segment};
+use crate::error::CliError;
+use crate::output::{Output, count_noun};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Name of the group
+    group: String,
+    /// The event type with its version, such as order.placed.v2
+    #[arg(long = "type", value_name = "TYPE")]
+    kind: String,
+    /// Only show how many events wait for the type
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation; without a terminal, the command never asks
+    #[arg(short, long)]
+    yes: bool,
+}
+
+pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
+    let path = format!("/v1/groups/{}/forget", segment(&args.group));
+    let body = |dry_run: bool| json!({ "type": args.kind, "dry_run": dry_run }).to_string();
+    if !args.dry_run && !args.yes && output.is_for_people() && io::stdin().is_terminal() {
+        output.hint(&describe(&client.post(&path, JSON, body(true)).await?));
+        output.hint("Forget the type? [y/N]");
+        // Input that cannot be read is no confirmation.
+        let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+        if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+            return Err(CliError::Usage {
+                what: "not confirmed; nothing was changed".to_owned(),
+                help: "answer y, or add --yes",
+            });
+        }
+    }
+    let forgotten: ForgetInfo = client.post(&path, JSON, body(args.dry_run)).await?;
+    output.one(&forgotten, describe)?;
+    output.next(&[&format!("tidings group show {}", forgotten.group)]);
+    Ok(())
+}
+
+fn describe(forgotten: &ForgetInfo) -> String {
+    let ForgetInfo { group, kind, waiting_keys, waiting_events, lag, dry_run } = forgotten;
+    let (forgets, will) = if *dry_run { ("would forget", "would") } else { ("forgets", "will") };
+    format!(
+        "{group} {forgets} {kind}\nwaiting for this type: {} in {}, of {} in all\nevents of this \
+         type, also later ones, {will} be acknowledged unhandled; other events {will} be delivered",
+        count_noun(*waiting_events, "event"),
+        count_noun(*waiting_keys, "key"),
+        count_noun(*lag, "unsettled event"),
+    )
+}

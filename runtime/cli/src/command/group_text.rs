@@ -1,0 +1,63 @@
+//! Formats the backlog and the event types of a group for people.
+
+use tidings::api::{BacklogInfo, EventTypeInfo, GroupInfo, printable};
+
+use crate::output::{count, count_noun, table};
+
+/// Paragraphs on what waits, on the workers of each node, and on the event types. Empty ones are left
+/// out.
+pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
+    let mut paragraphs = group.backlog.as_ref().map(backlog).unwrap_or_default();
+    let nodes = group.workers_by_node.iter().map(|place| {
+        let [workers, busy] = [place.workers, place.busy].map(|n| count(n.into()));
+        let is_member = if group.members.contains(&place.node) { "yes" } else { "no" };
+        vec![place.node.clone(), place.state.clone(), is_member.to_owned(), workers, busy]
+    });
+    paragraphs.extend(filled(&["NODE", "STATE", "MEMBER", "WORKERS", "BUSY"], nodes));
+    let types = group.types.iter().map(|EventTypeInfo { kind, handled_by, ignored_by }| {
+        let list = |nodes: &[String]| if nodes.is_empty() { "-".into() } else { nodes.join(", ") };
+        vec![kind.clone(), list(handled_by), list(ignored_by)]
+    });
+    paragraphs.extend(filled(&["TYPE", "HANDLED-BY", "IGNORED-BY"], types));
+    paragraphs
+}
+
+fn backlog(backlog: &BacklogInfo) -> Vec<String> {
+    let mut lines = Vec::new();
+    if 0 < backlog.events + backlog.unread {
+        lines.push(format!(
+            "read and not settled: {} of at most {}   not read yet: {}   in memory: {} of {} KiB",
+            count_noun(backlog.events, "event"),
+            count(backlog.events_max),
+            count(backlog.unread),
+            count(backlog.payload_bytes.div_ceil(1_024)),
+            count(backlog.payload_bytes_max / 1_024),
+        ));
+    }
+    lines.extend(backlog.circuit_breakers.iter().map(|breaker| {
+        let (kind, error) = (printable(&breaker.kind), printable(&breaker.last_error));
+        format!("circuit breaker of {kind} is open since {}: {error}", breaker.since)
+    }));
+    let reasons = backlog.reasons.iter();
+    let reasons =
+        reasons.map(|it| vec![count(it.events), count(it.keys), it.waits_for.text.clone()]);
+    let keys = backlog.keys.iter().map(|key| {
+        let oldest =
+            key.offset.map_or_else(|| key.topic.clone(), |at| format!("{}@{at}", key.topic));
+        vec![key.key.clone(), count(key.events), oldest, key.waits_for.text.clone()]
+    });
+    let tenants = backlog.tenants.iter().map(|it| {
+        vec![it.tenant.clone(), count(it.events), count(it.keys), count(it.running.into())]
+    });
+    let paragraphs = [
+        (!lines.is_empty()).then(|| lines.join("\n")),
+        filled(&["EVENTS", "KEYS", "WAIT-FOR"], reasons),
+        filled(&["KEY", "EVENTS", "OLDEST", "WAITS-FOR"], keys),
+        filled(&["TENANT-AT-LIMIT", "EVENTS", "KEYS", "RUNNING"], tenants),
+    ];
+    paragraphs.into_iter().flatten().collect()
+}
+
+fn filled(header: &[&str], rows: impl ExactSizeIterator<Item = Vec<String>>) -> Option<String> {
+    (0 < rows.len()).then(|| table(header, rows))
+}

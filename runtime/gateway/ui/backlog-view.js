@@ -1,0 +1,95 @@
+// The part of a service's page that says which keys and tenants wait, and for what.
+
+import { openForget } from './dialogs.js';
+import { h } from './dom.js';
+import { bytes, number, printable } from './format.js';
+
+/** A short queue comes and goes within a second, and would only make the page jump. */
+const WAITING_MS_MIN = 2000;
+
+const table = (headers, rows) =>
+  rows.length ? h('table', h('thead', h('tr', headers)), h('tbody', rows)) : null;
+
+const numberCell = (n) => h('td.number', number(n));
+
+export function backlogView({ main: { backlog, oldest_unsettled_ms: oldest } }) {
+  if (!backlog || backlog.events + backlog.unread === 0 || oldest < WAITING_MS_MIN) return null;
+  return h(
+    'section.backlog',
+    { key: 'backlog' },
+    h('h2', 'Waiting events'),
+    h(
+      'p.soft',
+      `${number(backlog.events)} of at most ${number(backlog.events_max)} are read, `,
+      `${number(backlog.unread)} not yet. `,
+      `Memory: ${bytes(backlog.payload_bytes)} of ${bytes(backlog.payload_bytes_max)}.`,
+    ),
+    table(
+      [h('th', 'Waiting for'), h('th.number', 'Keys'), h('th.number', 'Events')],
+      backlog.reasons.map((it) =>
+        h('tr', h('td', it.waits_for.text), numberCell(it.keys), numberCell(it.events)),
+      ),
+    ),
+    table(
+      [
+        h('th', 'Tenant at its limit'),
+        h('th.number', 'Running'),
+        h('th.number', 'Keys'),
+        h('th.number', 'Events'),
+      ],
+      backlog.tenants.map((it) =>
+        h(
+          'tr',
+          h('td.code', printable(it.tenant)),
+          [it.running, it.keys, it.events].map(numberCell),
+        ),
+      ),
+    ),
+    table(
+      [h('th', 'Key'), h('th', 'Waits for'), h('th.number', 'Events')],
+      backlog.keys.map(keyRow),
+    ),
+  );
+}
+
+/** The key leads to its oldest event, because only the start of a long key is known. */
+function keyRow({ key, events, waits_for: wait, topic, offset }) {
+  const name = printable(key);
+  return h(
+    'tr',
+    h(
+      'td.code',
+      offset === null ? name : h('a', { href: `#/at/${topic}/${offset}` }, h('u', name)),
+    ),
+    h('td', wait.text),
+    numberCell(events),
+  );
+}
+
+/** The event types that the group remembers, and the nodes that take each of them. */
+export function typesView({ main: { name, types, state } }) {
+  if (!types.length) return null;
+  const row = ({ type, handled_by: handled, ignored_by: ignored }) =>
+    h(
+      'tr',
+      { key: type },
+      h('td.code', type),
+      h(
+        'td',
+        handled.join(', ') || h('span', { class: ignored.length ? 'soft' : 'warn' }, 'no node'),
+        ignored.length ? h('span.soft', `; ignored by ${ignored.join(', ')}`) : null,
+      ),
+      h(
+        'td.number',
+        handled.length || state === 'not_running'
+          ? null
+          : h('button.button', { onclick: () => openForget(name, type) }, 'Forget…'),
+      ),
+    );
+  return h(
+    'section.backlog',
+    { key: 'types' },
+    h('h2', 'Event types'),
+    table([h('th', 'Type'), h('th', 'Handled by'), h('th')], types.map(row)),
+  );
+}

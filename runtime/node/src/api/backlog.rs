@@ -1,0 +1,166 @@
+//! Which keys and tenants of a group wait, and for what.
+
+use serde::{Deserialize, Serialize};
+
+use crate::text::printable;
+
+/// The events of a group that the leader has read and that are not settled.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BacklogInfo {
+    /// Number of these events.
+    pub events: u64,
+    /// The reading limit: the leader reads no further event while so many are unsettled.
+    pub events_max: u64,
+    /// Whether the leader has stopped reading because of the reading limit.
+    pub is_full: bool,
+    /// Events that the leader has not read yet. It falls while a new leader scans the log.
+    pub unread: u64,
+    /// Bytes of the events that are in the leader's memory.
+    pub payload_bytes: u64,
+    /// No further event starts while `payload_bytes` is at this limit.
+    pub payload_bytes_max: u64,
+    /// Workers that take events, on all nodes.
+    pub workers: u32,
+    /// Of `workers`: those that have an event.
+    pub busy_workers: u32,
+    /// The waiting events by reason, the most events first.
+    pub reasons: Vec<WaitingCountInfo>,
+    /// The ten keys with the most waiting events, the most events first.
+    pub keys: Vec<WaitingKeyInfo>,
+    /// The ten tenants with the most events that wait for the tenant's limit, the most events first.
+    pub tenants: Vec<WaitingTenantInfo>,
+    /// The circuit breakers that are open.
+    pub circuit_breakers: Vec<CircuitBreakerInfo>,
+}
+
+/// Why the next event of a key does not start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WaitReason {
+    /// An earlier event of the key is running, or its outcome is not committed yet.
+    EarlierEvent,
+    /// All workers that can handle the event are busy, or delivery to the group is paused.
+    FreeWorker,
+    /// The group has reached the limit that its author set.
+    GroupLimit,
+    /// The tenant of the key has reached the limit that the author set.
+    TenantLimit,
+    /// The event has failed, and its back-off has not ended.
+    Retry,
+    /// The event has used up its attempts, and its key is paused until an operator retries it.
+    Operator,
+    /// The retry is due, but the circuit breaker of the event type is open.
+    CircuitBreaker,
+    /// A version of the service has declared the event type, and no running member accepts it.
+    NoHandler,
+    /// The event becomes a dead letter, and the quota of dead letters is used up.
+    DeadLetterQuota,
+    /// A process died while it handled the event, which waits for its turn among such events.
+    Suspect,
+    /// The event is read from the log again, or waits for free memory to be read.
+    Read,
+}
+
+/// What events wait for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitInfo {
+    pub reason: WaitReason,
+    /// The event type, if the reason is `circuit_breaker` or `no_handler`.
+    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
+    /// For people: the words that follow "waits for".
+    pub text: String,
+}
+
+/// The keys that wait for one reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingCountInfo {
+    pub waits_for: WaitInfo,
+    pub keys: u64,
+    /// All waiting events of these keys.
+    pub events: u64,
+}
+
+/// A key with waiting events.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingKeyInfo {
+    /// The start of the key, or the id of an event without a key. It can contain any character.
+    pub key: String,
+    pub events: u64,
+    /// What the oldest event of the key waits for.
+    pub waits_for: WaitInfo,
+    /// The topic of that event.
+    pub topic: String,
+    /// Its offset; `None` if another broker stores the topic.
+    pub offset: Option<u64>,
+}
+
+/// A tenant whose events wait for its limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingTenantInfo {
+    /// The start of the key prefix. It can contain any character.
+    pub tenant: String,
+    pub keys: u64,
+    pub events: u64,
+    /// Keys of the tenant that are at a worker.
+    pub running: u32,
+}
+
+/// An open circuit breaker. It holds back the retries of one event type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CircuitBreakerInfo {
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Text of the latest failure.
+    pub last_error: String,
+    /// When it opened, RFC 3339.
+    pub since: String,
+}
+
+impl WaitReason {
+    /// The name in JSON and in metrics.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::EarlierEvent => "earlier_event",
+            Self::FreeWorker => "free_worker",
+            Self::GroupLimit => "group_limit",
+            Self::TenantLimit => "tenant_limit",
+            Self::Retry => "retry",
+            Self::Operator => "operator",
+            Self::CircuitBreaker => "circuit_breaker",
+            Self::NoHandler => "no_handler",
+            Self::DeadLetterQuota => "dead_letter_quota",
+            Self::Suspect => "suspect",
+            Self::Read => "read",
+        }
+    }
+}
+
+impl WaitInfo {
+    /// A reason with its words. `kind` is the event type of the reasons that have one.
+    pub fn new(reason: WaitReason, kind: Option<&str>) -> Self {
+        let shown = printable(kind.unwrap_or("its type"));
+        let text = match reason {
+            WaitReason::EarlierEvent => "an earlier event of the same key",
+            WaitReason::FreeWorker => "a free worker",
+            WaitReason::GroupLimit => "the limit of the group",
+            WaitReason::TenantLimit => "the limit of the tenant",
+            WaitReason::Retry => "the next attempt of a failed event",
+            WaitReason::Operator => "an operator to retry a failed event",
+            WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
+            WaitReason::NoHandler => &format!("a node that handles {shown}"),
+            WaitReason::DeadLetterQuota => "room for a dead letter",
+            WaitReason::Suspect => "a turn to run alone, after a process died",
+            WaitReason::Read => "a read from the log",
+        };
+        Self { reason, kind: kind.map(str::to_owned), text: text.to_owned() }
+    }
+}
+
+impl BacklogInfo {
+    /// The counts of one reason. Some reasons have one count for each event type.
+    pub fn waiting_for(&self, reason: WaitReason) -> impl Iterator<Item = &WaitingCountInfo> {
+        self.reasons.iter().filter(move |count| count.waits_for.reason == reason)
+    }
+}

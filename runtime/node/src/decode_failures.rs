@@ -1,0 +1,72 @@
+//! Finds the event types of which a service in this process can decode no event.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{PoisonError, RwLock};
+
+use tidings_delivery::worker_batches::DeliveryResult;
+use tidings_types::layout::acks::cut_message;
+use tidings_types::layout::command::DeadReason;
+use tidings_types::seam::Clock;
+
+use crate::api::{UndecodableInfo, time_text};
+
+/// Fewer undecodable events in a row are the mistakes of a publisher, and only dead letters.
+const EVENTS_MIN: u64 = 5;
+/// Publishers choose the versions of types, so their number needs a limit.
+const TYPES_MAX: usize = 32;
+
+/// For each event type, the undecodable events since the last one that was decoded. All workers of a
+/// service share it.
+#[derive(Debug, Default)]
+pub(crate) struct DecodeFailures {
+    /// Whether `types` has an entry, so that a healthy service takes no lock for each event.
+    has_any: AtomicBool,
+    types: RwLock<BTreeMap<String, UndecodableInfo>>,
+}
+
+impl DecodeFailures {
+    /// Takes the result of one event of this type.
+    pub(crate) fn record(&self, kind: &str, result: &DeliveryResult, clock: &dyn Clock) {
+        match result {
+            DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message } => {
+                self.change(|types| add(types, kind, message, clock.wall_ms()));
+            }
+            _ if !self.has_any.load(Ordering::Relaxed) => {}
+            DeliveryResult::NotStarted | DeliveryResult::Ignored | DeliveryResult::Reacted(_) => {}
+            _ => {
+                if self.types.read().unwrap_or_else(PoisonError::into_inner).contains_key(kind) {
+                    self.change(|types| drop(types.remove(kind)));
+                }
+            }
+        }
+    }
+
+    /// The types with enough undecodable events in a row to suspect the service.
+    pub(crate) fn list(&self) -> Vec<UndecodableInfo> {
+        let types = self.types.read().unwrap_or_else(PoisonError::into_inner);
+        types.values().filter(|failures| EVENTS_MIN <= failures.events).cloned().collect()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut BTreeMap<String, UndecodableInfo>)) {
+        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
+        let mut types = self.types.write().unwrap_or_else(PoisonError::into_inner);
+        change(&mut types);
+        self.has_any.store(!types.is_empty(), Ordering::Relaxed);
+    }
+}
+
+fn add(types: &mut BTreeMap<String, UndecodableInfo>, kind: &str, error: &str, wall_ms: u64) {
+    if types.len() == TYPES_MAX && !types.contains_key(kind) {
+        let rarest = types.values().min_by_key(|failures| failures.events);
+        let rarest = rarest.map(|failures| failures.kind.clone());
+        types.remove(&rarest.unwrap_or_default());
+    }
+    let failures = types.entry(kind.to_owned()).or_insert_with(|| UndecodableInfo {
+        kind: kind.to_owned(),
+        since: time_text(wall_ms),
+        ..UndecodableInfo::default()
+    });
+    failures.events += 1;
+    cut_message(error).clone_into(&mut failures.last_error);
+}
