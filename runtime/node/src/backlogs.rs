@@ -83,7 +83,7 @@ pub(crate) fn backlog_info(backlog: Backlog, topics: &TopicTable) -> BacklogInfo
     BacklogInfo {
         events: backlog.n_events,
         events_max: backlog.n_events_max,
-        is_full: 0 < backlog.n_events && backlog.n_events_max <= backlog.n_events,
+        is_full: (1..=backlog.n_events).contains(&backlog.n_events_max),
         unread: backlog.n_unread,
         payload_bytes: backlog.payload_bytes,
         payload_bytes_max: backlog.payload_bytes_max,

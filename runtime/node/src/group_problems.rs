@@ -244,7 +244,7 @@ impl GroupProblems<'_> {
         let BacklogInfo { events, events_max, is_full, .. } = *self.backlog;
         let (severity, kind, title) = match is_full {
             true => (4, "backlog_full", "reads no further events"),
-            false if 0 < events && events_max <= 2 * events => {
+            false if 0 < events_max && events_max <= 2 * events => {
                 (2, "backlog_large", "has used half of its reading limit")
             }
             false => return None,
