@@ -196,11 +196,11 @@ impl GroupProblems<'_> {
     fn dead_letters_full(&self) -> Option<ProblemInfo> {
         let waiting = self.backlog.waiting_for(WaitReason::DeadLetterQuota).next()?;
         let GroupInfo { name, dead_letter_quota_held_by: holder, .. } = self.group;
-        let (holder, cause) = match holder {
+        let (holder, cause) = match holder.as_ref().filter(|holder| *holder != name) {
             Some(holder) => {
                 (holder, format!("{holder} holds most of the quota that all groups share"))
             }
-            None => (name, format!("{name} has as many as a group may have")),
+            None => (name, format!("{name} has used up its quota")),
         };
         let detail = format!(
             "{cause}. {} with a failed event; all other keys go on. Redrive or discard dead letters \
