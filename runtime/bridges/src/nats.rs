@@ -66,10 +66,11 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest time of a request, which also renews the pin.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Messages without an acknowledgement are redelivered only after a reset.
-const ACK_WAIT: Duration = Duration::from_secs(24 * 3_600);
+/// Messages without an acknowledgement are redelivered only after a reset. So this is far longer than a
+/// handler lets an event wait by default.
+const ACK_WAIT: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// Read and not yet acknowledged. After a crash, at most this many are read twice.
-const UNACKED_MAX: i64 = 10_000;
+const UNACKED_MAX: usize = 10_000;
 const PULL_MESSAGES: usize = 2_000;
 /// More than the largest message that a server can accept.
 const PULL_BYTES: usize = 65 << 20;
@@ -79,12 +80,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Acknowledges a message.
 #[derive(Debug)]
 pub(crate) enum Receipt {
-    Read(Box<jetstream::Message>),
+    /// It keeps nothing else of the message, because thousands can wait for long.
+    Read { reply: String, stream_sequence: u64, consumer_sequence: u64 },
     /// Read by its sequence in the stream, without the consumer.
     Sequence(u64),
 }
 
 pub(crate) struct NatsReader {
+    client: async_nats::Client,
     stream: stream::Stream,
     consumer: PullConsumer,
     /// The next messages, if the client cannot read them.
@@ -137,6 +140,7 @@ impl Reader for NatsReader {
             inactive_max: Duration::ZERO,
             pin_timeout: PIN_TIMEOUT,
             is_out_of_order: false,
+            unacked_max: UNACKED_MAX,
         };
         let connection = connect(bridge).await?;
         let opened = Self::open(bridge, connection.clone(), source, has_failed).await;
@@ -158,11 +162,14 @@ impl Reader for NatsReader {
             match receipt {
                 // The server applies acks in the background, in order. The partition must not be
                 // handed over before that, or the next owner would repeat these events.
-                Receipt::Read(message) if self.is_out_of_order && number == n_stored => {
-                    let confirmed = timeout(REQUEST_TIMEOUT, message.double_ack()).await;
+                Receipt::Read { reply, .. } if self.is_out_of_order && number == n_stored => {
+                    let request = self.client.request(reply, Bytes::new());
+                    let confirmed = timeout(REQUEST_TIMEOUT, request).await;
                     confirmed.map_err(unreachable)?.map_err(unreachable)?;
                 }
-                Receipt::Read(message) => message.ack().await.map_err(unreachable)?,
+                Receipt::Read { reply, .. } => {
+                    self.client.publish(reply, Bytes::new()).await.map_err(unreachable)?;
+                }
                 Receipt::Sequence(sequence) => skipped.push(sequence),
             }
         }
@@ -213,6 +220,7 @@ impl NatsReader {
             .ready_chunks(BATCH_MESSAGES);
         bridge.status.repeated(0);
         Ok(Self {
+            client: context.client(),
             stream,
             consumer,
             unreadable,
@@ -268,7 +276,11 @@ impl NatsReader {
                 (n_pending, last_sequence) = (info.pending, info.stream_sequence);
                 self.count_missed(last_sequence);
                 let read_message = to_message(&message, &info, self.delivered);
-                let receipt = Receipt::Read(Box::new(message));
+                let receipt = Receipt::Read {
+                    reply: message.reply.as_ref().map(ToString::to_string).unwrap_or_default(),
+                    stream_sequence: info.stream_sequence,
+                    consumer_sequence: info.consumer_sequence,
+                };
                 read.push((read_message, receipt));
             }
         }

@@ -1,7 +1,9 @@
 //! From a topic to a broker: a consumer group whose handler sends events and waits for confirmation.
 //!
 //! Retries, dead letters, lag, pause and seek are those of every group. Only an unreachable broker
-//! does not count as a failed attempt: the event returns as not started, and is delivered again.
+//! does not count as a failed attempt: the event returns as not started, and is delivered again. A broker
+//! that refuses everything, as with a full stream, slows the bridge down, because the circuit breaker holds
+//! back only retries.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,6 +30,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// After a first attempt that took longer, there may be no time for a second one. It exceeds the timeout of a NATS
 /// request, because a message that makes that server close the connection only times out.
 const SEARCH_WITHIN: Duration = Duration::from_secs(8);
+
+/// After so many refused batches in a row, only the first event of a further one fails.
+const REFUSED_BATCHES_MAX: u32 = 4;
 
 /// The group that copies events.
 pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
@@ -113,6 +118,9 @@ pub(crate) struct Sender<W> {
     backoff: Backoff,
     /// Whether the last batch could not be sent.
     is_unreachable: bool,
+    /// Batches with first attempts that the broker has refused since it last stored an event.
+    n_refused: u32,
+    refused_backoff: Backoff,
 }
 
 impl<W: Writer> Handler for Sender<W> {
@@ -132,8 +140,10 @@ impl<W: Writer> Handler for Sender<W> {
                     return;
                 }
                 let events_of_batch: Vec<_> = batch.iter().map(|it| it.event.clone()).collect();
-                let sent = self.send(&events_of_batch).await;
+                let mut sent = self.send(&events_of_batch).await;
                 self.report(&batch, &sent);
+                let has_first_attempt = batch.iter().any(|delivery| delivery.attempt == 1);
+                self.wait_if_refused(&mut sent, has_first_attempt).await;
                 self.wait_if_unreachable().await;
                 let results = batch.iter().zip(sent).map(|(delivery, sent)| match sent {
                     Ok(_) => DeliveryResult::Done,
@@ -153,7 +163,15 @@ impl<W: Writer> Handler for Sender<W> {
 impl<W: Writer> Sender<W> {
     pub(crate) const fn new(bridge: Arc<Bridge>, connection: Arc<Connection<W>>) -> Self {
         let (in_flight, backoff) = (InFlight::OnePerKey, Backoff::new());
-        Self { bridge, connection, in_flight, backoff, is_unreachable: false }
+        Self {
+            bridge,
+            connection,
+            in_flight,
+            backoff,
+            is_unreachable: false,
+            n_refused: 0,
+            refused_backoff: Backoff::new(),
+        }
     }
 
     fn report(&self, batch: &[Delivery], sent: &[Result<Stored, BrokerError>]) {
@@ -174,6 +192,30 @@ impl<W: Writer> Sender<W> {
         if self.is_unreachable {
             self.backoff.wait().await;
         }
+    }
+
+    /// Slows down while the broker stores nothing, so that the backlog does not fail event by event. One
+    /// event of each batch still fails, so that keys that the broker accepts are reached.
+    async fn wait_if_refused(
+        &mut self,
+        sent: &mut [Result<Stored, BrokerError>],
+        has_first_attempt: bool,
+    ) {
+        if sent.iter().any(Result::is_ok) {
+            (self.n_refused, self.refused_backoff) = (0, Backoff::new());
+            return;
+        }
+        let mut refused = sent.iter_mut().filter(|it| matches!(it, Err(BrokerError::Retryable(_))));
+        // Retries have their own back-off.
+        if !has_first_attempt || refused.next().is_none() {
+            return;
+        }
+        self.n_refused = self.n_refused.saturating_add(1);
+        if REFUSED_BATCHES_MAX < self.n_refused {
+            let returned = BrokerError::Unreachable("the broker refuses all events".to_owned());
+            refused.for_each(|sent| *sent = Err(returned.clone()));
+        }
+        self.refused_backoff.wait().await;
     }
 
     /// Returns a result for each event.
@@ -354,6 +396,27 @@ mod tests {
         assert_eq!(results(&["a", "bad", "c"]).await, ["stored", "failed", "not started"]);
         assert_eq!(results(&["c"]).await, ["stored"]);
         assert_eq!(results(&["bad", "bad-2"]).await, ["failed", "not started"], "same key");
+    }
+
+    /// While the broker refuses everything, a worker must fail few events and not its whole backlog. The
+    /// first stored event must end that.
+    #[tokio::test(start_paused = true)]
+    async fn a_broker_that_refuses_everything_fails_few_events() {
+        let bridge = Arc::new(Bridge::new("mail".to_owned(), BridgeConfig::default()));
+        let mut sender = Sender::<Strict>::new(bridge, Connection::new());
+        let refused = || vec![Err(BrokerError::Retryable("full".to_owned())); 64];
+        let mut n_failed_of = async |mut sent: Vec<_>| {
+            sender.wait_if_refused(&mut sent, true).await;
+            sent.iter().filter(|sent| matches!(sent, Err(BrokerError::Retryable(_)))).count()
+        };
+        let (began, mut n_failed) = (Instant::now(), 0);
+        for _ in 0..200 {
+            n_failed += n_failed_of(refused()).await;
+        }
+        assert_eq!(n_failed, 4 * 64 + 196);
+        assert!(Duration::from_secs(600) < began.elapsed());
+        n_failed_of(vec![Ok(Stored::default())]).await;
+        assert_eq!(n_failed_of(refused()).await, 64);
     }
 
     /// An event that is never accepted becomes a dead letter. Later ones of its key must not.

@@ -25,7 +25,7 @@ use crate::topics::feed::{Feed, Feeds, PartitionReader};
 
 pub(crate) mod feed;
 
-mod partitions;
+pub(crate) mod partitions;
 
 mod publisher;
 

@@ -25,13 +25,14 @@ use super::{
 use crate::broker::{BrokerError, wall_ms};
 use crate::message::HeaderStyle;
 use crate::topics::feed::{Copier, Feed, HAND_OVER_MAX, PartitionReader};
+use crate::topics::partitions::OPEN_EVENTS_MAX;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
 /// A process that was suspended for longer may have lost its partitions: the broker waits twice as long.
 const SUSPENDED_MAX: Duration = Duration::from_secs(3);
 
-/// Unsettled events of a partition. More are not read.
-const OPEN_EVENTS_MAX: usize = 10_000;
+/// Size of the unsettled events of all partitions. More are not read.
+const OPEN_BYTES_MAX: usize = 1 << 30;
 /// How long polling stops for lack of room before the partitions are paused. Rebalances wait meanwhile.
 const PAUSE_AFTER: Duration = Duration::from_millis(300);
 const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(2);
@@ -50,6 +51,7 @@ impl PartitionReader for KafkaPartitions {
 
     async fn run(copier: Copier<Self>) -> Result<(), BrokerError> {
         let feed = Arc::clone(&copier.feed);
+        feed.partitions().set_window(OPEN_EVENTS_MAX, OPEN_BYTES_MAX);
         let bridge = &feed.bridge;
         for topic in [&bridge.config.read, &feed.dead_letters] {
             create_topic(bridge, topic).await?;
@@ -327,13 +329,13 @@ impl<'a> Poller<'a> {
     /// Polls unless too many events are unsettled. Partitions are paused only if that lasts, because a pause
     /// drops prefetched messages, and resuming takes up to a second.
     fn poll_if_room(&mut self) -> Result<(), BrokerError> {
-        let open_max = if self.is_paused { OPEN_EVENTS_MAX / 2 } else { OPEN_EVENTS_MAX };
+        let percent = if self.is_paused { 50 } else { 100 };
         let is_full = {
             let partitions = self.feed.partitions();
-            let open = || partitions.owned().map(|it| partitions.n_open(it));
-            let n_open = self.buffer.len() + open().sum::<usize>();
+            let open = partitions.owned().map(|it| partitions.n_open(it));
+            let n_open = self.buffer.len() + open.sum::<usize>();
             self.consumer.context().reports.n_open.store(n_open, Ordering::Relaxed);
-            self.buffer.is_full() || open().any(|n_open| open_max <= n_open)
+            self.buffer.is_full() || partitions.window_used(percent).is_some()
         };
         self.full_since = is_full.then(|| self.full_since.unwrap_or(self.polled));
         if self.full_since.is_some_and(|since| since.elapsed() < PAUSE_AFTER) {

@@ -11,7 +11,7 @@ use async_nats::jetstream::{Context, ErrorCode};
 
 use super::connection::unreachable;
 use super::settings::check_source;
-use super::{ACK_WAIT, PRIORITY_GROUP, UNACKED_MAX};
+use super::{ACK_WAIT, PRIORITY_GROUP};
 use crate::broker::BrokerError;
 
 /// Which messages to read.
@@ -26,6 +26,8 @@ pub(super) struct Source {
     pub(super) inactive_max: Duration,
     pub(super) pin_timeout: Duration,
     pub(super) is_out_of_order: bool,
+    /// The server sends no further message while so many are not acknowledged.
+    pub(super) unacked_max: usize,
 }
 
 /// Creates the consumer unless it exists, within the limits of the stream, the account and the server.
@@ -45,6 +47,7 @@ pub(super) async fn find_consumer(
     // Zero means no limit.
     let ConsumerLimits { inactive_threshold, max_ack_pending } =
         stream.cached_info().config.consumer_limits.clone().unwrap_or_default();
+    let unacked_max = i64::try_from(source.unacked_max).unwrap_or(i64::MAX);
     let config = pull::Config {
         durable_name: Some(name.clone()),
         deliver_policy: start,
@@ -56,8 +59,8 @@ pub(super) async fn find_consumer(
         ack_policy: AckPolicy::Explicit,
         ack_wait: ACK_WAIT,
         max_ack_pending: match max_ack_pending {
-            1.. => UNACKED_MAX.min(max_ack_pending),
-            _ => UNACKED_MAX,
+            1.. => unacked_max.min(max_ack_pending),
+            _ => unacked_max,
         },
         priority_policy: PriorityPolicy::PinnedClient,
         priority_groups: vec![PRIORITY_GROUP.to_owned()],

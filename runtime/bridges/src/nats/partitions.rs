@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use async_nats::jetstream::{Context, Message};
+use async_nats::jetstream::Context;
 use futures_util::future::join_all;
 use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
@@ -19,6 +19,7 @@ use super::{HEADERS, NatsReader, PRIORITY_GROUP, Receipt, Source};
 use crate::broker::{Backoff, BrokerError, Reader, wall_ms};
 use crate::message::HeaderStyle;
 use crate::topics::feed::{Copier, HAND_OVER_MAX, PartitionReader};
+use crate::topics::partitions::OPEN_EVENTS_MAX;
 
 /// Handlers may start events for a while after the server was asked. So this is longer than for bridges.
 const PIN_TIMEOUT: Duration = Duration::from_secs(4);
@@ -135,8 +136,13 @@ async fn hold(
         },
         pin_timeout: PIN_TIMEOUT,
         is_out_of_order: true,
+        unacked_max: OPEN_EVENTS_MAX,
     };
     let mut reader = NatsReader::open(&feed.bridge, connection, source, has_failed).await?;
+    // Only the server can stop the flow, because a reader that sends no requests loses its pin. It counts
+    // messages and no bytes, and can have a lower limit.
+    let unacked_max = usize::try_from(reader.consumer.cached_info().config.max_ack_pending);
+    feed.partitions().set_window(unacked_max.unwrap_or(u32::MAX as usize), usize::MAX);
     feed.bridge.status.connected(wall_ms());
     let copied = copy(copier, partition, n_partitions, &mut reader).await;
     if copied.is_err() && reader.is_pinned() {
@@ -163,7 +169,7 @@ async fn copy(
                 continue;
             }
             // After a reset, everything that is not acknowledged comes again.
-            Some((_, Receipt::Read(first))) if is_first(first)? => {
+            Some((_, Receipt::Read { consumer_sequence: 1, .. })) => {
                 let Some(gained) = feed.gain(partition, until) else { break };
                 session = gained;
             }
@@ -172,7 +178,7 @@ async fn copy(
         feed.partitions().extend(partition, until);
         if !read.is_empty() {
             feed.bridge.status.connected(wall_ms());
-            copier.store((partition, session), with_offsets(read)?).await?;
+            copier.store((partition, session), with_offsets(read)).await?;
         }
         acknowledge(copier, partition, reader).await?;
         if feed.partitions().is_interrupted(partition) {
@@ -182,21 +188,12 @@ async fn copy(
     give_back(copier, partition, reader).await
 }
 
-fn is_first(message: &Message) -> Result<bool, BrokerError> {
-    Ok(message.info().map_err(unreachable)?.consumer_sequence == 1)
-}
-
 type Read = Vec<(crate::message::Message, Receipt)>;
 
-fn with_offsets(
-    read: Read,
-) -> Result<Vec<(Offset, crate::message::Message, Receipt)>, BrokerError> {
+fn with_offsets(read: Read) -> Vec<(Offset, crate::message::Message, Receipt)> {
     let with_offset = |(message, receipt)| {
-        let offset = match &receipt {
-            Receipt::Read(message) => message.info().map_err(unreachable)?.stream_sequence,
-            Receipt::Sequence(sequence) => *sequence,
-        };
-        Ok((Offset::new(offset), message, receipt))
+        let (Receipt::Read { stream_sequence, .. } | Receipt::Sequence(stream_sequence)) = receipt;
+        (Offset::new(stream_sequence), message, receipt)
     };
     read.into_iter().map(with_offset).collect()
 }
@@ -212,7 +209,7 @@ async fn copy_unreadable(
     let (feed, mut finished) = (&copier.feed, Vec::new());
     let expires = || Instant::now() + HAND_OVER_MAX;
     let Some(session) = feed.gain(partition, expires()) else { return Ok(()) };
-    let read = with_offsets(read)?;
+    let read = with_offsets(read);
     let n_read = read.iter().map(|(offset, ..)| offset).collect::<BTreeSet<_>>().len();
     copier.store((partition, session), read).await?;
     while finished.len() < n_read && feed.is_wanted() {

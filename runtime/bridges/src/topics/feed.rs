@@ -36,6 +36,8 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
 const BACKLOG_EVENTS: usize = 5_000;
 /// How often it says that it waits for another bridge.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Operators are told once the window has been used up for this time. Fast handlers empty it sooner.
+const WINDOW_WARNING_AFTER: Duration = Duration::from_secs(5);
 /// How long another process waits at most.
 pub(crate) const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 
@@ -144,6 +146,7 @@ impl<P: PartitionReader> Feed<P> {
             };
             self.partitions().lose_all();
             self.bridge.status.set_lag(None);
+            self.bridge.status.set_warning("window", None);
             match ended {
                 Ok(()) => backoff = Backoff::new(),
                 Err(failure) => tokio::select! {
@@ -195,11 +198,28 @@ impl<P: PartitionReader> Feed<P> {
         }
     }
 
+    /// Warns while reading stops at the window. A reader goes on when half of the window is free, so the
+    /// warning stays until then.
+    fn warn_of_window(&self, full_since: &mut Option<Instant>) {
+        let used = self.partitions().window_used(if full_since.is_some() { 50 } else { 100 });
+        *full_since = used.is_some().then(|| full_since.unwrap_or_else(Instant::now));
+        let has_lasted = full_since.is_some_and(|since| WINDOW_WARNING_AFTER <= since.elapsed());
+        let warning = used.filter(|_| has_lasted).map(|limit| {
+            format!(
+                "The group {0} has reached its window of {limit}. Later events stay at the broker, \
+                 even if their keys are free. `tidings group show {0}` says what the events wait for.",
+                self.group
+            )
+        });
+        self.bridge.status.set_warning("window", warning);
+    }
+
     /// Finds out what the group has settled, and when the broker has what came of it.
     async fn follow_group(&self, env: &ServiceEnv) -> Failure {
         let group = group_on(&self.group, self.is_everywhere, env.node);
         let mut subscriptions = vec![(group, self.copy.clone())];
         subscriptions.extend(self.emitted.iter().cloned());
+        let mut full_since = None;
         loop {
             let began = Instant::now();
             while began.elapsed() < self.commit_interval() {
@@ -210,6 +230,7 @@ impl<P: PartitionReader> Feed<P> {
                 Ok(progress) => progress.into_iter(),
                 Err(failure) => return failure,
             };
+            self.warn_of_window(&mut full_since);
             let settled = self.partitions().settle(&progress.next().unwrap_or_default());
             let ends: Vec<_> = progress.map(|progress| progress.end).collect();
             let (mut reported, mut has_waited) = (Instant::now(), false);
@@ -332,8 +353,8 @@ impl<P: PartitionReader> Copier<P> {
             let stored = self.env.handle.store_copies(topic, &request, from).await;
             let stored = stored.map_err(unstored)?;
             let mut partitions = feed.partitions();
-            for (stored, from) in stored.iter().zip(from) {
-                partitions.copied(stored.offset, *from);
+            for ((stored, from), copy) in stored.iter().zip(from).zip(&request) {
+                partitions.copied(stored.offset, *from, copy.encoded_bytes());
             }
             n_stored += stored.len();
         }

@@ -16,6 +16,10 @@ use tidings_node::broker_topics::CopiedFrom;
 use tidings_node::handle::Progress;
 use tidings_types::offset::{EventPosition, Offset};
 
+/// The window of a partition: no further event is read while so many are unsettled. The copies wait in
+/// the log, so each one costs only a few hundred bytes of memory.
+pub(crate) const OPEN_EVENTS_MAX: usize = 50_000;
+
 /// The partitions of one topic. `R` acknowledges an event at the broker.
 #[derive(Debug)]
 pub(crate) struct Partitions<R> {
@@ -25,8 +29,14 @@ pub(crate) struct Partitions<R> {
     owned: BTreeMap<u32, Partition<R>>,
     /// Events that became dead letters. An operator may redrive them.
     dead: BTreeSet<CopiedFrom>,
-    /// Copies that are not settled, by their offset in the log.
-    copies: BTreeMap<Offset, CopiedFrom>,
+    /// Copies that are not settled, with their size, by their offset in the log.
+    copies: BTreeMap<Offset, (CopiedFrom, usize)>,
+    /// Size of all these copies.
+    copy_bytes: usize,
+    /// The window of a partition, unless the broker has a lower limit.
+    open_events_max: usize,
+    /// No further event is read while the copies have this size.
+    copy_bytes_max: usize,
     /// Events that could not be copied, and are settled because of that.
     refused: Vec<(CopiedFrom, R)>,
 }
@@ -75,8 +85,27 @@ impl<R> Partitions<R> {
             owned: BTreeMap::new(),
             dead: BTreeSet::new(),
             copies: BTreeMap::new(),
+            copy_bytes: 0,
+            open_events_max: OPEN_EVENTS_MAX,
+            copy_bytes_max: usize::MAX,
             refused: Vec::new(),
         }
+    }
+
+    /// Sets the window that the reader keeps to: events of each partition, and bytes of all.
+    pub(crate) const fn set_window(&mut self, open_events_max: usize, copy_bytes_max: usize) {
+        (self.open_events_max, self.copy_bytes_max) = (open_events_max, copy_bytes_max);
+    }
+
+    /// Which limit of the window is used to at least this percentage, as a text for operators.
+    pub(crate) fn window_used(&self, percent: usize) -> Option<String> {
+        let (events_max, bytes_max) = (self.open_events_max, self.copy_bytes_max);
+        let is_full = |partition: &u32| events_max * percent <= self.n_open(*partition) * 100;
+        if let Some(partition) = self.owned().find(is_full) {
+            return Some(format!("{events_max} unsettled events of partition {partition}"));
+        }
+        (bytes_max / 100 * percent <= self.copy_bytes)
+            .then(|| format!("{} MiB of unsettled events", bytes_max >> 20))
     }
 
     /// Takes over a partition, or starts again at its first event that is not committed. Returns the new
@@ -145,8 +174,9 @@ impl<R> Partitions<R> {
     }
 
     /// Notes where in the log a copy is.
-    pub(crate) fn copied(&mut self, at: Offset, from: CopiedFrom) {
-        self.copies.insert(at, from);
+    pub(crate) fn copied(&mut self, at: Offset, from: CopiedFrom, n_bytes: usize) {
+        self.copies.insert(at, (from, n_bytes));
+        self.copy_bytes += n_bytes;
     }
 
     /// Settles an event that cannot be copied.
@@ -199,11 +229,18 @@ impl<R> Partitions<R> {
 
     /// Takes out what the group has settled.
     pub(crate) fn settle(&mut self, progress: &Progress) -> Settled<R> {
-        let is_settled = |(at, _): &(&Offset, _)| progress.is_settled(**at);
-        let settled: Vec<_> = self.copies.iter().filter(is_settled).map(|(at, _)| *at).collect();
-        let copies = settled.into_iter().filter_map(|at| self.copies.remove(&at));
-        let copies: Vec<_> = copies.collect();
-        Settled(copies.into_iter().filter_map(|from| self.settle_one(from)).collect())
+        // It looks only between the unsettled ranges, because most of a backlog is inside them.
+        let (mut copies, mut start) = (Vec::new(), Offset::ZERO);
+        let unsettled =
+            progress.unsettled.iter().map(|it| (it.start, it.start.plus(it.len.into())));
+        for (end, next) in unsettled.chain([(progress.end, progress.end)]) {
+            while let Some((&at, _)) = self.copies.range(start..).next().filter(|it| *it.0 < end) {
+                copies.extend(self.copies.remove(&at));
+            }
+            start = next;
+        }
+        self.copy_bytes -= copies.iter().map(|(_, n_bytes)| n_bytes).sum::<usize>();
+        Settled(copies.into_iter().filter_map(|(from, _)| self.settle_one(from)).collect())
     }
 
     fn settle_one(&mut self, from: CopiedFrom) -> Option<(CopiedFrom, R)> {

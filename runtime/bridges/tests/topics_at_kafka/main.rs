@@ -21,6 +21,8 @@ use tokio::time::{sleep, timeout};
 
 mod bridges;
 
+mod keys;
+
 mod operations;
 
 const LIMIT: Duration = Duration::from_secs(60);

@@ -162,14 +162,11 @@ impl WorkerParts {
     ) -> DeliveryResult {
         let copied = self.source.as_ref().zip(self.copied_from(delivery));
         let result = match result {
-            DeliveryResult::DeadLetter { message, .. } if copied.is_some() => {
+            DeliveryResult::DeadLetter { reason, message } if copied.is_some() => {
                 match delivery.given_up {
                     Some(_) => DeliveryResult::Reacted(Vec::new()),
                     // It becomes a dead letter when it is redelivered.
-                    None => {
-                        let (reason, class) = (DeadReason::Fatal, FailureClass::Error);
-                        DeliveryResult::GiveUp { reason, class, message }
-                    }
+                    None => DeliveryResult::GiveUp { reason, class: FailureClass::Error, message },
                 }
             }
             result => result,

@@ -54,7 +54,7 @@ impl World {
         }
         for offset in events {
             let from = CopiedFrom { session, position: EventPosition { partition: 0, offset } };
-            self.partitions.copied(Offset::new(self.log.len() as u64), from);
+            self.partitions.copied(Offset::new(self.log.len() as u64), from, 100);
             self.log.push((from, false));
             self.next = offset.next();
         }
@@ -205,4 +205,27 @@ fn no_event_overtakes_one_that_was_left_out() {
     world.partitions.extend(0, world.now + LATER);
     world.deliver(0);
     assert_eq!(world.handled, [Offset::new(2)]);
+}
+
+/// The window must be reported while it is used up, by events or by bytes, and no longer once the events
+/// are settled. An unsettled event in between must keep its share.
+#[test]
+fn the_window_is_used_by_unsettled_events_only() {
+    let mut partitions = Partitions::new(1);
+    partitions.set_window(10, 4 << 20);
+    let session = partitions.gain(3, 0, Instant::now());
+    let offsets = || (0..10).map(Offset::new);
+    partitions.read((3, session), offsets().map(|offset| (offset, ())));
+    for offset in offsets() {
+        let position = EventPosition { partition: 3, offset };
+        partitions.copied(offset, CopiedFrom { session, position }, 1 << 20);
+    }
+    assert_eq!(partitions.window_used(100).unwrap(), "10 unsettled events of partition 3");
+    let mut settle_all_but = |start, len| {
+        let unsettled = vec![AckRange { start: Offset::new(start), len }];
+        partitions.settle(&Progress { end: Offset::new(10), unsettled });
+        (partitions.n_open(3), partitions.window_used(100))
+    };
+    assert_eq!(settle_all_but(2, 4), (4, Some("4 MiB of unsettled events".to_owned())));
+    assert_eq!(settle_all_but(3, 1), (1, None));
 }

@@ -1,0 +1,71 @@
+//! Events of one partition wait only for their own key, until the window is reached.
+
+use std::sync::Arc;
+
+use tokio::sync::Barrier;
+
+use super::*;
+
+const N_WORKERS: usize = 1_024;
+/// Unsettled events of one partition that a process reads.
+const WINDOW: usize = 50_000;
+
+/// The key `waits` never succeeds. Keys that begin with `slow` end only when all workers run one.
+#[derive(Clone)]
+struct Crowd {
+    all_busy: Arc<Barrier>,
+    done: UnboundedSender<String>,
+}
+
+impl Service for Crowd {
+    const GROUP: &'static str = "shop";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(N_WORKERS).on::<Placed>(|handler| handler)
+    }
+}
+
+impl Handle<Placed> for Crowd {
+    async fn handle(&mut self, Placed { id }: Placed, _: &mut Cx) -> Handled {
+        if id == "waits" {
+            return Err(Failure::retryable_in(1.hours(), "not yet"));
+        }
+        if id.starts_with("slow") {
+            self.all_busy.wait().await;
+        }
+        Ok(self.done.send(id)?)
+    }
+}
+
+async fn publish_ids(running: &Running, ids: impl Iterator<Item = String>) {
+    for events in ids.map(|id| Placed { id }).collect::<Vec<_>>().chunks(500) {
+        running.publisher().publish_all(events).await.expect("the broker stores them");
+    }
+}
+
+/// Behind a waiting key with a long queue, other keys must use all workers. Once that queue fills the
+/// window, operators must be told.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_key_holds_up_no_other_within_the_window() {
+    let cluster = cluster(1);
+    let dir = TempDir::new().expect("a temporary directory can be created");
+    let mut config = config(&dir, &cluster.bootstrap_servers());
+    config.broker.options.clear();
+    config.broker.partitions = 1;
+    let (done, mut received) = unbounded_channel();
+    let crowd = Crowd { all_busy: Arc::new(Barrier::new(N_WORKERS)), done };
+    let running = start(Node::with(config).service(move || crowd.clone())).await;
+    let waiting = |n_events| std::iter::repeat_n("waits".to_owned(), n_events);
+
+    publish_ids(&running, waiting(15_000)).await;
+    publish_ids(&running, (0..N_WORKERS).map(|number| format!("slow {number}"))).await;
+    for _ in 0..N_WORKERS {
+        timeout(LIMIT, received.recv()).await.expect("all workers get an event");
+    }
+
+    publish_ids(&running, waiting(WINDOW - 15_000)).await;
+    let is_window = |warning: &String| warning.contains("50000 unsettled events of partition 0");
+    let has_warned = |bridge: &BridgeInfo| bridge.warnings.iter().any(is_window);
+    wait_for_bridge(&running, "broker.orders.shop", has_warned).await;
+    running.stop().await;
+}
