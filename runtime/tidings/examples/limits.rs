@@ -3,10 +3,11 @@
 //! Run it with `cargo run -p tidings --example limits`.
 
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 #[derive(Event, Serialize, Deserialize)]
 #[event(topic = "webhooks", kind = "webhook.due.v2", key = endpoint)]
@@ -18,7 +19,7 @@ struct WebhookDue {
 /// Each worker has its own value. So all of them share the log of calls, as they would an HTTP client.
 #[derive(Clone, Default)]
 struct Webhooks {
-    calls: Arc<Mutex<Vec<(String, Instant)>>>,
+    calls: Arc<Mutex<Vec<(String, SystemTime)>>>,
 }
 
 impl Service for Webhooks {
@@ -34,8 +35,8 @@ impl Service for Webhooks {
 }
 
 impl Handle<WebhookDue> for Webhooks {
-    async fn handle(&mut self, due: WebhookDue, _: &mut Cx) -> Handled {
-        self.calls.lock().expect("no handler panics").push((due.endpoint, Instant::now()));
+    async fn handle(&mut self, due: WebhookDue, cx: &mut Cx) -> Handled {
+        self.calls.lock().expect("no handler panics").push((due.endpoint, cx.now()));
         sleep(200.millis()).await; // the request
         Ok(())
     }
@@ -49,13 +50,14 @@ async fn main() -> Result<(), PublishError> {
     let flood = (0..100).map(|number| WebhookDue { endpoint: format!("acme:{number}") });
     node.publisher().publish_all(&flood.collect::<Vec<_>>()).await?;
     node.publish(WebhookDue { endpoint: "initech:1".to_owned() }).await;
-    let published = Instant::now();
 
     node.wait_until_settled("webhooks").await;
     let calls = calls.lock().expect("no handler panics");
+    let (_, began) = *calls.first().expect("there were calls");
     let waited = |tenant: &str| {
         let of_tenant = calls.iter().filter(|(endpoint, _)| endpoint.starts_with(tenant));
-        of_tenant.map(|(_, at)| *at - published).max().expect("the tenant was called")
+        let last = of_tenant.map(|(_, at)| *at).max().expect("the tenant was called");
+        last.duration_since(began).unwrap_or_default()
     };
     assert!(8.secs() < waited("acme"), "the flood is spread over about ten seconds");
     assert!(waited("initech") < 1.secs(), "the other tenant does not wait for it");

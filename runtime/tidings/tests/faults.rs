@@ -20,6 +20,9 @@ mod clocks;
 #[path = "faults/dead_letters.rs"]
 mod dead_letters;
 
+#[path = "faults/delivery.rs"]
+mod delivery;
+
 #[path = "faults/ignored.rs"]
 mod ignored;
 
@@ -89,30 +92,31 @@ impl Journal {
     }
 }
 
-/// Always fails on number 13.
+/// Always fails on number 13, and always asks to wait on [`PATIENT`].
 struct Drinker {
     journal: Journal,
 }
 
 const ATTEMPTS: u32 = 5;
+const PATIENT: u32 = u32::MAX;
 
 impl Service for Drinker {
     const GROUP: &'static str = "drinkers";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.secs()..=10.secs()).attempts(ATTEMPTS);
-        plan.workers(2).on::<Dose>(|handler| handler.retry(retry))
+        plan.workers(2).on::<Dose>(|handler| handler.retry(retry).wait_limit(35.secs()))
     }
 }
 
 impl Handle<Dose> for Drinker {
     async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
-        // Without jitter, so that tests can tell a wrong delay.
-        if dose.number == 13 {
-            Err(Failure::retryable("thirteen")).retry_in(10.secs())
-        } else {
-            Ok(())
+        match dose.number {
+            13 => Err(Failure::retryable("thirteen")),
+            // Without jitter, so that tests can tell a wrong delay.
+            PATIENT => Err(Failure::retryable_in(10.secs(), "not yet")),
+            _ => Ok(()),
         }
     }
 }
@@ -131,7 +135,7 @@ async fn f34_wall_clock_changes_do_not_change_the_back_off() {
     let journal = Journal::default();
     let node = TestNode::start(drinkers(&journal)).await;
     let started = Instant::now();
-    node.publish(dose("ann", 13)).await;
+    node.publish(dose("ann", PATIENT)).await;
     let mut turn = HOUR_MS;
     while node.dead_letters().await.is_empty() {
         node.set_wall_clock(turn);
@@ -140,7 +144,7 @@ async fn f34_wall_clock_changes_do_not_change_the_back_off() {
         assert!(started.elapsed() < Duration::from_secs(70), "the event is not retried");
     }
     let at: Vec<_> = journal.all().into_iter().map(|seen| seen.3).collect();
-    assert_eq!(at.len(), ATTEMPTS as usize);
+    assert_eq!(at.len(), 5, "the wait limit is over at the fifth call");
     for pair in at.windows(2) {
         let waited = pair[1] - pair[0];
         assert!(Duration::from_secs(9) <= waited, "an attempt came after {waited:?}");
@@ -154,7 +158,7 @@ async fn f34_wall_clock_changes_do_not_change_the_back_off() {
     node.publish(dose("ann", 1)).await;
     node.wait_until_settled("drinkers").await;
     assert_eq!(journal.attempts("ann", 1), [1]);
-    assert_eq!(node.published::<Dose>().await, [dose("ann", 13), dose("ann", 1)]);
+    assert_eq!(node.published::<Dose>().await, [dose("ann", PATIENT), dose("ann", 1)]);
 }
 
 /// F37: a poison event must block only its own key, and its attempts must be counted across a crash

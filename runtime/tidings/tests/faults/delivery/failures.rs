@@ -1,0 +1,111 @@
+//! Failing keys must hold up no other key, and an outage must not turn a backlog into dead letters.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_always_fail_hold_up_no_other_key() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    publish::<Job>(&node, keys("bad", 200, 10, Ending::Error)).await;
+    sleep(5.secs()).await;
+    publish::<Job>(&node, keys("good", 100, 0, Ending::Done)).await;
+    let took = calls.until_done("good", 100).await;
+    assert!(took < 200.millis(), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_key_with_a_long_queue_holds_up_no_other_key() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    publish::<Job>(&node, keys("stuck", 1, 0, Ending::Wait(3_600_000))).await;
+    publish::<Job>(&node, one_key("stuck0", 10_500, 0)).await;
+    sleep(1.secs()).await;
+    publish::<Job>(&node, keys("good", 100, 0, Ending::Done)).await;
+    let took = calls.until_done("good", 100).await;
+    assert!(took < 200.millis(), "{took:?}");
+    assert_eq!(calls.of("stuck").len(), 1);
+}
+
+/// Beyond the quota, events stay unsettled. Healthy keys must go on, and no fatal event may run again.
+#[tokio::test(start_paused = true)]
+async fn a_full_quota_of_dead_letters_blocks_only_failing_keys() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    publish::<Job>(&node, keys("bad", 10_050, 0, Ending::Fatal)).await;
+    sleep(10.secs()).await;
+    publish::<Job>(&node, keys("good", 100, 0, Ending::Done)).await;
+    let took = calls.until_done("good", 100).await;
+    assert!(took < 200.millis(), "{took:?}");
+    let group = node.handle().groups().await.expect("the node answers").remove(0);
+    assert_eq!((group.dead_letters, calls.of("bad").len()), (10_000, 10_050));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_of_two_hours_makes_at_most_four_dead_letters() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    calls.state().is_down = true;
+    for task in keys("key", 24, 0, Ending::Done) {
+        node.publish(Job::from(task)).await;
+        sleep(5.mins()).await;
+    }
+    calls.state().is_down = false;
+    node.wait_until_settled(GROUP).await;
+    let n_dead = node.dead_letters().await.len();
+    assert!(n_dead <= 4, "{n_dead} dead letters");
+    assert_eq!(calls.n_done("key"), 24 - n_dead);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_failing_event_becomes_a_dead_letter() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    publish::<Job>(&node, keys("bad", 1, 0, Ending::Error)).await;
+    node.wait_until_settled(GROUP).await;
+    assert_eq!(calls.of("bad").len(), 20);
+    assert_eq!(calls.state().reactions, ["attempts_exhausted"]);
+}
+
+fn impatient(handler: tidings::plan::HandlerPlan) -> tidings::plan::HandlerPlan {
+    handler.retry(Retry::exponential(1.secs()..=1.secs()).attempts(2)).wait_limit(55.secs())
+}
+
+/// The wait limit counts from the first failure, also across a restart.
+#[tokio::test(start_paused = true)]
+async fn waiting_uses_no_attempt_until_the_wait_limit() {
+    version!(Waits, |plan| plan.on::<Job>(impatient));
+    let calls = Calls::default();
+    let node = calls.service::<Waits>().start().await;
+    publish::<Job>(&node, keys("key", 1, 0, Ending::Wait(10_000))).await;
+    sleep(35.secs()).await;
+    let node = calls.service::<Waits>().start_on(node.stop().await).await;
+    node.wait_until_settled(GROUP).await;
+    assert_eq!(calls.of("key").len(), 7);
+    assert_eq!(calls.state().reactions, ["waited_too_long"]);
+    assert_eq!(node.dead_letters().await[0].reason, "waited_too_long");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_limit_pauses_a_key_and_no_delay_spins() {
+    version!(Pauses, |plan| plan.on::<Job>(|it| impatient(it).on_max_attempts(PauseKey)));
+    let calls = Calls::default();
+    let node = calls.service::<Pauses>().start().await;
+    publish::<Job>(&node, keys("key", 1, 0, Ending::Wait(0))).await;
+    sleep(70.secs()).await;
+    let n_calls = calls.of("key").len();
+    assert!((300..=620).contains(&n_calls), "{n_calls} calls in 55 s");
+    let group = node.handle().groups().await.expect("the node answers").remove(0);
+    assert_eq!((group.paused_events, group.dead_letters), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_that_asks_to_wait_keeps_the_delay_and_uses_no_attempt() {
+    version!(Batched, |plan| plan.workers(1).on::<Batch<Job>>(impatient).batch(3, 1.secs()));
+    let calls = Calls::default();
+    let node = calls.service::<Batched>().start().await;
+    publish::<Job>(&node, keys("key", 3, 0, Ending::Wait(10_000))).await;
+    sleep(8.secs()).await;
+    assert_eq!(calls.of("key").iter().map(|it| it.tasks.len()).collect::<Vec<_>>(), [3]);
+    sleep(30.secs()).await;
+    assert_eq!(node.dead_letters().await.len(), 0);
+}
