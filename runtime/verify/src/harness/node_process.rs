@@ -58,6 +58,11 @@ impl NodeProcess {
         Ok(Self { child: command.spawn()? })
     }
 
+    /// The process id.
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// SIGKILL, and waits until the process is gone.
     pub fn kill(&mut self) -> io::Result<()> {
         self.child.kill()?;

@@ -1,0 +1,207 @@
+//! Nodes as child processes in a temporary directory, and a client for them.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use tempfile::TempDir;
+use tidings::Event;
+use tidings::api::GroupInfo;
+use tidings::handler_journal::now_us;
+use tidings_link::certs;
+use tidings_types::id::NodeId;
+use tidings_verify::harness::http_client::{HttpClient, JSON, PublishOutcome};
+use tidings_verify::harness::node_process::{NodeCommand, NodeProcess};
+use tokio::time::sleep;
+
+use crate::Failed;
+use crate::service::{GROUP, Job, OUTAGE, Ordered, Shipped, Success, read_journal};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a workload waits for anything.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The nodes are killed on drop.
+pub(crate) struct Cluster {
+    nodes: Vec<ClusterNode>,
+    dir: TempDir,
+}
+
+struct ClusterNode {
+    http_port: u16,
+    link_port: u16,
+    process: Option<NodeProcess>,
+}
+
+impl Cluster {
+    /// Starts nodes with this version of the service, and with the outage of failing jobs.
+    pub(crate) async fn start(n_nodes: usize, version: &str) -> Result<Self, Failed> {
+        // Not the directory for temporary files, which may be in memory.
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+        fs::write(dir.path().join(OUTAGE), "")?;
+        // The kernel gives higher ports to outgoing connections, also while a node is down.
+        let candidates = 10_000 + (now_us() % 20_000) as u16..32_000;
+        let mut ports = candidates.filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+        let mut nodes = Vec::new();
+        certs::create_authority(dir.path(), None)?;
+        for id in 1..=n_nodes {
+            let target = dir.path().join(format!("certs-n{id}"));
+            certs::issue(dir.path(), NodeId::new(id as u32), &target)?;
+            let (http_port, link_port) = ports.next().zip(ports.next()).ok_or("no free ports")?;
+            nodes.push(ClusterNode { http_port, link_port, process: None });
+        }
+        let mut cluster = Self { nodes, dir };
+        (1..=n_nodes).try_for_each(|id| cluster.spawn(id, version))?;
+        cluster.wait_for_group("all members", |group| group.members.len() == n_nodes).await?;
+        for topic in [Ordered::TOPIC, Shipped::TOPIC] {
+            let body = json!({ "name": topic }).to_string();
+            cluster.client().post("/v1/topics", JSON, body).await?.json::<serde_json::Value>()?;
+        }
+        Ok(cluster)
+    }
+
+    fn spawn(&mut self, id: usize, version: &str) -> Result<(), Failed> {
+        let mut variables = vec![
+            ("NODE__ID", format!("n{id}")),
+            ("NODE__DATA_DIR", format!("n{id}")),
+            ("HTTP__PORT", self.node(id).http_port.to_string()),
+        ];
+        if 1 < self.nodes.len() {
+            let address =
+                |(id, node): (u32, &ClusterNode)| format!("n{id}=127.0.0.1:{}", node.link_port);
+            let addresses: Vec<_> = (1..).zip(&self.nodes).map(address).collect();
+            variables.push(("CLUSTER__NODES", addresses.join(",")));
+            variables.push(("CLUSTER__CERTS", format!("certs-n{id}")));
+        }
+        let variables = variables.into_iter().map(|(key, value)| (format!("TIDINGS_{key}"), value));
+        let command = NodeCommand {
+            path: std::env::current_exe()?,
+            arguments: vec!["node".to_owned(), version.to_owned()],
+            variables: variables.collect(),
+            log: self.dir().join(format!("n{id}.log")),
+        };
+        let mut command = command.command()?;
+        command.current_dir(self.dir());
+        self.node(id).process = Some(NodeProcess::start(command)?);
+        Ok(())
+    }
+
+    /// Starts a node that is down, and waits until it is ready. Nodes are numbered from 1.
+    pub(crate) async fn revive(&mut self, id: usize, version: &str) -> Result<(), Failed> {
+        self.spawn(id, version)?;
+        let port = self.node(id).http_port;
+        let is_ready = async || {
+            HttpClient::new(port).get("/readyz").await.is_ok_and(|answer| answer.status == 200)
+        };
+        wait_for(&format!("n{id} to be ready"), is_ready).await
+    }
+
+    /// SIGKILL.
+    pub(crate) fn kill(&mut self, id: usize) {
+        self.node(id).process = None;
+    }
+
+    /// SIGTERM.
+    pub(crate) async fn stop(&mut self, id: usize) -> Result<(), Failed> {
+        let mut process = self.node(id).process.take().ok_or("the node is down")?;
+        process.terminate()?;
+        process.wait(PATIENCE).await?.ok_or("the node does not stop")?;
+        Ok(())
+    }
+
+    /// The most resident memory that the process of a node has had, in MiB. Only Linux tells.
+    pub(crate) fn peak_memory_mib(&mut self, id: usize) -> Result<u64, Failed> {
+        let pid = self.node(id).process.as_ref().ok_or("the node is down")?.id();
+        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no VmHWM")?;
+        Ok(line.trim_end_matches("kB").trim().parse::<u64>()? / 1_024)
+    }
+
+    fn node(&mut self, id: usize) -> &mut ClusterNode {
+        self.nodes.get_mut(id - 1).expect("the cluster has this node")
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub(crate) fn http_ports(&self) -> Vec<u16> {
+        self.nodes.iter().map(|node| node.http_port).collect()
+    }
+
+    fn client(&self) -> HttpClient {
+        let running = self.nodes.iter().find(|node| node.process.is_some());
+        HttpClient::new(running.expect("a node runs").http_port)
+    }
+
+    /// Publishes up to 1 MiB of jobs together. Returns the time of the acknowledgement.
+    pub(crate) async fn publish(&self, jobs: impl IntoIterator<Item = Job>) -> Result<u64, Failed> {
+        match publish::<Ordered>(&mut self.client(), jobs).await {
+            PublishOutcome::Stored { .. } => Ok(now_us()),
+            outcome => Err(format!("publishing ended with {outcome:?}").into()),
+        }
+    }
+
+    /// Lets the node see fast handlers, after which it makes its batches large.
+    pub(crate) async fn warm_up(&self) -> Result<(), Failed> {
+        self.publish((0..2_000).map(|key| Job::new(format!("fast-{key}"), 0))).await?;
+        self.wait_until_settled().await
+    }
+
+    pub(crate) async fn wait_until_settled(&self) -> Result<(), Failed> {
+        self.wait_for_group("all events to be settled", |group| group.lag == 0).await
+    }
+
+    pub(crate) async fn wait_for_group(
+        &self,
+        what: &str,
+        is_it: impl Fn(GroupInfo) -> bool,
+    ) -> Result<(), Failed> {
+        let has_happened = async || {
+            let answer = self.client().get(&format!("/v1/groups/{GROUP}")).await;
+            answer.and_then(|answer| answer.json()).is_ok_and(&is_it)
+        };
+        wait_for(what, has_happened).await
+    }
+
+    /// The successes so far whose keys start with this prefix.
+    pub(crate) fn successes(&self, prefix: &str) -> Result<Vec<Success>, Failed> {
+        let mut all = read_journal(self.dir())?;
+        all.retain(|success| success.key.starts_with(prefix));
+        Ok(all)
+    }
+
+    /// Waits until there are this many of these successes.
+    pub(crate) async fn wait_for_successes(
+        &self,
+        prefix: &str,
+        n_wanted: usize,
+    ) -> Result<Vec<Success>, Failed> {
+        let is_complete = async || self.successes(prefix).is_ok_and(|all| n_wanted <= all.len());
+        wait_for(&format!("the {prefix} keys"), is_complete).await?;
+        self.successes(prefix)
+    }
+}
+
+/// Publishes jobs together, as events of type `E`.
+pub(crate) async fn publish<E: Event>(
+    client: &mut HttpClient,
+    jobs: impl IntoIterator<Item = Job>,
+) -> PublishOutcome {
+    let line = |job: Job| json!({ "type": E::KIND, "key": job.key, "data": job }).to_string();
+    let lines: Vec<_> = jobs.into_iter().map(line).collect();
+    client.publish(&format!("/v1/topics/{}/events", E::TOPIC), true, lines.join("\n")).await
+}
+
+async fn wait_for(what: &str, has_happened: impl AsyncFn() -> bool) -> Result<(), Failed> {
+    let began = Instant::now();
+    while !has_happened().await {
+        if PATIENCE < began.elapsed() {
+            return Err(format!("waited {PATIENCE:?} for {what}").into());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
