@@ -1,11 +1,14 @@
 //! Runs `tidings verify` and checks that its verdict can be trusted.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
+use tidings_verify::harness::handler_script::ATTEMPTS_MAX;
+use tidings_verify::history::{HandlerOutcome, HistoryEvent, jsonl};
 
 fn verify(folder: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidings"));
@@ -93,6 +96,42 @@ fn runs_pass_and_forged_histories_do_not() {
     fs::write(&forged, &text[..text.len() - 10]).expect("the directory is ours");
     let output = judge_again(folder, &forged);
     assert_eq!(output.status.code(), Some(4), "{:#}", ledger(&output));
+}
+
+/// Three nodes pass with kills, and the history shows that the handlers really made trouble: a pass of
+/// handlers that did nothing would prove little.
+#[test]
+fn three_nodes_pass_with_slow_failing_and_waiting_handlers() {
+    let dir = tempfile::tempdir().expect("the system has room for temporary files");
+    let flags = "--nodes 3 --seed 7 --for 6s --rate 300 --kill-every 2s --handler-time 400ms \
+        --workers 32 -o json";
+    let run = verify(dir.path(), &flags.split_whitespace().collect::<Vec<_>>()).spawn();
+    let output = end(run.expect("the binary was built for this test"));
+    assert_eq!(output.status.code(), Some(0), "{:#}", ledger(&output));
+
+    let history = fs::read(dir.path().join(".tidings/verify/7.jsonl")).expect("the run wrote it");
+    let history = jsonl::load(history.as_slice()).expect("it was checked");
+    let (mut running, mut n_slow, mut n_patient, mut n_exhausted) = (BTreeMap::new(), 0, 0, 0);
+    for line in history.lines {
+        match line.seen {
+            HistoryEvent::Started { node, worker, attempt, .. } => {
+                running.insert((node, worker), (line.at_us, attempt));
+            }
+            HistoryEvent::Ended { node, worker, outcome: HandlerOutcome::Done, .. } => {
+                let (started_us, attempt) = running[&(node, worker)];
+                n_slow += u32::from(started_us + 400_000 <= line.at_us);
+                n_patient += u32::from(ATTEMPTS_MAX < attempt);
+            }
+            HistoryEvent::DeadLetter { is_fatal: false, attempts, .. } => {
+                assert!(ATTEMPTS_MAX <= attempts, "{attempts}");
+                n_exhausted += 1;
+            }
+            _ => {}
+        }
+    }
+    assert!(10 <= n_slow, "{n_slow} handlers were slow");
+    assert!(1 <= n_patient, "no event succeeded after more waits than it has attempts");
+    assert!(1 <= n_exhausted, "no event used up its attempts");
 }
 
 #[cfg(target_os = "linux")]

@@ -11,9 +11,11 @@ pub mod node_process;
 
 pub mod payload;
 
-pub mod workload;
+pub mod key_class;
 
 pub mod handler_script;
+
+pub mod workload;
 
 pub mod schedule;
 
@@ -35,5 +37,7 @@ mod nemesis;
 mod inspect;
 
 pub mod broker;
+
+mod breaker;
 
 pub mod run;

@@ -21,6 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::ValueEnum;
 use tidings::signals::ShutdownSignal;
 use tidings_config::quantity::{parse_duration, parse_size, show_duration};
+use tidings_types::limits::GROUP_WORKERS_MAX;
 use tidings_types::seam::{Rng, SplitMix};
 use tidings_verify::harness::broker::FAILING_GROUP;
 use tidings_verify::harness::handler_script::{ATTEMPTS_MAX, dead_every};
@@ -43,14 +44,17 @@ const FOLDER: &str = ".tidings/verify";
 const KILL_INTERVAL: Duration = Duration::from_secs(15);
 /// Longer than brokers wait for a process.
 const BROKER_PAUSE: Duration = Duration::from_secs(10);
+/// Handlers must end well within the time that a node waits for them when it stops.
+const HANDLER_TIME_MAX: Duration = Duration::from_secs(5);
 /// Short enough to remember.
 const SEED_END: u64 = 1_000_000;
 
 const ABOUT: &str = "\
 Kill nodes under load and check that no event is lost
 
-Each node runs in a child process with three services, one of which fails, panics and dead-letters \
-events on purpose. This process publishes over HTTP; kills, pauses and restarts the nodes; and \
+Each node runs in a child process with three services. One is slow, and one fails, panics, waits \
+and dead-letters events on purpose; one key is hot, some are slow, and some always fail. \
+This process publishes over HTTP; kills, pauses and restarts the nodes; and \
 receives the start and end of every handler over a socket before the node can ack the event. After \
 the load it waits until all events are settled, reads all topics and dead letters from every node, \
 and checks the recorded history: .tidings/verify/SEED.jsonl";
@@ -91,12 +95,18 @@ pub(crate) struct Args {
     /// Events per second
     #[arg(long, default_value_t = 500, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     rate: u64,
-    /// Number of different keys
+    /// Number of ordinary keys
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     keys: u64,
     /// Payload size per event, from 96 bytes to 256 KiB
     #[arg(long, default_value = "256", value_parser = parse_event_size)]
     size: u64,
+    /// Time that the slow service takes for each event of a slow key, up to 5s
+    #[arg(long, default_value = "200ms", conflicts_with = "publish", value_parser = parse_handler_time, value_name = "DURATION")]
+    handler_time: Duration,
+    /// Workers of the slow service in each process
+    #[arg(long, default_value_t = 16, conflicts_with = "publish", value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
+    workers: u64,
     /// Interval between SIGKILLs, varied by 30 %; 0s disables them; by default 15s, or 0s if nodes are restarted, replaced or added
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     kill_every: Option<Duration>,
@@ -255,6 +265,10 @@ fn program(args: &Args, workload: &Workload) -> Result<Vec<String>, CliError> {
     let seed = workload.seed.to_string();
     let flags = ["verify-node", "--seed", &seed, "--dead-every", &dead_every];
     let program = std::iter::once(own).chain(flags.map(str::to_owned));
+    let program = program.chain([
+        format!("--handler-ms={}", args.handler_time.as_millis()),
+        format!("--workers={}", args.workers),
+    ]);
     let program = program.chain(args.broker.iter().map(|_| "--broker".to_owned()));
     #[cfg(feature = "bugs")]
     let program =
@@ -300,6 +314,8 @@ fn command(args: &Args, seed: u64) -> String {
         ("rate", args.rate.to_string(), "500"),
         ("keys", args.keys.to_string(), "100"),
         ("size", args.size.to_string(), "256"),
+        ("handler-time", show_duration(args.handler_time), "200ms"),
+        ("workers", args.workers.to_string(), "16"),
         ("kill-every", show_duration(args.kill_interval()), "15s"),
         ("kill", victims.get_name().to_owned(), "any"),
         ("kill-all-every", show_duration(args.kill_all_every), "0s"),
@@ -326,6 +342,14 @@ fn parse_event_size(text: &str) -> Result<u64, String> {
         return Ok(size);
     }
     Err(format!("{size} is not between {SIZE_MIN} and {SIZE_MAX}"))
+}
+
+fn parse_handler_time(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
+    if HANDLER_TIME_MAX < time {
+        return Err(format!("{text} exceeds {}", show_duration(HANDLER_TIME_MAX)));
+    }
+    Ok(time)
 }
 
 /// A random seed.
@@ -361,6 +385,8 @@ mod tests {
             asked(&long),
             "tidings verify --seed 8123 --for '1m 30s' --rate 2000 --kill-every 3s --pause-every 5s"
         );
+        let slow = ["--handler-time", "1s", "--workers", "500"];
+        assert_eq!(asked(&slow), "tidings verify --seed 8123 --handler-time 1s --workers 500");
         for bad in [["--size", "95"], ["--size", "1MiB"], ["--rate", "0"], ["--for", "soon"]] {
             let line = [["verify"].as_slice(), &bad].concat();
             assert!(Line::try_parse_from(line).is_err(), "{bad:?}");

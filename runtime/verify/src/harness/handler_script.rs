@@ -4,17 +4,22 @@ use std::time::Duration;
 
 use tidings_types::seam::{Rng, SplitMix};
 
+use crate::harness::key_class::KeyClass;
+
 /// Attempts per event.
 pub const ATTEMPTS_MAX: u32 = 5;
-/// Approximate number of dead letters in a run, and their size: the node lists at most a thousand
-/// at a time, and 4 MiB.
-const DEAD_LETTERS_AIM: u64 = 400;
-const DEAD_LETTERS_BYTES_AIM: u64 = 1 << 20;
+/// Approximate number of dead letters of ordinary keys in a run, and their size. Failing keys have as
+/// many. The node lists at most a thousand at a time, and 4 MiB.
+const DEAD_LETTERS_AIM: u64 = 200;
+const DEAD_LETTERS_BYTES_AIM: u64 = 512 << 10;
 /// Size of a dead letter without its payload.
 const DEAD_LETTER_BYTES: u64 = 512;
 const DEAD_EVERY_MIN: u64 = 250;
+/// From this event on, some wait more often than they have attempts. The checker cannot see why an
+/// attempt did not count, and accepts that only after several events have failed.
+const LONG_WAITS_FROM: u64 = 200;
 
-/// One event in this many becomes a dead letter.
+/// One event in this many has a failing key, and of the others one in this many becomes a dead letter.
 pub fn dead_every(n_events: u64, event_bytes: u64) -> u64 {
     let dead_letters = DEAD_LETTERS_BYTES_AIM / (event_bytes + DEAD_LETTER_BYTES);
     (n_events / dead_letters.clamp(1, DEAD_LETTERS_AIM)).max(DEAD_EVERY_MIN)
@@ -26,6 +31,8 @@ pub enum ScriptedOutcome {
     Done,
     /// Returns a retryable error.
     Again,
+    /// Asks to be called again later, which uses no attempt.
+    Wait,
     Panic,
     /// Returns a fatal error, which makes the event a dead letter.
     Fatal,
@@ -36,16 +43,21 @@ pub enum ScriptedOutcome {
 pub struct HandlerScript {
     seed: u64,
     dead_every: u64,
+    slow_key_time: Duration,
 }
 
 impl HandlerScript {
-    /// In the failing group, one event in `dead_every` becomes a dead letter.
-    pub fn new(seed: u64, dead_every: u64) -> Self {
-        Self { seed, dead_every: dead_every.max(1) }
+    /// In the failing group, one event in `dead_every` becomes a dead letter. In the slow group, each
+    /// event of a slow key takes `slow_key_time`.
+    pub fn new(seed: u64, dead_every: u64, slow_key_time: Duration) -> Self {
+        Self { seed, dead_every: dead_every.max(1), slow_key_time }
     }
 
     /// The outcome of an attempt in the failing group.
-    pub fn flaky(self, event: u64, attempt: u32) -> ScriptedOutcome {
+    pub fn flaky(self, event: u64, key: KeyClass, attempt: u32) -> ScriptedOutcome {
+        if key == KeyClass::Failing {
+            return ScriptedOutcome::Again;
+        }
         let mut rng = self.of(event);
         if rng.below(self.dead_every) == 0 {
             // Half of them fail fatally at once, the other half until all attempts are used.
@@ -56,12 +68,17 @@ impl HandlerScript {
         match rng.below(100) {
             0 if attempt == 1 => ScriptedOutcome::Panic,
             1..=12 if attempt <= n_failing => ScriptedOutcome::Again,
+            13 | 14 if attempt <= n_failing => ScriptedOutcome::Wait,
+            15 if LONG_WAITS_FROM <= event && attempt <= ATTEMPTS_MAX + 1 => ScriptedOutcome::Wait,
             _ => ScriptedOutcome::Done,
         }
     }
 
     /// Handling time of an event in the slow group.
-    pub fn slow(self, event: u64) -> Option<Duration> {
+    pub fn slow(self, event: u64, key: KeyClass) -> Option<Duration> {
+        if key == KeyClass::Slow {
+            return Some(self.slow_key_time);
+        }
         let mut rng = self.of(event);
         (rng.below(4) == 0).then(|| Duration::from_millis(2 + rng.below(10)))
     }
@@ -79,13 +96,18 @@ mod tests {
     /// them is limited.
     #[test]
     fn all_fates_come_and_dead_letters_are_few() {
-        let script = HandlerScript::new(8_123, 250);
+        let script = HandlerScript::new(8_123, 250, Duration::ZERO);
         let (mut n_failed, mut n_panics, mut n_fatal, mut n_exhausted) = (0, 0, 0, 0);
+        let mut n_waits = 0;
         for event in 0..10_000 {
             for attempt in 1..=ATTEMPTS_MAX {
-                match script.flaky(event, attempt) {
+                match script.flaky(event, KeyClass::Ordinary, attempt) {
                     ScriptedOutcome::Done => break,
                     ScriptedOutcome::Again => n_failed += 1,
+                    ScriptedOutcome::Wait => {
+                        n_waits += 1;
+                        continue;
+                    }
                     ScriptedOutcome::Panic => n_panics += 1,
                     ScriptedOutcome::Fatal => {
                         n_fatal += 1;
@@ -96,6 +118,7 @@ mod tests {
             }
         }
         assert!((1_000..3_000).contains(&n_failed), "{n_failed}");
+        assert!((500..1_200).contains(&n_waits), "{n_waits}");
         assert!((50..200).contains(&n_panics), "{n_panics}");
         assert!((5..50).contains(&n_fatal) && (5..50).contains(&n_exhausted), "{n_fatal}");
     }

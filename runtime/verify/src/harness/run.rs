@@ -12,6 +12,7 @@ use tidings::api::GroupInfo;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
 
+use crate::harness::breaker::close_when_stalled;
 use crate::harness::broker;
 use crate::harness::http_client::{HttpClient, JSON, NoAnswer};
 use crate::harness::inspect::Inspector;
@@ -260,7 +261,10 @@ async fn read_broker(
     doubts: &mut InconclusiveReasons,
 ) {
     (screen.say)("waiting until all events are handled");
-    broker::wait_until_quiet(journal, timeout).await;
+    tokio::select! {
+        () = broker::wait_until_quiet(journal, timeout) => {}
+        never = close_when_stalled(journal) => match never {},
+    }
     let read = broker::read_dead_letters(setup, journal, recorder).await;
     doubt(doubts, "dead letters cannot be read", read);
 }
@@ -281,7 +285,11 @@ async fn read_everything(
     };
     for inspector in &mut *inspectors {
         for attempt in 1..=TRIES {
-            match inspector.drain(timeout, show).await {
+            let drained = tokio::select! {
+                drained = inspector.drain(timeout, show) => drained,
+                never = close_when_stalled(journal) => match never {},
+            };
+            match drained {
                 Ok(stuck) => {
                     if !stuck.is_empty() {
                         // The other nodes have had their time too.

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tidings::Event;
 use tidings::codec::{DecodeError, EncodeError};
@@ -14,11 +15,16 @@ use tidings::service::Service;
 use tidings::units::Units;
 
 use crate::harness::handler_script::{ATTEMPTS_MAX, HandlerScript, ScriptedOutcome};
+use crate::harness::key_class::KeyClass;
 use crate::harness::payload::is_whole;
 use crate::harness::workload::{KIND, TOPIC, number_of};
 
-/// Adds the services to a node.
-pub fn add_to(node: Node, script: HandlerScript) -> Node {
+/// A plan has no arguments, and a process runs one node.
+static N_SLOW_WORKERS: AtomicUsize = AtomicUsize::new(0);
+
+/// Adds the services to a node. The slow one gets this many workers.
+pub fn add_to(node: Node, script: HandlerScript, n_slow_workers: usize) -> Node {
+    N_SLOW_WORKERS.store(n_slow_workers, Ordering::Relaxed);
     node.service(|| Plain).service(move || Flaky(script)).service(move || Slow(script))
 }
 
@@ -79,7 +85,7 @@ impl Service for Slow {
     const GROUP: &'static str = "verify-slow";
 
     fn plan(plan_of: Plan<Self>) -> Plan<Self> {
-        plan(plan_of, 16)
+        plan(plan_of, N_SLOW_WORKERS.load(Ordering::Relaxed))
     }
 }
 
@@ -91,9 +97,10 @@ impl Handle<Probe> for Plain {
 
 impl Handle<Probe> for Flaky {
     async fn handle(&mut self, _: Probe, cx: &mut Cx) -> Handled {
-        match self.0.flaky(number(cx), cx.attempt()) {
+        match self.0.flaky(number(cx), KeyClass::of(cx.key()), cx.attempt()) {
             ScriptedOutcome::Done => Ok(()),
             ScriptedOutcome::Again => Err(Failure::retryable("failed on purpose")),
+            ScriptedOutcome::Wait => Err(Failure::retryable_in(10.millis(), "waits on purpose")),
             ScriptedOutcome::Fatal => Err(Failure::fatal("given up on purpose")),
             // Bypasses the panic hook, because intentional panics should not fill the log.
             ScriptedOutcome::Panic => resume_unwind(Box::new("panicked on purpose")),
@@ -103,7 +110,7 @@ impl Handle<Probe> for Flaky {
 
 impl Handle<Probe> for Slow {
     async fn handle(&mut self, _: Probe, cx: &mut Cx) -> Handled {
-        if let Some(time) = self.0.slow(number(cx)) {
+        if let Some(time) = self.0.slow(number(cx), KeyClass::of(cx.key())) {
             tokio::time::sleep(time).await;
         }
         Ok(())

@@ -10,6 +10,8 @@ use serde::Deserialize;
 use tidings::api::EventInfo;
 use tidings_types::seam::{Rng, SplitMix};
 
+use crate::harness::handler_script::dead_every;
+use crate::harness::key_class;
 use crate::harness::payload::make;
 use crate::history::Key;
 use crate::program::TypeSummary;
@@ -71,7 +73,8 @@ pub(super) struct PlannedEvent {
 }
 
 impl Stream {
-    /// For the run's own services, whose payloads have a checksum.
+    /// For the run's own services, whose payloads have a checksum. Some of its events get a hot, slow or
+    /// failing key instead of one of `keys`.
     pub fn of_own(rate: u64, keys: u64, size: u64) -> Self {
         let (topic, kind) = (TOPIC.to_owned(), KIND.to_owned());
         Self { topic, kind, rate, keys, key: default_key(), data: String::new(), size: Some(size) }
@@ -116,9 +119,17 @@ impl Workload {
 
     /// The key of an event in the history.
     pub(super) fn key(&self, event: u64) -> Key {
+        key_of(&self.key_text(event))
+    }
+
+    fn key_text(&self, event: u64) -> String {
         let (idx, key) = self.place(event);
         let stream = self.streams.get(idx).expect("a workload has streams");
-        key_of(&fill(&stream.key, event, key))
+        let troublesome = stream.size.and_then(|size| {
+            let mut rng = SplitMix::new(!self.seed ^ event.wrapping_mul(0xD134_2543_DE82_EF95));
+            key_class::pick(&mut rng, stream.rate, dead_every(self.n_events(), size))
+        });
+        troublesome.unwrap_or_else(|| fill(&stream.key, event, key))
     }
 
     /// The index of an event's stream, and the value of `{key}` for it.
@@ -144,7 +155,7 @@ impl Workload {
             Some(size) => make(event, size as usize),
             None => fill(&stream.data, event, key),
         };
-        let key_text = fill(&stream.key, event, key);
+        let key_text = self.key_text(event);
         PlannedEvent { stream: idx, key: key_of(&key_text), key_text, data }
     }
 

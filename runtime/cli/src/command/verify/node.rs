@@ -1,5 +1,7 @@
 //! `tidings verify-node`: a node with the services of the test. Only `tidings verify` starts it.
 
+use std::time::Duration;
+
 use tidings::Node;
 use tidings::signals::ShutdownSignal;
 use tidings_bridges::Bridges;
@@ -16,6 +18,10 @@ pub(crate) struct Args {
     seed: u64,
     #[arg(long)]
     dead_every: u64,
+    #[arg(long)]
+    handler_ms: u64,
+    #[arg(long)]
+    workers: usize,
     /// Whether a broker stores the topic.
     #[arg(long)]
     broker: bool,
@@ -38,8 +44,10 @@ pub(crate) fn run(args: Args) -> Result<(), CliError> {
             node.take_broker();
         }
         let node = node.bridges().map_err(process::not_started)?;
-        let mut signal = ShutdownSignal::listen(std::time::Duration::from_secs(10))?;
-        let node = add_to(node, HandlerScript::new(args.seed, args.dead_every));
+        let mut signal = ShutdownSignal::listen(Duration::from_secs(10))?;
+        let slow_key_time = Duration::from_millis(args.handler_ms);
+        let script = HandlerScript::new(args.seed, args.dead_every, slow_key_time);
+        let node = add_to(node, script, args.workers);
         let (running, _) = process::start(node).await?;
         signal.wait().await;
         running.stop().await;
