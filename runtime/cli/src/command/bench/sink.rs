@@ -67,7 +67,7 @@ impl Handlers {
     }
 
     pub(super) fn group_names(&self) -> Vec<GroupName> {
-        let name = |number| GroupName::new(&format!("bench-{number}")).expect("it is valid");
+        let name = |number| GroupName::new(format!("bench-{number}")).expect("it is valid");
         (0..self.groups).map(name).collect()
     }
 
