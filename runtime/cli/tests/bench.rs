@@ -14,7 +14,8 @@ fn e2e(flags: &str) -> Output {
 
 fn result(flags: &str) -> Value {
     let output = e2e(&format!("{flags} -o json"));
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && !log.contains("attempt failed"), "{log}");
     serde_json::from_slice(&output.stdout).expect("it prints one object")
 }
 

@@ -17,7 +17,7 @@ use crate::command::bench::Times;
 use crate::command::bench::sample::Sample;
 
 /// Without the warnings about events that fail on purpose.
-pub(super) const LOG_LEVEL: &str = "warn,tidings_node::service=error";
+pub(super) const LOG_LEVEL: &str = "warn,tidings::worker_context=error";
 /// Most groups in one benchmark.
 const GROUPS_MAX: u64 = 32;
 /// A worker whose handler does nothing takes the lock of the tally once for this many events.
