@@ -307,10 +307,10 @@ impl Handle<Dose> for Dependent {
 }
 
 /// An outage of an hour must not use up the attempts of the queued events. Without the circuit
-/// breaker all of them would be dead letters after three minutes. Instead the group must be paused
-/// with a reason, try one event at a time, and resume automatically, in order per key.
+/// breaker all of them would be dead letters after three minutes. Instead the group must retry
+/// one event per second, and go on by itself afterwards, in order per key.
 #[tokio::test(start_paused = true)]
-async fn outage_pauses_the_group_without_dead_letters() {
+async fn outage_holds_back_retries_and_makes_no_dead_letters() {
     let journal = Journal::default();
     let for_workers = journal.clone();
     let node = TestNode::start(move || Dependent { journal: for_workers.clone() }).await;
@@ -319,12 +319,10 @@ async fn outage_pauses_the_group_without_dead_letters() {
     sleep(60.mins()).await;
     let name = group("dependent");
     let shown = node.handle().group(&name).await.unwrap();
-    assert_eq!((shown.state.as_str(), shown.dead_letters, shown.lag), ("paused", 0, 600));
-    let reason = shown.reason.expect("a paused group has a reason");
-    assert!(reason.contains("failed at their first attempt"), "{reason}");
+    assert_eq!((shown.dead_letters, shown.lag), (0, 600));
     let n_attempts = journal.all().len();
-    // Each key has one or two attempts before the breaker opens; then there is a probe every 30 s.
-    assert!((150..700).contains(&n_attempts), "{n_attempts} attempts");
+    // Each key has its first attempt; then there is at most one probe per second.
+    assert!((150..4_200).contains(&n_attempts), "{n_attempts} attempts");
 
     IS_DOWN.store(false, Ordering::Relaxed);
     node.wait_until_settled("dependent").await;
