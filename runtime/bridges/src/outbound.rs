@@ -61,7 +61,8 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         }),
         policy: Arc::new(move |_| policy),
         bridge: Some(status),
-        declaration: Declaration::default(),
+        // It takes every type in batches, however long the broker takes to confirm one.
+        declaration: Declaration { batched: ["*".to_owned()].into(), ..Declaration::default() },
         pausing_topics: Vec::new(),
         source: None,
     }
