@@ -150,7 +150,7 @@ impl Calls {
 
     /// The first task decides for a batch.
     async fn run(&self, tasks: Vec<Task>) -> Handled {
-        let Task { sleep_ms, ending, .. } = tasks[0];
+        let &Task { sleep_ms, ending, .. } = tasks.first().expect("a call has a task");
         let idx = {
             let calls = &mut self.state().calls;
             calls.push(Call { tasks: tasks.clone(), started: Instant::now(), ended: None });
@@ -160,7 +160,7 @@ impl Calls {
             sleep(sleep_ms.millis()).await;
         }
         let mut state = self.state();
-        state.calls[idx].ended = Some(Instant::now());
+        state.calls.get_mut(idx).expect("it was added").ended = Some(Instant::now());
         match ending {
             _ if state.is_down => Err(Failure::retryable("the database is down")),
             Ending::Error => Err(Failure::retryable("no answer")),
@@ -176,7 +176,9 @@ impl Calls {
     /// The calls whose first key has this prefix.
     fn of(&self, prefix: &str) -> Vec<Call> {
         let calls = &self.state().calls;
-        calls.iter().filter(|call| call.tasks[0].key.starts_with(prefix)).cloned().collect()
+        let matches =
+            |call: &&Call| call.tasks.first().is_some_and(|it| it.key.starts_with(prefix));
+        calls.iter().filter(matches).cloned().collect()
     }
 
     fn n_done(&self, prefix: &str) -> usize {
