@@ -13,8 +13,9 @@ use criterion::measurement::WallTime;
 use criterion::{BatchSize, BenchmarkGroup, Criterion, Throughput};
 use serde::{Deserialize, Serialize};
 use tidings::Event;
+use tidings_delivery::declaration::Declaration;
 use tidings_delivery::dispatcher::{Dispatcher, Input, Output};
-use tidings_delivery::message::{Resume, ServiceWorkers, SessionId, ToLeader, ToMember};
+use tidings_delivery::message::{MemberService, Resume, SessionId, ToLeader, ToMember};
 use tidings_delivery::producer::{self, Producer};
 use tidings_delivery::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Outcome, WorkerBatches,
@@ -376,8 +377,8 @@ impl Delivered {
         let mut delivered = Self { dispatcher, group, next, index, now: NOW, out };
         delivered.step(Input::Lead(Vec::new()));
         delivered.step(Input::Effects(&founding));
-        let workers = (0..n_workers).map(|n| (WorkerId::new(n), 1)).collect();
-        let services = vec![ServiceWorkers { group, is_draining: false, workers }];
+        let declaration = Declaration::default();
+        let services = vec![MemberService { group, is_draining: false, declaration, n_workers }];
         let resume = Resume { services, is_last: true, ..Resume::default() };
         delivered.hear(ToLeader::Resume(resume));
         delivered
@@ -413,13 +414,15 @@ impl Delivered {
     fn carry_out(&mut self, output: Output) -> u32 {
         match output {
             Output::Send {
-                message: ToMember::Deliver { group, worker, batch, deliveries, .. },
-                ..
+                message: ToMember::Deliver { group, batch, deliveries, .. }, ..
             } => {
                 let outcomes = deliveries.iter().map(done).collect();
                 let duration = Duration::from_micros(50);
-                let report = BatchReport { batch, outcomes, is_last: true, duration };
-                self.hear(ToLeader::Report { group, worker, report });
+                let report =
+                    BatchReport { batch, outcomes, n_returned: 0, is_last: true, duration };
+                self.hear(ToLeader::Report { group, worker: WorkerId::new(0), report });
+                let n_bytes = 1 << 20;
+                self.hear(ToLeader::Received { n_bytes });
                 0
             }
             Output::Propose { token, body, .. } => {

@@ -68,6 +68,13 @@ impl Declaration {
         self.handled.as_ref().is_none_or(|handled| handled.contains(event_type))
     }
 
+    /// Whether a batch that starts with this type is formed for a handler of batches. A service that
+    /// has such a handler and takes every type, or does not handle this one, gets such a batch too.
+    pub fn is_batched(&self, event_type: &str) -> bool {
+        let is_handled = self.handled.as_ref().is_some_and(|it| it.contains(event_type));
+        self.batched.contains(event_type) || (!self.batched.is_empty() && !is_handled)
+    }
+
     /// Whether the service handles this type or ignores it on purpose.
     pub fn accepts(&self, event_type: &str) -> bool {
         self.handles(event_type) || self.ignored.contains(event_type)

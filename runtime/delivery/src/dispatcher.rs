@@ -3,9 +3,9 @@
 //! It runs beside the leading replica. These modules handle an event from the log to its ack:
 //!
 //! ```text
-//!   1 read      subscription_reader   taken from the log, or directly when it is published
-//!   2 queue     slot_queue            waits in the hash slot of its key, behind earlier events
-//!   3 deliver   group, key_queues     sent in a batch to a worker with free capacity
+//!   1 read      log_scan              taken from the log, in its order across all topics
+//!   2 queue     key_table, scheduler  waits behind the earlier events of its key, and at the gates
+//!   3 deliver   group                 sent in a batch to any member with a free worker
 //!   4 report    report                the worker's result decides: ack, retry or dead letter
 //!   5 propose   outcome_queue         the outcome goes to the log
 //!   6 settle    group                 the outcome is committed, the event is forgotten
@@ -22,35 +22,42 @@
 //! - An event is delivered only together with the earlier events of its key, or after their
 //!   outcome. After a dead letter, that outcome must be committed. A failing key blocks no other
 //!   key.
-//! - One worker at a time processes a hash slot, unless a committed command has removed its member.
+//! - A key is in one batch at a time, unless a committed command has removed its member.
+//! - An event of a declared type goes only to a member that handles it or ignores it on purpose.
 //! - Events in memory stay within the [`limits`](tidings_types::limits).
 
 #[cfg(test)]
 mod bounds_test;
 mod breaker;
+mod budget;
 #[cfg(test)]
 mod driver_test;
+mod event_history;
+mod event_types;
 mod group;
 mod group_members;
+mod handler_speed;
 mod in_flight;
 mod interface;
 mod key_queues;
+mod key_table;
+mod log_scan;
 mod member_messages;
 mod member_session;
 #[cfg(test)]
 mod members_test;
-mod offset_map;
+mod offset_index;
 mod outcome_queue;
 mod pending_proposals;
 #[cfg(test)]
 mod promises_test;
-mod read_queue;
 mod report;
 mod resume;
-mod slot_queue;
+mod scheduler;
 mod subscription_reader;
+mod tenants;
+mod token_bucket;
 mod tracked_events;
-mod worker_window;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -59,16 +66,18 @@ use std::time::Duration;
 
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, NodeId, Token, TopicId};
-use tidings_types::limits::MEMBER_WINDOW_BYTES;
+use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::seam::millis;
 
 use crate::backlog::Backlog;
+use crate::dispatcher::budget::Budget;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::member_session::MemberSession;
 use crate::dispatcher::pending_proposals::{BatchIds, PendingProposals, Sessions, StepContext};
+use crate::dispatcher::tracked_events::Stage;
 use crate::message::{SessionId, ToMember};
 
-pub use interface::{Input, Notice, Output, PauseReason, ReadResult};
+pub use interface::{Input, LogOrder, Notice, Output, PauseReason, ReadBlock, ReadResult};
 
 /// Delivers the events of all groups. Works only while this node leads.
 #[derive(Debug)]
@@ -81,8 +90,11 @@ pub struct Dispatcher {
     sessions: Sessions,
     proposals: PendingProposals,
     batch_ids: BatchIds,
-    /// The group whose suspect is delivered, if there is one, and until when others wait for it.
-    suspect: Option<(GroupId, u64)>,
+    /// The group whose suspects have their turn.
+    suspects_of: Option<GroupId>,
+    /// The memory that all groups share, and how much of it they use.
+    pools: Budget,
+    used: Budget,
     /// Wall time, to show to operators.
     wall_ms: u64,
     /// Groups that changed in this step.
@@ -96,10 +108,10 @@ pub struct Dispatcher {
 /// Number of a group's events in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupCounts {
-    /// Read, and waiting for a worker.
+    /// Read, and waiting for a worker or for an earlier event of its key.
     pub n_queued: usize,
     pub n_in_flight: usize,
-    /// Retrying, or behind an earlier event of the same key that is retrying.
+    /// Its key waits for something else, such as a retry or a limit.
     pub n_blocked: usize,
     /// Reported by a worker, but the outcome is not committed. A drained service may stop when this
     /// and `n_in_flight` are 0.
@@ -119,12 +131,30 @@ impl Dispatcher {
             sessions: BTreeMap::new(),
             proposals: PendingProposals::new(first),
             batch_ids: BatchIds::new(first),
-            suspect: None,
+            suspects_of: None,
+            pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
+            used: Budget::default(),
             wall_ms: 0,
             dirty: Vec::new(),
             wakes: BinaryHeap::new(),
             requested_wake_ms: None,
         }
+    }
+
+    /// Sets the bytes of events that all groups together may have in memory. The default is
+    /// [`PAYLOAD_BYTES_DEFAULT`].
+    #[must_use]
+    pub const fn with_payload_bytes(mut self, n_bytes: usize) -> Self {
+        self.pools.payload_bytes = n_bytes;
+        self
+    }
+
+    /// Sets the number of events that all groups together may have read and not settled. The default
+    /// is [`TRACKED_POOL_EVENTS`], for which checkpoints have room.
+    #[must_use]
+    pub const fn with_tracked_events(mut self, n_events: usize) -> Self {
+        self.pools.n_events = n_events;
+        self
     }
 
     /// Sets the wall time, which is only shown to operators.
@@ -154,19 +184,19 @@ impl Dispatcher {
             // A read of an earlier term is still valid: committed events never change.
             Input::ReadDone { group, topic, from, result } if self.groups.contains_key(&group) => {
                 self.with_step(group, now_ms, out, |group, step| {
-                    group.read_queue.end_read((topic, from), result, step);
+                    group.end_read((topic, from), result, step);
                 });
             }
             Input::ReadDone { .. } => {}
             Input::SuspendDelivery { group, is_suspended } => {
                 if self.groups.contains_key(&group) {
-                    self.mark_dirty(group).set_suspended(is_suspended);
+                    self.mark_dirty(group).is_suspended = is_suspended;
                 }
             }
             Input::ProposalApplied { token } => {
                 if let Some((group, pending)) = self.proposals.take(token) {
                     self.with_step(group, now_ms, out, |group, step| {
-                        group.outcome_queue.proposal_applied(pending, &mut group.queues, step);
+                        group.outcome_queue.proposal_applied(pending, &mut group.scheduler, step);
                     });
                 }
             }
@@ -183,20 +213,19 @@ impl Dispatcher {
 
     /// The state of a group's events; `None` if the group is unknown.
     pub fn observe(&self, group: GroupId) -> Option<GroupCounts> {
-        let tracked = self.groups.get(&group)?.queues.tracked();
+        let scheduler = &self.groups.get(&group)?.scheduler;
+        let (events, n_blocked) = (scheduler.events(), scheduler.n_blocked());
         Some(GroupCounts {
-            n_queued: tracked.n_queued(),
-            n_in_flight: tracked.n_in_flight(),
-            n_blocked: tracked.n_blocked(),
-            n_uncommitted: tracked.n_uncommitted(false),
+            n_queued: events.count(Stage::Waiting).saturating_sub(n_blocked),
+            n_in_flight: events.count(Stage::InFlight),
+            n_blocked,
+            n_uncommitted: events.n_delivered() - events.count(Stage::InFlight),
         })
     }
 
     /// Which events of a group wait, and for what; `None` if the group is unknown.
     pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
-        let counts = self.observe(group)?;
-        let n_events = counts.n_queued + counts.n_in_flight + counts.n_blocked;
-        Some(Backlog { n_events: n_events as u64, ..Backlog::default() })
+        self.groups.get(&group).map(GroupDispatcher::backlog)
     }
 
     /// Number of groups that subscribe to a topic.
@@ -217,7 +246,8 @@ impl Dispatcher {
         self.member_sessions.clear();
         self.sessions.clear();
         self.proposals.clear();
-        self.suspect = None;
+        self.suspects_of = None;
+        self.used = Budget::default();
         self.dirty.clear();
         self.wakes.clear();
         self.requested_wake_ms = None;
@@ -255,7 +285,7 @@ impl Dispatcher {
     /// A seek has moved the group. All its state is dropped, and members report what they
     /// hold, as to a new leader.
     fn restart_group(&mut self, snapshot: &GroupSnapshot, now_ms: u64, out: &mut Vec<Output>) {
-        self.groups.remove(&snapshot.group);
+        self.remove_group(snapshot.group);
         self.proposals.remove_group(snapshot.group);
         self.apply_snapshot(snapshot, now_ms, out);
         let first_batch = self.batch_ids.next();
@@ -263,9 +293,26 @@ impl Dispatcher {
         group.first_batch = first_batch;
         group.members.await_resumes();
         for (member, session) in self.sessions.clone() {
-            self.disconnect(member, session);
+            self.disconnect(member, session.id);
             let (session, message) = (SessionId::default(), ToMember::RequestResume);
             out.push(Output::Send { member, session, message });
+        }
+    }
+
+    fn remove_group(&mut self, group: GroupId) {
+        if let Some(removed) = self.groups.remove(&group) {
+            self.used = self.used - removed.scheduler.usage();
+        }
+        if self.suspects_of.take_if(|of| *of == group).is_some() {
+            self.wake_suspects();
+        }
+    }
+
+    /// Suspects of other groups may have waited for their turn.
+    fn wake_suspects(&mut self) {
+        let waiting = self.groups.iter().filter(|(_, it)| it.scheduler.has_waiting_suspects());
+        for group in waiting.map(|(&group, _)| group).collect::<Vec<_>>() {
+            self.mark_dirty(group);
         }
     }
 
@@ -275,8 +322,8 @@ impl Dispatcher {
                 let subscribers = self.subscribers.get(&accepted.offset_range.topic);
                 for &group in subscribers.into_iter().flatten() {
                     if let Some(found) = self.groups.get_mut(&group) {
-                        let is_open = found.members.can_deliver(&self.sessions);
-                        found.read_queue.accept(accepted, is_open);
+                        let is_served = found.members.can_deliver(&self.sessions);
+                        found.scan.accept(accepted, is_served);
                         if found.mark_dirty() {
                             self.dirty.push(group);
                         }
@@ -284,7 +331,7 @@ impl Dispatcher {
                 }
             }
             &Effect::GroupRemoved { group } => {
-                self.groups.remove(&group);
+                self.remove_group(group);
                 self.dirty.retain(|dirty| *dirty != group);
                 self.subscribers.values_mut().for_each(|groups| groups.retain(|of| *of != group));
             }
@@ -328,9 +375,11 @@ impl Dispatcher {
         step_group: impl FnOnce(&mut GroupDispatcher, &mut StepContext<'_>) -> R,
     ) -> R {
         self.mark_dirty(group);
-        let Self { groups, proposals, batch_ids, sessions, suspect, wall_ms, .. } = self;
-        let window_bytes = MEMBER_WINDOW_BYTES / groups.len().max(1);
-        let (found, wall_ms) = (groups.get_mut(&group).expect("just marked"), *wall_ms);
+        let Self { groups, proposals, batch_ids, sessions, suspects_of, .. } = self;
+        let found = groups.get_mut(&group).expect("just marked");
+        let others = self.used - found.scheduler.usage();
+        let (budget, wall_ms) = (self.pools.share(others), self.wall_ms);
+        found.scheduler.start_step(now_ms, budget);
         let mut step = StepContext {
             group,
             now_ms,
@@ -338,11 +387,13 @@ impl Dispatcher {
             proposals,
             batch_ids,
             sessions,
-            window_bytes,
-            suspect,
+            budget,
+            suspects_of,
             out,
         };
-        step_group(found, &mut step)
+        let result = step_group(found, &mut step);
+        self.used = others + found.scheduler.usage();
+        result
     }
 
     /// Advances each group that has changed or whose wake-up is due.
@@ -352,17 +403,14 @@ impl Dispatcher {
                 break;
             }
             self.wakes.pop();
-            self.mark_dirty(group);
-        }
-        let had_suspect = self.suspect.is_some();
-        self.advance_dirty(now_ms, out);
-        if had_suspect && self.suspect.is_none() {
-            // Suspects of other groups may have waited for this one.
-            let waiting = self.groups.iter().filter(|(_, group)| group.has_suspects());
-            let waiting: Vec<_> = waiting.map(|(&group, _)| group).collect();
-            for group in waiting {
+            if self.groups.contains_key(&group) {
                 self.mark_dirty(group);
             }
+        }
+        let had_suspects = self.suspects_of.is_some();
+        self.advance_dirty(now_ms, out);
+        if had_suspects && self.suspects_of.is_none() {
+            self.wake_suspects();
             self.advance_dirty(now_ms, out);
         }
         self.request_wake(now_ms, out);

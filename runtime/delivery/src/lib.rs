@@ -26,6 +26,4 @@ pub mod member;
 
 pub mod failure_detector;
 
-pub mod slot_scheduler;
-
 pub mod dispatcher;

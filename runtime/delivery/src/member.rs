@@ -1,7 +1,7 @@
 //! Group member: connects the workers of this process with the leader's dispatcher.
 //!
 //! ```text
-//!   leader ──Deliver──▶ member ──Deliver──▶ worker
+//!   leader ──Deliver──▶ member ──Deliver──▶ any idle worker
 //!     ▲                   │                   │
 //!     └── Report, Resume ─┘ ◀──── Report ─────┘
 //! ```
@@ -14,27 +14,32 @@
 //! silent member only when that lease has long expired.
 //!
 //! Invariant: a batch is kept until its worker has reported all of it and every outcome is
-//! confirmed. The leader limits how much that can be: by the windows of the workers, and by the
+//! confirmed. The leader limits how much that can be: by the number of workers, and by the
 //! events of a group that are in flight.
+
+mod batches;
 
 mod held_batch;
 
 mod resume_parts;
 
+mod worker_pool;
+
 #[cfg(test)]
 mod member_test;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, Incarnation, WorkerId};
-use tidings_types::limits::{MEMBER_LEASE, PING_INTERVAL};
+use tidings_types::limits::{MEMBER_LEASE, MEMBER_RECEIVED_BYTES, PING_INTERVAL};
 
 use crate::declaration::Declaration;
 use crate::member::held_batch::HeldBatch;
-use crate::member::resume_parts::{ResumeParts, split_report};
-use crate::message::{Resume, ServiceWorkers, SessionId, ToLeader, ToMember};
-use crate::worker_batches::{BatchId, BatchReport, Delivery};
+use crate::member::resume_parts::ResumeParts;
+use crate::member::worker_pool::WorkerPool;
+use crate::message::{MemberService, Resume, SessionId, ToLeader, ToMember};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, Recall};
 
 /// What happened.
 #[derive(Clone, Debug)]
@@ -60,7 +65,7 @@ pub enum Input {
         /// The event types and limits of the service.
         declaration: Declaration,
     },
-    /// A service is stopping. Its workers get no more events, but their reports are still accepted.
+    /// A service is stopping. Its unstarted events return, but reports of its workers are still accepted.
     ServiceDraining { group: GroupId },
     /// The process is stopping. All its services drain, also those that start later.
     Drain,
@@ -81,7 +86,7 @@ pub enum Input {
 pub enum Output {
     /// Send a message to the leader. Drop it if the connection is closed.
     Send { session: SessionId, message: ToLeader },
-    /// Deliver events to a worker.
+    /// Deliver events to a worker, which has no other batch.
     Deliver {
         group: GroupId,
         worker: WorkerId,
@@ -90,11 +95,11 @@ pub enum Output {
         /// At least one event.
         deliveries: Vec<Delivery>,
     },
-    /// Tell a worker not to start the rest of a batch (see [`WorkerBatches::recall`]), and notify
-    /// it. Does nothing if the worker no longer has the batch.
+    /// Call [`WorkerBatches::recall`] for a worker, without waiting for its thread. A report that
+    /// results from it must arrive in order with the worker's own reports.
     ///
     /// [`WorkerBatches::recall`]: crate::worker_batches::WorkerBatches::recall
-    Recall { group: GroupId, worker: WorkerId, batch: BatchId },
+    Recall { group: GroupId, worker: WorkerId, batch: BatchId, when: Recall },
     /// This process was removed from the group. If its service is still running, propose to join
     /// again until there is a reply.
     Removed {
@@ -114,8 +119,11 @@ pub struct Member {
     timeout_factor: Option<u32>,
     session: Option<SessionId>,
     n_sessions: u64,
-    n_incarnations: u64,
-    groups: BTreeMap<GroupId, MemberService>,
+    groups: BTreeMap<GroupId, Service>,
+    /// When batches return their unstarted events, the earliest first. Outdated entries are harmless.
+    timers: VecDeque<(Duration, GroupId, BatchId)>,
+    /// Bytes of deliveries whose arrival was not reported in this session.
+    received_bytes: usize,
     is_draining: bool,
     newest_batch: BatchId,
     /// When the newest ping with a reply was sent.
@@ -124,13 +132,24 @@ pub struct Member {
 }
 
 #[derive(Debug, Default)]
-struct MemberService {
-    is_up: bool,
+struct Service {
+    /// `None` until the service is up.
+    declaration: Option<Declaration>,
     /// Since when it gets no more events.
     drains_since: Option<Duration>,
-    /// Each with its incarnation.
-    workers: BTreeMap<WorkerId, u64>,
+    pool: WorkerPool,
     batches: BTreeMap<BatchId, HeldBatch>,
+    /// The member was removed from the group, so workers may run batches that no longer count.
+    has_void_batches: bool,
+}
+
+impl Service {
+    /// The workers that the leader can use.
+    fn n_workers(&self) -> u32 {
+        let batches = self.batches.values().take_while(|_| self.has_void_batches);
+        let n_void = batches.filter(|held| held.is_void && held.worker.is_some()).count();
+        self.pool.n_workers().saturating_sub(n_void) as u32
+    }
 }
 
 impl Member {
@@ -142,8 +161,9 @@ impl Member {
             timeout_factor: Some(timeout_factor),
             session: None,
             n_sessions: 0,
-            n_incarnations: 0,
             groups: BTreeMap::new(),
+            timers: VecDeque::new(),
+            received_bytes: 0,
             is_draining: false,
             newest_batch: BatchId::new(0),
             lease_start: None,
@@ -190,38 +210,52 @@ impl Member {
             Input::LeaderMessage { session, message } => {
                 self.on_leader_message(now, session, message, out);
             }
-            Input::JoinRefused { group, n_removals } => self.on_removed(group, n_removals, out),
-            Input::ServiceUp { group, declaration: _ } => {
+            Input::JoinRefused { group, n_removals } => {
+                self.on_removed(now, group, n_removals, out)
+            }
+            Input::ServiceUp { group, declaration } => {
                 let service = self.groups.entry(group).or_default();
-                (service.is_up, service.drains_since) = (true, self.is_draining.then_some(now));
+                (service.declaration, service.drains_since) = (Some(declaration.clone()), None);
                 if self.is_draining {
-                    return self.send(ToLeader::ServiceDraining { group }, out);
+                    return self.drain(now, group, out);
                 }
-                self.send(ToLeader::ServiceUp { group, n_workers: 0 }, out);
+                self.send(ToLeader::ServiceUp { group, declaration }, out);
             }
-            Input::ServiceDraining { group } => {
-                self.groups.entry(group).or_default().drains_since = Some(now);
-                self.send(ToLeader::ServiceDraining { group }, out);
-                self.ping_soon(now, out);
-            }
+            Input::ServiceDraining { group } => self.drain(now, group, out),
             Input::Drain => {
                 self.is_draining = true;
-                self.groups.values_mut().for_each(|service| service.drains_since = Some(now));
-                for (&group, _) in self.groups.iter().filter(|(_, service)| service.is_up) {
-                    self.send(ToLeader::ServiceDraining { group }, out);
+                for group in self.groups.keys().copied().collect::<Vec<_>>() {
+                    self.drain(now, group, out);
                 }
-                self.ping_soon(now, out);
             }
             Input::WorkerUp { group, worker } => {
-                self.worker_down(group, worker, out);
-                self.n_incarnations += 1;
-                let worker_incarnation = self.n_incarnations;
-                self.groups.entry(group).or_default().workers.insert(worker, worker_incarnation);
-                self.send(ToLeader::WorkerUp { group, worker, worker_incarnation }, out);
+                self.remove_worker(now, (group, worker), out);
+                self.groups.entry(group).or_default().pool.add_worker(worker);
+                self.send_workers(group, out);
+                self.start_batches(now, group, out);
             }
-            Input::WorkerDown { group, worker } => self.worker_down(group, worker, out),
-            Input::Report { group, worker, report } => self.report(group, worker, report, out),
-            Input::Wake => self.ping_if_due(now, out),
+            Input::WorkerDown { group, worker } => self.remove_worker(now, (group, worker), out),
+            Input::Report { group, worker, report } => {
+                self.report(now, (group, worker), report, out)
+            }
+            Input::Wake => {
+                self.return_overdue(now, out);
+                self.ping_if_due(now, out);
+            }
+        }
+    }
+
+    /// The service takes no more events, and gives up those that it has not started.
+    fn drain(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output>) {
+        self.groups.entry(group).or_default().drains_since = Some(now);
+        self.send(ToLeader::ServiceDraining { group }, out);
+        self.recall_all(now, group, out);
+        self.ping_soon(now, out);
+    }
+
+    fn send_workers(&self, group: GroupId, out: &mut Vec<Output>) {
+        if let Some(service) = self.groups.get(&group) {
+            self.send(ToLeader::Workers { group, n_workers: service.n_workers() }, out);
         }
     }
 
@@ -235,13 +269,16 @@ impl Member {
         self.n_sessions += 1;
         let (incarnation, number) = (self.incarnation, self.n_sessions);
         self.session = Some(SessionId { incarnation, number });
-        let service_workers = |(&group, service): (&GroupId, &MemberService)| ServiceWorkers {
-            group,
-            is_draining: service.drains_since.is_some(),
-            workers: service.workers.iter().map(|(&id, &incarnation)| (id, incarnation)).collect(),
+        self.received_bytes = 0;
+        let describe = |(&group, service): (&GroupId, &Service)| {
+            Some(MemberService {
+                group,
+                is_draining: service.drains_since.is_some(),
+                declaration: service.declaration.clone()?,
+                n_workers: service.n_workers(),
+            })
         };
-        let up = self.groups.iter().filter(|(_, service)| service.is_up);
-        let services = up.map(service_workers).collect();
+        let services = self.groups.iter().filter_map(describe).collect();
         let newest_batch = self.newest_batch;
         let mut parts = ResumeParts::new(Resume { services, newest_batch, ..Resume::default() });
         for (&group, service) in &self.groups {
@@ -295,42 +332,30 @@ impl Member {
         if session != current {
             return;
         }
+        self.received_bytes += message.paced_bytes();
+        if MEMBER_RECEIVED_BYTES <= self.received_bytes {
+            let n_bytes = std::mem::take(&mut self.received_bytes) as u64;
+            self.send(ToLeader::Received { n_bytes }, out);
+        }
         match message {
             ToMember::RequestResume => self.start_session(now, out),
-            ToMember::Deliver {
-                group,
-                worker,
-                worker_incarnation,
-                batch,
-                deliveries,
-                redriven,
-            } => {
-                self.newest_batch = self.newest_batch.max(batch);
-                let Some(service) = self.groups.get_mut(&group) else { return };
-                // A batch for an earlier incarnation is dropped. The leader takes it back when it
-                // learns of the restart.
-                if service.workers.get(&worker) == Some(&worker_incarnation) {
-                    service.batches.insert(batch, HeldBatch::new(worker, &deliveries, redriven));
-                    out.push(Output::Deliver { group, worker, batch, deliveries });
-                }
+            ToMember::Deliver { group, batch, deliveries, redriven } => {
+                self.receive(now, (group, batch), (deliveries, redriven), out);
             }
             ToMember::Confirmed { group, batches } => {
                 let Some(service) = self.groups.get_mut(&group) else { return };
                 for (batch, positions) in batches {
                     let Some(held) = service.batches.get_mut(&batch) else { continue };
-                    held.confirm(positions);
+                    held.confirm(&positions);
                     if held.is_finished() {
                         service.batches.remove(&batch);
                     }
                 }
             }
             ToMember::Recall { group, batch } => {
-                let service = self.groups.get(&group);
-                if let Some(held) = service.and_then(|service| service.batches.get(&batch)) {
-                    out.push(Output::Recall { group, worker: held.worker, batch });
-                }
+                self.recall(now, (group, batch), Recall::Always, out)
             }
-            ToMember::Removed { group, n_removals } => self.on_removed(group, n_removals, out),
+            ToMember::Removed { group, n_removals } => self.on_removed(now, group, n_removals, out),
             // A reply to a ping from the future is ignored: this process has not sent it.
             ToMember::Pong { sent } if sent <= now => {
                 self.lease_start = self.lease_start.max(Some(sent));
@@ -339,49 +364,37 @@ impl Member {
         }
     }
 
-    fn on_removed(&mut self, group: GroupId, n_removals: u32, out: &mut Vec<Output>) {
+    fn on_removed(
+        &mut self,
+        now: Duration,
+        group: GroupId,
+        n_removals: u32,
+        out: &mut Vec<Output>,
+    ) {
         let service = self.groups.entry(group).or_default();
-        for (&batch, held) in &mut service.batches {
-            held.void();
-            if held.is_at_worker() {
-                out.push(Output::Recall { group, worker: held.worker, batch });
-            }
-        }
+        service.batches.values_mut().for_each(HeldBatch::void);
         service.batches.retain(|_, held| !held.is_finished());
+        service.has_void_batches = !service.batches.is_empty();
+        if service.has_void_batches {
+            self.recall_all(now, group, out);
+            self.send_workers(group, out);
+        }
         out.push(Output::Removed { group, n_removals });
     }
 
-    fn worker_down(&mut self, group: GroupId, worker: WorkerId, out: &mut Vec<Output>) {
-        let Some(service) = self.groups.get_mut(&group) else { return };
-        let Some(worker_incarnation) = service.workers.remove(&worker) else { return };
-        service
-            .batches
-            .values_mut()
-            .filter(|held| held.worker == worker)
-            .for_each(HeldBatch::worker_stopped);
-        service.batches.retain(|_, held| !held.is_finished());
-        self.send(ToLeader::WorkerDown { group, worker, worker_incarnation }, out);
-    }
-
-    fn report(
+    fn remove_worker(
         &mut self,
-        group: GroupId,
-        worker: WorkerId,
-        report: BatchReport,
+        now: Duration,
+        (group, worker): (GroupId, WorkerId),
         out: &mut Vec<Output>,
     ) {
         let Some(service) = self.groups.get_mut(&group) else { return };
-        // The worker has stopped, or the batch never reached it.
-        let Some(held) = service.batches.get_mut(&report.batch) else { return };
-        held.report(&report);
-        let is_void = held.is_void;
-        if held.is_finished() {
-            service.batches.remove(&report.batch);
+        let n_before = service.pool.n_workers();
+        let batch = service.pool.remove_worker(worker);
+        if service.pool.n_workers() < n_before {
+            self.send_workers(group, out);
         }
-        if !is_void {
-            split_report(report, |report| {
-                self.send(ToLeader::Report { group, worker, report }, out)
-            });
-        }
+        // The batch has reached the worker after its end.
+        batch.into_iter().for_each(|batch| self.return_rest(now, (group, batch), out));
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!   member                                leader
 //!     │ ── Resume, in parts ──────────────▶ │   opens each session
-//!     │ ── ServiceUp, WorkerUp … ─────────▶ │
+//!     │ ── ServiceUp, Workers … ──────────▶ │
 //!     │ ◀───────────────────────── Deliver  │
 //!     │ ── Report ────────────────────────▶ │   the member keeps the outcomes …
 //!     │ ◀─────────────────────── Confirmed  │   … until this message
@@ -24,10 +24,10 @@ use thiserror::Error;
 use tidings_types::id::{GroupId, Incarnation, TopicId, WorkerId};
 use tidings_types::limits::{
     DELIVERY_EVENTS_MAX, GROUP_WORKERS_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
-    WORKER_WINDOW_EVENTS,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
 
+use crate::declaration::Declaration;
 use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
 
 /// Identifies one session of one member. Later sessions are greater, also after the member's node
@@ -48,22 +48,14 @@ pub enum ToLeader {
     /// A part of the member's state. Opens a session.
     Resume(Resume),
     /// A service has started, or has resumed after a drain. Its process is a member of the group.
-    ServiceUp {
-        group: GroupId,
-        /// Number of workers that the service will have.
-        n_workers: u32,
-    },
+    ServiceUp { group: GroupId, declaration: Declaration },
     /// A service is stopping: deliver nothing more to its workers.
     ServiceDraining { group: GroupId },
-    /// A worker is ready for batches.
-    WorkerUp {
-        group: GroupId,
-        worker: WorkerId,
-        /// Batches for an earlier incarnation of the worker are dropped.
-        worker_incarnation: u64,
-    },
-    /// A worker has stopped. Events without a reported outcome were not started.
-    WorkerDown { group: GroupId, worker: WorkerId, worker_incarnation: u64 },
+    /// The number of workers that can take batches has changed.
+    Workers { group: GroupId, n_workers: u32 },
+    /// Deliveries with this many [bytes](ToMember::paced_bytes) have arrived since the last message of
+    /// this kind.
+    Received { n_bytes: u64 },
     /// Outcomes of delivered events.
     Report { group: GroupId, worker: WorkerId, report: BatchReport },
     /// Keeps the member in its groups and renews its lease.
@@ -78,11 +70,9 @@ pub enum ToLeader {
 pub enum ToMember {
     /// The leader does not know the session. The member must open a new one. Valid in any session.
     RequestResume,
-    /// Events for a worker.
+    /// Events for any worker of the member. No other batch in flight has one of their keys.
     Deliver {
         group: GroupId,
-        worker: WorkerId,
-        worker_incarnation: u64,
         /// Identifies the batch in reports.
         batch: BatchId,
         /// At least one event.
@@ -91,11 +81,7 @@ pub enum ToMember {
         redriven: Vec<(u32, u64)>,
     },
     /// These outcomes are committed or can no longer count. The member may forget them.
-    Confirmed {
-        group: GroupId,
-        /// For each batch a bit mask of positions.
-        batches: Vec<(BatchId, u64)>,
-    },
+    Confirmed { group: GroupId, batches: Vec<(BatchId, Positions)> },
     /// The worker must not start the remaining events of a batch: they are delivered elsewhere.
     Recall { group: GroupId, batch: BatchId },
     /// The member was removed from the group. Nothing that it holds for this group counts any more.
@@ -115,7 +101,7 @@ pub enum ToMember {
 /// The state of a member, in one or more parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
-    pub services: Vec<ServiceWorkers>,
+    pub services: Vec<MemberService>,
     /// Batches with events that are not done, or with outcomes that are not confirmed.
     pub batches: Vec<ResumeBatch>,
     /// The highest batch id that the member has ever received. The leader must use higher ones.
@@ -128,18 +114,23 @@ pub struct Resume {
 
 /// A service of a member and its workers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceWorkers {
+pub struct MemberService {
     pub group: GroupId,
     pub is_draining: bool,
-    /// Each worker with its incarnation.
-    pub workers: Vec<(WorkerId, u64)>,
+    pub declaration: Declaration,
+    pub n_workers: u32,
 }
+
+/// A set of positions in a batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Positions(Vec<u64>);
 
 /// A batch of which a member holds events or unconfirmed outcomes. A long batch is cut into
 /// consecutive pieces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResumeBatch {
     pub group: GroupId,
+    /// Shown in the delivery history. Arbitrary while the batch waits for a worker.
     pub worker: WorkerId,
     pub batch: BatchId,
     pub n_events: u32,
@@ -170,20 +161,17 @@ pub struct ResumeEvent {
 pub enum BadMessage {
     #[error("{group} has no event {offset} of {topic}")]
     NoSuchEvent { group: GroupId, topic: TopicId, offset: Offset },
-    #[error("{group} has no {worker} there")]
-    NoSuchWorker { group: GroupId, worker: WorkerId },
+    #[error("batch size {size} is not between 1 and {DELIVERY_EVENTS_MAX}")]
+    BatchSize { size: usize },
     /// The report does not continue the batch that was delivered.
     #[error("report on batch {} does not match the delivered events", .batch.get())]
     ReportMismatch { batch: BatchId },
     #[error("batch {} is invalid: {reason}", .batch.get())]
     InvalidBatch { batch: BatchId, reason: &'static str },
     #[error("{n_workers} workers exceed the limit of {GROUP_WORKERS_MAX}")]
-    TooManyWorkers { n_workers: usize },
+    TooManyWorkers { n_workers: u32 },
     /// The member claims more events than can have been delivered to it.
-    #[error(
-        "resume exceeds {RESUME_EVENTS_MAX} events or {RESUME_BATCHES_MAX} batches of a group, or \
-         {WORKER_WINDOW_EVENTS} events of a worker"
-    )]
+    #[error("resume exceeds {RESUME_EVENTS_MAX} events or {RESUME_BATCHES_MAX} batches of a group")]
     ResumeTooLarge,
     #[error("batch id exceeds the limit of {BATCHES_MAX}")]
     BatchIdTooLarge,
@@ -192,7 +180,52 @@ pub enum BadMessage {
 /// Limit of batch ids. No dispatcher comes near it.
 pub(crate) const BATCHES_MAX: u64 = 1 << 62;
 
+/// Bytes that a delivery adds to its event, approximately.
+const DELIVERY_OVERHEAD_BYTES: usize = 64;
+
+pub(crate) const fn check_workers(n_workers: u32) -> Result<(), BadMessage> {
+    match n_workers as usize {
+        0..=GROUP_WORKERS_MAX => Ok(()),
+        _ => Err(BadMessage::TooManyWorkers { n_workers }),
+    }
+}
+
+pub(crate) const fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
+    match declaration.batching.size {
+        1..=DELIVERY_EVENTS_MAX => Ok(()),
+        size => Err(BadMessage::BatchSize { size }),
+    }
+}
+
+impl MemberService {
+    pub(crate) fn check(&self) -> Result<(), BadMessage> {
+        check_workers(self.n_workers).and(check_declaration(&self.declaration))
+    }
+}
+
+impl Positions {
+    pub(crate) fn insert(&mut self, position: usize) {
+        self.0.resize(self.0.len().max(position / 64 + 1), 0);
+        self.0.get_mut(position / 64).into_iter().for_each(|word| *word |= 1 << (position % 64));
+    }
+
+    pub(crate) fn contains(&self, position: usize) -> bool {
+        self.0.get(position / 64).is_some_and(|word| word & (1 << (position % 64)) != 0)
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl ToMember {
+    /// The bytes by which the leader paces this message, so that it does not overrun the link. Only
+    /// deliveries are large.
+    pub(crate) fn paced_bytes(&self) -> usize {
+        let Self::Deliver { deliveries, .. } = self else { return 0 };
+        deliveries.iter().map(|it| it.event.encoded_bytes() + DELIVERY_OVERHEAD_BYTES).sum()
+    }
+
     /// Checks what workers rely on: the size of a batch.
     ///
     /// # Errors
@@ -260,10 +293,5 @@ impl ResumeBatch {
             (batch.group, batch.worker, batch.batch, batch.n_events, batch.n_reported)
         };
         identity(self) == identity(other)
-    }
-
-    /// Number of events in flight.
-    pub(crate) fn n_in_flight(&self) -> usize {
-        (self.n_events - self.n_reported) as usize
     }
 }

@@ -1,15 +1,15 @@
-//! Worker batches: which events one worker holds, which of them run, and which outcomes to report.
+//! Worker batches: which events of its batch a worker runs, and which outcomes it has to report.
 //!
-//! They are kept outside of the worker, so they survive its crash. Then the running event is
-//! blamed, and events that have not started return to the dispatcher.
+//! They are kept outside of the worker, so they survive its crash, and its member can take unstarted
+//! events away while a handler blocks the worker's thread.
 //!
 //! ```text
-//!   deliver ─▶ batches, oldest first
-//!                 └ events:  finished │ running │ not started
-//!                               └ outcomes ─▶ take_report
+//!   deliver ─▶ events:  finished │ running │ not started
+//!                          └ outcomes ─▶ report ◀─ returned ┘
 //! ```
 //!
-//! Invariant: each delivered event gets exactly one outcome, in the order of delivery.
+//! Invariant: each delivered event gets exactly one outcome, in the order of delivery, unless it is
+//! returned together with all events after it.
 
 mod delivery;
 
@@ -18,10 +18,9 @@ use std::mem;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Suspect;
-use tidings_types::limits::{BATCH_HANDLER_FACTOR, DELIVERY_EVENTS_MAX, REPORT_AFTER};
+use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
 pub use crate::worker_batches::delivery::{Delivery, DeliveryResult, FinalError, Outcome};
 
@@ -48,11 +47,21 @@ pub struct BatchReport {
     pub batch: BatchId,
     /// Outcomes of the next events, in the order of delivery.
     pub outcomes: Vec<Outcome>,
-    /// Every event of the batch has an outcome now.
+    /// The last so many events of the batch were not started. They leave the batch.
+    pub n_returned: u32,
+    /// Every event that is left in the batch has an outcome now.
     pub is_last: bool,
-    /// Time since the batch has started. If it has ended, and its handler takes several events at
-    /// once, [`BATCH_HANDLER_FACTOR`] times less.
+    /// Time since the batch has started.
     pub duration: Duration,
+}
+
+/// When a worker returns the unstarted events of its batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recall {
+    /// The events must not start here.
+    Always,
+    /// The batch takes too long. If the worker has not started it yet, its handlers are not the reason.
+    IfStarted,
 }
 
 /// An event whose handler is running.
@@ -62,39 +71,23 @@ pub struct RunningEvent {
     pub since: Duration,
 }
 
-/// All batches of one worker.
+/// The batches of one worker, which has one at a time.
 #[derive(Debug, Default)]
 pub struct WorkerBatches {
-    /// Oldest first. The worker processes the first one.
-    batches: VecDeque<QueuedBatch>,
-    /// Oldest first. More than one only if a handler takes several events at once.
-    running: VecDeque<RunningEvent>,
-    /// Outcomes of the first batch that are not reported yet.
-    outcomes: Vec<Outcome>,
-    /// Key hashes of failed events in the first batch.
-    failed_keys: Vec<u64>,
-    /// When the first batch started, if it has.
-    started: Option<BatchStart>,
-    /// [`WorkerBatches::take_started`] has returned the first batch.
-    is_taken: bool,
-    /// Its handler asked for another event while one was running.
-    takes_several: bool,
-    is_closed: bool,
-}
-
-#[derive(Debug)]
-struct QueuedBatch {
-    id: BatchId,
+    batch: Option<BatchId>,
     /// Events that have not started.
     rest: VecDeque<Delivery>,
-    /// Its remaining events must not start.
-    is_recalled: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct BatchStart {
-    at: Duration,
-    reported_at: Duration,
+    /// Oldest first. More than one only if a handler takes several events at once.
+    running: VecDeque<RunningEvent>,
+    /// Outcomes that are not reported yet.
+    outcomes: Vec<Outcome>,
+    /// Key hashes of the events that have failed in this batch.
+    failed_keys: Vec<u64>,
+    /// When the batch started, if it has.
+    started_at: Option<Duration>,
+    /// [`WorkerBatches::take_started`] has returned the batch.
+    is_taken: bool,
+    is_closed: bool,
 }
 
 impl WorkerBatches {
@@ -102,76 +95,48 @@ impl WorkerBatches {
         Self::default()
     }
 
-    /// Adds a batch. It starts when the batches before it have ended.
+    /// Sets the next batch.
     ///
     /// # Panics
-    /// If the batch is empty or longer than [`DELIVERY_EVENTS_MAX`]. Only a bug in the dispatcher
-    /// can cause that.
+    /// If the last batch has not ended, or this one is empty or longer than [`DELIVERY_EVENTS_MAX`].
+    /// Only a bug in the member can cause that.
     pub fn deliver(&mut self, batch: BatchId, deliveries: Vec<Delivery>) {
-        assert!(!deliveries.is_empty(), "a batch has an event");
-        assert!(deliveries.len() <= DELIVERY_EVENTS_MAX, "the dispatcher bounds batches");
-        let is_recalled = false;
-        self.batches.push_back(QueuedBatch { id: batch, rest: deliveries.into(), is_recalled });
+        assert!(self.is_idle(), "a worker gets a batch only after its last report");
+        assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()), "the member checks batches");
+        (self.batch, self.rest) = (Some(batch), deliveries.into());
     }
 
-    /// Starts the next event, and adds the reports that are due. Returns `None` if the worker has
-    /// nothing to start, or if its process has no lease. Then it waits until it is notified.
+    /// Starts the next event. Returns `None` if the worker has nothing to start, or if its process has
+    /// no lease. Then it [reports](Self::take_report), and waits until it is notified.
     ///
-    /// One notification is enough for all batches. A handler that takes several events at once
-    /// calls this several times before the first [`finish`](Self::finish).
-    pub fn next(
-        &mut self,
-        now: Duration,
-        has_lease: bool,
-        reports: &mut Vec<BatchReport>,
-    ) -> Option<Delivery> {
-        loop {
-            if let Some(next) = has_lease.then(|| self.start_next(now)).flatten() {
-                return Some(next);
-            }
-            reports.push(self.take_report(now)?);
-            if is_planted(Bug::OneBatchPerNotification) {
-                return None;
-            }
-        }
-    }
-
-    /// Starts the next event of the first batch; `None` if there is none left. Later events of a key
-    /// that failed in this batch are skipped, and return as not started.
-    pub(crate) fn start_next(&mut self, now: Duration) -> Option<Delivery> {
-        // Outcomes must keep the order of delivery, so no event is skipped while another one runs.
-        if !self.running.is_empty() && self.peek().is_none() {
+    /// Later events of a key that failed in this batch are left out, and return as not started. A
+    /// handler that takes several events at once calls this several times before the first
+    /// [`finish`](Self::finish).
+    pub fn next(&mut self, now: Duration, has_lease: bool) -> Option<Delivery> {
+        // Outcomes must keep the order of delivery, so no event is left out while another one runs.
+        if !has_lease || self.is_closed || (!self.running.is_empty() && self.peek().is_none()) {
             return None;
         }
-        let batch = self.batches.front_mut()?;
-        self.started.get_or_insert(BatchStart { at: now, reported_at: now });
-        while let Some(next) = batch.rest.front() {
-            let can_start = !self.is_closed && !batch.is_recalled;
-            if can_start && !self.failed_keys.contains(&next.event.key_hash) {
-                break;
+        while let Some(delivery) = self.rest.pop_front() {
+            if !self.failed_keys.contains(&delivery.event.key_hash) {
+                self.started_at.get_or_insert(now);
+                self.running.push_back(RunningEvent { delivery: delivery.clone(), since: now });
+                return Some(delivery);
             }
-            let skipped = batch.rest.pop_front().expect("the loop has seen it");
-            self.outcomes.push(Outcome::new(&skipped, DeliveryResult::NotStarted, Duration::ZERO));
+            self.outcomes.push(Outcome::new(&delivery, DeliveryResult::NotStarted, Duration::ZERO));
         }
-        let delivery = batch.rest.pop_front()?;
-        self.running.push_back(RunningEvent { delivery: delivery.clone(), since: now });
-        Some(delivery)
+        None
     }
 
     /// The event that [`next`](Self::next) would start.
-    pub fn peek(&mut self) -> Option<&Delivery> {
-        let batch = self.batches.front()?;
-        let is_open = !self.is_closed && !batch.is_recalled;
+    pub fn peek(&self) -> Option<&Delivery> {
         let can_start =
-            |next: &&Delivery| is_open && !self.failed_keys.contains(&next.event.key_hash);
-        let rest = &batch.rest;
-        let Some(running) = self.running.front() else { return rest.iter().find(can_start) };
-        self.takes_several = true;
+            |next: &&Delivery| !self.is_closed && !self.failed_keys.contains(&next.event.key_hash);
+        let Some(running) = self.running.front() else { return self.rest.iter().find(can_start) };
         // One that was given up is started alone, because it needs another kind of result.
         let is_given_up = |delivery: &Delivery| delivery.given_up.is_some();
-        rest.front()
-            .filter(can_start)
-            .filter(|next| !is_given_up(next) && !is_given_up(&running.delivery))
+        let next = self.rest.front().filter(can_start);
+        next.filter(|next| !is_given_up(next) && !is_given_up(&running.delivery))
     }
 
     /// The events of a batch that has just started, once. If the process dies before they end, it
@@ -180,8 +145,7 @@ impl WorkerBatches {
         if self.running.is_empty() || mem::replace(&mut self.is_taken, true) {
             return None;
         }
-        let rest = self.batches.front().into_iter().flat_map(|batch| &batch.rest);
-        let events = self.running.iter().map(|running| &running.delivery).chain(rest);
+        let events = self.running.iter().map(|running| &running.delivery).chain(&self.rest);
         Some(events.map(move |&Delivery { topic, offset, n_deaths, .. }| Suspect {
             group,
             topic,
@@ -193,6 +157,11 @@ impl WorkerBatches {
     /// The event that has run longest.
     pub fn running(&self) -> Option<&RunningEvent> {
         self.running.front()
+    }
+
+    /// Whether the batch has events that have not started.
+    pub fn has_unstarted(&self) -> bool {
+        !self.rest.is_empty()
     }
 
     /// The event that has run longest has ended.
@@ -209,91 +178,67 @@ impl WorkerBatches {
         let has_key_failed = self.failed_keys.contains(&key_hash);
         let result = if has_key_failed { DeliveryResult::NotStarted } else { result };
         // An event that was not started comes again, too, and must not be overtaken.
-        if !result.is_success() {
+        if !result.is_success() && !has_key_failed {
             self.failed_keys.push(key_hash);
         }
         self.outcomes.push(Outcome::new(&delivery, result, now.saturating_sub(since)));
     }
 
-    /// The outcomes to report now: all of them if the first batch has ended, otherwise once per
-    /// [`REPORT_AFTER`].
+    /// The last report of the batch, if no event of it is running or can start.
     pub fn take_report(&mut self, now: Duration) -> Option<BatchReport> {
-        let batch = self.batches.front()?;
-        if batch.rest.is_empty() && self.running.is_empty() {
-            return Some(self.end_batch(now));
-        }
-        let started = self.started.as_mut()?;
-        if self.outcomes.is_empty() || now.saturating_sub(started.reported_at) < REPORT_AFTER {
-            return None;
-        }
-        started.reported_at = now;
-        let duration = now.saturating_sub(started.at);
-        let outcomes = mem::take(&mut self.outcomes);
-        Some(BatchReport { batch: batch.id, outcomes, is_last: false, duration })
+        let has_ended = self.running.is_empty() && (self.rest.is_empty() || self.is_closed);
+        has_ended.then(|| self.report(now)).flatten()
     }
 
-    /// When [`take_report`](Self::take_report) will have outcomes, even if the running event does
-    /// not end.
-    pub fn report_at(&self) -> Option<Duration> {
-        let started = self.started.filter(|_| !self.outcomes.is_empty())?;
-        Some(started.reported_at + REPORT_AFTER)
+    /// Returns the unstarted events of a batch, and reports the finished ones. `None` if the worker
+    /// keeps the batch as it is, or no longer has it.
+    pub fn recall(&mut self, batch: BatchId, when: Recall, now: Duration) -> Option<BatchReport> {
+        let is_due = when == Recall::Always || self.started_at.is_some();
+        (is_due && self.batch == Some(batch)).then(|| self.report(now)).flatten()
     }
 
-    /// Starts no more events. The others return as not started when the worker reaches them.
+    /// Starts no more events. The others return with the next report.
     pub fn close(&mut self) {
         self.is_closed = true;
     }
 
-    /// Starts no more events of a batch. They return as not started when the worker reaches them,
-    /// so it must be notified. Does nothing if the batch is not here.
-    pub fn recall(&mut self, batch: BatchId) {
-        if let Some(found) = self.batches.iter_mut().find(|found| found.id == batch) {
-            found.is_recalled = true;
-        }
-    }
-
     /// Number of events without an outcome.
     pub fn n_held(&self) -> usize {
-        let n_queued: usize = self.batches.iter().map(|batch| batch.rest.len()).sum();
-        n_queued + self.running.len()
+        self.rest.len() + self.running.len()
     }
 
-    pub fn is_idle(&self) -> bool {
-        self.batches.is_empty()
+    pub const fn is_idle(&self) -> bool {
+        self.batch.is_none()
     }
 
-    /// Returns all events after a crash of the worker. `blame` gives the result of running events.
-    /// The others return as not started.
+    /// Ends the batch after a crash of the worker. `blame` gives the result of running events. The
+    /// others are returned.
     pub fn crash(
         &mut self,
         mut blame: impl FnMut(&Delivery) -> DeliveryResult,
         now: Duration,
-    ) -> Vec<BatchReport> {
+    ) -> Option<BatchReport> {
         while let Some(running) = self.running.front() {
             let result = blame(&running.delivery);
             self.finish(result, now);
         }
-        let n_batches = self.batches.len();
-        (0..n_batches).map(|_| self.return_batch(now)).collect()
+        self.report(now)
     }
 
-    fn return_batch(&mut self, now: Duration) -> BatchReport {
-        let batch = self.batches.front_mut().expect("the caller counts batches");
-        for delivery in batch.rest.drain(..) {
-            self.outcomes.push(Outcome::new(&delivery, DeliveryResult::NotStarted, Duration::ZERO));
+    /// Reports the finished events, and returns the unstarted ones.
+    fn report(&mut self, now: Duration) -> Option<BatchReport> {
+        let report = BatchReport {
+            batch: self.batch?,
+            outcomes: mem::take(&mut self.outcomes),
+            n_returned: mem::take(&mut self.rest).len() as u32,
+            is_last: self.running.is_empty(),
+            duration: now.saturating_sub(self.started_at.unwrap_or(now)),
+        };
+        if report.is_last {
+            self.failed_keys.clear();
+            (self.batch, self.started_at, self.is_taken) = (None, None, false);
         }
-        self.end_batch(now)
-    }
-
-    fn end_batch(&mut self, now: Duration) -> BatchReport {
-        let batch = self.batches.pop_front().expect("the caller has seen it");
-        self.failed_keys.clear();
-        self.is_taken = false;
-        let factor = if mem::take(&mut self.takes_several) { BATCH_HANDLER_FACTOR } else { 1 };
-        let started_at = self.started.take().map_or(now, |started| started.at);
-        let duration = now.saturating_sub(started_at) / factor;
-        let outcomes = mem::take(&mut self.outcomes);
-        BatchReport { batch: batch.id, outcomes, is_last: true, duration }
+        Some(report)
     }
 }
 

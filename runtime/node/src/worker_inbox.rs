@@ -1,15 +1,16 @@
 //! A worker's inbox, which holds its batches outside of the actor, so that they survive its crash.
 //!
 //! Invariant: a batch that was posted is either returned when the worker's end is handled, or it
-//! was dropped because the worker had already ended. In the second case the dispatcher takes it
-//! back when it learns of that end. [`sync::Inbox`] has the lock and its loom model.
+//! was dropped because the worker had already ended. In the second case the member returns it
+//! when it learns of that end. Reports are sent under the lock, so that they keep their order.
+//! [`sync::Inbox`] has the lock and its loom model.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ractor::ActorRef;
 use tidings_delivery::worker_batches::{
-    BatchId, BatchReport, Delivery, DeliveryResult, WorkerBatches,
+    BatchId, BatchReport, Delivery, DeliveryResult, Recall, WorkerBatches,
 };
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::sync;
@@ -48,14 +49,17 @@ impl WorkerInbox {
         let _ = actor.map(|actor| actor.cast(InboxReady));
     }
 
-    /// Makes the worker report the events of a batch that are not started yet as not started.
-    pub(crate) fn recall(&self, batch: BatchId) {
-        let actor = self.shared.post(|batches| batches.recall(batch));
-        // As in `post`.
-        let _ = actor.map(|actor| actor.cast(InboxReady));
+    /// Takes the unstarted events of a batch away, also while a handler blocks the worker's thread.
+    pub(crate) fn recall(
+        &self,
+        (batch, when): (BatchId, Recall),
+        now: Duration,
+        send: impl FnOnce(BatchReport),
+    ) {
+        self.with_batches(|batches| batches.recall(batch, when, now).map(send));
     }
 
-    /// As [`WorkerInbox::recall`] for all batches. The inbox accepts no further ones.
+    /// Makes the worker start no further event.
     pub(crate) fn close(&self) {
         let actor = self.shared.post(WorkerBatches::close);
         // As in `post`.
@@ -103,7 +107,7 @@ impl WorkerInbox {
         fail: impl Fn(&Delivery, FailureClass) -> DeliveryResult,
     ) -> ReturnedWork {
         let mut culprit = None;
-        let reports = self.shared.vacate(|batches, has_timed_out| {
+        let report = self.shared.vacate(|batches, has_timed_out| {
             let class = match has_timed_out {
                 true => FailureClass::Timeout,
                 false => FailureClass::Panic,
@@ -114,15 +118,15 @@ impl WorkerInbox {
             };
             batches.crash(fail, now)
         });
-        ReturnedWork { culprit, reports }
+        ReturnedWork { culprit, report }
     }
 }
 
-/// Batches of a worker that has ended.
+/// The batch of a worker that has ended.
 pub(crate) struct ReturnedWork {
     /// The event whose handler crashed the worker.
     pub(crate) culprit: Option<Delivery>,
-    pub(crate) reports: Vec<BatchReport>,
+    pub(crate) report: Option<BatchReport>,
 }
 
 #[cfg(test)]
@@ -165,7 +169,7 @@ mod tests {
     fn inbox_of_a_stopped_worker_accepts_no_batches() {
         let inbox = WorkerInbox::new();
         let fail = |_: &Delivery, _| DeliveryResult::NotStarted;
-        assert!(inbox.worker_ended(Duration::ZERO, fail).reports.is_empty());
+        assert!(inbox.worker_ended(Duration::ZERO, fail).report.is_none());
         inbox.post(BatchId::new(1), vec![delivery()]);
         assert!(inbox.with_batches(|batches| batches.is_idle()));
     }

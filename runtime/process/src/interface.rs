@@ -7,7 +7,7 @@ use tidings_delivery::declaration::Declaration;
 use tidings_delivery::dispatcher::Notice;
 use tidings_delivery::member;
 use tidings_delivery::message::BadMessage;
-use tidings_delivery::worker_batches::{BatchId, Delivery};
+use tidings_delivery::worker_batches::{BatchId, Delivery, Recall};
 use tidings_log::{Persisted, WriteJob};
 use tidings_replica::{Damage, MembershipChange};
 use tidings_types::effect::{Effect, GroupSnapshot};
@@ -112,8 +112,8 @@ pub enum Output<R> {
         /// At least one event.
         deliveries: Vec<Delivery>,
     },
-    /// A worker must not start the remaining events of a batch.
-    Recall { group: GroupId, worker: WorkerId, batch: BatchId },
+    /// Take the unstarted events of a batch away from a worker: see [`member::Output::Recall`].
+    Recall { group: GroupId, worker: WorkerId, batch: BatchId, when: Recall },
     /// Send a message to another process. Drop it if there is no link.
     Send { to: NodeId, message: Message },
     /// Close the link to a process, because it has sent an invalid message.

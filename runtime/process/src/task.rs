@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use tidings_delivery::dispatcher::ReadResult;
+use tidings_delivery::dispatcher::{ReadBlock, ReadResult};
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Checkpoint, Reader, checkpoint};
 use tidings_replica as replica;
@@ -180,7 +180,10 @@ fn read_scheduled(reader: &Reader, wanted: &[(Offset, TopicId)]) -> ReadSchedule
 
 /// Converts blocks of the log for the dispatcher.
 pub(crate) fn found(blocks: Vec<Block>) -> ReadResult {
-    ReadResult::Blocks(
-        blocks.into_iter().map(|block| (block.offset_range, block.records)).collect(),
-    )
+    let convert = |Block { offset_range, index, at, records, .. }| ReadBlock {
+        offset_range,
+        log_order: (index, at),
+        records,
+    };
+    ReadResult::Blocks(blocks.into_iter().map(convert).collect())
 }

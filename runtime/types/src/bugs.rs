@@ -55,13 +55,11 @@ pub enum Bug {
     UncountedDeath,
     /// A purge deletes events that wait for their time.
     PurgeDeletesScheduled,
-    /// A worker that reports a batch without a running event waits to be notified again.
-    OneBatchPerNotification,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 23] = [
         Self::AckBeforeFsync,
         Self::CallbackBeforeFsync,
         Self::VoteNotSynced,
@@ -85,7 +83,6 @@ impl Bug {
         Self::ForgottenRemovals,
         Self::UncountedDeath,
         Self::PurgeDeletesScheduled,
-        Self::OneBatchPerNotification,
     ];
 
     /// The name in commands and tables.
@@ -114,7 +111,6 @@ impl Bug {
             Self::ForgottenRemovals => "forgotten-removals",
             Self::UncountedDeath => "uncounted-death",
             Self::PurgeDeletesScheduled => "purge-deletes-scheduled",
-            Self::OneBatchPerNotification => "one-batch-per-notification",
         }
     }
 

@@ -150,38 +150,44 @@ const _: () = assert!(
     "an unfinished write must lie within the zeroed range, or its remains reappear"
 );
 
-// Delivery: a batch must fit into the window that it is sent in.
+// Delivery: an event waits only for its own key, for a free worker, or for a limit of the author.
 
 /// Events in one delivered batch.
-pub const DELIVERY_EVENTS_MAX: usize = 64;
+pub const DELIVERY_EVENTS_MAX: usize = 1_024;
 /// Events in one delivered batch, unless the service sets a size for its batch handlers.
 pub const DELIVERY_EVENTS_DEFAULT: usize = 64;
 /// Bytes in one delivered batch. A single larger event is delivered alone.
 pub const DELIVERY_BYTES_MAX: usize = 256 * KIB;
-/// Events that one worker may have in flight.
-pub const WORKER_WINDOW_EVENTS: usize = 256;
-/// Bytes that one node may have in flight. All groups have an equal share; beyond that, each idle
-/// worker gets one event.
-pub const MEMBER_WINDOW_BYTES: usize = 4 * MIB;
-/// A worker's window doubles if a batch takes less time than this.
-pub const BATCH_QUICK: Duration = Duration::from_millis(20);
-/// A worker's window halves if a batch takes more time than this.
-pub const BATCH_SLOW: Duration = Duration::from_millis(100);
-/// A batch may take this many times longer if its events are handled at once. Most of that time is
-/// usually a round trip, which costs the same for more events.
-pub const BATCH_HANDLER_FACTOR: u32 = 10;
-/// A running batch reports its first outcomes after this time.
-pub const REPORT_AFTER: Duration = Duration::from_millis(20);
+/// Bytes in one batch for a handler that takes several events at once.
+pub const BATCH_HANDLER_BYTES_MAX: usize = MIB;
+/// A batch holds as many events as a worker handles in this time.
+pub const BATCH_WORK: Duration = Duration::from_millis(1);
+/// Work for each worker that waits at its member, so that workers need not wait for the leader.
+pub const PREFETCH_WORK: Duration = Duration::from_millis(2);
+/// Batches for each worker that wait at its member.
+pub const PREFETCH_BATCHES_MAX: usize = 3;
+/// After this time in a member's queue or at a worker, the unstarted events of a batch return to the
+/// leader, and the finished ones are reported.
+pub const RETURN_AFTER: Duration = Duration::from_millis(20);
+/// Bytes of deliveries that are on their way to one member. One batch may exceed it.
+pub const MEMBER_UNRECEIVED_BYTES_MAX: usize = 4 * MIB;
+/// A member reports the arrival of deliveries after this many bytes.
+pub const MEMBER_RECEIVED_BYTES: usize = MIB;
+/// Events of one group that the leader reads before a worker is free for them.
+pub const READ_AHEAD_EVENTS: usize = 4_096;
+/// The leader reads past the events that it has read ahead, unless workers take all of them within
+/// this time.
+pub const READ_PAST_AFTER: Duration = Duration::from_millis(50);
+/// Events of all groups that the leader has read and that are not settled. One group gets half.
+pub const TRACKED_POOL_EVENTS: usize = 2_000_000;
+/// Events of one group that are given up and on their way to become dead letters.
+pub const GIVEN_UP_EVENTS_MAX: usize = 64;
 /// How long outcomes wait for other proposals to share a log entry.
 pub const OUTCOMES_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Workers of one group in one process.
-pub const GROUP_WORKERS_MAX: usize = 32;
-/// Events of one group in flight.
-pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 8_192;
-/// Events of one group that are retrying, or blocked by a retrying event of the same key.
-pub const GROUP_BLOCKED_EVENTS_MAX: usize = 10_000;
-/// Events of one group that were read and are not delivered yet.
-pub const GROUP_QUEUED_EVENTS_MAX: usize = 2_048;
+pub const GROUP_WORKERS_MAX: usize = 4_096;
+/// Events of one group that are at a member, or whose outcome is not committed.
+pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 16_384;
 /// Dead letters of one group.
 pub const GROUP_DEAD_LETTERS_MAX: usize = 10_000;
 /// Any group may add dead letters until those of all groups have this size.
@@ -234,16 +240,10 @@ pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 pub const WAIT_LIMIT_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
 /// Timeout of a handler for one event, unless the service configures another one.
 pub const HANDLER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
-/// Period over which a circuit breaker counts failures.
-pub const BREAKER_WINDOW: Duration = Duration::from_secs(60);
-/// A circuit breaker needs at least this many events in its window to open.
-pub const BREAKER_EVENTS_MIN: u32 = 50;
-/// A circuit breaker opens if this percentage of events failed their first attempt.
-pub const BREAKER_PERCENT: u64 = 50;
-/// Delay before the first probe of an open circuit breaker.
-pub const BREAKER_PROBE_MIN: Duration = Duration::from_secs(1);
-/// Longest delay between two probes; it doubles with each one.
-pub const BREAKER_PROBE_MAX: Duration = Duration::from_secs(30);
+/// A circuit breaker opens when so many different events have failed since the last success.
+pub const BREAKER_EVENTS: usize = 5;
+/// Pause between two probes of an open circuit breaker.
+pub const BREAKER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A handler that blocks its thread for this time is reported.
 pub const HANDLER_BLOCKED_AFTER: Duration = Duration::from_secs(3);
 /// A node whose services have not run a task for this time is not ready.
@@ -254,16 +254,16 @@ pub const SERVICE_TASKS_MAX: usize = 64;
 pub const RECENT_ATTEMPTS_MAX: usize = 100_000;
 
 const _: () = assert!(
-    DELIVERY_EVENTS_MAX <= WORKER_WINDOW_EVENTS,
-    "a full batch larger than the window could never be delivered"
+    GROUP_WORKERS_MAX <= GROUP_IN_FLIGHT_EVENTS_MAX,
+    "every worker of a process must be able to get an event"
 );
 const _: () = assert!(
-    WORKER_WINDOW_EVENTS * GROUP_WORKERS_MAX <= GROUP_IN_FLIGHT_EVENTS_MAX,
-    "every window must be usable while all others are full, or busy workers starve idle ones"
+    MEMBER_RECEIVED_BYTES < MEMBER_UNRECEIVED_BYTES_MAX,
+    "a member must report before the leader stops sending, or both would wait for ever"
 );
 const _: () = assert!(
-    GROUP_QUEUED_EVENTS_MAX < GROUP_BLOCKED_EVENTS_MAX,
-    "every queued event may turn out to be blocked"
+    BATCH_HANDLER_BYTES_MAX + DELIVERY_EVENTS_MAX * (MESSAGE_BYTES_MAX + 128) <= FRAME_BYTES_MAX,
+    "the largest batch must fit into a message between nodes"
 );
 const _: () = assert!(
     DEAD_LETTER_SHARED_BYTES + 2 * EVENT_BYTES_MAX <= DEAD_LETTER_BYTES_MAX,
@@ -309,10 +309,9 @@ const _: () = assert!(
     "a punctual check must not count as delayed, and a delayed one must not remove members"
 );
 const _: () = assert!(
-    GROUP_IN_FLIGHT_EVENTS_MAX + GROUP_BLOCKED_EVENTS_MAX + GROUP_DEAD_LETTERS_MAX
-        <= RESUME_EVENTS_MAX,
-    "all events in flight or blocked, and those that the dead-letter limit holds back, must fit \
-     into a resume message, or a correct member could not resume"
+    2 * GROUP_IN_FLIGHT_EVENTS_MAX <= RESUME_EVENTS_MAX,
+    "the events in flight, and as many outcomes whose confirmation was lost, must fit into a \
+     resume message, or a correct member could not resume"
 );
 
 // Links between nodes. With relaxed timeouts, the durations are three times longer.

@@ -79,8 +79,6 @@ pub(crate) enum ProcessEvent {
     Join,
     /// A worker is notified, because its process has a lease again.
     Notify { worker: WorkerKey },
-    /// While a handler runs, a report of its batch is due.
-    Report { worker: WorkerKey },
     /// The handler of a worker returns.
     Handled { worker: WorkerKey, run: u64 },
     /// A worker starts.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidings_state::Retention;
-use tidings_types::limits::WORKER_WINDOW_EVENTS;
+use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_verify::history::RunInfo;
 
 use crate::fault::{self, Fault};
@@ -245,7 +245,7 @@ impl Plan {
             n_voters: n_voters_min as u32,
             groups: (1..).zip(self.groups.iter().map(topics)).collect(),
             attempts_max: self.attempts_max,
-            worker_in_flight_max: WORKER_WINDOW_EVENTS as u64,
+            worker_in_flight_max: DELIVERY_EVENTS_MAX as u64,
             acknowledged_min: self.acknowledged_min,
             faults_min: 0,
             shows_removals_by_epoch: false,

@@ -269,7 +269,6 @@ impl Simulation {
             ProcessEvent::LinkDown { link } => self.link_down(at, link),
             ProcessEvent::Join => self.join_groups(at),
             ProcessEvent::Notify { worker } => self.notify(at, worker),
-            ProcessEvent::Report { worker } => self.report(at, worker),
             ProcessEvent::Handled { worker, run } => self.handled(at, worker, run),
             ProcessEvent::WorkerUp { worker } => self.worker_up(at, worker),
             ProcessEvent::StopDrained { until_us, down_us } => {

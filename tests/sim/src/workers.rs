@@ -27,8 +27,6 @@ pub(crate) struct Worker {
     pub(crate) ending: Option<HandlerEnding>,
     /// The batch that has started, as noted for the next process.
     pub(crate) started: Vec<Suspect>,
-    /// Whether [`ProcessEvent::Report`](crate::event_queue::ProcessEvent::Report) is scheduled.
-    pub(crate) is_report_scheduled: bool,
 }
 
 impl Worker {

@@ -1,268 +1,238 @@
-//! Circuit breaker: pauses a group when most of its events fail, and tries one event at a time.
+//! Circuit breakers: keep an outage from turning events into dead letters.
 //!
 //! ```text
-//!   closed ── half of 50 or more events in a minute failed ──▶ open
-//!     ▲                                                         │ a probe after 1 s, 2 s … 30 s
-//!     └───────────── the probe does not fail, or an operator ───┘
+//!   closed ── five different events fail, and none succeeds between them ──▶ open
+//!     ▲                                                                       │
+//!     └──────────────────── any event succeeds, or an operator ───────────────┘
 //! ```
 //!
-//! While a mail server is down for an hour, new events must not use up their attempts. Only first
-//! attempts count, so an event that always fails counts once. While the breaker is open only the
-//! probe counts, because all other attempts started earlier. Events that cannot be handled at all,
-//! for example because of an unknown version, do not count: a bad producer must not stop the others.
+//! Each event type has its own breaker, because handlers depend on different systems.
 //!
-//! Circuit breaker: M. Nygard, Release It!, 2007. The threshold is half of all events and not a
-//! tenth: retries take care of single failures, and an open breaker handles at most
-//! one event per second.
+//! A breaker holds back retries, never first attempts: only the events of other keys can tell a
+//! failing tenant from an outage. While it is open, a retry starts and uses an attempt only if a
+//! success has followed the last failure of its event. The other retries take turns as probes, and
+//! their failures use no attempt. So an outage exhausts only the four events that failed before the
+//! breaker opened, and an event that fails beside successes still becomes a dead letter.
+//!
+//! Circuit breaker: M. Nygard, Release It!, 2007.
 
-use tidings_types::limits::{
-    BREAKER_EVENTS_MIN, BREAKER_PERCENT, BREAKER_PROBE_MAX, BREAKER_PROBE_MIN, BREAKER_WINDOW,
-};
+use std::collections::BTreeMap;
 
-const BUCKETS: usize = 12;
-const BUCKET_MS: u64 = BREAKER_WINDOW.as_millis() as u64 / BUCKETS as u64;
-/// A probe without a result is given up after this time. It may have been lost with its slot.
-const PROBE_LOST_MS: u64 = 60_000;
+use tidings_types::id::TopicId;
+use tidings_types::limits::{BREAKER_EVENTS, BREAKER_PROBE_INTERVAL};
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
 
-/// How an attempt ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AttemptResult {
-    Succeeded,
-    Failed,
-    /// It says something about the event only.
-    Neutral,
-    NotStarted,
-}
+use crate::dispatcher::event_history::ResultNumber;
+use crate::dispatcher::event_types::TypeId;
 
-/// First attempts within a few seconds.
-#[derive(Clone, Copy, Debug, Default)]
-struct Bucket {
-    number: u64,
-    n_events: u32,
-    n_failed: u32,
-}
+/// An event, by its place in the log.
+pub(super) type EventRef = (TopicId, Offset);
 
-/// The circuit breaker of one group.
+/// The circuit breakers of one group. A type has one from its first failure on.
 #[derive(Debug, Default)]
-pub(super) struct CircuitBreaker {
-    buckets: [Bucket; BUCKETS],
-    open: Option<Open>,
-    is_reported: bool,
+pub(super) struct CircuitBreakers {
+    breakers: BTreeMap<TypeId, Breaker>,
+    n_results: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Open {
-    failure_rate: FailureRate,
-    probe_at_ms: u64,
-    pause_ms: u64,
-    /// Delivery id and start time of the current probe.
-    probe: Option<(u64, u64)>,
+#[derive(Debug, Default)]
+struct Breaker {
+    /// The different events that have failed since the last success, until the breaker opens.
+    failed: Vec<EventRef>,
+    last_success: ResultNumber,
+    last_error: String,
+    /// The retry that may start although the breaker is open.
+    probe: Option<EventRef>,
+    next_probe_ms: u64,
+    /// Wall time at which operators were told that the breaker is open.
+    reported_ms: Option<u64>,
 }
 
-/// Failed events out of all events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct FailureRate {
-    pub(super) n_failed: u32,
-    pub(super) n_events: u32,
+/// How a breaker has judged a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Judgement {
+    pub(super) number: ResultNumber,
+    /// Whether the failure uses an attempt.
+    pub(super) is_counted: bool,
 }
 
-impl CircuitBreaker {
-    /// How many events may be delivered now.
-    pub(super) fn n_allowed(&self, now_ms: u64) -> usize {
-        match &self.open {
-            None => usize::MAX,
-            Some(open) => usize::from(open.next_ms() <= now_ms),
+impl Breaker {
+    const fn is_open(&self) -> bool {
+        BREAKER_EVENTS <= self.failed.len()
+    }
+
+    fn close(&mut self, number: ResultNumber) {
+        self.failed.clear();
+        self.probe = None;
+        self.last_success = number;
+    }
+}
+
+impl CircuitBreakers {
+    /// Whether no event has failed in this term.
+    pub(super) fn is_empty(&self) -> bool {
+        self.breakers.is_empty()
+    }
+
+    pub(super) fn succeeded(&mut self, event_type: TypeId) {
+        let number = self.next_number();
+        if let Some(breaker) = self.breakers.get_mut(&event_type) {
+            breaker.close(number);
         }
     }
 
-    /// When the next event may be delivered.
-    pub(super) fn next_ms(&self) -> Option<u64> {
-        self.open.as_ref().map(Open::next_ms)
-    }
-
-    /// An event was delivered. While the breaker is open it is the probe.
-    pub(super) const fn delivered(&mut self, delivery_id: u64, now_ms: u64) {
-        if let Some(open) = &mut self.open {
-            open.probe = Some((delivery_id, now_ms));
-        }
-    }
-
-    /// A delivery has ended. `is_first` tells whether it was the first attempt of its event.
-    pub(super) fn attempt_ended(
+    /// An attempt has failed. `previous` is the failure of the same event before it.
+    pub(super) fn failed(
         &mut self,
-        delivery_id: u64,
-        is_first: bool,
-        result: AttemptResult,
+        (event_type, event): (TypeId, EventRef),
+        previous: Option<ResultNumber>,
+        error: &str,
         now_ms: u64,
-    ) {
-        match &mut self.open {
-            Some(open) if open.probe.is_some_and(|(probe, _)| probe == delivery_id) => {
-                open.probe = None;
-                match result {
-                    AttemptResult::Succeeded | AttemptResult::Neutral => self.close(),
-                    AttemptResult::Failed => open.wait_longer(now_ms),
-                    AttemptResult::NotStarted => {}
-                }
-            }
-            None if is_first => match result {
-                AttemptResult::Succeeded => self.count(false, now_ms),
-                AttemptResult::Failed => self.count(true, now_ms),
-                AttemptResult::Neutral | AttemptResult::NotStarted => {}
-            },
-            Some(_) | None => {}
+    ) -> Judgement {
+        let number = self.next_number();
+        let breaker = self.breakers.entry(event_type).or_default();
+        if !breaker.is_open() && !breaker.failed.contains(&event) {
+            breaker.failed.push(event);
+            breaker.next_probe_ms = now_ms + millis(BREAKER_PROBE_INTERVAL);
+        }
+        error.clone_into(&mut breaker.last_error);
+        let follows_success = previous.is_some_and(|previous| previous <= breaker.last_success);
+        Judgement { number, is_counted: !breaker.is_open() || follows_success }
+    }
+
+    /// An operator closes all breakers.
+    pub(super) fn close_all(&mut self) {
+        let number = self.next_number();
+        self.breakers.values_mut().for_each(|breaker| breaker.close(number));
+    }
+
+    /// Whether the retry after this failure has to wait, unless it is the probe.
+    pub(super) fn holds(&self, event_type: TypeId, failure: ResultNumber) -> bool {
+        let breaker = self.breakers.get(&event_type);
+        breaker.is_some_and(|breaker| breaker.is_open() && breaker.last_success < failure)
+    }
+
+    pub(super) fn is_probe(&self, event_type: TypeId, event: EventRef) -> bool {
+        self.breakers.get(&event_type).is_some_and(|breaker| breaker.probe == Some(event))
+    }
+
+    /// When the next probe may start. `None` while there is one.
+    pub(super) fn next_probe_ms(&self, event_type: TypeId) -> Option<u64> {
+        let breaker = self.breakers.get(&event_type)?;
+        breaker.probe.is_none().then_some(breaker.next_probe_ms)
+    }
+
+    pub(super) fn start_probe(&mut self, event_type: TypeId, event: EventRef) {
+        self.breakers.entry(event_type).or_default().probe = Some(event);
+    }
+
+    /// If the event is the probe, the next probe follows after a pause.
+    pub(super) fn end_probe(&mut self, event_type: TypeId, event: EventRef, now_ms: u64) {
+        if let Some(breaker) = self.breakers.get_mut(&event_type)
+            && breaker.probe.take_if(|probe| *probe == event).is_some()
+        {
+            breaker.next_probe_ms = now_ms + millis(BREAKER_PROBE_INTERVAL);
         }
     }
 
-    /// Closes the breaker, and forgets all failures.
-    pub(super) fn close(&mut self) {
-        *self = Self { is_reported: self.is_reported, ..Self::default() };
+    /// The breakers that have opened (`true`) or closed since the last call, with their last error.
+    ///
+    /// Beside healthy events, the breaker of a failing tenant opens and closes all the time. So a
+    /// breaker counts as open only once it has stayed open until its first probe.
+    pub(super) fn take_changes(
+        &mut self,
+        now_ms: u64,
+        wall_ms: u64,
+    ) -> Vec<(TypeId, bool, String)> {
+        let mut changes = Vec::new();
+        for (&event_type, breaker) in &mut self.breakers {
+            let has_lasted = breaker.probe.is_some() || breaker.next_probe_ms <= now_ms;
+            breaker.reported_ms = match (breaker.reported_ms, breaker.is_open()) {
+                (None, true) if has_lasted => Some(wall_ms),
+                (Some(_), false) => None,
+                _ => continue,
+            };
+            changes.push((event_type, breaker.is_open(), breaker.last_error.clone()));
+        }
+        changes
     }
 
-    fn count(&mut self, has_failed: bool, now_ms: u64) {
-        let number = now_ms / BUCKET_MS;
-        let idx = (number % BUCKETS as u64) as usize;
-        let bucket = self.buckets.get_mut(idx).expect("taken modulo their number");
-        if bucket.number != number {
-            *bucket = Bucket { number, ..Bucket::default() };
-        }
-        bucket.n_events = bucket.n_events.saturating_add(1);
-        if !has_failed {
-            return;
-        }
-        bucket.n_failed = bucket.n_failed.saturating_add(1);
-        let recent = self.buckets.iter().filter(|it| number < it.number + BUCKETS as u64);
-        let failure_rate = recent.fold(FailureRate::default(), |failure_rate, it| FailureRate {
-            n_failed: failure_rate.n_failed.saturating_add(it.n_failed),
-            n_events: failure_rate.n_events.saturating_add(it.n_events),
-        });
-        let is_half = u64::from(failure_rate.n_events) * BREAKER_PERCENT
-            <= u64::from(failure_rate.n_failed) * 100;
-        if BREAKER_EVENTS_MIN <= failure_rate.n_events && is_half {
-            let pause_ms = BREAKER_PROBE_MIN.as_millis() as u64;
-            let probe_at_ms = now_ms.saturating_add(pause_ms);
-            self.open = Some(Open { failure_rate, probe_at_ms, pause_ms, probe: None });
-        }
+    /// The breakers that were reported as open, with their last error and the wall time of the report.
+    pub(super) fn reported(&self) -> impl Iterator<Item = (TypeId, &str, u64)> {
+        self.breakers.iter().filter_map(|(&event_type, breaker)| {
+            Some((event_type, breaker.last_error.as_str(), breaker.reported_ms?))
+        })
     }
 
-    /// Whether the breaker has closed (`Ok`) or opened (`Err`) since the last call.
-    pub(super) fn take_change(&mut self) -> Option<Result<(), FailureRate>> {
-        let is_open = self.open.is_some();
-        if std::mem::replace(&mut self.is_reported, is_open) == is_open {
-            return None;
-        }
-        Some(self.open.as_ref().map_or(Ok(()), |open| Err(open.failure_rate)))
-    }
-}
-
-impl Open {
-    const fn next_ms(&self) -> u64 {
-        match self.probe {
-            Some((_, since_ms)) => since_ms.saturating_add(PROBE_LOST_MS),
-            None => self.probe_at_ms,
-        }
-    }
-
-    fn wait_longer(&mut self, now_ms: u64) {
-        self.pause_ms = (2 * self.pause_ms).min(BREAKER_PROBE_MAX.as_millis() as u64);
-        self.probe_at_ms = now_ms.saturating_add(self.pause_ms);
+    const fn next_number(&mut self) -> ResultNumber {
+        self.n_results += 1;
+        ResultNumber(ResultNumber::EARLIER_TERM.0 + self.n_results)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dispatcher::event_types::EventTypes;
 
-    const ID: u64 = 7;
-
-    fn fail(breaker: &mut CircuitBreaker, n_events: u32, now_ms: u64) {
-        (0..n_events).for_each(|_| breaker.attempt_ended(ID, true, AttemptResult::Failed, now_ms));
+    fn two_types() -> [TypeId; 2] {
+        let mut types = EventTypes::default();
+        ["a.v1", "b.v1"].map(|name| types.id_of_failed(name))
     }
 
-    /// Single failures must not open the breaker, whatever the load. It must open when half of many
-    /// events fail, but not for few events, and not for retries of the same events.
-    #[test]
-    fn opens_when_half_of_many_events_fail() {
-        let mut breaker = CircuitBreaker::default();
-        for n in 0..10_000_u64 {
-            let result = if n % 5 < 2 { AttemptResult::Failed } else { AttemptResult::Succeeded };
-            breaker.attempt_ended(ID, true, result, n * 3);
-        }
-        assert_eq!((breaker.n_allowed(30_000), breaker.take_change()), (usize::MAX, None));
-
-        let mut breaker = CircuitBreaker::default();
-        fail(&mut breaker, BREAKER_EVENTS_MIN - 1, 0);
-        (0..999).for_each(|_| breaker.attempt_ended(ID, false, AttemptResult::Failed, 0));
-        assert_eq!(breaker.n_allowed(0), usize::MAX, "too few events");
-        fail(&mut breaker, 1, 0);
-        let failure_rate =
-            FailureRate { n_failed: BREAKER_EVENTS_MIN, n_events: BREAKER_EVENTS_MIN };
-        assert_eq!(
-            (breaker.n_allowed(0), breaker.take_change(), breaker.take_change()),
-            (0, Some(Err(failure_rate)), None)
-        );
+    fn fail(
+        breakers: &mut CircuitBreakers,
+        (event_type, offset): (TypeId, u64),
+        previous: Option<Judgement>,
+    ) -> Judgement {
+        let event = (TopicId::new(1), Offset::new(offset));
+        breakers.failed((event_type, event), previous.map(|it| it.number), "down", 0)
     }
 
-    /// Events that cannot be handled must not open the breaker, nor dilute the failures of others.
-    /// As a probe, such an event shows that the handler works. An operator can close the breaker.
+    /// One event must never open the breaker, and the fifth different event must open it.
     #[test]
-    fn neutral_results_close_the_breaker_and_never_open_it() {
-        let mut breaker = CircuitBreaker::default();
-        for _ in 0..10_000 {
-            breaker.attempt_ended(ID, true, AttemptResult::Neutral, 0);
+    fn opens_with_the_fifth_failing_event() {
+        let (mut breakers, [a, b]) = (CircuitBreakers::default(), two_types());
+        let mut last = None;
+        for _ in 0..100 {
+            last = Some(fail(&mut breakers, (a, 0), last));
+            assert!(last.unwrap().is_counted);
         }
-        assert_eq!(breaker.n_allowed(0), usize::MAX);
-        fail(&mut breaker, BREAKER_EVENTS_MIN, 0);
-        assert_eq!(breaker.n_allowed(0), 0);
-        breaker.delivered(ID, 1_000);
-        breaker.attempt_ended(ID, true, AttemptResult::Neutral, 1_000);
-        assert_eq!(breaker.n_allowed(1_000), usize::MAX);
-
-        fail(&mut breaker, BREAKER_EVENTS_MIN, 1_000);
-        breaker.close();
-        assert_eq!(breaker.n_allowed(1_000), usize::MAX);
-        fail(&mut breaker, BREAKER_EVENTS_MIN - 1, 1_000);
-        assert_eq!(breaker.n_allowed(1_000), usize::MAX, "old failures are forgotten");
+        let counted = [1, 2, 3, 4, 5].map(|at| fail(&mut breakers, (a, at), None).is_counted);
+        assert_eq!(counted, [true, true, true, false, false]);
+        assert!(breakers.holds(a, last.unwrap().number));
+        assert!(fail(&mut breakers, (b, 9), None).is_counted, "each type has its own breaker");
+        breakers.succeeded(b);
+        assert!(breakers.holds(a, last.unwrap().number));
     }
 
-    /// Old failures must not add up. The test fails some events every minute.
+    /// A success must give each event that failed before it one attempt that counts, also if the
+    /// breaker has opened again meanwhile.
     #[test]
-    fn old_failures_are_forgotten() {
-        let mut breaker = CircuitBreaker::default();
-        for minute in 0..100 {
-            fail(&mut breaker, BREAKER_EVENTS_MIN / 2, minute * 61_000);
+    fn success_lets_one_retry_count() {
+        let (mut breakers, [a, _]) = (CircuitBreakers::default(), two_types());
+        let first: Vec<_> = (0..9).map(|at| fail(&mut breakers, (a, at), None)).collect();
+        breakers.succeeded(a);
+        for (at, &first) in (0..).zip(&first) {
+            assert!(!breakers.holds(a, first.number));
+            assert!(fail(&mut breakers, (a, at), Some(first)).is_counted);
         }
-        assert_eq!(breaker.n_allowed(6_200_000), usize::MAX);
+        let last = fail(&mut breakers, (a, 9), None);
+        assert!(breakers.holds(a, last.number) && !last.is_counted);
+        assert!(!fail(&mut breakers, (a, 9), Some(last)).is_counted, "a probe uses no attempt");
     }
 
-    /// While the breaker is open, one event at a time must be tried, after growing pauses. Other
-    /// results must not count. One success must close the breaker and reset its counts.
+    /// Operators must be told of an outage once, and not of a breaker that closes at once.
     #[test]
-    fn probes_one_at_a_time_and_closes_with_the_first_success() {
-        let mut breaker = CircuitBreaker::default();
-        fail(&mut breaker, BREAKER_EVENTS_MIN, 0);
-        breaker.attempt_ended(ID, true, AttemptResult::Succeeded, 10);
-        let mut now_ms = 0;
-        for pause_ms in [1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000] {
-            assert_eq!(breaker.next_ms(), Some(now_ms + pause_ms));
-            assert_eq!(
-                (breaker.n_allowed(now_ms + pause_ms - 1), breaker.n_allowed(now_ms + pause_ms)),
-                (0, 1)
-            );
-            now_ms += pause_ms;
-            breaker.delivered(ID, now_ms);
-            assert_eq!(breaker.n_allowed(now_ms), 0, "one probe at a time");
-            breaker.attempt_ended(ID, false, AttemptResult::Failed, now_ms);
-        }
-        now_ms += 30_000;
-        breaker.delivered(ID, now_ms);
-        breaker.attempt_ended(ID, false, AttemptResult::NotStarted, now_ms);
-        assert_eq!(breaker.n_allowed(now_ms), 1, "an attempt that did not start proves nothing");
-        breaker.delivered(ID, now_ms);
-        assert_eq!(breaker.n_allowed(now_ms + PROBE_LOST_MS), 1, "a lost probe is replaced");
-        breaker.take_change();
-        breaker.attempt_ended(ID, false, AttemptResult::Succeeded, now_ms);
-        assert_eq!((breaker.take_change(), breaker.n_allowed(now_ms)), (Some(Ok(())), usize::MAX));
-        fail(&mut breaker, BREAKER_EVENTS_MIN - 1, now_ms);
-        assert_eq!(breaker.n_allowed(now_ms), usize::MAX);
+    fn only_a_lasting_outage_is_reported() {
+        let (mut breakers, [a, _]) = (CircuitBreakers::default(), two_types());
+        (0..5).for_each(|at| _ = fail(&mut breakers, (a, at), None));
+        assert_eq!(breakers.take_changes(999, 7), []);
+        assert_eq!(breakers.take_changes(1_000, 7), [(a, true, "down".to_owned())]);
+        assert_eq!(breakers.take_changes(2_000, 8), []);
+        assert_eq!(breakers.reported().collect::<Vec<_>>(), [(a, "down", 7)]);
+        breakers.close_all();
+        assert_eq!(breakers.take_changes(2_000, 8), [(a, false, "down".to_owned())]);
     }
 }

@@ -7,7 +7,7 @@ use tidings_types::effect::{Effect, GroupSnapshot, OffsetRange};
 use tidings_types::id::{GroupId, NodeId, Token, TopicId, WorkerId};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::Records;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 use crate::message::{BadMessage, SessionId, ToLeader, ToMember};
 use crate::worker_batches::Outcome;
@@ -60,11 +60,22 @@ pub enum Input<'a> {
 #[derive(Clone, Debug)]
 pub enum ReadResult {
     /// Consecutive blocks. The first one starts at or before the requested offset.
-    Blocks(Vec<(OffsetRange, Records)>),
+    Blocks(Vec<ReadBlock>),
     /// There is no event at or after the requested offset.
     End,
     /// With the error text.
     Failed(String),
+}
+
+/// The place of a records section in the log: its entry, and its start in the entry's data.
+pub type LogOrder = (LogIndex, u32);
+
+/// Consecutive events of one topic.
+#[derive(Clone, Debug)]
+pub struct ReadBlock {
+    pub offset_range: OffsetRange,
+    pub log_order: LogOrder,
+    pub records: Records,
 }
 
 /// What to do, in this order.
@@ -121,18 +132,13 @@ pub enum Notice {
 /// Why delivery to a group is paused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PauseReason {
-    /// Too many events are blocked. No new events are read until some of them are settled.
+    /// The group has read as many unsettled events as it may. No further events are read until some
+    /// of them are settled.
     TooManyBlocked,
-    /// The quota of dead letters is used up. Only redriven events are delivered, because they free
-    /// some of it.
+    /// The quota of dead letters is used up. Events that would become dead letters block their keys.
     DeadLettersFull,
-    /// Most events of the group fail. One event at a time is tried until one succeeds.
-    BreakerOpen {
-        /// First attempts that failed in the last minute.
-        n_failed: u32,
-        /// First attempts in the last minute.
-        n_events: u32,
-    },
+    /// Events of this type fail, and none succeeds. Retries wait, and first attempts continue.
+    BreakerOpen { event_type: String, last_error: String },
     /// Events cannot be read. The read is repeated until it succeeds.
     ReadFailed { topic: TopicId, at: Offset, message: String },
 }

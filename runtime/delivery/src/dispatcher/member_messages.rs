@@ -6,16 +6,19 @@
 use std::collections::BTreeMap;
 
 use tidings_types::id::{GroupId, NodeId};
-use tidings_types::limits::{GROUP_WORKERS_MAX, RESUME_BATCHES_MAX};
+use tidings_types::limits::RESUME_BATCHES_MAX;
 
 use crate::dispatcher::Dispatcher;
+use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::interface::Output;
 use crate::dispatcher::member_session::MemberSession;
-use crate::dispatcher::pending_proposals::StepContext;
+use crate::dispatcher::pending_proposals::{Session, StepContext};
 use crate::dispatcher::resume::GroupResume;
-use crate::message::{BATCHES_MAX, BadMessage, Resume, ResumeBatch, SessionId, ToLeader, ToMember};
-use crate::slot_scheduler::{MemberIdx, WorkerRef};
+use crate::message::{
+    BATCHES_MAX, BadMessage, Resume, ResumeBatch, SessionId, ToLeader, ToMember, check_declaration,
+    check_workers,
+};
 
 impl Dispatcher {
     pub(super) fn on_member_message(
@@ -34,7 +37,7 @@ impl Dispatcher {
         }
         let result = match message {
             ToLeader::Resume(part) => self.resume((member, session), part, now_ms, out),
-            _ if self.sessions.get(&member) != Some(&session) => {
+            _ if self.sessions.get(&member).map(|open| open.id) != Some(session) => {
                 let message = ToMember::RequestResume;
                 out.push(Output::Send { member, session, message });
                 return;
@@ -43,6 +46,7 @@ impl Dispatcher {
                 out.push(Output::Pinged { member, session, sent });
                 return;
             }
+            ToLeader::Received { n_bytes } => return self.received(member, n_bytes as usize),
             message => self.on_group_message(member, message, now_ms, out),
         };
         if let Err(reason) = result {
@@ -60,8 +64,7 @@ impl Dispatcher {
     ) -> Result<(), BadMessage> {
         let (ToLeader::ServiceUp { group, .. }
         | ToLeader::ServiceDraining { group }
-        | ToLeader::WorkerUp { group, .. }
-        | ToLeader::WorkerDown { group, .. }
+        | ToLeader::Workers { group, .. }
         | ToLeader::Report { group, .. }) = message
         else {
             return Ok(());
@@ -76,9 +79,22 @@ impl Dispatcher {
         })
     }
 
+    /// Deliveries have arrived at a member, so its link can take more.
+    fn received(&mut self, member: NodeId, n_bytes: usize) {
+        let Some(session) = self.sessions.get_mut(&member) else { return };
+        let had_room = session.has_room();
+        session.unreceived_bytes = session.unreceived_bytes.saturating_sub(n_bytes);
+        if !had_room {
+            let groups = self.groups.iter().filter(|(_, it)| it.members.find(member).is_some());
+            for group in groups.map(|(&group, _)| group).collect::<Vec<_>>() {
+                self.mark_dirty(group);
+            }
+        }
+    }
+
     /// The member learns of it when the group refuses it to join again.
     fn send_group_deleted(&self, member: NodeId, group: GroupId, out: &mut Vec<Output>) {
-        let Some(&session) = self.sessions.get(&member) else { return };
+        let Some(&Session { id: session, .. }) = self.sessions.get(&member) else { return };
         let message = ToMember::Removed { group, n_removals: 0 };
         out.push(Output::Send { member, session, message });
     }
@@ -115,7 +131,7 @@ impl Dispatcher {
         }
         let parts = std::mem::take(&mut member_session.parts);
         let resumes = self.split_by_group(parts)?;
-        self.sessions.insert(member, session);
+        self.sessions.insert(member, Session { id: session, unreceived_bytes: 0 });
         self.resume_groups(member, resumes, now_ms, out);
         Ok(())
     }
@@ -131,9 +147,9 @@ impl Dispatcher {
                 return Err(BadMessage::BatchIdTooLarge);
             }
             self.batch_ids.skip_to(part.newest_batch);
-            for service_workers in part.services {
-                let group = service_workers.group;
-                resumes.entry(group).or_default().service_workers = Some(service_workers);
+            for service in part.services {
+                let group = service.group;
+                resumes.entry(group).or_default().service = Some(service);
             }
             for batch in part.batches {
                 if BATCHES_MAX <= batch.batch.get() {
@@ -145,7 +161,7 @@ impl Dispatcher {
         }
         for (&group, resume) in &resumes {
             if let Some(found) = self.groups.get(&group) {
-                resume.check(group, &found.read_queue)?;
+                resume.check(group, &found.scan)?;
             }
         }
         Ok(resumes)
@@ -203,36 +219,26 @@ fn apply_group_message(
     step: &mut StepContext<'_>,
 ) -> Result<(), BadMessage> {
     match message {
-        ToLeader::ServiceUp { .. } => {
-            group.members.set_serving(member_idx, true);
+        ToLeader::ServiceUp { declaration, .. } => {
+            check_declaration(&declaration)?;
+            group.members.get_mut(member_idx).declaration = Some(declaration);
+            group.update_declarations();
             if group.members.was_removed(member_idx, step.sessions) {
                 group.members.send_removed(member_idx, step);
             }
-            group.read_queue.enqueue_all();
         }
-        ToLeader::ServiceDraining { .. } => group.members.set_serving(member_idx, false),
-        ToLeader::WorkerUp { worker, worker_incarnation, .. } => {
-            let worker_ref = WorkerRef { member_idx, worker };
-            group.worker_down(worker_ref, step);
-            let n_workers = group.members.add_worker(worker_ref, worker_incarnation);
-            if GROUP_WORKERS_MAX < n_workers {
-                return Err(BadMessage::TooManyWorkers { n_workers });
-            }
+        ToLeader::ServiceDraining { .. } => {
+            group.members.get_mut(member_idx).declaration = None;
+            group.update_declarations();
         }
-        ToLeader::WorkerDown { worker, worker_incarnation, .. } => {
-            let worker_ref = WorkerRef { member_idx, worker };
-            if group
-                .members
-                .worker(worker_ref)
-                .is_some_and(|worker| worker.worker_incarnation == worker_incarnation)
-            {
-                group.worker_down(worker_ref, step);
-            }
+        ToLeader::Workers { n_workers, .. } => {
+            check_workers(n_workers)?;
+            group.members.get_mut(member_idx).n_workers = n_workers as usize;
         }
         ToLeader::Report { worker, report, .. } => {
-            return group.report(WorkerRef { member_idx, worker }, report, step);
+            group.report((member_idx, worker), report, step)?
         }
-        ToLeader::Resume(_) | ToLeader::Ping { .. } => {}
+        ToLeader::Resume(_) | ToLeader::Received { .. } | ToLeader::Ping { .. } => {}
     }
     Ok(())
 }

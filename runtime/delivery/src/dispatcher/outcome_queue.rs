@@ -11,20 +11,21 @@ use std::mem;
 
 use bytes::Bytes;
 use tidings_types::bugs::{Bug, is_planted};
+use tidings_types::effect::{given_up, given_up_ms};
 use tidings_types::id::TopicId;
-use tidings_types::layout::acks::{Acks, FailedAttempt, cut_message};
+use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, cut_message};
 use tidings_types::layout::command::{DeadLetter, DeadReason};
-use tidings_types::layout::records::{Event, single_event};
+use tidings_types::layout::records::single_event;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{OUTCOMES_DELAY_MAX, TRANSACTION_BYTES_MAX};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::dispatcher::interface::PauseReason;
-use crate::dispatcher::key_queues::KeyQueues;
 use crate::dispatcher::pending_proposals::{
     PendingDeadLetter, PendingFailure, PendingProposal, PendingTransaction, StepContext, ack_ranges,
 };
-use crate::dispatcher::tracked_events::{DeliveryStage, TrackedId};
+use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::tracked_events::{Stage, TrackedId};
 
 /// Failed attempts in one section. They fit even with the longest messages.
 const FAILURES_MAX: usize = 1_024;
@@ -48,8 +49,8 @@ pub(super) struct OutcomeQueue {
     /// In the order of their numbers.
     transactions: VecDeque<PendingTransaction>,
     dead_letters: VecDeque<PendingDeadLetter>,
-    /// Dead letters that wait until the content of their event is read from the log.
-    unread_dead_letters: Vec<PendingDeadLetter>,
+    /// The epoch with which the log accepts outcomes.
+    epoch: GroupEpoch,
     n_transactions_made: u64,
     n_transactions_in_flight: usize,
     transaction_bytes_in_flight: usize,
@@ -58,10 +59,10 @@ pub(super) struct OutcomeQueue {
     propose_after_ms: u64,
     /// No dead letter is proposed before this time.
     dead_letters_after_ms: u64,
-    /// Slots were reassigned while transactions were proposed. The log may refuse those, so new ones
-    /// wait for their results. Otherwise they could overtake them.
+    /// The epoch changed while transactions were proposed. The log may refuse those, so new ones wait
+    /// for their results. Otherwise they could overtake them.
     must_keep_order: bool,
-    /// The quota of dead letters is used up, so the group is paused.
+    /// The quota of dead letters is used up.
     is_quota_full: bool,
     /// A dead letter was added or discarded since the last refusal.
     may_have_quota: bool,
@@ -77,9 +78,13 @@ struct PendingAcks {
 }
 
 impl OutcomeQueue {
-    pub(super) fn succeed(&mut self, id: TrackedId, queues: &mut KeyQueues, now_ms: u64) {
-        queues.succeed(id, false, now_ms);
-        let tracked = queues.tracked().get(id);
+    pub(super) const fn epoch(&self) -> GroupEpoch {
+        self.epoch
+    }
+
+    pub(super) fn succeed(&mut self, id: TrackedId, scheduler: &mut Scheduler) {
+        scheduler.await_commit(id, Stage::Done);
+        let tracked = scheduler.get(id);
         self.ack(tracked.topic, tracked.offset);
     }
 
@@ -93,12 +98,12 @@ impl OutcomeQueue {
         &mut self,
         id: TrackedId,
         emitted: Vec<Bytes>,
-        queues: &mut KeyQueues,
+        scheduler: &mut Scheduler,
         step: &StepContext<'_>,
     ) {
-        queues.succeed(id, true, step.now_ms);
-        let tracked = queues.tracked().get(id);
-        let (topic, offset, epoch) = (tracked.topic, tracked.offset, queues.epoch(id));
+        scheduler.await_commit(id, Stage::Done);
+        let tracked = scheduler.get(id);
+        let (topic, offset, epoch) = (tracked.topic, tracked.offset, self.epoch);
         let n_bytes = emitted.iter().map(Bytes::len).sum();
         let transaction = Transaction { group: step.group, topic, offset, epoch, emitted };
         let (number, delivery_id) = (self.n_transactions_made, tracked.delivery_id);
@@ -116,60 +121,87 @@ impl OutcomeQueue {
     pub(super) fn fail(
         &mut self,
         id: TrackedId,
-        failed_attempt: FailedAttempt,
-        queues: &mut KeyQueues,
+        (class, message): (FailureClass, &str),
+        (retry_at_ms, is_counted): (u64, bool),
+        scheduler: &mut Scheduler,
     ) {
-        queues.block(id, DeliveryStage::Failing);
-        let tracked = queues.tracked().get(id);
+        let message = cut_message(message).to_owned();
+        scheduler.await_commit(id, Stage::Failing);
+        if given_up(retry_at_ms).is_some() {
+            scheduler.change_history(id, |it| it.last_error = Some(message.as_str().into()));
+        }
+        let tracked = scheduler.get(id);
+        let (offset, epoch) = (tracked.offset, self.epoch);
+        let failed_attempt =
+            FailedAttempt { offset, epoch, class, is_counted, retry_at_ms, message };
         let pending = PendingFailure { id, delivery_id: tracked.delivery_id, failed_attempt };
         self.pending_acks(tracked.topic).failures.push(pending);
     }
 
     /// The event becomes a dead letter, and `emitted` is published with it. Its key stays blocked
     /// until that is committed.
+    ///
+    /// Without its payload, the event is given up instead, and delivered as such when it is read.
     pub(super) fn dead_letter(
         &mut self,
         id: TrackedId,
         (reason, message): (DeadReason, &str),
         emitted: Vec<Bytes>,
-        queues: &mut KeyQueues,
+        scheduler: &mut Scheduler,
         step: &StepContext<'_>,
     ) {
-        queues.block(id, DeliveryStage::DeadLettering);
-        let tracked = queues.tracked().get(id);
+        let tracked = scheduler.get(id);
+        let (topic, offset, is_given_up) = (tracked.topic, tracked.offset, tracked.is_given_up());
+        let records = match tracked.payload() {
+            Some(event) => single_event(topic, &event.as_new()).to_vec(),
+            None if is_given_up => return scheduler.requeue(id),
+            None => return self.give_up(id, (reason, message), scheduler),
+        };
         let dead_letter = DeadLetter {
             group: step.group,
-            topic: tracked.topic,
-            offset: tracked.offset,
-            epoch: tracked.epoch,
+            topic,
+            offset,
+            epoch: self.epoch,
             reason,
             message: cut_message(message).to_owned(),
             // The last attempt of an event that is given up is counted already.
-            attempts: tracked.attempts + u32::from(tracked.given_up().is_none()),
-            records: Vec::new(),
+            attempts: tracked.attempts() + u32::from(!is_given_up),
+            records,
         };
-        self.unread_dead_letters.push(PendingDeadLetter {
-            id,
-            delivery_id: tracked.delivery_id,
-            dead_letter,
-            emitted,
-        });
-        if let Some(event) = &tracked.event {
-            self.event_read(tracked.delivery_id, event);
+        let pending =
+            PendingDeadLetter { id, delivery_id: tracked.delivery_id, dead_letter, emitted };
+        match tracked.redrive() {
+            // It has its part of the quota, and must not wait behind dead letters that have none.
+            Some(_) => self.dead_letters.push_front(pending),
+            None => self.dead_letters.push_back(pending),
         }
+        scheduler.await_commit(id, Stage::DeadLettering);
         if is_planted(Bug::DlqAfterCursor) {
-            self.ack(tracked.topic, tracked.offset);
+            self.ack(topic, offset);
         }
     }
 
-    /// Adds the content of an event to its dead letter, if the dead letter waits for it.
-    pub(super) fn event_read(&mut self, delivery_id: u64, event: &Event) {
-        let is_its = |pending: &PendingDeadLetter| pending.delivery_id == delivery_id;
-        if let Some(idx) = self.unread_dead_letters.iter().position(is_its) {
-            let mut pending = self.unread_dead_letters.swap_remove(idx);
-            let topic = pending.dead_letter.topic;
-            pending.dead_letter.records = single_event(topic, &event.as_new()).to_vec();
-            self.dead_letters.push_back(pending);
+    fn give_up(&mut self, id: TrackedId, why: (DeadReason, &str), scheduler: &mut Scheduler) {
+        self.fail(id, (FailureClass::Error, why.1), (given_up_ms(why.0), true), scheduler);
+    }
+
+    /// While the quota is used up, dead letters must not hold the memory that other keys need. The
+    /// first one stays, to find out when there is quota again, and so do the few events whose service
+    /// has reacted. All others are given up in the log, and wait for their turn.
+    fn park_dead_letters(&mut self, scheduler: &mut Scheduler) {
+        for pending in mem::take(&mut self.dead_letters) {
+            if !scheduler.events().awaits_commit(pending.id, pending.delivery_id) {
+                continue;
+            }
+            let tracked = scheduler.get(pending.id);
+            let is_first = self.dead_letters.is_empty() && self.n_dead_letters_in_flight == 0;
+            if is_first || tracked.is_given_up() || tracked.redrive().is_some() {
+                scheduler.defer(pending.id);
+                self.dead_letters.push_back(pending);
+            } else {
+                let DeadLetter { reason, message, .. } = &pending.dead_letter;
+                self.give_up(pending.id, (*reason, message), scheduler);
+            }
         }
     }
 
@@ -182,21 +214,24 @@ impl OutcomeQueue {
     }
 
     /// Proposes as many outcomes as the limits allow.
-    pub(super) fn propose(&mut self, queues: &mut KeyQueues, step: &mut StepContext<'_>) {
+    pub(super) fn propose(&mut self, scheduler: &mut Scheduler, step: &mut StepContext<'_>) {
         let now_ms = step.now_ms;
+        if self.is_quota_full {
+            self.park_dead_letters(scheduler);
+        }
         if now_ms < self.propose_after_ms {
             return;
         }
         while let Some(topic) = self.ready.pop_first() {
-            self.propose_acks(topic, queues, step);
+            self.propose_acks(topic, scheduler, step);
         }
         while !self.must_keep_order
             && self.n_transactions_in_flight < TRANSACTIONS_IN_FLIGHT_MAX
             && self.transaction_bytes_in_flight < TRANSACTION_BYTES_IN_FLIGHT_MAX
         {
             let Some(mut pending) = self.transactions.pop_front() else { break };
-            if queues.tracked().awaits_commit(pending.id, pending.delivery_id) {
-                pending.transaction.epoch = queues.epoch(pending.id);
+            if scheduler.events().awaits_commit(pending.id, pending.delivery_id) {
+                pending.transaction.epoch = self.epoch;
                 self.n_transactions_in_flight += 1;
                 self.transaction_bytes_in_flight += pending.n_bytes;
                 let body = pending.transaction.encode();
@@ -208,8 +243,8 @@ impl OutcomeQueue {
             && self.dead_letters_after_ms <= now_ms
         {
             let Some(mut pending) = self.dead_letters.pop_front() else { break };
-            if queues.tracked().awaits_commit(pending.id, pending.delivery_id) {
-                pending.dead_letter.epoch = queues.epoch(pending.id);
+            if scheduler.events().awaits_commit(pending.id, pending.delivery_id) {
+                pending.dead_letter.epoch = self.epoch;
                 self.n_dead_letters_in_flight += 1;
                 let body = pending.command(step.wall_ms).encode().into();
                 step.propose(PendingProposal::DeadLetter(pending), body);
@@ -217,15 +252,20 @@ impl OutcomeQueue {
         }
     }
 
-    fn propose_acks(&mut self, topic: TopicId, queues: &mut KeyQueues, step: &mut StepContext<'_>) {
+    fn propose_acks(
+        &mut self,
+        topic: TopicId,
+        scheduler: &mut Scheduler,
+        step: &mut StepContext<'_>,
+    ) {
         let pending_acks = self.acks.entry(topic).or_default();
         let mut done = mem::take(&mut pending_acks.done);
         let n_failures = pending_acks.failures.len().min(FAILURES_MAX);
         let mut failures: Vec<_> = pending_acks.failures.drain(..n_failures).collect();
         // An attempt that was counted meanwhile must not be proposed again: it would count twice.
-        failures.retain(|it| queues.tracked().awaits_commit(it.id, it.delivery_id));
+        failures.retain(|it| scheduler.events().awaits_commit(it.id, it.delivery_id));
         for pending in &mut failures {
-            pending.failed_attempt.epoch = queues.epoch(pending.id);
+            pending.failed_attempt.epoch = self.epoch;
         }
         if done.is_empty() && failures.is_empty() {
             self.acks_ended(topic);
@@ -244,56 +284,57 @@ impl OutcomeQueue {
         step.propose(PendingProposal::Acks { topic, done, failures }, acks.encode());
     }
 
-    /// Slots were reassigned. Outcomes stay valid, but the log refuses those that were proposed with
-    /// an old slot epoch.
-    pub(super) const fn slots_reassigned(&mut self) {
-        self.must_keep_order = 0 < self.n_transactions_in_flight;
+    /// The members have changed. Outcomes stay valid, but the log refuses those that were proposed with
+    /// an old epoch.
+    pub(super) fn set_epoch(&mut self, epoch: GroupEpoch) {
+        let has_changed = mem::replace(&mut self.epoch, epoch) != epoch;
+        self.must_keep_order |= has_changed && 0 < self.n_transactions_in_flight;
     }
 
-    /// A proposal was applied. Its effects came before. An outcome that still waits was refused: its
-    /// slot has a new epoch, with which it is proposed again, or it is malformed.
+    /// A proposal was applied. Its effects came before. An outcome that still waits was refused: the
+    /// group has a new epoch, with which it is proposed again, or it is malformed.
     pub(super) fn proposal_applied(
         &mut self,
         pending: PendingProposal,
-        queues: &mut KeyQueues,
+        scheduler: &mut Scheduler,
         step: &StepContext<'_>,
     ) {
         self.proposal_ended(&pending);
-        let awaits_commit =
-            |queues: &KeyQueues, id, delivery_id| queues.tracked().awaits_commit(id, delivery_id);
+        let awaits_commit = |scheduler: &Scheduler, id, delivery_id| {
+            scheduler.events().awaits_commit(id, delivery_id)
+        };
         match pending {
             PendingProposal::Acks { topic, mut failures, .. } => {
-                failures.retain(|it| awaits_commit(queues, it.id, it.delivery_id));
+                failures.retain(|it| awaits_commit(scheduler, it.id, it.delivery_id));
                 for pending in failures {
                     let (id, failed_attempt) = (pending.id, &pending.failed_attempt);
-                    if failed_attempt.epoch == queues.epoch(id) {
-                        let attempts = queues.tracked().get(id).attempts;
-                        queues.set_attempts(id, attempts, failed_attempt.retry_at_ms, step.now_ms);
+                    if failed_attempt.epoch == self.epoch {
+                        scheduler.requeue(id);
                     } else {
                         self.pending_acks(topic).failures.push(pending);
                     }
                 }
             }
             PendingProposal::Transaction(pending)
-                if awaits_commit(queues, pending.id, pending.delivery_id) =>
+                if awaits_commit(scheduler, pending.id, pending.delivery_id) =>
             {
-                if pending.transaction.epoch == queues.epoch(pending.id) {
+                if pending.transaction.epoch == self.epoch {
                     // The emitted events cannot be published, and another attempt would emit the
                     // same ones.
                     let reason = (DeadReason::Fatal, "the emitted events cannot be published");
-                    self.dead_letter(pending.id, reason, Vec::new(), queues, step);
+                    self.dead_letter(pending.id, reason, Vec::new(), scheduler, step);
                 } else {
                     self.put_back(pending);
                 }
             }
             PendingProposal::DeadLetter(pending)
-                if awaits_commit(queues, pending.id, pending.delivery_id) =>
+                if awaits_commit(scheduler, pending.id, pending.delivery_id) =>
             {
-                if pending.dead_letter.epoch == queues.epoch(pending.id) {
+                if pending.dead_letter.epoch == self.epoch {
                     self.dead_letters_after_ms =
                         self.dead_letters_after_ms.max(step.now_ms + DEAD_LETTER_PAUSE_MS);
                 }
-                self.dead_letters.push_front(pending);
+                self.dead_letters.push_back(pending);
             }
             PendingProposal::Transaction(_) | PendingProposal::DeadLetter(_) => {}
         }
@@ -352,7 +393,7 @@ impl OutcomeQueue {
         ]
     }
 
-    /// Whether the quota of dead letters is used up. Then only redriven events are delivered.
+    /// Whether the quota of dead letters is used up.
     pub(super) const fn is_quota_full(&self) -> bool {
         self.is_quota_full
     }
@@ -376,15 +417,14 @@ impl OutcomeQueue {
         self.dead_letters_after_ms = 0;
     }
 
-    /// Ends the pause if dead letters can be added again. Returns whether it has ended.
-    pub(super) fn resume_if_quota(&mut self, step: &mut StepContext<'_>) -> bool {
+    /// Ends the pause if dead letters can be added again.
+    pub(super) fn resume_if_quota(&mut self, step: &mut StepContext<'_>) {
         let has_dead_letters = !self.dead_letters.is_empty() || 0 < self.n_dead_letters_in_flight;
         let is_over = self.is_quota_full && (self.may_have_quota || !has_dead_letters);
         if is_over {
             self.is_quota_full = false;
             step.report_resume(PauseReason::DeadLettersFull);
         }
-        is_over
     }
 }
 

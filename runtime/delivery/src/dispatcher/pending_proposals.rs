@@ -8,15 +8,32 @@ use tidings_types::layout::acks::{AckRange, FailedAttempt};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::transaction::Transaction;
+use tidings_types::limits::MEMBER_UNRECEIVED_BYTES_MAX;
 use tidings_types::offset::Offset;
 
+use crate::dispatcher::budget::Budget;
 use crate::dispatcher::interface::{Notice, Output, PauseReason};
 use crate::dispatcher::tracked_events::TrackedId;
 use crate::message::SessionId;
 use crate::worker_batches::BatchId;
 
 /// Sessions of the members that have resumed and are connected.
-pub(super) type Sessions = BTreeMap<NodeId, SessionId>;
+pub(super) type Sessions = BTreeMap<NodeId, Session>;
+
+/// The session of a member that has resumed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Session {
+    pub(super) id: SessionId,
+    /// Bytes of delivered events whose arrival the member has not reported.
+    pub(super) unreceived_bytes: usize,
+}
+
+impl Session {
+    /// Whether the link can take another batch.
+    pub(super) const fn has_room(&self) -> bool {
+        self.unreceived_bytes < MEMBER_UNRECEIVED_BYTES_MAX
+    }
+}
 
 /// What a step of one group needs from the dispatcher.
 #[derive(Debug)]
@@ -27,12 +44,11 @@ pub(super) struct StepContext<'a> {
     pub(super) wall_ms: u64,
     pub(super) proposals: &'a mut PendingProposals,
     pub(super) batch_ids: &'a mut BatchIds,
-    pub(super) sessions: &'a Sessions,
-    /// Bytes that the group may have in flight at each member.
-    pub(super) window_bytes: usize,
-    /// The group whose suspect is delivered, and until when others wait for it. There is one suspect
-    /// at a time, so that the death of a process blames only one.
-    pub(super) suspect: &'a mut Option<(GroupId, u64)>,
+    pub(super) sessions: &'a mut Sessions,
+    /// The memory that the group may use.
+    pub(super) budget: Budget,
+    /// The group whose suspects have their turn.
+    pub(super) suspects_of: &'a mut Option<GroupId>,
     pub(super) out: &'a mut Vec<Output>,
 }
 
@@ -84,7 +100,7 @@ pub(super) enum PendingProposal {
 #[derive(Debug)]
 pub(super) struct PendingFailure {
     pub(super) id: TrackedId,
-    pub(super) delivery_id: u64,
+    pub(super) delivery_id: u32,
     pub(super) failed_attempt: FailedAttempt,
 }
 
@@ -92,7 +108,7 @@ pub(super) struct PendingFailure {
 #[derive(Debug)]
 pub(super) struct PendingDeadLetter {
     pub(super) id: TrackedId,
-    pub(super) delivery_id: u64,
+    pub(super) delivery_id: u32,
     pub(super) dead_letter: DeadLetter,
     /// Records sections with the events that are published with it.
     pub(super) emitted: Vec<Bytes>,
@@ -103,7 +119,7 @@ pub(super) struct PendingDeadLetter {
 #[derive(Debug)]
 pub(super) struct PendingTransaction {
     pub(super) id: TrackedId,
-    pub(super) delivery_id: u64,
+    pub(super) delivery_id: u32,
     pub(super) number: u64,
     pub(super) n_bytes: usize,
     pub(super) transaction: Transaction,
@@ -148,11 +164,6 @@ impl PendingProposals {
 }
 
 impl StepContext<'_> {
-    /// Until when others wait for the suspect of this group, if it has one.
-    pub(super) fn suspect_until_ms(&self) -> Option<u64> {
-        self.suspect.filter(|(group, _)| *group == self.group).map(|(_, until_ms)| until_ms)
-    }
-
     /// Proposes a section and keeps its content.
     pub(super) fn propose(&mut self, pending: PendingProposal, body: Bytes) {
         let (kind, may_wait) = match pending {

@@ -3,43 +3,42 @@
 //! First, all events that the leader has in flight at the member return. So resuming with the same
 //! leader and with a new one work alike. Then each event of the resume has one of these results:
 //!
-//! - The worker still holds it, it is not settled, and no other worker uses its slot: it is in
-//!   flight there, even if the slot was reassigned. The new owner gets the slot when these events
-//!   have returned.
+//! - The member still holds it, it is not settled, and no other batch has its key: it is in flight
+//!   there.
 //! - It has an outcome that is new to the leader: the outcome is applied like a report.
 //! - It has an outcome that the leader knows: it is confirmed once it is committed.
 //! - Otherwise it is settled, or was delivered elsewhere: an outcome is confirmed at once, and an
-//!   event that the worker still holds is recalled.
+//!   event that the member still holds is recalled.
 //!
 //! An event that this leader has not read yet is tracked without its content, which is added when
 //! it is read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tidings_types::id::{GroupId, WorkerId};
-use tidings_types::limits::{
-    GROUP_WORKERS_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX, WORKER_WINDOW_EVENTS,
-};
+use tidings_types::id::GroupId;
+use tidings_types::limits::{RESUME_BATCHES_MAX, RESUME_EVENTS_MAX};
 
+use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::in_flight::SentBatch;
+use crate::dispatcher::key_queues::Lane;
+use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::pending_proposals::StepContext;
-use crate::dispatcher::read_queue::ReadQueue;
-use crate::dispatcher::tracked_events::{DeliveryStage, TrackedId};
-use crate::message::{BadMessage, ResumeBatch, ResumeEvent, ServiceWorkers, ToMember};
-use crate::slot_scheduler::{MemberIdx, WorkerRef};
+use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::message::{BadMessage, MemberService, Positions, ResumeBatch, ResumeEvent, ToMember};
 use crate::worker_batches::{DeliveryResult, Outcome};
 
 /// The part of a member's resume that concerns one group.
 #[derive(Debug, Default)]
 pub(super) struct GroupResume {
-    pub(super) service_workers: Option<ServiceWorkers>,
+    pub(super) service: Option<MemberService>,
     pub(super) batches: Vec<ResumeBatch>,
 }
 
 /// How an event of a resume continues.
 enum ResumeAction {
-    /// The worker holds it, or has a new outcome for it.
+    /// The member holds it, or has a new outcome for it.
     New(TrackedId),
     /// Its outcome is known.
     Known(TrackedId),
@@ -48,19 +47,12 @@ enum ResumeAction {
 }
 
 impl GroupResume {
-    /// Checks whether the resume is possible for a group that has read this far.
+    /// Checks whether the resume is possible for a group with these subscriptions.
     ///
     /// # Errors
     /// The first problem.
-    pub(super) fn check(&self, group: GroupId, read_queue: &ReadQueue) -> Result<(), BadMessage> {
-        let workers = self
-            .service_workers
-            .as_ref()
-            .map_or(&[][..], |service_workers| &service_workers.workers);
-        if GROUP_WORKERS_MAX < workers.len() {
-            return Err(BadMessage::TooManyWorkers { n_workers: workers.len() });
-        }
-        let mut n_in_flight: BTreeMap<WorkerId, usize> = BTreeMap::new();
+    pub(super) fn check(&self, group: GroupId, scan: &LogScan) -> Result<(), BadMessage> {
+        self.service.as_ref().map_or(Ok(()), MemberService::check)?;
         let mut n_events = 0;
         let mut ids = BTreeSet::new();
         for batch in &self.batches {
@@ -70,17 +62,8 @@ impl GroupResume {
                 return Err(BadMessage::InvalidBatch { batch: batch.batch, reason });
             }
             n_events += batch.events.len();
-            let worker = batch.worker;
-            let n_of_worker = n_in_flight.entry(worker).or_default();
-            *n_of_worker += batch.n_in_flight();
-            if WORKER_WINDOW_EVENTS < *n_of_worker {
-                return Err(BadMessage::ResumeTooLarge);
-            }
-            if 0 < *n_of_worker && !workers.iter().any(|&(other, _)| other == worker) {
-                return Err(BadMessage::NoSuchWorker { group, worker });
-            }
             for &ResumeEvent { topic, offset, .. } in &batch.events {
-                if !read_queue.has(topic, offset) {
+                if !scan.has(topic, offset) {
                     return Err(BadMessage::NoSuchEvent { group, topic, offset });
                 }
             }
@@ -100,46 +83,45 @@ impl GroupDispatcher {
         group_resume: GroupResume,
         step: &mut StepContext<'_>,
     ) {
-        self.return_all_events(member_idx, step);
-        let GroupResume { service_workers, mut batches } = group_resume;
-        if !self.members.resume(member_idx, service_workers.as_ref(), step.sessions) {
-            if service_workers.is_some() || !batches.is_empty() {
-                self.members.send_removed(member_idx, step);
-            }
-            return;
+        self.scheduler.return_all_events(member_idx);
+        let GroupResume { service, mut batches } = group_resume;
+        let is_involved = service.is_some() || !batches.is_empty();
+        let is_member = self.members.resume(member_idx, service, step.sessions);
+        self.update_declarations();
+        if is_member {
+            // The batches of one key were delivered in this order.
+            batches.sort_unstable_by_key(|batch| batch.batch);
+            batches.into_iter().for_each(|batch| self.resume_batch(member_idx, batch, step));
+        } else if is_involved {
+            self.members.send_removed(member_idx, step);
         }
-        // A worker processes its batches in this order, which keeps the order per key.
-        batches.sort_unstable_by_key(|batch| batch.batch);
-        for batch in batches {
-            self.resume_batch(member_idx, batch, step);
-        }
-        self.read_queue.enqueue_all();
     }
 
     fn resume_batch(
         &mut self,
-        member_idx: MemberIdx,
+        member: MemberIdx,
         resumed: ResumeBatch,
         step: &mut StepContext<'_>,
     ) {
-        let worker_ref = WorkerRef { member_idx, worker: resumed.worker };
-        let n_events = resumed.n_events as usize;
-        let mut events = vec![None; n_events];
-        let mut results = Vec::new();
-        let mut is_recalled = false;
-        // Positions to confirm at once. Those that the member does not list were confirmed before.
-        let mut to_confirm = u64::MAX >> (64 - n_events);
+        let (group, batch) = (step.group, resumed.batch);
+        let mut events = vec![None; resumed.n_events as usize];
+        let (mut results, mut stale, mut is_recalled) = (Vec::new(), Positions::default(), false);
+        let is_taken = |event: &&ResumeEvent| self.scheduler.is_key_in_flight(event.key_hash);
+        let taken_keys: BTreeSet<_> =
+            resumed.events.iter().filter(is_taken).map(|event| event.key_hash).collect();
+        let is_retry = resumed.events.first().is_some_and(|event| 1 < event.attempt);
         for event in resumed.events {
-            let bit = 1 << event.position;
-            let is_in_flight = event.result.is_none();
-            let action = self.match_event(&event, worker_ref);
+            let action = match event.result {
+                None if taken_keys.contains(&event.key_hash) => ResumeAction::Stale,
+                _ => self.match_event(&event, member, &events),
+            };
             if let ResumeAction::New(id) | ResumeAction::Known(id) = action {
-                let event_id = events.get_mut(event.position as usize);
-                *event_id.expect("positions were checked") = Some(id);
-                to_confirm &= !bit;
-            } else if is_in_flight {
+                *events.get_mut(event.position as usize).expect("positions were checked") =
+                    Some(id);
+            } else if event.result.is_some() {
+                stale.insert(event.position as usize);
+            } else {
                 is_recalled = true;
-                to_confirm &= !bit;
             }
             if let (ResumeAction::New(id), Some(result)) = (action, event.result) {
                 let ResumeEvent { topic, offset, epoch, attempt, .. } = event;
@@ -147,20 +129,17 @@ impl GroupDispatcher {
                 results.push((id, Outcome { topic, offset, epoch, attempt, result, duration }));
             }
         }
-        let (group, batch) = (step.group, resumed.batch);
-        if to_confirm.count_ones() < resumed.n_events {
-            self.add_in_flight(
-                (batch, worker_ref),
-                (events, resumed.n_reported as usize),
-                to_confirm,
-            );
+        if is_recalled || events.iter().any(Option::is_some) {
+            let lane = if is_retry { Lane::Retry } else { Lane::First };
+            let n_reported = resumed.n_reported as usize;
+            self.scheduler.add_batch(SentBatch { id: batch, member, lane, events, n_reported });
         }
         if is_recalled {
-            self.members.send(member_idx, ToMember::Recall { group, batch }, step);
+            self.members.send(member, ToMember::Recall { group, batch }, step);
         }
-        if to_confirm != 0 {
-            let batches = vec![(batch, to_confirm)];
-            self.members.send(member_idx, ToMember::Confirmed { group, batches }, step);
+        if !stale.is_empty() {
+            let batches = vec![(batch, stale)];
+            self.members.send(member, ToMember::Confirmed { group, batches }, step);
         }
         let is_before_seek = batch < self.first_batch;
         let apply = |(id, mut outcome): (TrackedId, Outcome)| {
@@ -171,40 +150,50 @@ impl GroupDispatcher {
             outcome
         };
         let outcomes = results.into_iter().map(apply).collect();
-        self.notify_outcomes(worker_ref, outcomes, step);
+        self.notify_outcomes((member, resumed.worker), outcomes, step);
     }
 
-    /// Compares an event of a resume with what the leader knows.
-    fn match_event(&mut self, event: &ResumeEvent, worker_ref: WorkerRef) -> ResumeAction {
-        let is_in_flight = event.result.is_none();
-        if is_in_flight && !self.queues.can_resume_at(event.key_hash, worker_ref) {
+    /// Compares an event of a resume with what the leader knows. `earlier` are the events of its batch
+    /// so far.
+    fn match_event(
+        &mut self,
+        event: &ResumeEvent,
+        member: MemberIdx,
+        earlier: &[Option<TrackedId>],
+    ) -> ResumeAction {
+        let at = (event.topic, event.offset);
+        let Some(id) = self.scheduler.find(at).or_else(|| self.track_unread(event)) else {
             return ResumeAction::Stale;
-        }
-        let Self { read_queue, queues, suspects, .. } = self;
-        let id = read_queue.find(event.topic, event.offset);
-        let n_deaths = suspects.get(&(event.topic, event.offset)).copied().unwrap_or_default();
-        let id =
-            id.or_else(|| read_queue.track_resumed(event, |arrived| queues.add(arrived, n_deaths)));
-        let Some(id) = id else { return ResumeAction::Stale };
-        let tracked = queues.tracked().get(id);
-        let counts = event.counts_after(tracked.attempts)
-            && tracked.key_hash == event.key_hash
+        };
+        let tracked = self.scheduler.get(id);
+        let counts = event.counts_after(tracked.attempts())
+            && self.scheduler.key_hash(id) == event.key_hash
             // It may have become a dead letter since, and been redriven again.
-            && tracked.redrive == event.redrive
-            && !tracked.is_settled
-            && tracked.position.is_none();
-        let is_same_delivery = counts && tracked.epoch == event.epoch;
+            && tracked.redrive() == event.redrive
+            && tracked.position.is_none()
+            && !earlier.contains(&Some(id));
         match tracked.stage() {
-            DeliveryStage::Unread | DeliveryStage::Queued | DeliveryStage::Blocked if counts => {
-                queues.resume_event(id, event.epoch, is_in_flight.then_some(worker_ref));
+            Stage::Waiting if counts => {
+                self.scheduler.resume_event(id, member);
                 ResumeAction::New(id)
             }
-            DeliveryStage::Done | DeliveryStage::DeadLettering | DeliveryStage::Failing
-                if is_same_delivery && !is_in_flight =>
+            Stage::Done | Stage::DeadLettering | Stage::Failing
+                if counts && event.result.is_some() =>
             {
                 ResumeAction::Known(id)
             }
             _ => ResumeAction::Stale,
         }
+    }
+
+    /// Tracks an event before it is read. `None` if it is settled, or if this delivery no longer counts.
+    fn track_unread(&mut self, event: &ResumeEvent) -> Option<TrackedId> {
+        let at = (event.topic, event.offset);
+        // Redriven events are all tracked, and their subscription has settled them.
+        let history = self.scan.history_ahead(at).filter(|history| {
+            event.redrive.is_none() && event.counts_after(history.failures.attempts)
+        })?;
+        let history = history.has_failed().then(|| Box::new(history.clone()));
+        Some(self.scheduler.add_unread(at, event.key_hash, history))
     }
 }

@@ -1,45 +1,51 @@
-//! Subscription reader: how far a group has read one topic, and which of its events are tracked.
+//! Subscription reader: how far a group has scanned one topic.
 //!
 //! ```text
-//!   offsets:   tracked or settled │ fetched, not pulled │ not fetched │
-//!              0                 next                fetched         end
+//!   offsets:   tracked or settled │ fetched, not scanned │ not fetched │
+//!              0                 next                 fetched         end
 //! ```
 //!
-//! Events from `next` on can already be settled or have failed attempts: under an earlier leader,
-//! or at a member that has resumed. `settled_ahead` and `failed_ahead` keep that until `next`
-//! reaches them.
+//! Events from `next` on can already be settled or have failed: under an earlier leader, or at a
+//! member that has resumed. `settled_ahead` and `histories` keep that until `next` reaches them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
+use std::ops::Range;
 
 use tidings_types::effect::{Accepted, OffsetRange, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
-use tidings_types::layout::records::{Events, Records};
-use tidings_types::limits::READ_STEP_BYTES;
+use tidings_types::layout::records::{Event, Events, Records};
 use tidings_types::offset::Offset;
 
-use crate::dispatcher::interface::{PauseReason, ReadResult};
-use crate::dispatcher::offset_map::OffsetMap;
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::interface::{LogOrder, PauseReason, ReadBlock, ReadResult};
 use crate::dispatcher::pending_proposals::StepContext;
-use crate::dispatcher::tracked_events::{ArrivedEvent, TrackedId};
 
-/// Maximum bytes that one subscription has fetched and not pulled yet. One block may exceed it.
-const FETCHED_BYTES_MAX: usize = 4 * READ_STEP_BYTES;
 /// Pause after a read that found nothing although there are events.
-const PAUSE_AFTER_END_MS: u64 = 20;
+pub(super) const PAUSE_AFTER_END_MS: u64 = 20;
 /// Pause after a failed read.
-const PAUSE_AFTER_FAILURE_MS: u64 = 1_000;
+pub(super) const PAUSE_AFTER_FAILURE_MS: u64 = 1_000;
+/// A smaller section is copied, so that it does not keep a large log entry in memory.
+const SHARED_SECTION_BYTES_MIN: usize = 64 << 10;
+
+/// The next unsettled event of a subscription.
+#[derive(Debug)]
+pub(super) struct ScannedEvent {
+    pub(super) at: (TopicId, Offset),
+    pub(super) event: Event,
+    pub(super) history: Option<Box<EventHistory>>,
+}
 
 /// Reads one subscription of a group.
 #[derive(Debug)]
 pub(super) struct SubscriptionReader {
     topic: TopicId,
-    /// The next event to pull.
+    /// The next event to scan.
     next: Offset,
     /// The next event to fetch.
     fetched: Offset,
-    /// The end of the topic: its next offset.
+    /// The end of the topic as of the last effect: its next offset.
     end: Offset,
     sections: VecDeque<FetchedSection>,
     sections_bytes: usize,
@@ -49,27 +55,28 @@ pub(super) struct SubscriptionReader {
     read_after_ms: u64,
     /// The last read failed, and the pause was reported.
     is_failing: bool,
-    /// It is in the group's queue of subscriptions.
-    is_queued: bool,
-    /// Tracked events. Those from `next` on were reported by a resuming member and are not read
-    /// yet.
-    offset_map: OffsetMap,
     /// Settled ranges from `next` on: start to end.
     settled_ahead: BTreeMap<Offset, Offset>,
-    /// Failed attempts and next retry time of events from `next` on.
-    failed_ahead: BTreeMap<Offset, (u32, u64)>,
+    /// The histories of events from `next` on.
+    histories: BTreeMap<Offset, Box<EventHistory>>,
 }
 
 #[derive(Debug)]
 struct FetchedSection {
-    next: Offset,
+    log_order: LogOrder,
+    /// The offsets of `events`.
+    offsets: Range<Offset>,
     n_bytes: usize,
     events: Events,
 }
 
 impl SubscriptionReader {
     pub(super) fn new(snapshot: &SubscriptionSnapshot) -> Self {
-        let mut subscription = Self {
+        let acked = snapshot.acked.iter().map(|it| (it.start, it.start.plus(it.len.into())));
+        let failed = snapshot.failed.iter();
+        let failed =
+            failed.map(|it| (it.offset, EventHistory::of_earlier_term(it.failures).into()));
+        Self {
             topic: snapshot.topic,
             next: snapshot.floor,
             fetched: snapshot.floor,
@@ -79,74 +86,47 @@ impl SubscriptionReader {
             reading_from: None,
             read_after_ms: 0,
             is_failing: false,
-            is_queued: false,
-            offset_map: OffsetMap::default(),
-            settled_ahead: BTreeMap::new(),
-            failed_ahead: BTreeMap::new(),
-        };
-        for range in &snapshot.acked {
-            subscription.settle_ahead(range.start, range.start.plus(range.len.into()));
+            settled_ahead: acked.collect(),
+            histories: failed.collect(),
         }
-        for failed in &snapshot.failed {
-            subscription.record_failure(
-                failed.offset,
-                failed.failures.attempts,
-                failed.failures.retry_at_ms,
-            );
-        }
-        subscription
-    }
-
-    fn extend_to(&mut self, end: Offset) {
-        self.end = self.end.max(end);
     }
 
     /// New events of the topic. They are taken without a read if there is capacity and everything
-    /// before them is fetched. Returns their size in bytes.
-    pub(super) fn accept(&mut self, accepted: &Accepted, has_capacity: bool) -> usize {
+    /// before them is fetched.
+    pub(super) fn accept(&mut self, accepted: &Accepted, has_capacity: bool) {
         let OffsetRange { first, n_events, .. } = accepted.offset_range;
-        self.extend_to(first.plus(n_events.into()));
-        let has_capacity = has_capacity && self.sections_bytes < FETCHED_BYTES_MAX;
-        if !has_capacity || self.fetched != first || self.is_reading() {
-            return 0;
+        self.end = self.end.max(first.plus(n_events.into()));
+        // If the records are malformed, reading them from the log will report the error.
+        if has_capacity
+            && self.fetched == first
+            && !self.is_reading()
+            && let Ok(records) = Records::parse(accepted.records.clone())
+        {
+            self.add_fetched(first, (accepted.index, accepted.at), &records);
         }
-        match Records::parse(accepted.records.clone()) {
-            Ok(records) => self.add_fetched(first, &records),
-            // Reading it from the log will report the error.
-            Err(_) => 0,
-        }
     }
 
-    /// Whether there are events to pull or to fetch.
-    fn has_events(&self) -> bool {
-        self.next < self.end
+    /// The place in the log of the next fetched event.
+    pub(super) fn log_order(&self) -> Option<LogOrder> {
+        self.sections.front().map(|section| section.log_order)
     }
 
-    /// Marks it as queued. `false` if it has no events, or is queued already.
-    pub(super) fn enqueue(&mut self) -> bool {
-        self.has_events() && !mem::replace(&mut self.is_queued, true)
+    /// Whether the next event exists and is not fetched.
+    pub(super) fn is_behind(&self) -> bool {
+        self.sections.is_empty() && self.fetched < self.end
     }
 
-    pub(super) const fn dequeue(&mut self) {
-        self.is_queued = false;
+    /// Events that are not scanned yet, settled ones too.
+    pub(super) const fn n_unread(&self) -> u64 {
+        self.end.since(self.next)
     }
 
     pub(super) const fn read_after_ms(&self) -> u64 {
         self.read_after_ms
     }
 
-    pub(super) fn has_fetched(&self) -> bool {
-        !self.sections.is_empty()
-    }
-
     pub(super) const fn fetched_bytes(&self) -> usize {
         self.sections_bytes
-    }
-
-    /// Whether all fetched events are pulled and more can be fetched now.
-    pub(super) fn needs_read(&self, now_ms: u64) -> bool {
-        let can_read = self.read_after_ms <= now_ms && !self.is_reading();
-        can_read && !self.has_fetched() && self.fetched < self.end
     }
 
     const fn is_reading(&self) -> bool {
@@ -157,9 +137,18 @@ impl SubscriptionReader {
         self.reading_from == Some(from)
     }
 
+    /// Starts a read if one is needed and allowed now. Returns its first offset.
+    pub(super) fn begin_read(&mut self, now_ms: u64) -> Option<Offset> {
+        if !self.is_behind() || self.is_reading() || now_ms < self.read_after_ms {
+            return None;
+        }
+        self.reading_from = Some(self.fetched);
+        self.reading_from
+    }
+
     /// Skips settled events that would be fetched next: the log may have purged them.
     pub(super) fn skip_settled(&mut self) {
-        if self.has_fetched() || self.is_reading() {
+        if !self.sections.is_empty() || self.is_reading() {
             return;
         }
         while let Some(range) = self.settled_ahead.first_entry()
@@ -167,27 +156,15 @@ impl SubscriptionReader {
         {
             self.fetched = self.fetched.max(range.remove());
         }
-        if self.next < self.fetched {
-            self.next = self.fetched;
-            self.failed_ahead = self.failed_ahead.split_off(&self.next);
-        }
+        self.next = self.fetched;
     }
 
-    /// Starts a read and returns its first offset.
-    pub(super) fn begin_read(&mut self) -> Offset {
-        assert!(!self.is_reading(), "one read at a time");
-        self.reading_from = Some(self.fetched);
-        self.fetched
-    }
-
-    /// The result of a read. Returns whether it succeeded; otherwise the next read has to wait.
-    pub(super) fn end_read(&mut self, result: ReadResult, step: &mut StepContext<'_>) -> bool {
+    /// The result of a read.
+    pub(super) fn end_read(&mut self, result: ReadResult, step: &mut StepContext<'_>) {
+        self.reading_from = None;
         let added = match result {
             ReadResult::Blocks(blocks) => self.take_blocks(&blocks),
-            ReadResult::End => {
-                self.end_failed_read(step.now_ms + PAUSE_AFTER_END_MS);
-                return false;
-            }
+            ReadResult::End => return self.read_after_ms = step.now_ms + PAUSE_AFTER_END_MS,
             ReadResult::Failed(message) => Err(message),
         };
         match added {
@@ -198,19 +175,21 @@ impl SubscriptionReader {
             }
             Ok(()) => {}
         }
-        !self.is_failing
     }
 
-    fn take_blocks(&mut self, blocks: &[(OffsetRange, Records)]) -> Result<(), String> {
-        self.reading_from = None;
-        for (offset_range, records) in blocks {
+    /// The log can be ahead of the effects that the dispatcher has seen. Such blocks are left out:
+    /// earlier events of another topic may still be unknown.
+    fn take_blocks(&mut self, blocks: &[ReadBlock]) -> Result<(), String> {
+        for ReadBlock { offset_range, log_order, records } in blocks {
             let end = offset_range.first.plus(offset_range.n_events.into());
+            if self.end < end {
+                break;
+            }
             if self.fetched < offset_range.first {
                 return Err("the read skipped events".to_owned());
             }
             if self.fetched < end {
-                self.extend_to(end);
-                self.add_fetched(offset_range.first, records);
+                self.add_fetched(offset_range.first, *log_order, records);
             }
         }
         Ok(())
@@ -218,104 +197,62 @@ impl SubscriptionReader {
 
     /// Reports that events cannot be read. The same read is repeated later: no event is ever
     /// skipped.
-    pub(super) fn report_failure(&mut self, message: String, step: &mut StepContext<'_>) {
-        self.end_failed_read(step.now_ms + PAUSE_AFTER_FAILURE_MS);
+    fn report_failure(&mut self, message: String, step: &mut StepContext<'_>) {
+        self.read_after_ms = step.now_ms + PAUSE_AFTER_FAILURE_MS;
         if !mem::replace(&mut self.is_failing, true) {
-            step.report_pause(PauseReason::ReadFailed {
-                topic: self.topic,
-                at: self.next,
-                message,
-            });
+            let (topic, at) = (self.topic, self.next);
+            step.report_pause(PauseReason::ReadFailed { topic, at, message });
         }
     }
 
-    const fn end_failed_read(&mut self, retry_at_ms: u64) {
-        self.reading_from = None;
-        self.read_after_ms = retry_at_ms;
-    }
-
-    fn add_fetched(&mut self, first: Offset, records: &Records) -> usize {
+    fn add_fetched(&mut self, first: Offset, log_order: LogOrder, records: &Records) {
         let n_bytes = records.events_bytes();
+        let is_shared = SHARED_SECTION_BYTES_MIN <= n_bytes;
+        let events = if is_shared { records.events() } else { records.detached().events() };
         self.fetched = first.plus(records.n_events.into());
         self.sections_bytes += n_bytes;
-        self.sections.push_back(FetchedSection { next: first, n_bytes, events: records.events() });
-        n_bytes
+        let offsets = first..self.fetched;
+        self.sections.push_back(FetchedSection { log_order, offsets, n_bytes, events });
     }
 
-    /// The next event that is not settled, or `None` when all fetched events are pulled.
+    /// Scans the next event of the first fetched section. `None` if that event is settled.
     ///
-    /// # Errors
-    /// If the bytes are malformed. All fetched events are then dropped and fetched again.
-    pub(super) fn next_event(&mut self) -> Result<Option<ArrivedEvent>, Malformed> {
-        while let Some(section) = self.sections.front_mut() {
-            let event = match section.events.next() {
-                Some(Ok(event)) => event,
-                Some(Err(malformed)) => {
-                    self.drop_fetched();
-                    return Err(malformed);
-                }
-                None => {
-                    self.sections_bytes -= section.n_bytes;
-                    self.sections.pop_front();
-                    continue;
-                }
-            };
-            let offset = section.next;
-            section.next = offset.next();
-            if offset < self.next {
-                continue;
-            }
-            self.next = offset.next();
-            if self.is_settled_ahead(offset) {
-                self.failed_ahead.remove(&offset);
-                continue;
-            }
-            let failed = self.failed_ahead.remove(&offset);
-            let (attempts, retry_at_ms) = failed.unwrap_or_default();
-            return Ok(Some(ArrivedEvent {
-                key_hash: event.key_hash,
-                event: Some(event),
-                topic: self.topic,
-                offset,
-                attempts,
-                retry_at_ms,
-                redrive: None,
-            }));
+    /// If its bytes are malformed, all fetched events are dropped and fetched again.
+    pub(super) fn scan(&mut self, step: &mut StepContext<'_>) -> Option<ScannedEvent> {
+        let section = self.sections.front_mut()?;
+        let (offset, event) = (section.offsets.start, section.events.next());
+        section.offsets.start = offset.next();
+        if section.offsets.is_empty() {
+            self.sections_bytes -= section.n_bytes;
+            self.sections.pop_front();
         }
-        Ok(None)
-    }
-
-    fn drop_fetched(&mut self) {
-        self.sections.clear();
-        self.sections_bytes = 0;
-        self.fetched = self.next;
-    }
-
-    /// Tracks the event. `track` returns its id, and gets the id that it already has, if any.
-    pub(super) fn track(
-        &mut self,
-        arrived: ArrivedEvent,
-        track: impl FnOnce(Option<TrackedId>, ArrivedEvent) -> TrackedId,
-    ) -> TrackedId {
-        self.offset_map.track(arrived.offset, |id| track(id, arrived))
-    }
-
-    pub(super) fn find(&self, offset: Offset) -> Option<TrackedId> {
-        self.offset_map.get(offset)
-    }
-
-    /// Settles the events in the range `start..end`, and calls `each` for the tracked ones.
-    pub(super) fn settle(&mut self, start: Offset, end: Offset, each: impl FnMut(TrackedId)) {
-        self.settle_ahead(start, end);
-        self.offset_map.remove(start, end, each);
+        let missing = Malformed { what: "records section", why: "an event is missing" };
+        let event = match event.unwrap_or(Err(missing)) {
+            Ok(event) => event,
+            Err(malformed) => {
+                self.sections.clear();
+                (self.sections_bytes, self.fetched) = (0, self.next);
+                self.report_failure(malformed.to_string(), step);
+                return None;
+            }
+        };
+        if offset < self.next {
+            return None;
+        }
+        self.next = offset.next();
+        let (at, history) = ((self.topic, offset), self.histories.remove(&offset));
+        (!self.is_settled_ahead(offset)).then_some(ScannedEvent { at, event, history })
     }
 
     /// Remembers settled offsets from `next` on. Ranges never overlap, so one lookup decides
     /// whether an offset is settled.
-    fn settle_ahead(&mut self, start: Offset, end: Offset) {
-        let (mut start, mut end) = (start.max(self.next), end);
-        if start >= end {
+    pub(super) fn settle(&mut self, offsets: Range<Offset>) {
+        let (mut start, mut end) = (offsets.start.max(self.next), offsets.end.min(self.end));
+        if end <= start {
             return;
+        }
+        while let Some((&offset, _)) = self.histories.range(start..end).next() {
+            self.histories.remove(&offset);
         }
         while let Some((&first, &last)) = self.settled_ahead.range(..=end).next_back()
             && start <= last
@@ -326,33 +263,17 @@ impl SubscriptionReader {
         self.settled_ahead.insert(start, end);
     }
 
-    /// Whether an event that exists and is not tracked is settled.
-    pub(super) fn is_settled(&self, offset: Offset) -> bool {
-        let ahead = self.settled_ahead.range(..=offset).next_back();
-        offset < self.next || ahead.is_some_and(|(_, &end)| offset < end)
-    }
-
     pub(super) fn has(&self, offset: Offset) -> bool {
         offset < self.end
     }
 
-    /// Failed attempts and next retry time of an event that is not read yet.
-    pub(super) fn failed_ahead(&self, offset: Offset) -> (u32, u64) {
-        self.failed_ahead.get(&offset).copied().unwrap_or_default()
-    }
-
-    /// An operator retries an event that is not read yet.
-    pub(super) fn retry_now(&mut self, offset: Offset) {
-        if let Some((_, retry_at_ms)) = self.failed_ahead.get_mut(&offset) {
-            *retry_at_ms = 0;
-        }
-    }
-
-    /// Records a failed attempt, if the event is not read yet.
-    pub(super) fn record_failure(&mut self, offset: Offset, attempts: u32, retry_at_ms: u64) {
-        if self.next <= offset {
-            self.failed_ahead.insert(offset, (attempts, retry_at_ms));
-        }
+    /// The history of an event that is neither scanned nor settled, to read or change it. `None` for
+    /// all other events.
+    pub(super) fn history_ahead(&mut self, offset: Offset) -> Option<&mut EventHistory> {
+        let range = self.settled_ahead.range(..=offset).next_back();
+        let is_settled = range.is_some_and(|(_, &end)| offset < end);
+        let is_ahead = self.next <= offset && self.has(offset) && !is_settled;
+        is_ahead.then(|| &mut **self.histories.entry(offset).or_default())
     }
 
     /// Whether the offset is settled. Drops ranges that end before it.
@@ -387,23 +308,22 @@ mod tests {
             end: offset(30),
         };
         let mut subscription = SubscriptionReader::new(&snapshot);
-        subscription.extend_to(snapshot.end);
-        subscription.record_failure(offset(7), 1, 0);
-        subscription.settle_ahead(offset(6), offset(9));
-        subscription.settle_ahead(offset(12), offset(14));
+        subscription.history_ahead(offset(7)).unwrap().n_deaths = 1;
+        subscription.settle(offset(6)..offset(9));
+        subscription.settle(offset(12)..offset(14));
         subscription.skip_settled();
         assert_eq!(subscription.next, offset(5), "the first event is not settled");
-        subscription.settle_ahead(offset(5), offset(6));
+        subscription.settle(offset(5)..offset(6));
         subscription.skip_settled();
-        assert_eq!((subscription.next, subscription.begin_read()), (offset(9), offset(9)));
-        subscription.settle_ahead(offset(9), offset(12));
+        assert_eq!(subscription.begin_read(0), Some(offset(9)));
+        subscription.settle(offset(9)..offset(12));
         subscription.skip_settled();
         assert_eq!(subscription.next, offset(9), "during a read");
-        subscription.end_failed_read(0);
+        subscription.reading_from = None;
         subscription.skip_settled();
-        assert_eq!((subscription.next, subscription.failed_ahead(offset(7))), (offset(14), (0, 0)));
-        subscription.settle_ahead(offset(14), offset(30));
+        assert_eq!((subscription.next, subscription.histories.len()), (offset(14), 0));
+        subscription.settle(offset(14)..offset(30));
         subscription.skip_settled();
-        assert!(!subscription.needs_read(0) && !subscription.has_events());
+        assert_eq!((subscription.begin_read(0), subscription.n_unread()), (None, 0));
     }
 }

@@ -1,23 +1,26 @@
 //! Held batch: a batch at this member, until all of its outcomes are confirmed.
 
+use std::time::Duration;
+
 use tidings_types::id::{GroupId, TopicId, WorkerId};
 use tidings_types::offset::{GroupEpoch, Offset};
 
-use crate::message::{ResumeBatch, ResumeEvent};
+use crate::message::{Positions, ResumeBatch, ResumeEvent};
 use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
 
 /// One batch with its unconfirmed outcomes.
 #[derive(Debug)]
 pub(super) struct HeldBatch {
-    pub(super) worker: WorkerId,
+    /// `None` while the batch is in the queue.
+    pub(super) worker: Option<WorkerId>,
+    /// When its unstarted events return to the leader. `None` if it has none.
+    pub(super) return_at: Option<Duration>,
     events: Vec<HeldEvent>,
     /// Position and redrive number of events that were dead letters before.
     redriven: Vec<(u32, u64)>,
     /// Results of the reported events, by position. `None` if a result need not be kept.
     results: Vec<Option<DeliveryResult>>,
     n_unconfirmed: usize,
-    /// The worker sends no more reports on this batch.
-    is_reported: bool,
     /// The member was removed from the group, so the leader gets no outcomes of this batch.
     pub(super) is_void: bool,
 }
@@ -33,23 +36,19 @@ struct HeldEvent {
 }
 
 impl HeldBatch {
-    pub(super) fn new(
-        worker: WorkerId,
-        deliveries: &[Delivery],
-        redriven: Vec<(u32, u64)>,
-    ) -> Self {
+    pub(super) fn new(deliveries: &[Delivery], redriven: Vec<(u32, u64)>) -> Self {
         let events = |delivery: &Delivery| {
             let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
             let key_hash = delivery.event.key_hash;
             HeldEvent { topic, offset, key_hash, epoch, attempt }
         };
         Self {
-            worker,
+            worker: None,
+            return_at: None,
             events: deliveries.iter().map(events).collect(),
             redriven,
             results: Vec::with_capacity(deliveries.len()),
             n_unconfirmed: 0,
-            is_reported: false,
             is_void: false,
         }
     }
@@ -64,37 +63,37 @@ impl HeldBatch {
             self.n_unconfirmed += usize::from(must_keep);
             self.results.push(must_keep.then(|| outcome.result.clone()));
         }
+        self.events.truncate(self.events.len() - report.n_returned as usize);
         assert!(self.results.len() <= self.events.len(), "a report names what was delivered");
-        self.is_reported |= report.is_last;
-    }
-
-    pub(super) fn worker_stopped(&mut self) {
-        self.events.truncate(self.results.len());
-        self.is_reported = true;
+        self.return_at = None;
     }
 
     /// The leader has confirmed these positions.
-    pub(super) fn confirm(&mut self, positions: u64) {
-        for (position, result) in (0..).zip(&mut self.results) {
-            if positions & (1 << position) != 0 && result.take().is_some() {
+    pub(super) fn confirm(&mut self, positions: &Positions) {
+        for (position, result) in self.results.iter_mut().enumerate() {
+            if positions.contains(position) && result.take().is_some() {
                 self.n_unconfirmed -= 1;
             }
         }
     }
 
     pub(super) fn void(&mut self) {
-        self.confirm(u64::MAX);
-        self.is_void = true;
+        self.results.fill(None);
+        (self.n_unconfirmed, self.is_void) = (0, true);
     }
 
     /// Whether it is completely reported and confirmed.
     pub(super) const fn is_finished(&self) -> bool {
-        self.is_reported && self.n_unconfirmed == 0
+        !self.is_running() && self.n_unconfirmed == 0
     }
 
-    /// Whether its worker still has to report on it.
-    pub(super) const fn is_at_worker(&self) -> bool {
-        !self.is_reported
+    /// Whether it is at a worker, or waits for one.
+    pub(super) const fn is_running(&self) -> bool {
+        0 < self.n_unreported()
+    }
+
+    pub(super) const fn n_unreported(&self) -> usize {
+        self.events.len() - self.results.len()
     }
 
     /// The batch as part of a [`Resume`](crate::message::Resume).
@@ -125,7 +124,7 @@ impl HeldBatch {
             };
         ResumeBatch {
             group,
-            worker: self.worker,
+            worker: self.worker.unwrap_or_default(),
             batch,
             n_events: count(self.events.len()),
             n_reported: count(n_reported),

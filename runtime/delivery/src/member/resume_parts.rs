@@ -79,8 +79,9 @@ pub(super) fn split_report(report: BatchReport, mut each: impl FnMut(BatchReport
     if total <= RESUME_PART_BYTES_MAX {
         return each(report);
     }
-    let BatchReport { batch, outcomes, is_last, duration } = report;
-    let mut piece = BatchReport { batch, outcomes: Vec::new(), is_last: false, duration };
+    let BatchReport { batch, outcomes, n_returned, is_last, duration } = report;
+    let mut piece =
+        BatchReport { batch, outcomes: Vec::new(), n_returned: 0, is_last: false, duration };
     let mut n_piece = 0;
     for outcome in outcomes {
         let n_more = n_bytes(&outcome.result);
@@ -92,5 +93,5 @@ pub(super) fn split_report(report: BatchReport, mut each: impl FnMut(BatchReport
         n_piece += n_more;
         piece.outcomes.push(outcome);
     }
-    each(BatchReport { is_last, ..piece });
+    each(BatchReport { n_returned, is_last, ..piece });
 }

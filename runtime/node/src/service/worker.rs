@@ -1,7 +1,7 @@
 //! A worker: runs a service's handler on delivered events, one after the other.
 //!
 //! - Owns: the handler, which is new in each incarnation.
-//! - Receives from: the PubSub actor, through its inbox. The delivery window bounds it.
+//! - Receives from: the PubSub actor, through its inbox, one batch at a time.
 //! - Supervised by: [`supervisor`](super::supervisor).
 //! - Loses when it dies: the handler. The events are in the inbox, outside the actor, and the
 //!   supervisor returns them to the dispatcher.
@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tidings_types::limits::REPORT_AFTER;
+use tidings_types::limits::RETURN_AFTER;
 
 use crate::service::poll_tracker::PollTracker;
 use crate::service::spec::{Handler, NewHandler, ServiceEnv};
@@ -48,6 +48,7 @@ impl Actor for WorkerActor {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         let State { handler, events } = state;
+        events.begin_batch();
         let _cleared = self.parts.slot.clear_on_drop();
         tokio::select! {
             // The handler is polled first, so that an event finished right at its deadline counts.
@@ -68,27 +69,26 @@ struct HandlerTimeout {
     allowed: Duration,
 }
 
-/// Returns once the running event has exceeded its timeout. Until then it sends batch reports that
-/// are due.
+/// Returns once the running event has exceeded its timeout.
 ///
 /// It needs one timer per batch instead of one per event: it sleeps until the next deadline and
 /// then checks again.
 async fn deadline(parts: &WorkerParts) -> HandlerTimeout {
     loop {
         let now = parts.clock.now();
-        parts.report(now);
-        let (running, report_at) = parts.inbox.with_batches(|batches| {
+        let (running, has_unstarted) = parts.inbox.with_batches(|batches| {
             let running = batches.running().map(|running| {
                 let allowed = (parts.policy)(running.delivery.event.kind()).timeout;
                 (running.since + allowed, allowed)
             });
-            (running, batches.report_at())
+            (running, batches.has_unstarted())
         });
         if let Some((_, allowed)) = running.filter(|(late_at, _)| *late_at <= now) {
             return HandlerTimeout { allowed };
         }
-        let late_at = running.map_or(now + REPORT_AFTER, |(late_at, _)| late_at);
-        let wake_at = report_at.unwrap_or(now + REPORT_AFTER).min(late_at);
+        let late_at = running.map_or(now + RETURN_AFTER, |(late_at, _)| late_at);
+        // The next event may have a shorter timeout.
+        let wake_at = if has_unstarted { late_at.min(now + RETURN_AFTER) } else { late_at };
         // The runtime's timer has a resolution of 1 ms; a shorter sleep would spin.
         let wait = wake_at.saturating_sub(now).max(Duration::from_millis(1));
         tokio::time::sleep(wait).await;

@@ -51,11 +51,10 @@ pub(crate) struct WorkerParts {
 }
 
 impl WorkerParts {
-    /// Sends a batch report if one is due.
-    pub(crate) fn report(&self, now: Duration) {
-        if let Some(report) = self.inbox.with_batches(|batches| batches.take_report(now)) {
-            self.reports.send(self.worker, report);
-        }
+    /// Sends the last report of the batch if the batch has ended. Returns whether it has.
+    fn report(&self, batches: &mut WorkerBatches, now: Duration) -> bool {
+        batches.take_report(now).into_iter().for_each(|it| self.reports.send(self.worker, it));
+        batches.is_idle()
     }
 
     fn finish(&self, batches: &mut WorkerBatches, result: DeliveryResult, now: Duration) {
@@ -189,11 +188,17 @@ pub struct WorkerEvents {
     parts: WorkerParts,
     /// The note of the last batch, to reuse its memory.
     note: Vec<u8>,
+    /// The batch has ended. The next one comes with its own message, and gets its own deadline.
+    has_ended: bool,
 }
 
 impl WorkerEvents {
     pub(crate) const fn new(parts: WorkerParts) -> Self {
-        Self { parts, note: Vec::new() }
+        Self { parts, note: Vec::new(), has_ended: false }
+    }
+
+    pub(crate) const fn begin_batch(&mut self) {
+        self.has_ended = false;
     }
 
     /// Starts the next event. Returns `None` if there is none left, or if this process has no lease
@@ -215,26 +220,24 @@ impl WorkerEvents {
     /// Reads the clock and locks the inbox only once per event, because both cost as much as a short
     /// handler.
     fn start_next(&mut self, mut last: Option<DeliveryResult>) -> Option<Delivery> {
-        loop {
-            let WorkerParts { worker, inbox, slot, reports, lease, clock, .. } = &self.parts;
+        while !self.has_ended {
+            let WorkerParts { inbox, slot, lease, clock, .. } = &self.parts;
             let now = clock.now();
             let has_lease = lease.is_valid(now);
-            let mut due = Vec::new();
             let (next, has_started, is_alone) = inbox.with_batches(|batches| {
                 if let Some(result) = last.take() {
                     self.parts.finish(batches, result, now);
-                    due.extend(batches.take_report(now));
                 }
                 let is_alone = batches.running().is_none();
                 if self.parts.must_wait(batches) {
                     return (None, false, is_alone);
                 }
-                let next = batches.next(now, has_lease, &mut due);
+                let next = batches.next(now, has_lease);
+                self.has_ended = next.is_none() && self.parts.report(batches, now);
                 let started = batches.take_started(slot.group);
                 let started = started.map(|events| running_file::encode(events, &mut self.note));
                 (next, started.is_some(), is_alone)
             });
-            due.into_iter().for_each(|report| reports.send(*worker, report));
             if has_started {
                 slot.write(&self.note);
             }
@@ -255,6 +258,7 @@ impl WorkerEvents {
                 last = Some(DeliveryResult::Reacted(Vec::new()));
             }
         }
+        None
     }
 
     /// Whether the handler gets the event. An event that was given up only goes to a service that
@@ -278,11 +282,11 @@ impl WorkerEvents {
     /// If the number of results differs from the number of started events.
     pub fn finish_all(&mut self, results: Vec<DeliveryResult>) {
         let now = self.parts.clock.now();
-        self.parts.inbox.with_batches(|batches| {
+        self.has_ended = self.parts.inbox.with_batches(|batches| {
             results.into_iter().for_each(|result| self.parts.finish(batches, result, now));
             assert!(batches.running().is_none(), "each started event needs a result");
+            self.parts.report(batches, now)
         });
-        self.parts.report(now);
     }
 
     /// Result of a failed attempt by the policy of the event's type: retry, dead letter or paused

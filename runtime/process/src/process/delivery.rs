@@ -142,8 +142,8 @@ impl<R> Process<R> {
             member::Output::Deliver { group, worker, batch, deliveries } => {
                 out.push(Output::Deliver { group, worker, batch, deliveries });
             }
-            member::Output::Recall { group, worker, batch } => {
-                out.push(Output::Recall { group, worker, batch });
+            member::Output::Recall { group, worker, batch, when } => {
+                out.push(Output::Recall { group, worker, batch, when });
             }
             member::Output::Removed { group, n_removals } => {
                 if self.memberships.removed(group, n_removals) {
@@ -211,7 +211,7 @@ impl<R> Process<R> {
                 out.push(Output::CloseLink { peer, reason });
             }
             dispatcher::Output::Read { group, topic, from, max_bytes } => {
-                self.read(now, (group, topic), (from, max_bytes), out);
+                self.read((group, topic), (from, max_bytes), out);
             }
             dispatcher::Output::Propose { token, kind, body, may_wait } => {
                 let token = dispatcher_token(token);
@@ -228,7 +228,6 @@ impl<R> Process<R> {
     /// The newest events are in memory. The driver reads older ones.
     fn read(
         &mut self,
-        now: StepTime,
         (group, topic): (GroupId, TopicId),
         (from, max_bytes): (Offset, usize),
         out: &mut Vec<Output<R>>,
@@ -242,7 +241,9 @@ impl<R> Process<R> {
                 return out.push(Output::Run(task));
             }
         };
-        self.step_dispatcher(now, dispatcher::Input::ReadDone { group, topic, from, result });
+        // As a piece of its own: the scan of a long backlog must not delay heartbeats and writes.
+        let input = dispatcher::Input::ReadDone { group, topic, from, result };
+        self.work.push_back(Work::Dispatcher(input));
     }
 
     fn execute_detector_outputs(

@@ -184,6 +184,12 @@ impl Records {
         Events { reader: ByteReader::new("event", self.events.clone()), has_failed: false }
     }
 
+    /// A copy that does not keep the rest of its log entry in memory.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        Self { events: Bytes::copy_from_slice(&self.events), ..*self }
+    }
+
     /// Size of all events.
     pub fn events_bytes(&self) -> usize {
         self.events.len()
@@ -279,6 +285,12 @@ impl Event {
     /// The payload, sharing the section's memory.
     pub fn payload_bytes(&self) -> Bytes {
         self.body.slice(self.headers_end as usize..)
+    }
+
+    /// A copy that does not keep the rest of its section in memory.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        Self { body: Bytes::copy_from_slice(&self.body), ..*self }
     }
 
     /// Size in a records section.

@@ -142,12 +142,11 @@ impl<'a> Node<'a> {
     ) -> Result<(), Stop> {
         let mut n_handled = 0;
         while !self.worker.is_idle() {
-            let mut reports = Vec::new();
-            if self.worker.next(self.now, true, &mut reports).is_some() {
+            if self.worker.next(self.now, true).is_some() {
                 self.worker.finish(ending(n_handled), self.now);
                 n_handled += 1;
             }
-            for report in reports {
+            if let Some(report) = self.worker.take_report(self.now) {
                 let report = member::Input::Report { group, worker: WORKER, report };
                 self.input(Input::Member(report))?;
             }
@@ -214,7 +213,11 @@ impl<'a> Node<'a> {
             }
             Output::Reply { result, .. } => self.result = Some(result),
             Output::Deliver { batch, deliveries, .. } => self.worker.deliver(batch, deliveries),
-            Output::Recall { batch, .. } => self.worker.recall(batch),
+            Output::Recall { group, worker, batch, when } => {
+                let report = self.worker.recall(batch, when, self.now);
+                let report = report.map(|report| member::Input::Report { group, worker, report });
+                inputs.extend(report.map(Input::Member));
+            }
             Output::Send { message: Message::BatchRefused { reason, .. }, .. } => {
                 return Err(Stop::wrong(format!("a batch was refused: {reason:?}")));
             }

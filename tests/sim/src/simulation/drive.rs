@@ -124,7 +124,9 @@ impl Simulation {
                 Output::Deliver { group, worker, batch, deliveries } => {
                     self.deliver_batch(at, (group, worker), batch, deliveries);
                 }
-                Output::Recall { group, worker, batch } => self.recall(at, (group, worker), batch),
+                Output::Recall { group, worker, batch, when } => {
+                    self.recall(at, (group, worker), batch, when)
+                }
                 Output::Send { to, message: Message::Raft(bytes) } => {
                     self.send_raft(at, to, &bytes)
                 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidings_delivery::member;
 use tidings_delivery::retry::{RetryDecision, RetryPolicy, decide};
-use tidings_delivery::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
+use tidings_delivery::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Recall};
 use tidings_process::Input;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
@@ -50,11 +50,10 @@ impl Simulation {
         }
     }
 
-    pub(crate) fn recall(&mut self, at: usize, key: WorkerKey, batch: BatchId) {
-        if let Some(worker) = self.worker(at, key).filter(|worker| worker.is_reached()) {
-            worker.batches.recall(batch);
-            self.notify(at, key);
-        }
+    pub(crate) fn recall(&mut self, at: usize, key: WorkerKey, batch: BatchId, when: Recall) {
+        let now = self.mono(at);
+        let report = self.worker(at, key).and_then(|it| it.batches.recall(batch, when, now));
+        report.into_iter().for_each(|report| self.send_report(at, key, report));
     }
 
     /// Notifies a worker. It starts its next event, unless one is running.
@@ -64,12 +63,12 @@ impl Simulation {
         let has_lease = now < running.lease_end;
         let is_free = |worker: &&mut Worker| worker.is_up && worker.batches.running().is_none();
         let Some(worker) = running.workers.get_mut(&key).filter(is_free) else { return };
-        let mut reports = Vec::new();
-        let next = worker.batches.next(now, has_lease, &mut reports);
+        let next = worker.batches.next(now, has_lease);
+        let report = worker.batches.take_report(now);
         if let Some(started) = worker.batches.take_started(key.0) {
             worker.started = started.collect();
         }
-        reports.into_iter().for_each(|report| self.send_report(at, key, report));
+        report.into_iter().for_each(|report| self.send_report(at, key, report));
         match next {
             Some(next) if next.given_up.is_some() => self.react(at, key),
             Some(next) => self.start_event(at, key, &next),
@@ -94,29 +93,6 @@ impl Simulation {
             self.send_report(at, key, report);
         }
         self.notify(at, key);
-    }
-
-    /// Sends the report that is due while a handler runs.
-    pub(crate) fn report(&mut self, at: usize, key: WorkerKey) {
-        let now = self.mono(at);
-        let Some(worker) = self.worker(at, key) else { return };
-        worker.is_report_scheduled = false;
-        if worker.batches.running().is_some() {
-            let report = worker.batches.take_report(now);
-            report.into_iter().for_each(|report| self.send_report(at, key, report));
-            self.schedule_report(at, key);
-        }
-    }
-
-    fn schedule_report(&mut self, at: usize, key: WorkerKey) {
-        let Some(worker) = self.worker(at, key).filter(|it| !it.is_report_scheduled) else {
-            return;
-        };
-        if let Some(report_at) = worker.batches.report_at() {
-            worker.is_report_scheduled = true;
-            let delay = self.until(at, report_at);
-            self.schedule(at, delay, ProcessEvent::Report { worker: key });
-        }
     }
 
     fn send_report(&mut self, at: usize, (group, worker): WorkerKey, report: BatchReport) {
@@ -149,7 +125,6 @@ impl Simulation {
         worker.ending = Some(ending);
         let run = worker.run;
         self.schedule(at, takes_us, ProcessEvent::Handled { worker: key, run });
-        self.schedule_report(at, key);
     }
 
     /// Chooses how a handler ends, and how long it takes.
@@ -330,8 +305,8 @@ impl Simulation {
         let Some(worker) = self.worker(at, key) else { return };
         worker.run += 1;
         worker.is_up = false;
-        let reports = worker.batches.crash(|_| result.clone(), now);
-        for report in reports {
+        let report = worker.batches.crash(|_| result.clone(), now);
+        if let Some(report) = report {
             self.send_report(at, key, report);
         }
         let (group, worker) = key;

@@ -1,0 +1,77 @@
+//! Event history: the failures of an unsettled event. Most events have none.
+
+use tidings_types::effect::{FailureRecord, given_up};
+use tidings_types::layout::command::DeadReason;
+use tidings_types::limits::EVENT_DEATHS_MAX;
+
+use crate::dispatcher::event_types::TypeId;
+use crate::worker_batches::FinalError;
+
+/// The position of a failure or a success in the order in which this leader has seen them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ResultNumber(pub(super) u64);
+
+impl ResultNumber {
+    /// Before every success, so that a circuit breaker does not hold back the retry.
+    pub(super) const FORGIVEN: Self = Self(0);
+    /// A failure under an earlier leader.
+    pub(super) const EARLIER_TERM: Self = Self(1);
+}
+
+/// What has happened to an event so far.
+#[derive(Clone, Debug, Default)]
+pub(super) struct EventHistory {
+    /// The failed attempts that are committed.
+    pub(super) failures: FailureRecord,
+    /// Processes that died while they handled the event. If there are any, it is a suspect.
+    pub(super) n_deaths: u32,
+    /// Number of the redrive, if the event was a dead letter before.
+    pub(super) redrive: Option<u64>,
+    /// Text of the last error, once the event is given up.
+    pub(super) last_error: Option<Box<str>>,
+    /// The type of the event, which selects its circuit breaker. `None` until the event is read.
+    pub(super) event_type: Option<TypeId>,
+    /// The last failure that a circuit breaker takes into account.
+    pub(super) last_failure: Option<ResultNumber>,
+}
+
+impl EventHistory {
+    /// The history of an event that has failed under an earlier leader.
+    pub(super) fn of_earlier_term(failures: FailureRecord) -> Self {
+        let last_failure = (0 < failures.attempts).then_some(ResultNumber::EARLIER_TERM);
+        Self { failures, last_failure, ..Self::default() }
+    }
+
+    /// Whether an attempt has failed, or a process has died.
+    pub(super) const fn has_failed(&self) -> bool {
+        0 < self.failures.attempts || 0 < self.n_deaths
+    }
+
+    /// An operator retries the event now.
+    pub(super) const fn retry_now(&mut self) {
+        self.failures.retry_at_ms = 0;
+        self.last_failure = Some(ResultNumber::FORGIVEN);
+    }
+
+    /// Why the event is given up, if it is.
+    pub(super) const fn given_up(&self) -> Option<DeadReason> {
+        if EVENT_DEATHS_MAX <= self.n_deaths {
+            return Some(DeadReason::ProcessDied);
+        }
+        given_up(self.failures.retry_at_ms)
+    }
+
+    /// Why the event is given up, with the last error as far as this leader knows it. The state
+    /// machine has the text of the last failed attempt, too.
+    pub(super) fn final_error(&self) -> Option<FinalError> {
+        let reason = self.given_up()?;
+        let message = match (reason, &self.last_error) {
+            (DeadReason::ProcessDied, _) => {
+                format!("{} processes died while they handled the event", self.n_deaths)
+            }
+            (_, Some(error)) => error.to_string(),
+            (_, None) => String::new(),
+        };
+        Some(FinalError { reason, message })
+    }
+}

@@ -1,0 +1,364 @@
+//! Key table: a queue of tracked events for each key.
+//!
+//! ```text
+//!   key ─▶ redriven … │ in flight … │ cached … │ deferred …
+//!                   ▲                            ▲
+//!                   last_redriven                first_deferred
+//! ```
+//!
+//! An event stays in the queue until it has succeeded or is settled. So an event that fails or
+//! returns is still ahead of the later events of its key.
+//!
+//! Publishers choose the keys. Therefore the hasher of the table has a random seed, and no decision
+//! depends on the order of its entries.
+
+use std::collections::{BTreeSet, HashMap};
+use std::iter::successors;
+
+use slab::Slab;
+use tidings_types::id::TopicId;
+use tidings_types::layout::records::Event;
+use tidings_types::offset::Offset;
+
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::key_queues::{KeyQueues, Place};
+use crate::dispatcher::tenants::TenantId;
+use crate::dispatcher::tracked_events::{
+    ENTRIES_KEPT, KeyId, Order, Stage, TrackedEvents, TrackedId,
+};
+
+/// A key whose queue reaches this length is shown to operators.
+const LARGE_KEY_EVENTS: u32 = 16;
+/// How much of a key is kept to show it.
+const NAME_BYTES_MAX: usize = 96;
+/// Redriven events have lower orders, all others have higher ones.
+const FIRST_READ_ORDER: u64 = 1 << 48;
+
+/// A key with tracked events.
+#[derive(Debug, Default)]
+pub(super) struct Key {
+    pub(super) hash: u64,
+    first: Option<TrackedId>,
+    last: Option<TrackedId>,
+    last_redriven: Option<TrackedId>,
+    first_deferred: Option<TrackedId>,
+    n_queued: u32,
+    /// All events of the key, also those that are not in its queue.
+    n_tracked: u32,
+    n_in_flight: u32,
+    n_done: u32,
+    payload_bytes: u32,
+    place: Option<Place>,
+    /// The start of the key. It is kept when no payload may be left to tell it.
+    name: Option<Box<str>>,
+    /// The member that got the key last.
+    pub(super) member: MemberIdx,
+    /// `None` if the group has no limit per tenant, or no payload was read since it has one.
+    pub(super) tenant: Option<TenantId>,
+    pub(super) has_permit: bool,
+}
+
+impl Key {
+    pub(super) const fn first(&self) -> Option<TrackedId> {
+        self.first
+    }
+
+    pub(super) const fn first_deferred(&self) -> Option<TrackedId> {
+        self.first_deferred
+    }
+
+    pub(super) const fn n_queued(&self) -> usize {
+        self.n_queued as usize
+    }
+
+    pub(super) const fn n_in_flight(&self) -> usize {
+        self.n_in_flight as usize
+    }
+
+    /// Whether events have succeeded whose acks are not committed.
+    pub(super) const fn has_uncommitted(&self) -> bool {
+        0 < self.n_done
+    }
+
+    pub(super) const fn payload_bytes(&self) -> usize {
+        self.payload_bytes as usize
+    }
+
+    pub(super) const fn place(&self) -> Option<Place> {
+        self.place
+    }
+
+    pub(super) fn is_blocked(&self) -> bool {
+        self.place.is_some_and(|place| place.queue.is_blocked())
+    }
+}
+
+/// The keys and the tracked events of one group.
+#[derive(Debug, Default)]
+pub(super) struct KeyTable {
+    pub(super) events: TrackedEvents,
+    queues: KeyQueues,
+    keys: Slab<Key>,
+    ids: HashMap<u64, KeyId>,
+    large: BTreeSet<KeyId>,
+    n_ordered: u64,
+}
+
+impl KeyTable {
+    pub(super) fn key(&self, key: KeyId) -> &Key {
+        self.keys.get(key.0 as usize).expect("ids are dropped before their key is removed")
+    }
+
+    pub(super) fn key_mut(&mut self, key: KeyId) -> &mut Key {
+        self.keys.get_mut(key.0 as usize).expect("ids are dropped before their key is removed")
+    }
+
+    pub(super) fn find_key(&self, hash: u64) -> Option<KeyId> {
+        self.ids.get(&hash).copied()
+    }
+
+    pub(super) fn all_keys(&self) -> Vec<KeyId> {
+        self.keys.iter().map(|(idx, _)| KeyId(idx as u32)).collect()
+    }
+
+    /// The keys that have had a long queue.
+    pub(super) fn large_keys(&self) -> impl Iterator<Item = KeyId> {
+        self.large.iter().copied()
+    }
+
+    /// The keys whose waiting events are behind an event that is in flight or not committed.
+    pub(super) fn n_keys_behind_their_own(&self) -> usize {
+        let keys = self.keys.iter().map(|(_, key)| key).filter(|key| key.place.is_none());
+        keys.filter(|key| key.n_in_flight.max(1) < key.n_queued).count()
+    }
+
+    pub(super) const fn queues(&self) -> &KeyQueues {
+        &self.queues
+    }
+
+    /// The start of a key, for operators.
+    pub(super) fn name(&self, key: KeyId) -> Option<Box<str>> {
+        let key = self.key(key);
+        key.name.clone().or_else(|| self.events.get(key.first?).payload().map(name_of))
+    }
+
+    /// Tracks an event, which is not in the queue of its key yet.
+    pub(super) fn track(
+        &mut self,
+        event: (TopicId, Offset),
+        hash: u64,
+        history: Option<Box<EventHistory>>,
+    ) -> TrackedId {
+        let new_key = || KeyId(self.keys.insert(Key { hash, ..Key::default() }) as u32);
+        let key = *self.ids.entry(hash).or_insert_with(new_key);
+        self.key_mut(key).n_tracked += 1;
+        self.events.add(event, key, history)
+    }
+
+    /// Forgets an event. Its key remains until [`remove_if_unused`](Self::remove_if_unused).
+    pub(super) fn untrack(&mut self, id: TrackedId) {
+        self.set_stage(id, Stage::Done);
+        let key = self.key_mut(self.events.get(id).key);
+        key.n_done -= 1;
+        key.n_tracked -= 1;
+        self.events.remove(id);
+    }
+
+    /// Removes a key that has no events. It must not be in a queue.
+    pub(super) fn remove_if_unused(&mut self, key: KeyId) {
+        if self.key(key).n_tracked == 0 {
+            let removed = self.keys.remove(key.0 as usize);
+            self.ids.remove(&removed.hash);
+            self.large.remove(&key);
+            if self.keys.is_empty() && ENTRIES_KEPT < self.keys.capacity() {
+                (self.keys, self.ids) = (Slab::new(), HashMap::new());
+            }
+        }
+    }
+
+    /// Adds an event that was just read at the end of its key's queue, as a deferred event. An event
+    /// that has already succeeded only gets its order.
+    pub(super) fn append(&mut self, id: TrackedId, event: &Event) {
+        let order = self.next_order(FIRST_READ_ORDER);
+        let tracked = self.events.get_mut(id);
+        tracked.order = order;
+        let key = tracked.key;
+        if tracked.stage() == Stage::Done {
+            return;
+        }
+        self.link_after(self.key(key).last, id);
+        let found = self.key_mut(key);
+        found.first_deferred.get_or_insert(id);
+        if found.n_queued == LARGE_KEY_EVENTS {
+            self.keep_name(key, event);
+            self.large.insert(key);
+        }
+    }
+
+    /// Adds a redriven event ahead of all events of its key that are not redriven.
+    pub(super) fn insert_redriven(&mut self, id: TrackedId, event: Event) {
+        self.events.get_mut(id).order = self.next_order(0);
+        self.events.set_payload(id, Some(event));
+        let key = self.events.get(id).key;
+        self.link_after(self.key(key).last_redriven, id);
+        self.key_mut(key).last_redriven = Some(id);
+    }
+
+    /// Sets the stage of an event. An event leaves the queue of its key when it is done, and returns
+    /// to it if its ack is refused.
+    pub(super) fn set_stage(&mut self, id: TrackedId, stage: Stage) {
+        let tracked = self.events.get(id);
+        let (key, before, is_read) = (tracked.key, tracked.stage(), tracked.order.is_some());
+        self.events.set_stage(id, stage);
+        let key = self.key_mut(key);
+        key.n_in_flight += u32::from(stage == Stage::InFlight);
+        key.n_in_flight -= u32::from(before == Stage::InFlight);
+        key.n_done += u32::from(stage == Stage::Done);
+        key.n_done -= u32::from(before == Stage::Done);
+        match (before == Stage::Done, stage == Stage::Done) {
+            (false, true) if is_read => self.unlink(id),
+            (true, false) if is_read => self.relink(id),
+            _ => {}
+        }
+    }
+
+    /// Gives the first deferred event of a key its payload.
+    pub(super) fn cache(&mut self, id: TrackedId, event: &Event) {
+        // A copy, because the event shares the memory of a whole log entry.
+        self.events.set_payload(id, Some(event.detached()));
+        let tracked = self.events.get(id);
+        let (key, n_bytes, next) = (tracked.key, tracked.n_bytes(), tracked.next);
+        let first_deferred = self.deferred_from(next);
+        let key = self.key_mut(key);
+        key.payload_bytes += n_bytes as u32;
+        key.first_deferred = first_deferred;
+    }
+
+    /// Defers the cached events of a key that has none in flight.
+    pub(super) fn evict(&mut self, key: KeyId) {
+        let found = self.key(key);
+        let first = found.last_redriven.map_or(found.first, |id| self.events.get(id).next);
+        let mut next = first;
+        while let Some(id) = next
+            && let Some(event) = self.events.get(id).payload()
+        {
+            if self.key(key).name.is_none() {
+                self.key_mut(key).name = Some(name_of(event));
+            }
+            self.drop_payload(id);
+            next = self.events.get(id).next;
+        }
+        self.key_mut(key).first_deferred = first;
+    }
+
+    /// Defers an event that is the first one of its key, apart from redriven events.
+    pub(super) fn defer(&mut self, id: TrackedId) {
+        if 0 < self.events.get(id).n_bytes() {
+            self.drop_payload(id);
+            self.key_mut(self.events.get(id).key).first_deferred = Some(id);
+        }
+    }
+
+    /// A redriven event keeps its payload, because the log may not have it any more.
+    fn drop_payload(&mut self, id: TrackedId) {
+        let tracked = self.events.get(id);
+        let (key, n_bytes) = (tracked.key, tracked.n_bytes());
+        if 0 < n_bytes {
+            self.key_mut(key).payload_bytes -= n_bytes as u32;
+            self.events.set_payload(id, None);
+        }
+    }
+
+    pub(super) fn keep_name(&mut self, key: KeyId, event: &Event) {
+        self.key_mut(key).name.get_or_insert_with(|| name_of(event));
+    }
+
+    /// Moves a key to another queue, or to none.
+    pub(super) fn move_to(&mut self, key: KeyId, place: Option<Place>) {
+        let found = self.key_mut(key);
+        let (before, n_events) = (std::mem::replace(&mut found.place, place), found.n_queued());
+        if before != place {
+            before.into_iter().for_each(|before| self.queues.remove(before, key, n_events));
+            place.into_iter().for_each(|place| self.queues.insert(place, key, n_events));
+        }
+    }
+
+    const fn next_order(&mut self, first: u64) -> Option<Order> {
+        self.n_ordered += 1;
+        Order::new(first + self.n_ordered)
+    }
+
+    fn queue_from(&self, first: Option<TrackedId>) -> impl Iterator<Item = TrackedId> {
+        successors(first, |&id| self.events.get(id).next)
+    }
+
+    fn deferred_from(&self, first: Option<TrackedId>) -> Option<TrackedId> {
+        self.queue_from(first).find(|&id| self.events.get(id).payload().is_none())
+    }
+
+    /// Puts an event behind `previous`, or at the start of the queue.
+    fn link_after(&mut self, previous: Option<TrackedId>, id: TrackedId) {
+        let key = self.events.get(id).key;
+        let next = match previous {
+            Some(previous) => self.events.get_mut(previous).next.replace(id),
+            None => self.key_mut(key).first.replace(id),
+        };
+        self.events.get_mut(id).next = next;
+        if next.is_none() {
+            self.key_mut(key).last = Some(id);
+        }
+        self.resize(key, self.key(key).n_queued + 1);
+    }
+
+    /// Takes an event out of its queue. It is nearly always the first one.
+    fn unlink(&mut self, id: TrackedId) {
+        self.drop_payload(id);
+        let tracked = self.events.get_mut(id);
+        let (key, next) = (tracked.key, tracked.next.take());
+        let previous = self.queue_from(self.key(key).first).take_while(|&it| it != id).last();
+        match previous {
+            Some(previous) => self.events.get_mut(previous).next = next,
+            None => self.key_mut(key).first = next,
+        }
+        if self.key(key).first_deferred == Some(id) {
+            self.key_mut(key).first_deferred = self.deferred_from(next);
+        }
+        let found = self.key_mut(key);
+        for end in [&mut found.last, &mut found.last_redriven] {
+            if *end == Some(id) {
+                *end = previous;
+            }
+        }
+        self.resize(key, self.key(key).n_queued - 1);
+    }
+
+    /// Puts an event back into its queue, in its order.
+    fn relink(&mut self, id: TrackedId) {
+        let tracked = self.events.get(id);
+        let (key, order, is_redriven) = (tracked.key, tracked.order, tracked.redrive().is_some());
+        let is_earlier = |other: &TrackedId| self.events.get(*other).order < order;
+        let previous = self.queue_from(self.key(key).first).take_while(is_earlier).last();
+        let first_deferred = self.key(key).first_deferred.filter(is_earlier);
+        self.link_after(previous, id);
+        let found = self.key_mut(key);
+        if !is_redriven {
+            found.first_deferred = first_deferred.or(Some(id));
+        } else if found.last_redriven == previous {
+            found.last_redriven = Some(id);
+        }
+    }
+
+    fn resize(&mut self, key: KeyId, n_queued: u32) {
+        let key = self.key_mut(key);
+        let n_before = std::mem::replace(&mut key.n_queued, n_queued);
+        if let Some(place) = key.place {
+            self.queues.resize(place.queue, n_before as usize, n_queued as usize);
+        }
+    }
+}
+
+fn name_of(event: &Event) -> Box<str> {
+    let name = if event.key().is_empty() { event.id().as_bytes() } else { event.key() };
+    String::from_utf8_lossy(name.get(..NAME_BYTES_MAX).unwrap_or(name)).into()
+}

@@ -1,0 +1,106 @@
+//! Offset index: finds the tracked events of a group by topic and offset.
+//!
+//! Events are read in the order of their offsets, so a sorted list needs no insertions. It costs the
+//! same for each event, however many settled events lie between two tracked ones.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use tidings_types::id::TopicId;
+use tidings_types::offset::Offset;
+
+use crate::dispatcher::tracked_events::{ENTRIES_KEPT, TrackedId};
+
+/// Ids of tracked events by topic and offset.
+#[derive(Debug, Default)]
+pub(super) struct OffsetIndex {
+    read: BTreeMap<TopicId, SortedOffsets>,
+    /// Redriven events, and events that a member has reported before they were read.
+    others: BTreeMap<(TopicId, Offset), TrackedId>,
+}
+
+#[derive(Debug, Default)]
+struct SortedOffsets {
+    /// A removed event leaves `None`, until half of the list is empty.
+    entries: VecDeque<(Offset, Option<TrackedId>)>,
+    n_removed: usize,
+}
+
+impl OffsetIndex {
+    /// Adds an event that was read after all others of its topic.
+    pub(super) fn push(&mut self, (topic, offset): (TopicId, Offset), id: TrackedId) {
+        self.read.entry(topic).or_default().entries.push_back((offset, Some(id)));
+    }
+
+    /// Adds an event at any offset.
+    pub(super) fn insert(&mut self, event: (TopicId, Offset), id: TrackedId) {
+        self.others.insert(event, id);
+    }
+
+    /// Finds an event that was [inserted](Self::insert).
+    pub(super) fn find_inserted(&self, event: (TopicId, Offset)) -> Option<TrackedId> {
+        self.others.get(&event).copied()
+    }
+
+    pub(super) fn find(&self, (topic, offset): (TopicId, Offset)) -> Option<TrackedId> {
+        self.find_inserted((topic, offset)).or_else(|| {
+            let entries = &self.read.get(&topic)?.entries;
+            entries.get(entries.binary_search_by_key(&offset, |entry| entry.0).ok()?)?.1
+        })
+    }
+
+    /// Removes the events in a range, and appends their ids to `removed`.
+    pub(super) fn remove(
+        &mut self,
+        topic: TopicId,
+        Range { start, end }: Range<Offset>,
+        removed: &mut Vec<TrackedId>,
+    ) {
+        while let Some((&event, &id)) = self.others.range((topic, start)..(topic, end)).next() {
+            self.others.remove(&event);
+            removed.push(id);
+        }
+        let Some(SortedOffsets { entries, n_removed }) = self.read.get_mut(&topic) else { return };
+        let (first, n_before) = (entries.partition_point(|entry| entry.0 < start), removed.len());
+        let in_range = entries.range_mut(first..).take_while(|entry| entry.0 < end);
+        removed.extend(in_range.filter_map(|entry| entry.1.take()));
+        *n_removed += removed.len() - n_before;
+        if entries.len() < 2 * *n_removed {
+            entries.retain(|entry| entry.1.is_some());
+            entries.shrink_to(ENTRIES_KEPT.max(4 * entries.len()));
+            *n_removed = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// The index must behave like a plain map. Every third offset is tracked, some of them out
+        /// of order, and ranges are removed at random.
+        #[test]
+        fn index_behaves_like_a_map(ranges in prop::collection::vec((0_u64..99, 0_u64..30), 0..20)) {
+            let (mut index, mut model) = (OffsetIndex::default(), BTreeMap::new());
+            let at = |offset| (TopicId::new(1), Offset::new(offset));
+            for offset in (0..99).step_by(3) {
+                let id = TrackedId::of(offset as usize);
+                if offset % 5 == 0 { index.insert(at(offset), id) } else { index.push(at(offset), id) }
+                model.insert(offset, id);
+            }
+            for (start, len) in ranges {
+                let mut removed = Vec::new();
+                index.remove(at(0).0, at(start).1..at(start + len).1, &mut removed);
+                removed.sort_unstable();
+                let expected: Vec<_> = (start..start + len).filter_map(|n| model.remove(&n)).collect();
+                prop_assert_eq!(removed, expected);
+                for offset in 0..99 {
+                    prop_assert_eq!(index.find(at(offset)), model.get(&offset).copied());
+                }
+            }
+        }
+    }
+}

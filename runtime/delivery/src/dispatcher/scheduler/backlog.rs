@@ -1,0 +1,143 @@
+//! Describes the waiting events of a group for operators.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Scheduler;
+use crate::backlog::{
+    BACKLOG_NAMES_MAX, Backlog, OpenBreaker, WaitReason, WaitingCount, WaitingKey, WaitingTenant,
+};
+use crate::dispatcher::event_types::TypeId;
+use crate::dispatcher::key_queues::{Lane, Queue, QueuedKeys};
+use crate::dispatcher::tenants::prefix;
+use crate::dispatcher::tracked_events::{KeyId, Stage};
+
+impl Scheduler {
+    /// The parts of the backlog that the scheduler knows.
+    pub(in crate::dispatcher) fn backlog(&self, is_quota_full: bool) -> Backlog {
+        let breaker = |(event_type, last_error, since_ms): (TypeId, &str, u64)| OpenBreaker {
+            event_type: self.types.name(event_type).to_owned(),
+            last_error: last_error.to_owned(),
+            since_ms,
+        };
+        Backlog {
+            n_events: self.events().len() as u64,
+            n_events_max: self.budget.n_events as u64,
+            payload_bytes: self.usage().payload_bytes as u64,
+            payload_bytes_max: self.budget.in_flight_bytes() as u64,
+            reasons: self.reasons(is_quota_full),
+            keys: self.waiting_keys(is_quota_full),
+            tenants: self.waiting_tenants(),
+            breakers: self.breakers.reported().map(breaker).collect(),
+            ..Backlog::default()
+        }
+    }
+
+    fn all_queues(&self) -> impl Iterator<Item = (Queue, &QueuedKeys)> {
+        self.table.queues().iter(Queue::Ready(Lane::First)..)
+    }
+
+    fn reason(&self, queue: Queue, is_quota_full: bool) -> WaitReason {
+        let name = |event_type| self.types.name(event_type).to_owned();
+        match queue {
+            Queue::BackOff => WaitReason::Retry,
+            Queue::Paused => WaitReason::Operator,
+            Queue::GivenUp if is_quota_full => WaitReason::DeadLetterQuota,
+            Queue::Suspect => WaitReason::Suspect,
+            Queue::Breaker(it) => WaitReason::CircuitBreaker { event_type: name(it) },
+            Queue::Handler(it) if !self.types.is_accepted(it) => {
+                WaitReason::NoHandler { event_type: name(it) }
+            }
+            Queue::Tenant(_) => WaitReason::TenantLimit,
+            _ if self.is_at_limit() => WaitReason::GroupLimit,
+            _ if self.is_out_of_memory() => WaitReason::Read,
+            // While other events are ready, a deferred event would not start sooner with its payload.
+            Queue::Load(lane) if self.table.queues().is_empty(Queue::Ready(lane)) => {
+                WaitReason::Read
+            }
+            _ => WaitReason::FreeWorker,
+        }
+    }
+
+    fn reasons(&self, is_quota_full: bool) -> Vec<WaitingCount> {
+        let mut counts: BTreeMap<WaitReason, (usize, usize)> = BTreeMap::new();
+        let mut n_behind = self.events().count(Stage::Waiting);
+        for (queue, queued) in self.all_queues() {
+            let count = counts.entry(self.reason(queue, is_quota_full)).or_default();
+            *count = (count.0 + queued.keys.len(), count.1 + queued.n_events);
+            n_behind = n_behind.saturating_sub(queued.n_events);
+        }
+        if is_quota_full {
+            let n_refused = self.events().count(Stage::DeadLettering);
+            let count = counts.entry(WaitReason::DeadLetterQuota).or_default();
+            *count = (count.0 + n_refused, count.1 + n_refused);
+        }
+        counts.insert(WaitReason::EarlierEvent, (self.table.n_keys_behind_their_own(), n_behind));
+        let count = |(reason, (n_keys, n_events)): (WaitReason, (usize, usize))| WaitingCount {
+            reason,
+            n_keys: n_keys as u64,
+            n_events: n_events as u64,
+        };
+        let mut counts: Vec<_> =
+            counts.into_iter().map(count).filter(|it| 0 < it.n_events).collect();
+        counts.sort_by_key(|count| Reverse(count.n_events));
+        counts
+    }
+
+    /// The largest of the keys that have a long queue or are first at a gate.
+    fn waiting_keys(&self, is_quota_full: bool) -> Vec<WaitingKey> {
+        let gates = self.all_queues().filter(|(queue, _)| queue.is_blocked());
+        let firsts = gates.flat_map(|(_, queued)| queued.keys.iter().take(BACKLOG_NAMES_MAX));
+        // A group can have a gate for each of a million tenants.
+        let firsts = firsts.take(100 * BACKLOG_NAMES_MAX).map(|&(_, key)| key);
+        let mut largest = BTreeSet::new();
+        for key in self.table.large_keys().chain(firsts) {
+            let found = self.table.key(key);
+            largest.insert((Reverse(found.n_queued().saturating_sub(found.n_in_flight())), key));
+            if BACKLOG_NAMES_MAX < largest.len() {
+                largest.pop_last();
+            }
+        }
+        let waiting = largest.into_iter().filter(|&(Reverse(n_events), _)| 0 < n_events);
+        waiting.filter_map(|(Reverse(n), key)| self.waiting_key(key, n, is_quota_full)).collect()
+    }
+
+    fn waiting_key(&self, key: KeyId, n_events: usize, is_quota_full: bool) -> Option<WaitingKey> {
+        let found = self.table.key(key);
+        let first = self.get(found.first()?);
+        let reason = match (found.place(), first.stage()) {
+            (Some(place), _) => self.reason(place.queue, is_quota_full),
+            (None, Stage::DeadLettering) if is_quota_full => WaitReason::DeadLetterQuota,
+            (None, _) => WaitReason::EarlierEvent,
+        };
+        let (key, n_events) = (self.table.name(key)?.into(), n_events as u64);
+        Some(WaitingKey { key, n_events, reason, topic: first.topic, offset: first.offset })
+    }
+
+    fn waiting_tenants(&self) -> Vec<WaitingTenant> {
+        let mut largest = BTreeMap::new();
+        for (queue, queued) in self.all_queues() {
+            let Queue::Tenant(tenant) = queue else { continue };
+            largest.insert((Reverse(queued.n_events), tenant), queued);
+            if BACKLOG_NAMES_MAX < largest.len() {
+                largest.pop_last();
+            }
+        }
+        let waiting = largest.into_iter().filter_map(|((_, tenant), queued)| {
+            let name = self.table.name(queued.keys.first()?.1)?;
+            let name = prefix(name.as_bytes(), self.tenants.separator()?);
+            let is_keyless = Some(tenant) == self.tenants.of(b"");
+            Some(WaitingTenant {
+                tenant: if is_keyless {
+                    String::new()
+                } else {
+                    String::from_utf8_lossy(name).into()
+                },
+                n_keys: queued.keys.len() as u64,
+                n_events: queued.n_events as u64,
+                n_running: self.tenants.n_running(tenant),
+            })
+        });
+        waiting.collect()
+    }
+}

@@ -1,0 +1,230 @@
+//! Batches: takes the ready events for a member, oldest first, within the limits of the group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_types::layout::records::Event;
+use tidings_types::limits::{
+    BATCH_HANDLER_BYTES_MAX, DELIVERY_BYTES_MAX, GROUP_IN_FLIGHT_EVENTS_MAX,
+};
+use tidings_types::offset::GroupEpoch;
+use tidings_types::seam::millis;
+
+use super::Scheduler;
+use crate::declaration::{Batching, Limit};
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::key_queues::{Lane, Queue};
+use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+use crate::worker_batches::Delivery;
+
+/// How many events a batch may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::dispatcher) enum BatchSize {
+    /// A worker handles the events one after the other.
+    Adaptive(usize),
+    /// A handler takes all events in one call.
+    Fixed(Batching),
+}
+
+/// A batch that is being filled, and what still fits into it.
+struct OpenBatch {
+    ids: Vec<TrackedId>,
+    n_events_max: usize,
+    n_bytes: usize,
+    n_bytes_max: usize,
+    /// Events that the rate of the group allows.
+    n_tokens: u64,
+}
+
+impl Scheduler {
+    /// Whether the author has limited the group or its tenants.
+    pub(in crate::dispatcher) fn has_limits(&self) -> bool {
+        self.limit != Limit::default() || self.tenants.separator().is_some()
+    }
+
+    /// Whether the limits of the author and of memory allow another batch.
+    pub(in crate::dispatcher) fn may_start_batch(&self) -> bool {
+        self.events().n_delivered() < GROUP_IN_FLIGHT_EVENTS_MAX
+            && !self.is_out_of_memory()
+            && !self.is_at_limit()
+    }
+
+    pub(super) const fn is_out_of_memory(&self) -> bool {
+        self.budget.in_flight_bytes() <= self.events().delivered_bytes()
+    }
+
+    /// A worker runs one call at a time, so the concurrency is the number of batches.
+    pub(super) fn is_at_limit(&self) -> bool {
+        let Limit { concurrency, per_second } = self.limit;
+        concurrency.is_some_and(|max| max.get() as usize <= self.batches.n_running())
+            || self.bucket.n_tokens(per_second, self.now_ms) == 0
+    }
+
+    /// The event with which the next batch of this lane would start.
+    pub(in crate::dispatcher) fn peek(&mut self, member: MemberIdx, lane: Lane) -> Option<&Event> {
+        let key = self.next_key(member, lane)?;
+        self.get(self.table.key(key).first()?).payload()
+    }
+
+    /// Whether first attempts wait until there are enough of them for a full batch.
+    pub(in crate::dispatcher) fn waits_to_fill(&self, member: MemberIdx, size: BatchSize) -> bool {
+        let BatchSize::Fixed(Batching { size, wait }) = size else { return false };
+        let n_events = |queue| self.table.queues().n_events(queue);
+        let n_ready: usize = self.queues_of(member, Lane::First).map(n_events).sum();
+        let is_cache_full = self.budget.cache_bytes() / 2 <= self.events().cached().n_bytes;
+        let due_ms = self.ready_since_ms.unwrap_or(self.now_ms).saturating_add(millis(wait));
+        n_ready < size && !is_cache_full && self.now_ms < due_ms
+    }
+
+    /// Takes the events of the next batch, and marks them as in flight.
+    pub(in crate::dispatcher) fn take_batch(
+        &mut self,
+        (member, lane): (MemberIdx, Lane),
+        size: BatchSize,
+    ) -> Vec<TrackedId> {
+        let mut batch = self.open_batch(size);
+        while batch.ids.len() < batch.n_events_max
+            && let Some(key) = self.next_key(member, lane)
+            && self.take_events((member, key), &mut batch)
+        {}
+        self.count_delivered(batch.ids.len(), batch.n_bytes);
+        if lane == Lane::First {
+            self.ready_since_ms = None;
+        }
+        batch.ids
+    }
+
+    /// The delivery of an event that was just taken.
+    pub(in crate::dispatcher) fn delivery(&self, id: TrackedId, epoch: GroupEpoch) -> Delivery {
+        let tracked = self.get(id);
+        let failures = tracked.history().map(|history| history.failures).unwrap_or_default();
+        let since_ms = if 0 < failures.attempts { failures.since_ms } else { self.now_ms };
+        Delivery {
+            topic: tracked.topic,
+            offset: tracked.offset,
+            epoch,
+            attempt: failures.attempts.saturating_add(1),
+            n_uncounted: failures.n_uncounted,
+            failing_for: Duration::from_millis(self.now_ms.saturating_sub(since_ms)),
+            n_deaths: tracked.n_deaths(),
+            given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),
+            event: tracked.payload().expect("a ready event has its payload").clone(),
+        }
+    }
+
+    /// Ends the deliveries of a step. Returns when ready events that wait for the rate of the group,
+    /// or for a batch that waits as long as one of `waits`, can start.
+    pub(in crate::dispatcher) fn end_deliveries<W: Iterator<Item = Duration>>(
+        &mut self,
+        waits: W,
+    ) -> impl Iterator<Item = u64> + use<W> {
+        let next = self.table.queues().iter(Queue::Ready(Lane::First)..).next();
+        let is_any_ready =
+            matches!(next, Some((Queue::Ready(_) | Queue::ReadyAt(_) | Queue::ReadyFor(_), _)));
+        let since_ms = is_any_ready.then(|| self.ready_since_ms.unwrap_or(self.now_ms));
+        self.ready_since_ms = since_ms;
+        let rate = self.limit.per_second.filter(|_| is_any_ready);
+        let token_ms = rate.and_then(|rate| self.bucket.more_than_ms(0, rate));
+        waits.filter_map(move |wait| Some(since_ms?.saturating_add(millis(wait)))).chain(token_ms)
+    }
+
+    fn open_batch(&self, size: BatchSize) -> OpenBatch {
+        let per_second = self.limit.per_second;
+        let (n_events, n_bytes, n_tokens) = match size {
+            BatchSize::Adaptive(n_events) => {
+                (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(per_second, self.now_ms))
+            }
+            // It may take the tokens of a whole second in advance. The next batch waits longer.
+            BatchSize::Fixed(Batching { size, .. }) => {
+                let n_tokens = per_second.map_or(u64::MAX, |rate| rate.get().into());
+                (size, BATCH_HANDLER_BYTES_MAX, n_tokens)
+            }
+        };
+        let events = self.events();
+        let n_events_max = n_events.min(GROUP_IN_FLIGHT_EVENTS_MAX - events.n_delivered());
+        let n_bytes_max = n_bytes.min(self.budget.in_flight_bytes() - events.delivered_bytes());
+        let ids = Vec::with_capacity(n_events_max.min(events.count(Stage::Waiting)));
+        OpenBatch { ids, n_events_max, n_bytes: 0, n_bytes_max, n_tokens }
+    }
+
+    /// The queues from which a member takes the events of a lane.
+    fn queues_of(&self, member: MemberIdx, lane: Lane) -> impl Iterator<Item = Queue> {
+        let accepted =
+            self.types.restricted().filter(move |&it| self.types.is_accepted_by(it, member));
+        let others = accepted.map(Queue::ReadyFor).chain([Queue::ReadyAt(member)]);
+        [Queue::Ready(lane)].into_iter().chain(others.filter(move |_| lane == Lane::First))
+    }
+
+    /// The first key that this member may take.
+    fn next_key(&mut self, member: MemberIdx, lane: Lane) -> Option<KeyId> {
+        loop {
+            let firsts =
+                self.queues_of(member, lane).filter_map(|it| self.table.queues().first(it));
+            let (_, key) = firsts.min()?;
+            // A gate may have closed since the key became ready.
+            let place = self.table.key(key).place();
+            self.place(key);
+            if self.table.key(key).place() == place {
+                return Some(key);
+            }
+        }
+    }
+
+    /// Adds the next events of a ready key to the batch. Returns whether other keys may follow.
+    fn take_events(&mut self, (member, key): (MemberIdx, KeyId), batch: &mut OpenBatch) -> bool {
+        let first = self.table.key(key).first().expect("a ready key has an event");
+        let is_suspect = 0 < self.get(first).n_deaths();
+        if !self.fits(first, batch) || (is_suspect && !batch.ids.is_empty()) {
+            return false;
+        }
+        let has_permit = self.table.key(key).has_permit;
+        self.return_permit(key);
+        self.table.move_to(key, None);
+        self.table.key_mut(key).member = member;
+        self.take_event(first, batch);
+        // An event that has failed will probably fail again, and then its followers would return.
+        let mut next = self.get(first).next.filter(|_| !self.get(first).has_failed());
+        while let Some(id) = next
+            && self.fits(id, batch)
+            && self.may_follow(id, member, has_permit)
+        {
+            self.take_event(id, batch);
+            next = self.get(id).next;
+        }
+        !is_suspect
+    }
+
+    /// Whether the event has its payload, and the batch has room for it. The first event always fits.
+    fn fits(&self, id: TrackedId, batch: &OpenBatch) -> bool {
+        let Some(event) = self.get(id).payload() else { return false };
+        batch.ids.is_empty()
+            || (batch.ids.len() < batch.n_events_max
+                && batch.n_bytes + event.encoded_bytes() <= batch.n_bytes_max
+                && (0 < batch.n_tokens || !self.is_limited(id)))
+    }
+
+    /// Whether an event would pass all gates as soon as the earlier events of its key have succeeded.
+    fn may_follow(&self, id: TrackedId, member: MemberIdx, has_permit: bool) -> bool {
+        let tracked = self.get(id);
+        let restriction = tracked.payload().and_then(|event| self.types.restriction(event.kind()));
+        let tenant = self.table.key(tracked.key).tenant.filter(|_| self.is_limited(id));
+        tracked.stage() == Stage::Waiting
+            && !tracked.has_failed()
+            && restriction.is_none_or(|it| self.types.is_accepted_by(it, member))
+            && tenant.is_none_or(|it| has_permit && self.tenants.has_token(it, self.now_ms))
+    }
+
+    fn take_event(&mut self, id: TrackedId, batch: &mut OpenBatch) {
+        if self.has_limits() && self.is_limited(id) {
+            batch.n_tokens = batch.n_tokens.saturating_sub(1);
+            self.bucket.take(self.limit.per_second, self.now_ms);
+            if let Some(tenant) = self.table.key(self.get(id).key).tenant {
+                self.tenants.take_token(tenant, self.now_ms);
+            }
+        }
+        batch.n_bytes += self.get(id).payload().map_or(0, Event::encoded_bytes);
+        batch.ids.push(id);
+        self.set_stage(id, Stage::InFlight);
+    }
+}

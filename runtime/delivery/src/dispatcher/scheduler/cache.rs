@@ -1,0 +1,228 @@
+//! Payload cache: which waiting events are in memory, and how far the log is read.
+//!
+//! The scan reads ahead until the cache has enough events. If none of them can start, it continues
+//! past the full cache and keeps only the positions of events that must wait. Such a deferred event is
+//! read again when it is the next one of its key.
+//!
+//! | events | are cached while the cache is below |
+//! |---|---|
+//! | of a blocked key | a quarter |
+//! | behind another event of their key | half; or full, up to an equal share for each worker |
+//! | that can start | full; and always one, if no other event is ready |
+
+use tidings_types::layout::records::Event;
+use tidings_types::limits::{READ_AHEAD_EVENTS, READ_PAST_AFTER, READ_STEP_BYTES};
+use tidings_types::seam::millis;
+
+use super::Scheduler;
+use crate::dispatcher::breaker::EventRef;
+use crate::dispatcher::interface::{Output, PauseReason, ReadResult};
+use crate::dispatcher::key_queues::{Lane, Queue};
+use crate::dispatcher::pending_proposals::StepContext;
+use crate::dispatcher::subscription_reader::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
+use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+
+/// The reads of deferred events, and how fast the cache empties.
+#[derive(Debug, Default)]
+pub(super) struct Cache {
+    /// The workers of all members.
+    n_workers: usize,
+    /// The current read of each lane.
+    loads: Vec<(Lane, EventRef)>,
+    /// No read starts before this time.
+    load_after_ms: u64,
+    /// The event whose read has failed and was reported.
+    unreadable: Option<EventRef>,
+    /// Events and bytes that were delivered since `turned_over_ms`.
+    n_delivered: (usize, usize),
+    /// When as many events as the scan reads ahead were last delivered.
+    turned_over_ms: u64,
+    /// Until this time, the cache is known to empty quickly by itself.
+    flows_until_ms: u64,
+}
+
+impl Scheduler {
+    pub(in crate::dispatcher) const fn set_workers(&mut self, n_workers: usize) {
+        self.cache.n_workers = n_workers;
+    }
+
+    /// Whether the group may track no further event.
+    fn is_full(&self) -> bool {
+        self.budget.n_events <= self.events().len()
+    }
+
+    /// Whether the scan should add another event. While it `is_filling` a batch, it also adds events
+    /// for which the cache has room.
+    pub(in crate::dispatcher) fn wants_event(&self, may_deliver: bool, is_filling: bool) -> bool {
+        let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
+        let reads_ahead = n_unblocked < READ_AHEAD_EVENTS
+            && self.events().cached().n_bytes < self.budget.cache_bytes() / 2;
+        // Fast handlers reach the next events sooner than the scan and a second read would.
+        let reads_past = || {
+            self.cache.flows_until_ms <= self.now_ms
+                && (self.is_starved(Lane::First) || (is_filling && self.has_cache_room()))
+                && self.table.queues().is_empty(Queue::Load(Lane::First))
+        };
+        !self.is_full() && (reads_ahead || (may_deliver && reads_past()))
+    }
+
+    /// Counts delivered events, to know how fast the cache empties.
+    pub(super) fn count_delivered(&mut self, n_events: usize, n_bytes: usize) {
+        let cache = &mut self.cache;
+        cache.n_delivered = (cache.n_delivered.0 + n_events, cache.n_delivered.1 + n_bytes);
+        let bytes_max = (self.budget.cache_bytes() / 2).max(READ_STEP_BYTES);
+        if READ_AHEAD_EVENTS <= cache.n_delivered.0 || bytes_max <= cache.n_delivered.1 {
+            if self.now_ms < cache.turned_over_ms + millis(READ_PAST_AFTER) {
+                cache.flows_until_ms = self.now_ms + millis(READ_PAST_AFTER);
+            }
+            (cache.n_delivered, cache.turned_over_ms) = ((0, 0), self.now_ms);
+        }
+    }
+
+    /// An event was read. Caches it if it is `needed` or there is room for it.
+    pub(super) fn offer_payload(&mut self, id: TrackedId, event: &Event, is_needed: bool) {
+        self.learn_from(id, event);
+        let key = self.get(id).key;
+        let found = self.table.key(key);
+        let is_first = found.first() == Some(id);
+        if found.first_deferred() != Some(id) {
+            return;
+        }
+        let has_room = if found.is_blocked() {
+            self.has_room_for_blocked()
+        } else if is_first {
+            is_needed || self.has_cache_room() || self.is_starved(Lane::First)
+        } else {
+            self.has_room_behind(key, event.encoded_bytes())
+        };
+        if has_room {
+            self.table.cache(id, event);
+        } else if is_first {
+            self.table.keep_name(key, event);
+        }
+        if is_first {
+            self.place(key);
+        }
+    }
+
+    /// A key was blocked. It keeps its payloads only if other keys do not need the memory.
+    pub(super) fn evict_if_crowded(&mut self, key: KeyId) {
+        if !self.has_room_for_blocked() {
+            self.table.evict(key);
+        }
+    }
+
+    pub(super) const fn has_cache_room(&self) -> bool {
+        self.events().cached().n_bytes < self.budget.cache_bytes()
+    }
+
+    const fn is_cache_half_empty(&self) -> bool {
+        let cached = self.events().cached();
+        cached.n_events < 2 * READ_AHEAD_EVENTS && cached.n_bytes < self.budget.cache_bytes() / 2
+    }
+
+    const fn has_room_for_blocked(&self) -> bool {
+        let cached = self.events().cached();
+        cached.n_events < READ_AHEAD_EVENTS && cached.n_bytes < self.budget.cache_bytes() / 4
+    }
+
+    fn has_room_behind(&self, key: KeyId, n_bytes: usize) -> bool {
+        let share = self.budget.cache_bytes() / (2 * self.cache.n_workers.max(1));
+        let is_within_share = self.table.key(key).payload_bytes() + n_bytes <= share;
+        self.is_cache_half_empty() || (is_within_share && self.has_cache_room())
+    }
+
+    /// Whether a free worker might find nothing to start, and there is memory to change that.
+    fn is_starved(&self, lane: Lane) -> bool {
+        let queues = self.table.queues();
+        let is_any_ready = || {
+            let next = queues.iter(Queue::ReadyAt(0)..).next();
+            matches!(next, Some((Queue::ReadyAt(_) | Queue::ReadyFor(_), _)))
+        };
+        let has_memory = self.events().cached().n_bytes < 2 * self.budget.cache_bytes();
+        queues.is_empty(Queue::Ready(lane)) && (has_memory || !is_any_ready())
+    }
+
+    /// Reads the oldest deferred event of each lane that could start.
+    pub(in crate::dispatcher) fn request_loads(&mut self, step: &mut StepContext<'_>) {
+        for lane in [Lane::First, Lane::Retry] {
+            let is_reading = self.cache.loads.iter().any(|&(other, _)| other == lane);
+            let first = self.table.queues().first(Queue::Load(lane));
+            let Some((order, key)) = first.filter(|_| !is_reading) else { continue };
+            // Under a steady load, newer events would otherwise keep the cache full for ever.
+            let oldest_ready = self.table.queues().first(Queue::Ready(lane));
+            let is_overtaken = lane == Lane::First && oldest_ready.is_some_and(|it| order < it.0);
+            let is_wanted = is_overtaken || self.is_cache_half_empty() || self.is_starved(lane);
+            if let Some(tracked) = self.table.key(key).first().map(|id| self.get(id))
+                && is_wanted
+                && self.cache.load_after_ms <= self.now_ms
+            {
+                let (group, topic, from) = (step.group, tracked.topic, tracked.offset);
+                self.cache.loads.push((lane, (topic, from)));
+                step.out.push(Output::Read { group, topic, from, max_bytes: READ_STEP_BYTES });
+            }
+        }
+        if self.cache.unreadable.is_some_and(|event| self.find(event).is_none()) {
+            self.load_succeeded(step);
+        }
+    }
+
+    /// Whether a deferred event is being read from this position.
+    pub(in crate::dispatcher) fn is_loading(&self, from: EventRef) -> bool {
+        self.cache.loads.iter().any(|&(_, event)| event == from)
+    }
+
+    /// The result of such a read. It also brings the payloads of the following events.
+    pub(in crate::dispatcher) fn end_load(
+        &mut self,
+        from: EventRef,
+        result: ReadResult,
+        step: &mut StepContext<'_>,
+    ) {
+        self.cache.loads.retain(|&(_, event)| event != from);
+        let blocks = match result {
+            ReadResult::Blocks(blocks) => blocks,
+            ReadResult::End => return self.cache.load_after_ms = self.now_ms + PAUSE_AFTER_END_MS,
+            ReadResult::Failed(message) => return self.load_failed(from, message, step),
+        };
+        let mut is_found = false;
+        for block in blocks {
+            let first = block.offset_range.first;
+            for (n, event) in (0..).zip(block.records.events().map_while(Result::ok)) {
+                let at = (from.0, first.plus(n));
+                is_found |= at == from;
+                let is_read = |id: &TrackedId| self.get(*id).order.is_some();
+                if let Some(id) = self.find(at).filter(is_read) {
+                    self.offer_payload(id, &event, at == from);
+                }
+            }
+        }
+        if !is_found {
+            self.load_failed(from, "the read did not return the event".to_owned(), step);
+        } else if self.cache.unreadable == Some(from) {
+            self.load_succeeded(step);
+        }
+    }
+
+    /// The same read is repeated later, unless the event was settled and purged meanwhile.
+    fn load_failed(&mut self, event: EventRef, message: String, step: &mut StepContext<'_>) {
+        if self.find(event).is_some() {
+            self.cache.load_after_ms = self.now_ms + PAUSE_AFTER_FAILURE_MS;
+            if self.cache.unreadable.is_none() {
+                self.cache.unreadable = Some(event);
+                step.report_pause(PauseReason::ReadFailed { topic: event.0, at: event.1, message });
+            }
+        }
+    }
+
+    fn load_succeeded(&mut self, step: &mut StepContext<'_>) {
+        if let Some((topic, at)) = self.cache.unreadable.take() {
+            step.report_resume(PauseReason::ReadFailed { topic, at, message: String::new() });
+        }
+    }
+
+    /// The times at which a read that has to wait may start.
+    pub(in crate::dispatcher) const fn read_wakes_ms(&self) -> [u64; 2] {
+        [self.cache.load_after_ms, self.cache.flows_until_ms]
+    }
+}

@@ -1,0 +1,287 @@
+//! Gates: what the next event of a key waits for, and when its key may pass.
+
+use tidings_types::effect::NEVER_MS;
+use tidings_types::limits::{GIVEN_UP_EVENTS_MAX, SUSPECT_ALONE_MAX};
+use tidings_types::seam::millis;
+
+use super::Scheduler;
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::TypeId;
+use crate::dispatcher::key_queues::{Lane, Place, Queue};
+use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+
+/// Keys that leave a closed gate in one step. The end of an outage can release a million keys, and
+/// heartbeats must not wait for that.
+pub(super) const MOVES_PER_STEP: usize = 4_096;
+/// Keys that are ready for the members that accept one restricted type. Further keys wait without
+/// their payloads, so that a slow canary cannot fill the memory that other members need.
+const READY_FOR_TYPE_MAX: usize = 256;
+/// The rank of a suspect is its number of deaths, followed by its order.
+const DEATHS_SHIFT: u32 = 56;
+
+const fn at(queue: Queue, rank: u64) -> Option<Place> {
+    Some(Place { queue, rank })
+}
+
+impl Scheduler {
+    /// Moves a key to the queue that its next event belongs in.
+    pub(super) fn place(&mut self, key: KeyId) {
+        let (before, place) = (self.table.key(key).place(), self.find_place(key));
+        self.table.move_to(key, place);
+        let is_blocked = place.is_some_and(|place| place.queue.is_blocked());
+        if place.is_none() || is_blocked {
+            self.return_permit(key);
+        }
+        if let Some(Place { queue, .. }) = place.filter(|_| is_blocked && before != place) {
+            self.evict_if_crowded(key);
+            match (queue, self.table.key(key).first()) {
+                (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
+                (Queue::Suspect, _) | (_, None) => {}
+                // It may wait for days, and must not keep other events from their turn.
+                (_, Some(first)) => self.end_turns(first),
+            }
+        }
+    }
+
+    /// The first gate that is closed. The key takes the turns and the permit that it needs on its way.
+    fn find_place(&mut self, key: KeyId) -> Option<Place> {
+        let id = self.table.key(key).first().filter(|_| self.table.key(key).n_in_flight() == 0)?;
+        let tracked = self.get(id);
+        let order = tracked.order.filter(|_| tracked.stage() == Stage::Waiting)?.get();
+        let lane = if tracked.has_failed() { Lane::Retry } else { Lane::First };
+        let needs_type = tracked.history().is_some_and(|history| history.event_type.is_none());
+        let needs_tenant =
+            self.tenants.separator().is_some() && self.table.key(key).tenant.is_none();
+        if let Some(event) = tracked.payload().filter(|_| needs_type || needs_tenant).cloned() {
+            self.learn_from(id, &event);
+        }
+        if lane == Lane::Retry
+            && let Some(place) = self.failure_gate(key, id, order)
+        {
+            return Some(place);
+        }
+        if let Some(place) = self.tenant_gate(key, id, order) {
+            return Some(place);
+        }
+        let (tracked, found) = (self.get(id), self.table.key(key));
+        let Some(event) = tracked.payload() else { return at(Queue::Load(lane), order) };
+        let restriction = self.types.restriction(event.kind());
+        // If the member and the leader died together, the uncommitted events would be handled again.
+        // Another member must not have handled later events of the key by then.
+        if found.has_uncommitted() {
+            let is_accepted =
+                restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member));
+            return at(Queue::ReadyAt(found.member), order).filter(|_| is_accepted);
+        }
+        match (restriction, tracked.history().filter(|_| lane == Lane::Retry)) {
+            (Some(it), _) if self.has_room_for(it, order) => at(Queue::ReadyFor(it), order),
+            (Some(it), _) => at(Queue::Handler(it), order),
+            // Other suspects wait for this one, so it goes first.
+            (None, Some(history)) if 0 < history.n_deaths => at(Queue::Ready(lane), 0),
+            (None, Some(history)) => at(Queue::Ready(lane), history.failures.retry_at_ms),
+            (None, None) => at(Queue::Ready(lane), order),
+        }
+    }
+
+    /// The gates of an event that has failed.
+    fn failure_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
+        let tracked = self.table.events.get(id);
+        let history = tracked.history()?;
+        let &EventHistory { failures, n_deaths, event_type, last_failure, .. } = history;
+        if history.given_up().is_some() {
+            // A redriven event has its part of the quota of dead letters already.
+            let has_turn = history.redrive.is_some() || self.given_up.contains(&id);
+            if !has_turn {
+                if GIVEN_UP_EVENTS_MAX <= self.given_up.len() || !self.is_next(Queue::GivenUp, key)
+                {
+                    return at(Queue::GivenUp, order);
+                }
+                self.given_up.insert(id);
+            }
+        } else if failures.retry_at_ms == NEVER_MS {
+            return at(Queue::Paused, order);
+        } else if self.now_ms < failures.retry_at_ms {
+            return at(Queue::BackOff, failures.retry_at_ms);
+        } else if let Some((event_type, failure)) = event_type.zip(last_failure)
+            && self.breakers.holds(event_type, failure)
+            && !self.breakers.is_probe(event_type, (tracked.topic, tracked.offset))
+        {
+            return at(Queue::Breaker(event_type), failure.0);
+        }
+        // An event that few processes have died of is probably innocent, so it goes first.
+        let rank = u64::from(n_deaths.min(u8::MAX.into())) << DEATHS_SHIFT | order;
+        at(Queue::Suspect, rank).filter(|_| 0 < n_deaths && !self.suspects.contains_key(&id))
+    }
+
+    fn tenant_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
+        let found = self.table.key(key);
+        let tenant = found.tenant.filter(|_| !found.has_permit && self.is_limited(id))?;
+        let has_permit = self.n_unread_in_flight == 0
+            && self.is_next(Queue::Tenant(tenant), key)
+            && self.tenants.try_permit(tenant, self.now_ms);
+        self.table.key_mut(key).has_permit = has_permit;
+        at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
+    }
+
+    /// Whether an event with this order may be ready for the members that accept its type.
+    fn has_room_for(&self, event_type: TypeId, order: u64) -> bool {
+        let (queues, ready) = (self.table.queues(), Queue::ReadyFor(event_type));
+        let has_room = queues.len(ready) < READY_FOR_TYPE_MAX && self.has_cache_room();
+        self.types.is_accepted(event_type)
+            && (has_room || queues.last_rank(ready).is_none_or(|last| order <= last))
+    }
+
+    /// Whether the limits of the author apply to an event, as far as that is known without its
+    /// payload.
+    pub(super) fn is_limited(&self, id: TrackedId) -> bool {
+        let tracked = self.get(id);
+        !tracked.is_given_up()
+            && tracked.payload().is_none_or(|it| self.types.has_handler(it.kind()))
+    }
+
+    /// Whether no other key is ahead of this one in a queue.
+    fn is_next(&self, queue: Queue, key: KeyId) -> bool {
+        self.table.queues().first(queue).is_none_or(|(_, first)| first == key)
+    }
+
+    pub(super) fn return_permit(&mut self, key: KeyId) {
+        let key = self.table.key_mut(key);
+        if let Some(tenant) = key.tenant.filter(|_| std::mem::take(&mut key.has_permit)) {
+            self.tenants.return_permit(tenant);
+        }
+    }
+
+    /// The event no longer needs its turn as a probe, as a suspect or as a dead letter.
+    pub(super) fn end_turns(&mut self, id: TrackedId) {
+        let tracked = self.table.events.get(id);
+        let Some(history) = tracked.history() else { return };
+        self.given_up.remove(&id);
+        self.suspects.remove(&id);
+        if let Some(event_type) = history.event_type {
+            self.breakers.end_probe(event_type, (tracked.topic, tracked.offset), self.now_ms);
+        }
+    }
+
+    /// Lets the keys pass whose gate has opened.
+    pub(in crate::dispatcher) fn open_gates(&mut self) {
+        self.let_pass(Queue::BackOff, |_| true);
+        self.let_pass(Queue::GivenUp, |_| true);
+        for queue in self.type_queues() {
+            match queue {
+                Queue::Breaker(event_type) => self.open_breaker_gate(event_type),
+                Queue::Handler(event_type) => {
+                    self.let_pass(queue, |this| this.wants_more_for(event_type));
+                }
+                _ => {}
+            }
+        }
+        while 0 < self.n_moves_left
+            && self.n_unread_in_flight == 0
+            && let Some(tenant) = self.tenants.next_due(self.now_ms)
+        {
+            let queue = Queue::Tenant(tenant);
+            self.let_pass(queue, |_| true);
+            match self.n_moves_left {
+                0 => self.tenants.wake(tenant),
+                _ => self.tenants.rest(tenant, !self.table.queues().is_empty(queue), self.now_ms),
+            }
+        }
+    }
+
+    /// The queues of circuit breakers and of restricted types.
+    fn type_queues(&self) -> Vec<Queue> {
+        let queues = self.table.queues().iter(Queue::Suspect..).map(|(queue, _)| queue);
+        queues.take_while(|queue| !matches!(queue, Queue::Tenant(_))).collect()
+    }
+
+    /// Places the first keys of a queue again, until one of them stays there.
+    fn let_pass(&mut self, queue: Queue, is_open: impl Fn(&Self) -> bool) {
+        while 0 < self.n_moves_left
+            && let Some(first) = self.table.queues().first(queue).filter(|_| is_open(self))
+        {
+            self.place(first.1);
+            if self.table.queues().first(queue) == Some(first) {
+                return;
+            }
+            self.n_moves_left -= 1;
+        }
+    }
+
+    /// The queue is in the order of the last failures. So the retries that a success has released
+    /// come first, and probes take turns.
+    fn open_breaker_gate(&mut self, event_type: TypeId) {
+        let queue = Queue::Breaker(event_type);
+        self.let_pass(queue, |_| true);
+        if self.breakers.next_probe_ms(event_type).is_some_and(|at_ms| at_ms <= self.now_ms)
+            && 0 < self.n_moves_left
+            && let Some((_, key)) = self.table.queues().first(queue)
+            && let Some(probe) = self.table.key(key).first().map(|id| self.get(id))
+        {
+            self.breakers.start_probe(event_type, (probe.topic, probe.offset));
+            self.place(key);
+        }
+    }
+
+    /// Whether another key that waits for a member with this type should get its payload back.
+    fn wants_more_for(&self, event_type: TypeId) -> bool {
+        let queues =
+            [Queue::ReadyFor(event_type), Queue::Load(Lane::First), Queue::Load(Lane::Retry)];
+        let n_keys: usize = queues.into_iter().map(|queue| self.table.queues().len(queue)).sum();
+        let n_keys_max = if self.has_cache_room() { READY_FOR_TYPE_MAX } else { 1 };
+        self.types.is_accepted(event_type) && n_keys < n_keys_max
+    }
+
+    /// Gives suspects their turn, if `may_start`. A suspect that has run for too long loses its turn.
+    ///
+    /// A process that is killed makes suspects of all events that it runs. So up to `n_at_once` events
+    /// with one death have their turn together. From its second death on, an event runs alone.
+    pub(in crate::dispatcher) fn open_suspect_gate(&mut self, may_start: bool, n_at_once: usize) {
+        let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.now_ms;
+        let overdue: Vec<_> = self.suspects.iter().filter(is_overdue).map(|(&id, _)| id).collect();
+        for id in overdue {
+            self.suspects.remove(&id);
+            self.place(self.get(id).key);
+        }
+        while may_start
+            && let Some((_, key)) = self.table.queues().first(Queue::Suspect)
+            && let Some(id) = self.table.key(key).first()
+        {
+            let is_first_death = |id: &TrackedId| self.get(*id).n_deaths() == 1;
+            let has_company = self.suspects.len() < n_at_once
+                && self.suspects.keys().chain([&id]).all(is_first_death);
+            if !self.suspects.is_empty() && !has_company {
+                return;
+            }
+            self.start_suspect(id);
+            self.place(key);
+        }
+    }
+
+    pub(super) fn start_suspect(&mut self, id: TrackedId) {
+        self.suspects.insert(id, self.now_ms + millis(SUSPECT_ALONE_MAX));
+    }
+
+    /// Whether a suspect of this group has its turn.
+    pub(in crate::dispatcher) fn runs_suspects(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    pub(in crate::dispatcher) fn has_waiting_suspects(&self) -> bool {
+        !self.table.queues().is_empty(Queue::Suspect)
+    }
+
+    /// The times at which a gate opens by itself.
+    pub(in crate::dispatcher) fn gate_wakes_ms(&self) -> impl Iterator<Item = u64> {
+        let probe_ms = |queue| match queue {
+            Queue::Breaker(event_type) => self.breakers.next_probe_ms(event_type),
+            _ => None,
+        };
+        let times = [
+            (self.n_moves_left == 0).then_some(self.now_ms + 1),
+            self.table.queues().first(Queue::BackOff).map(|(at_ms, _)| at_ms),
+            self.tenants.next_timer_ms(),
+            self.suspects.values().copied().min(),
+        ];
+        times.into_iter().flatten().chain(self.type_queues().into_iter().filter_map(probe_ms))
+    }
+}

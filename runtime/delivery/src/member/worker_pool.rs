@@ -1,0 +1,67 @@
+//! Worker pool: the workers of one service, and the queue of batches that they share.
+//!
+//! Invariant: a batch waits in the queue only while no worker is idle.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use tidings_types::id::WorkerId;
+
+use crate::worker_batches::{BatchId, Delivery};
+
+/// The workers of one group in this process. Each of them runs one batch at a time.
+#[derive(Debug, Default)]
+pub(super) struct WorkerPool {
+    /// Each worker, and the batch that it runs.
+    workers: BTreeMap<WorkerId, Option<BatchId>>,
+    /// The worker that has been idle longest comes first.
+    idle: VecDeque<WorkerId>,
+    queue: VecDeque<(BatchId, Vec<Delivery>)>,
+}
+
+impl WorkerPool {
+    pub(super) fn n_workers(&self) -> usize {
+        self.workers.len()
+    }
+
+    /// Adds a worker that is not in the pool.
+    pub(super) fn add_worker(&mut self, worker: WorkerId) {
+        self.workers.insert(worker, None);
+        self.idle.push_back(worker);
+    }
+
+    /// Removes a worker. Returns the batch that it has not finished, if any.
+    pub(super) fn remove_worker(&mut self, worker: WorkerId) -> Option<BatchId> {
+        let batch = self.workers.remove(&worker)?;
+        if batch.is_none() {
+            self.idle.retain(|&idle| idle != worker);
+        }
+        batch
+    }
+
+    /// A worker has finished its batch.
+    pub(super) fn release(&mut self, worker: WorkerId) {
+        if self.workers.get_mut(&worker).and_then(Option::take).is_some() {
+            self.idle.push_back(worker);
+        }
+    }
+
+    pub(super) fn push(&mut self, batch: BatchId, deliveries: Vec<Delivery>) {
+        self.queue.push_back((batch, deliveries));
+    }
+
+    /// Takes a batch out of the queue.
+    pub(super) fn withdraw(&mut self, batch: BatchId) {
+        if let Some(idx) = self.queue.iter().position(|(queued, _)| *queued == batch) {
+            self.queue.remove(idx);
+        }
+    }
+
+    /// Gives the oldest batch to an idle worker, if there are both.
+    pub(super) fn assign(&mut self) -> Option<(WorkerId, BatchId, Vec<Delivery>)> {
+        self.idle.front()?;
+        let (batch, deliveries) = self.queue.pop_front()?;
+        let worker = self.idle.pop_front()?;
+        self.workers.insert(worker, Some(batch));
+        Some((worker, batch, deliveries))
+    }
+}
