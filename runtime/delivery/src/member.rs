@@ -199,6 +199,13 @@ impl Member {
         })
     }
 
+    /// The batches that are at a worker or wait for one.
+    #[cfg(test)]
+    pub(crate) fn running_batches(&self) -> Vec<BatchId> {
+        let batches = self.groups.values().flat_map(|service| &service.batches);
+        batches.filter(|(_, held)| held.is_running()).map(|(&batch, _)| batch).collect()
+    }
+
     /// Takes an input at the given monotonic time, and appends what to do.
     ///
     /// # Panics

@@ -3,11 +3,9 @@
 use tidings_types::id::TopicId;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::{Command, DeadReason};
-use tidings_types::limits::{
-    GROUP_BLOCKED_EVENTS_MAX, GROUP_DEAD_LETTERS_MAX, GROUP_IN_FLIGHT_EVENTS_MAX,
-    GROUP_QUEUED_EVENTS_MAX,
-};
+use tidings_types::limits::{GROUP_DEAD_LETTERS_MAX, GROUP_IN_FLIGHT_EVENTS_MAX};
 
+use crate::backlog::WaitReason;
 use crate::dispatcher::driver_test::World;
 use crate::dispatcher::interface::{Notice, PauseReason};
 
@@ -27,17 +25,16 @@ fn publish(world: &mut World, n_events: u64, n_keys: u64) {
 }
 
 /// While the log accepts nothing, events that are delivered and not settled must reach their limit
-/// and not exceed it. The test publishes three times as many, and the workers finish everything
+/// and not exceed it. The test publishes twice as many, and the workers finish everything
 /// that they get.
 #[test]
 fn unsettled_events_are_limited() {
     let mut world = world(8);
-    publish(&mut world, 3 * GROUP_IN_FLIGHT_EVENTS_MAX as u64, 1_000);
+    publish(&mut world, 2 * GROUP_IN_FLIGHT_EVENTS_MAX as u64, 1_000);
     world.run_without_log();
     for &group in &world.groups {
         let observed = world.dispatcher.observe(group).unwrap();
         assert_eq!(observed.n_in_flight + observed.n_uncommitted, GROUP_IN_FLIGHT_EVENTS_MAX);
-        assert_eq!(observed.n_queued, GROUP_QUEUED_EVENTS_MAX);
     }
     world.finish();
 }
@@ -46,32 +43,44 @@ fn unsettled_events_are_limited() {
 /// Until then other keys must not be affected. Half of all events have one key, which always fails.
 #[test]
 fn blocked_events_are_limited() {
-    let mut world = world(2);
+    const N_TRACKED_MAX: u64 = 10_000;
+    const PAYLOAD_BYTES: usize = 200_000;
+    let mut world = World::new(7, 2);
+    (world.fail_percent, world.is_strict) = (0, false);
+    world.set_pools(PAYLOAD_BYTES, 3 * N_TRACKED_MAX as usize);
+    world.lead();
     world.poison = Some(key_hash(b"k-1", ""));
     let begin_ms = world.now_ms;
-    publish(&mut world, 3 * GROUP_BLOCKED_EVENTS_MAX as u64, 1);
+    publish(&mut world, 4 * N_TRACKED_MAX, 1);
     world.run(|world| begin_ms + 30_000 < world.now_ms);
     for &group in &world.groups {
-        let observed = world.dispatcher.observe(group).unwrap();
-        assert!(observed.n_blocked <= GROUP_BLOCKED_EVENTS_MAX, "{observed:?}");
-        assert!(GROUP_BLOCKED_EVENTS_MAX * 9 / 10 < observed.n_blocked, "{observed:?}");
+        let backlog = world.dispatcher.backlog(group).unwrap();
+        assert!(
+            (N_TRACKED_MAX / 2..=N_TRACKED_MAX * 3 / 2).contains(&backlog.n_events),
+            "{backlog:?}"
+        );
+        assert!(backlog.payload_bytes < PAYLOAD_BYTES as u64 / 8, "{backlog:?}");
+        assert_eq!(
+            (backlog.keys[0].key.as_str(), &backlog.keys[0].reason),
+            ("k-1", &WaitReason::Retry)
+        );
         let paused = Notice::Paused { group, reason: PauseReason::TooManyBlocked };
         assert!(world.notices.contains(&paused));
         let subscription =
             world.state.groups().find(|view| view.id == group).unwrap().subscriptions[0];
         let n_others = subscription.n_acked_above + subscription.floor.get();
-        assert!(GROUP_BLOCKED_EVENTS_MAX as u64 * 9 / 10 < n_others, "{subscription:?}");
+        assert!(N_TRACKED_MAX / 2 < n_others, "{subscription:?}");
     }
     world.finish();
     let resumed = Notice::Resumed { group: world.groups[0], reason: PauseReason::TooManyBlocked };
     assert!(world.notices.contains(&resumed));
 }
 
-/// When no dead letter can be added, the group must pause, report it, and lose nothing. It must
-/// resume once there is quota. 40 % of the events become dead letters, which is too few for the
-/// circuit breaker. At the end some are redriven.
+/// When no dead letter can be added, only the failing keys may wait, and nothing may be lost. They
+/// must continue once there is quota. 40 % of the events become dead letters. At the end they are
+/// redriven.
 #[test]
-fn full_quota_of_dead_letters_pauses_the_group() {
+fn full_quota_of_dead_letters_blocks_only_failing_keys() {
     let mut world = world(2);
     world.dead_letter_percent = 40;
     let begin_ms = world.now_ms;
@@ -82,10 +91,13 @@ fn full_quota_of_dead_letters_pauses_the_group() {
     assert!(world.notices.contains(&Notice::Paused { group, reason: why.clone() }));
     let n_delivered = world.n_delivered;
     world.run(|world| begin_ms + 60_000 < world.now_ms);
-    assert_eq!(world.n_delivered, n_delivered, "a paused group delivers nothing");
+    assert_eq!(world.n_delivered, n_delivered, "no event is tried again and again");
     assert!(world.dispatcher.is_group_idle(group), "so a seek is possible, which frees quota");
 
     world.dead_letter_percent = 0;
+    world.publish_keyed(world.topics[0], &["healthy"]);
+    world.run(|world| begin_ms + 62_000 < world.now_ms);
+    assert_eq!(world.n_delivered, n_delivered + world.groups.len());
     for group in world.groups.clone() {
         let dead_letters = world
             .state

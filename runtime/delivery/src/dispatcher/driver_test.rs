@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::slot_scheduler::HashSlot;
 use bytes::Bytes;
 use tidings_state::{EventState, StateMachine};
 use tidings_types::effect::{Effect, OffsetRange, Refused, given_up_ms};
@@ -24,7 +23,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::declaration::Declaration;
-use crate::dispatcher::{Dispatcher, Input, Notice, Output, ReadResult};
+use crate::dispatcher::{Dispatcher, Input, Notice, Output, ReadBlock, ReadResult};
 use crate::failure_detector::{self, FailureDetector};
 use crate::member::{self, Member};
 use crate::message::{SessionId, ToLeader, ToMember};
@@ -76,9 +75,9 @@ struct Running {
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     node: NodeId,
-    worker: WorkerId,
     batch: BatchId,
     key_hash: u64,
+    position: usize,
 }
 
 #[derive(Debug)]
@@ -87,7 +86,7 @@ pub(super) struct World {
     pub(super) now_ms: u64,
     pub(super) state: StateMachine,
     index: u64,
-    log: BTreeMap<TopicId, Vec<(OffsetRange, Records)>>,
+    log: BTreeMap<TopicId, Vec<ReadBlock>>,
     pub(super) dispatcher: Dispatcher,
     pub(super) is_leading: bool,
     pub(super) proposals: VecDeque<Proposal>,
@@ -106,8 +105,6 @@ pub(super) struct World {
     /// Messages arrive at once.
     pub(super) is_instant: bool,
     running: BTreeMap<Seen, Vec<Running>>,
-    /// The last batch that has reached a worker.
-    arrived: Option<BatchId>,
     n_workers: u32,
     n_leads: u64,
     draining: BTreeSet<GroupId>,
@@ -141,22 +138,26 @@ pub(super) struct World {
     /// Checks each batch completely, which is slow for many events.
     pub(super) is_strict: bool,
     n_failures_reported: usize,
+    /// A dead letter becomes a failed attempt first if its event is not read or the quota is used up.
+    n_dead_letters_reported: usize,
     n_failures_counted: usize,
     n_settled_elsewhere: usize,
     n_published: u64,
     in_flight: BTreeMap<Seen, InFlight>,
-    keys: BTreeMap<(TopicId, u64), Vec<Offset>>,
+    keys: BTreeMap<u64, Vec<(TopicId, Offset)>>,
     succeeded: BTreeSet<Seen>,
     /// How often an event was settled by a reported success, or by a dead letter.
     n_ends: BTreeMap<Seen, usize>,
     n_redriven: BTreeMap<Seen, usize>,
     n_transactions: usize,
     mail_ids: BTreeSet<String>,
-    /// Slots were reassigned and came back, so work can have been repeated.
+    /// A member was removed, so work can have been repeated.
     pub(super) has_reassigned: bool,
     pub(super) n_delivered: usize,
     /// Number of seeks.
     pub(super) n_seeks: usize,
+    /// Bytes of payloads and number of events that the dispatcher may hold.
+    pools: Option<(usize, usize)>,
 }
 
 impl World {
@@ -184,7 +185,6 @@ impl World {
             detector_wake_ms: 0,
             is_instant: true,
             running: BTreeMap::new(),
-            arrived: None,
             n_workers,
             n_leads: 0,
             draining: BTreeSet::new(),
@@ -205,6 +205,7 @@ impl World {
             payload_bytes: 60,
             is_strict: true,
             n_failures_reported: 0,
+            n_dead_letters_reported: 0,
             n_failures_counted: 0,
             n_settled_elsewhere: 0,
             n_published: 0,
@@ -218,6 +219,7 @@ impl World {
             has_reassigned: false,
             n_delivered: 0,
             n_seeks: 0,
+            pools: None,
         };
         world.create_groups(names);
         world.start(NODE, 1, Member::alone(Incarnation::new(1)));
@@ -226,6 +228,18 @@ impl World {
             world.begin(NODE, group);
         }
         world
+    }
+
+    /// Gives all dispatchers of this world little memory. Must come before the first term.
+    pub(super) fn set_pools(&mut self, payload_bytes: usize, n_events: usize) {
+        self.pools = Some((payload_bytes, n_events));
+        self.dispatcher = self.new_dispatcher(Token::new(1 << 40));
+    }
+
+    fn new_dispatcher(&self, first: Token) -> Dispatcher {
+        let dispatcher = Dispatcher::new(first);
+        let Some((payload_bytes, n_events)) = self.pools else { return dispatcher };
+        dispatcher.with_payload_bytes(payload_bytes).with_tracked_events(n_events)
     }
 
     fn create_groups(&mut self, names: [TopicName; 3]) {
@@ -312,7 +326,7 @@ impl World {
         self.command(Command::LeaveGroup { group, node, incarnation });
     }
 
-    /// All slots go to another node and come back: the only member leaves, another one joins, and
+    /// The epoch changes: the only member leaves, another one joins, and
     /// back.
     pub(super) fn move_away_and_back(&mut self, group: GroupId) {
         let other = NodeId::new(2);
@@ -377,8 +391,8 @@ impl World {
     // Between the dispatcher and the members.
 
     fn notify(&mut self, node: NodeId, session: SessionId, message: ToMember) {
-        if let ToMember::Deliver { group, worker, batch, deliveries, .. } = &message {
-            self.check_batch((node, *group, *worker), *batch, deliveries);
+        if let ToMember::Deliver { group, batch, deliveries, .. } = &message {
+            self.check_batch((node, *group), *batch, deliveries);
         }
         let Some(process) = self.processes.get_mut(&node) else { return };
         if process.is_linked {
@@ -416,6 +430,7 @@ impl World {
     pub(super) fn step_member(&mut self, node: NodeId, input: member::Input) {
         let (now, mut out) = (self.now(), Vec::new());
         let process = self.processes.get_mut(&node).unwrap();
+        let held = if self.is_strict { process.member.running_batches() } else { Vec::new() };
         process.member.step(now, input, &mut out);
         for output in out {
             let process = self.processes.get_mut(&node).unwrap();
@@ -432,12 +447,11 @@ impl World {
                     // lost, and returns when the member learns of it.
                     if found.is_up {
                         found.batches.deliver(batch, deliveries);
-                        self.arrived = Some(batch);
                     }
                 }
-                member::Output::Recall { group, worker, batch } => {
+                member::Output::Recall { group, worker, batch, when } => {
                     let found = self.workers.get_mut(&(node, group, worker)).unwrap();
-                    found.batches.recall(batch);
+                    found.reports.extend(found.batches.recall(batch, when, now));
                 }
                 member::Output::Removed { group, n_removals } => {
                     process.joins.insert(group, n_removals);
@@ -446,6 +460,12 @@ impl World {
                     process.wake_at_ms = u64::try_from(at.as_millis()).unwrap();
                 }
             }
+        }
+        // Batches can return from the member's queue, and from workers that have stopped.
+        if !held.is_empty() {
+            let running = self.processes[&node].member.running_batches();
+            let is_returned = |batch: &BatchId| held.contains(batch) && !running.contains(batch);
+            self.in_flight.retain(|_, out| out.node != node || !is_returned(&out.batch));
         }
         if self.is_instant {
             self.transfer_all();
@@ -462,12 +482,8 @@ impl World {
     pub(super) fn transfer_to_leader(&mut self, node: NodeId) -> bool {
         let process = self.processes.get_mut(&node).unwrap();
         let Some((session, message)) = process.up.pop_front() else { return false };
-        // Batches for an earlier incarnation or session of the member are lost.
+        // Batches for an earlier session of the member are lost.
         let is_lost = |(other, sent): &(SessionId, ToMember)| match (sent, &message) {
-            (
-                ToMember::Deliver { group, worker, worker_incarnation, .. },
-                ToLeader::WorkerDown { group: of, worker: down, worker_incarnation: over },
-            ) => (group, worker, worker_incarnation) == (of, down, over),
             (ToMember::Deliver { .. }, ToLeader::Resume(_)) => *other < session,
             _ => false,
         };
@@ -488,12 +504,19 @@ impl World {
             ToMember::Deliver { batch, .. } => Some(*batch),
             _ => None,
         };
-        self.arrived = None;
         self.step_member(node, member::Input::LeaderMessage { session, message });
-        if let Some(batch) = batch.filter(|&batch| self.arrived != Some(batch)) {
+        // A member without a session ignores the batch, and one that drains returns it.
+        self.forget_unless_held(node, batch);
+        true
+    }
+
+    fn forget_unless_held(&mut self, node: NodeId, batch: Option<BatchId>) {
+        let member = &self.processes[&node].member;
+        if let Some(batch) =
+            batch.filter(|&batch| self.is_strict && !member.running_batches().contains(&batch))
+        {
             self.in_flight.retain(|_, out| (out.node, out.batch) != (node, batch));
         }
-        true
     }
 
     /// A batch that does not arrive is not in flight.
@@ -587,11 +610,10 @@ impl World {
 
     fn check_batch(
         &mut self,
-        worker_key: (NodeId, GroupId, WorkerId),
+        (node, group): (NodeId, GroupId),
         batch: BatchId,
         deliveries: &[Delivery],
     ) {
-        let (node, group, worker) = worker_key;
         assert!(self.is_leading, "delivered without leading");
         assert!(!self.draining.contains(&group), "delivered while draining");
         let is_paused = self.state.groups().any(|found| found.id == group && found.is_paused);
@@ -599,13 +621,13 @@ impl World {
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()));
         let sizes = deliveries.iter().map(|delivery| delivery.event.encoded_bytes());
         assert!(deliveries.len() == 1 || sizes.sum::<usize>() <= DELIVERY_BYTES_MAX);
-        for delivery in deliveries {
+        for (position, delivery) in deliveries.iter().enumerate() {
             if !self.is_strict {
-                let out = InFlight { node, worker, batch, key_hash: delivery.event.key_hash };
+                let out = InFlight { node, batch, key_hash: delivery.event.key_hash, position };
                 self.in_flight.insert((group, delivery.topic, delivery.offset), out);
                 continue;
             }
-            self.check_delivery(worker_key, batch, delivery);
+            self.check_delivery((node, group), (batch, position), delivery);
         }
         self.n_delivered += deliveries.len();
         self.delivered.extend(deliveries.iter().map(|d| (group, d.topic, d.offset)));
@@ -614,8 +636,8 @@ impl World {
 
     fn check_delivery(
         &mut self,
-        (node, group, worker): (NodeId, GroupId, WorkerId),
-        batch: BatchId,
+        (node, group): (NodeId, GroupId),
+        (batch, position): (BatchId, usize),
         d: &Delivery,
     ) {
         let (seen, key_hash) = ((group, d.topic, d.offset), d.event.key_hash);
@@ -630,25 +652,24 @@ impl World {
         }
         assert!(!self.in_flight.contains_key(&seen), "{seen:?} is in flight twice");
         for (other, out) in &self.in_flight {
-            let is_same_slot = HashSlot::of(out.key_hash) == HashSlot::of(key_hash);
-            if other.0 == group && is_same_slot {
-                let worker_keys = ((out.node, out.worker), (node, worker));
-                assert_eq!(worker_keys.0, worker_keys.1, "two workers use one slot");
-                assert_eq!(out.batch, batch, "a slot is in flight in two batches");
+            if other.0 == group && out.key_hash == key_hash {
+                assert_eq!((out.node, out.batch), (node, batch), "a key is in two batches");
             }
         }
-        let earlier = &self.keys[&(d.topic, key_hash)];
-        for &offset in earlier.iter().filter(|&&offset| offset < d.offset && !is_redriven) {
-            let other = (group, d.topic, offset);
+        // In the order of the log, over all topics of the group.
+        let is_earlier =
+            |event: &&(TopicId, Offset)| !is_redriven && **event != (d.topic, d.offset);
+        for &(topic, offset) in self.keys[&key_hash].iter().take_while(is_earlier) {
+            let other = (group, topic, offset);
             let is_here = self.in_flight.get(&other).is_some_and(|out| out.batch == batch);
-            let event_state = self.state.event_state(group, d.topic, offset);
+            let event_state = self.state.event_state(group, topic, offset);
             let is_settled = !matches!(event_state, EventState::Waiting { .. });
             assert!(
                 is_here || is_settled || self.succeeded.contains(&other),
                 "{seen:?} is delivered before {other:?} has an outcome"
             );
         }
-        self.in_flight.insert(seen, InFlight { node, worker, batch, key_hash });
+        self.in_flight.insert(seen, InFlight { node, batch, key_hash, position });
     }
 
     pub(super) fn wake(&mut self) {
@@ -763,13 +784,19 @@ impl World {
                 let records = Records::parse(accepted.records.clone()).unwrap();
                 for (event, n) in records.events().zip(0..) {
                     let event = event.unwrap();
-                    self.keys.entry((topic, event.key_hash)).or_default().push(first.plus(n));
+                    self.keys.entry(event.key_hash).or_default().push((topic, first.plus(n)));
                     if topic == self.mails {
                         let is_new = self.mail_ids.insert(event.id().to_owned());
                         assert!(is_new, "a transaction was published twice");
                     }
                 }
-                self.log.entry(topic).or_default().push((accepted.offset_range, records));
+                let (offset_range, log_order) =
+                    (accepted.offset_range, (accepted.index, accepted.at));
+                self.log.entry(topic).or_default().push(ReadBlock {
+                    offset_range,
+                    log_order,
+                    records,
+                });
             }
             Effect::MembersChanged { group, members, .. } => self.fence(*group, members),
             Effect::Failed { .. } => self.n_failures_counted += 1,
@@ -810,7 +837,7 @@ impl World {
     pub(super) fn reply_to_read(&mut self, may_fail: bool) {
         let Some((group, topic, from)) = self.reads.pop_front() else { return };
         let fails = may_fail && self.chance(10);
-        let is_after = |(offset_range, _): &&(OffsetRange, Records)| {
+        let is_after = |ReadBlock { offset_range, .. }: &&ReadBlock| {
             from < offset_range.first.plus(offset_range.n_events.into())
         };
         let n_blocks = 1 + self.rng.below(4) as usize;
@@ -840,7 +867,7 @@ impl World {
         }
         if self.chance(50) {
             self.n_leads += 1;
-            self.dispatcher = Dispatcher::new(Token::new(self.n_leads << 20));
+            self.dispatcher = self.new_dispatcher(Token::new(self.n_leads << 20));
         }
         // The log takes the first proposals at once, some of the next ones late, and loses the
         // rest.
@@ -869,7 +896,7 @@ impl World {
         let seen = (group, topic, offset);
         let is_open =
             matches!(self.state.event_state(group, topic, offset), EventState::Waiting { .. });
-        // As long as slots are not reassigned, no other worker can have an event that is in flight
+        // As long as no member is removed, no other worker can have an event that is in flight
         // here.
         let is_out = self.in_flight.contains_key(&seen) && !self.has_reassigned;
         if !is_open || is_out || self.succeeded.contains(&seen) {
@@ -943,7 +970,7 @@ impl World {
             self.ended(node, (group, delivery.topic, delivery.offset));
             let found = self.workers.get_mut(&worker_key).unwrap();
             found.batches.finish(result, now);
-        } else if may_start && let Some(delivery) = found.batches.start_next(now) {
+        } else if may_start && let Some(delivery) = found.batches.next(now, true) {
             self.started(node, group, &delivery);
         }
         let found = self.workers.get_mut(&worker_key).unwrap();
@@ -1066,9 +1093,6 @@ impl World {
     }
 
     fn worker_stopped(&mut self, node: NodeId, group: GroupId, worker: WorkerId) {
-        // Batches on their way to the worker are lost.
-        self.in_flight
-            .retain(|seen, out| seen.0 != group || (out.node, out.worker) != (node, worker));
         self.step_member(node, member::Input::WorkerDown { group, worker });
     }
 
@@ -1105,6 +1129,8 @@ impl World {
                 outcome.result,
                 DeliveryResult::Retry { .. } | DeliveryResult::GiveUp { .. }
             ));
+            self.n_dead_letters_reported +=
+                usize::from(matches!(outcome.result, DeliveryResult::DeadLetter { .. }));
             let is_transaction = matches!(outcome.result, DeliveryResult::DoneEmitting(_));
             if is_transaction
                 || matches!(outcome.result, DeliveryResult::Done | DeliveryResult::Ignored)
@@ -1113,6 +1139,13 @@ impl World {
                 self.succeeded.insert(seen);
                 *self.n_ends.entry(seen).or_default() += 1;
             }
+        }
+        if 0 < report.n_returned {
+            let of_batch = |out: &InFlight| (out.node, out.batch) == (node, report.batch);
+            let last =
+                self.in_flight.values().filter(|out| of_batch(out)).map(|out| out.position).max();
+            let n_kept = last.map_or(0, |last| last + 1).saturating_sub(report.n_returned as usize);
+            self.in_flight.retain(|_, out| !of_batch(out) || out.position < n_kept);
         }
         self.step_member(node, member::Input::Report { group, worker, report });
     }
@@ -1226,7 +1259,7 @@ impl World {
     /// The ids of all emitted events, in the order of the log.
     pub(super) fn emitted_ids(&self) -> Vec<String> {
         let sections = self.log.get(&self.mails).into_iter().flatten();
-        let events = sections.flat_map(|(_, records)| records.events());
+        let events = sections.flat_map(|block| block.records.events());
         events.map(|event| event.unwrap().id().to_owned()).collect()
     }
 
@@ -1281,8 +1314,8 @@ impl World {
         if !self.has_reassigned {
             assert_eq!(self.mail_ids.len(), self.n_transactions);
             // Attempts that another node has settled meanwhile do not count.
-            let n_most = self.n_failures_reported;
-            let n_least = n_most.saturating_sub(self.n_settled_elsewhere);
+            let n_most = self.n_failures_reported + self.n_dead_letters_reported;
+            let n_least = self.n_failures_reported.saturating_sub(self.n_settled_elsewhere);
             let is_exact = (n_least..=n_most).contains(&self.n_failures_counted);
             assert!(is_exact, "attempts are not counted exactly once");
         }

@@ -7,14 +7,17 @@ use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, Suspect};
-use tidings_types::limits::{GROUP_WORKERS_MAX, MEMBER_TIMEOUT, SUSPECT_ALONE_MAX};
+use tidings_types::limits::{
+    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, RESUME_BATCHES_MAX, SUSPECT_ALONE_MAX,
+};
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
+use crate::declaration::Declaration;
 use crate::dispatcher::driver_test::{NODE, World};
 use crate::dispatcher::interface::{Input, Output};
 use crate::message::{
-    BadMessage, Resume, ResumeBatch, ResumeEvent, ServiceWorkers, SessionId, ToLeader, ToMember,
+    BadMessage, MemberService, Resume, ResumeBatch, ResumeEvent, SessionId, ToLeader, ToMember,
 };
 use crate::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 
@@ -110,7 +113,10 @@ fn service_that_starts_after_its_removal_joins_again() {
     let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
     let resume = Resume { is_last: true, ..Resume::default() };
     let mut out = Vec::new();
-    for message in [ToLeader::Resume(resume), ToLeader::ServiceUp { group, n_workers: 1 }] {
+    for message in [
+        ToLeader::Resume(resume),
+        ToLeader::ServiceUp { group, declaration: Declaration::default() },
+    ] {
         let input = Input::MemberMessage { member: NODE, session, message };
         world.dispatcher.step(world.now(), input, &mut out);
     }
@@ -145,8 +151,8 @@ fn suspects_are_delivered_alone() {
     };
     world.command(Command::SetPaused { group, is_paused: false });
     assert_eq!(in_flight(&world), [0, 1, 4, 5]);
-    assert_eq!(world.last_batch, [1]);
     world.pass(SUSPECT_ALONE_MAX.as_millis() as u64);
+    assert_eq!(world.last_batch, [2]);
     assert_eq!(in_flight(&world), [0, 1, 2, 4, 5], "one that never ends holds nobody back");
     world.run(|_| false);
     let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
@@ -305,8 +311,6 @@ fn f38_panic_with_many_queued_loses_nothing_else() {
     assert!(world.dispatcher.observe(group).is_some_and(|observed| 200 < observed.n_in_flight));
     world.work_at(NODE, group, worker);
     world.crash_at(NODE, group, worker);
-    let observed = world.dispatcher.observe(group).unwrap();
-    assert_eq!(observed.n_in_flight, 0);
     world.worker_up_if_down(NODE, group, worker);
     world.finish();
     assert!(world.n_failures_reported() <= 1, "only the running event is charged");
@@ -473,8 +477,8 @@ fn resume_batch(group: GroupId, topic: TopicId, offset: u64, batch: u64) -> Resu
 }
 
 fn resume(group: GroupId, n_workers: usize, batches: Vec<ResumeBatch>) -> ToLeader {
-    let workers = (0..n_workers as u32).map(|n| (WorkerId::new(n), 1)).collect();
-    let services = vec![ServiceWorkers { group, is_draining: false, workers }];
+    let (declaration, n_workers) = (Declaration::default(), n_workers as u32);
+    let services = vec![MemberService { group, is_draining: false, declaration, n_workers }];
     ToLeader::Resume(Resume {
         services,
         batches,
@@ -498,8 +502,6 @@ fn impossible_resumes_are_refused() {
     let is_no_event = |why| matches!(why, Some(BadMessage::NoSuchEvent { .. }));
     assert!(is_no_event(send(1, vec![resume_batch(group, topic, 10, 1)])));
     assert!(is_no_event(send(1, vec![resume_batch(group, TopicId::new(77), 0, 1)])));
-    let no_worker = send(0, vec![valid.clone()]);
-    assert!(matches!(no_worker, Some(BadMessage::NoSuchWorker { .. })));
     let too_many = send(GROUP_WORKERS_MAX + 1, vec![]);
     assert!(matches!(too_many, Some(BadMessage::TooManyWorkers { .. })));
     let twice = send(1, vec![valid.clone(), resume_batch(group, topic, 1, 2), valid.clone()]);
@@ -508,11 +510,11 @@ fn impossible_resumes_are_refused() {
         send(1, vec![resume_batch(group, topic, 0, 1 << 62)]),
         Some(BadMessage::BatchIdTooLarge)
     );
-    let many = (1..300).map(|n| resume_batch(group, topic, 0, n)).collect();
+    let many = (0..=RESUME_BATCHES_MAX as u64).map(|n| resume_batch(group, topic, 0, n)).collect();
     assert_eq!(send(1, many), Some(BadMessage::ResumeTooLarge));
     for change in [
         |batch: &mut ResumeBatch| batch.n_events = 0,
-        |batch: &mut ResumeBatch| batch.n_events = 65,
+        |batch: &mut ResumeBatch| batch.n_events = 1_025,
         |batch: &mut ResumeBatch| batch.n_reported = 2,
         |batch: &mut ResumeBatch| batch.events.clear(),
         |batch: &mut ResumeBatch| batch.events[0].position = 1,
@@ -571,7 +573,8 @@ fn reports_on_other_events_are_refused() {
     };
     let mut tell = |outcomes, is_last| {
         let (worker, duration) = (WorkerId::new(0), Duration::ZERO);
-        let report = BatchReport { batch: BatchId::new(1), outcomes, is_last, duration };
+        let report =
+            BatchReport { batch: BatchId::new(1), outcomes, n_returned: 0, is_last, duration };
         let resume = resume(group, 1, vec![resume_batch(group, topic, 0, 1)]);
         peer.send(vec![resume, ToLeader::Report { group, worker, report }])
     };
@@ -622,12 +625,13 @@ fn random_messages_cause_no_panic() {
                 let report = BatchReport {
                     batch,
                     outcomes,
+                    n_returned: pick(4) as u32 / 3,
                     is_last: pick(2) == 0,
                     duration: Duration::ZERO,
                 };
                 messages.push(match pick(5) {
-                    0 => ToLeader::WorkerUp { group, worker, worker_incarnation: pick(3) },
-                    1 => ToLeader::WorkerDown { group, worker, worker_incarnation: pick(3) },
+                    0 => ToLeader::Workers { group, n_workers: pick(3) as u32 },
+                    1 => ToLeader::Received { n_bytes: pick(u64::MAX) },
                     2 => ToLeader::ServiceDraining { group },
                     _ => ToLeader::Report { group, worker, report },
                 });

@@ -116,10 +116,20 @@ fn retry_now(world: &mut World) {
     world.command(Command::RetryNow { group, events });
 }
 
+/// In half of the runs, most events are deferred and read again.
+fn shrink_pools(world: &mut World, seed: u64) {
+    match seed % 4 {
+        0 => world.set_pools(4_000, 100_000),
+        1 => world.set_pools(20_000, 120),
+        _ => {}
+    }
+}
+
 fn run(seed: u64, n_steps: usize, faults: Faults) -> World {
     let _seed = Seed(seed);
     let mut world = World::new(seed, N_WORKERS);
     world.replies_are_slow = true;
+    shrink_pools(&mut world, seed);
     world.lead();
     for _ in 0..n_steps {
         one_step(&mut world, faults);
@@ -152,10 +162,10 @@ fn changes_of_leader_lose_and_repeat_nothing() {
     }
 }
 
-/// Slots that another node takes and gives back must lose nothing either, although work with a late
-/// outcome is repeated. A node joins and leaves, and never does anything.
+/// Changes of the epoch and seeks must lose nothing either. A node joins and leaves, and never does
+/// anything.
 #[test]
-fn reassigned_slots_lose_nothing() {
+fn changes_of_the_epoch_lose_nothing() {
     let n_seeks: usize = (2_000..2_040)
         .map(|seed| run(seed, 2_000, Faults { leader_changes: true, reassignments: true }).n_seeks)
         .sum();
@@ -198,11 +208,11 @@ fn one_emitting_group() -> (World, GroupId, TopicId, WorkerId) {
     (world, group, topic, WorkerId::new(0))
 }
 
-/// A transaction that was proposed before its slot was reassigned must still count, without another
-/// attempt, and those of later events must not overtake it. The test moves the slot while the
+/// A transaction that was proposed before the epoch changed must still count, without another
+/// attempt, and those of later events must not overtake it. The test changes the epoch while the
 /// transaction of one event is proposed or lost, and the next event of its key is in flight.
 #[test]
-fn transactions_keep_their_order_when_slots_move() {
+fn transactions_keep_their_order_when_the_epoch_changes() {
     for is_lost in [false, true] {
         let (mut world, group, topic, worker) = one_emitting_group();
         world.publish_keyed(topic, &["mover", "mover"]);
@@ -248,10 +258,10 @@ fn reply_to_an_earlier_failure_does_not_affect_a_later_one() {
     world.finish();
 }
 
-/// If a probe returns without an outcome, the next one must follow at once. The test opens the
-/// breaker, and the worker stops during the probe.
+/// If a probe returns without an outcome, another one must follow. The test opens the breaker, and
+/// the worker stops during the probe.
 #[test]
-fn probe_that_did_not_start_is_replaced_at_once() {
+fn probe_that_did_not_start_is_replaced() {
     let mut world = World::new(7, 1);
     world.fail_percent = 0;
     world.fails_at_once = true;
@@ -259,22 +269,23 @@ fn probe_that_did_not_start_is_replaced_at_once() {
     let (group, other, topic) = (world.groups[0], world.groups[1], world.topics[0]);
     world.drain(other);
     let worker = WorkerId::new(0);
-    world.publish(topic, 300, 300);
-    let is_open = |notice: &Notice| {
-        matches!(notice, Notice::Paused { reason: PauseReason::BreakerOpen { .. }, .. })
-    };
-    while !world.notices.iter().any(is_open) {
+    world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f", "g"]);
+    for _ in 0..20 {
         world.work_and_report(group, worker);
     }
-    let n_before = world.delivered.len();
-    world.work_and_report(group, worker);
-    assert_eq!(world.delivered.len(), n_before, "the breaker is open");
-    world.now_ms += 1_000;
-    world.wake();
-    assert_eq!(world.delivered.len(), n_before + 1, "the probe");
-    world.lose_worker(NODE, group, worker);
-    world.worker_up_if_down(NODE, group, worker);
-    assert_eq!(world.delivered.len(), n_before + 2, "another probe");
+    world.apply_proposals(9);
+    world.apply_proposals(9);
+    assert_eq!(world.delivered.len(), 7, "each key has its first attempt, and no retry");
+    for n_probes in [1, 2] {
+        world.pass(1_000);
+        assert_eq!(world.delivered.len(), 7 + n_probes);
+        world.lose_worker(NODE, group, worker);
+        world.worker_up_if_down(NODE, group, worker);
+    }
+    let is_open = |notice: &&Notice| {
+        matches!(notice, Notice::Paused { reason: PauseReason::BreakerOpen { .. }, .. })
+    };
+    assert_eq!(world.notices.iter().filter(is_open).count(), 1);
     world.finish();
 }
 
@@ -364,6 +375,7 @@ fn run_with_members(seed: u64, n_steps: usize, faults: MemberFaults) -> World {
     let _seed = Seed(seed);
     let mut world = World::with_nodes(seed, 2, 3);
     world.replies_are_slow = true;
+    shrink_pools(&mut world, seed);
     world.lead();
     for _ in 0..n_steps {
         one_step_with_members(&mut world, faults);
@@ -387,7 +399,7 @@ fn healthy_members_lose_and_repeat_nothing() {
     }
 }
 
-/// A new member takes over hash slots. What the others have in flight must stay there and count,
+/// A new member takes a share of the keys. What the others have in flight must stay there and count,
 /// also if the handler emits: nothing has failed, so nothing may be repeated.
 #[test]
 fn joins_repeat_nothing() {

@@ -5,12 +5,12 @@ use std::time::Duration;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, ProducerId, Sequence, TopicId, WorkerId};
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::limits::{MEMBER_LEASE, PING_INTERVAL};
+use tidings_types::limits::{MEMBER_LEASE, PING_INTERVAL, RETURN_AFTER};
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::member::{Input, Member, Output};
-use crate::message::{Resume, ResumeBatch, SessionId, ToLeader, ToMember};
-use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome};
+use crate::message::{Positions, Resume, ResumeBatch, SessionId, ToLeader, ToMember};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome, Recall};
 
 const GROUP: GroupId = GroupId::new(1);
 const ANN: WorkerId = WorkerId::new(0);
@@ -50,29 +50,37 @@ fn report(batch: u64, offsets: &[u64], result: &DeliveryResult, is_last: bool) -
     Input::Report {
         group: GROUP,
         worker: ANN,
-        report: BatchReport { batch, outcomes, is_last, duration },
+        report: BatchReport { batch, outcomes, n_returned: 0, is_last, duration },
     }
+}
+
+fn positions(positions: &[usize]) -> Positions {
+    let mut set = Positions::default();
+    positions.iter().for_each(|&position| set.insert(position));
+    set
+}
+
+/// Each batch that is returned to the leader, with the number of its events.
+fn returned(out: &[Output]) -> Vec<(u64, u32)> {
+    let returned = out.iter().filter_map(|output| match output {
+        Output::Send { message: ToLeader::Report { report, .. }, .. } => Some(report),
+        _ => None,
+    });
+    returned.map(|report| (report.batch.get(), report.n_returned)).collect()
 }
 
 struct Harness {
     member: Member,
     session: SessionId,
-    worker_incarnation: u64,
 }
 
 impl Harness {
     fn new() -> Self {
         let member = Member::new(Incarnation::new(3), 1);
-        let mut harness = Self { member, session: SessionId::default(), worker_incarnation: 0 };
+        let mut harness = Self { member, session: SessionId::default() };
         harness.step(START, Input::Connected);
         harness.step(START, Input::ServiceUp { group: GROUP, declaration: Default::default() });
-        for output in harness.step(START, Input::WorkerUp { group: GROUP, worker: ANN }) {
-            if let Output::Send { message: ToLeader::WorkerUp { worker_incarnation, .. }, .. } =
-                output
-            {
-                harness.worker_incarnation = worker_incarnation;
-            }
-        }
+        harness.step(START, Input::WorkerUp { group: GROUP, worker: ANN });
         harness
     }
 
@@ -94,13 +102,14 @@ impl Harness {
     fn deliver(&mut self, batch: u64, offsets: &[u64]) -> usize {
         let message = ToMember::Deliver {
             group: GROUP,
-            worker: ANN,
-            worker_incarnation: self.worker_incarnation,
             batch: BatchId::new(batch),
             deliveries: offsets.iter().map(|&offset| delivery(offset)).collect(),
             redriven: Vec::new(),
         };
-        self.receive(START, message).len()
+        self.receive(START, message)
+            .iter()
+            .filter(|it| matches!(it, Output::Deliver { .. }))
+            .count()
     }
 
     fn resume(&mut self) -> Vec<ResumeBatch> {
@@ -168,9 +177,7 @@ fn services_that_start_during_a_drain_get_no_events() {
             _ => None,
         });
     let services: Vec<_> = resumes.flatten().collect();
-    assert!(
-        services.len() == 2 && services.iter().all(|service_workers| service_workers.is_draining)
-    );
+    assert!(services.len() == 2 && services.iter().all(|service| service.is_draining));
 }
 
 /// Each resume must list events in flight and unconfirmed outcomes, and nothing else. The test
@@ -181,7 +188,7 @@ fn outcomes_are_kept_until_they_are_confirmed() {
     assert_eq!(harness.deliver(7, &[0, 1, 2, 3]), 1);
     harness.step(START, report(7, &[0, 1], &DeliveryResult::Done, false));
     harness.step(START, report(7, &[2], &DeliveryResult::NotStarted, false));
-    let batches = vec![(BatchId::new(7), 0b1)];
+    let batches = vec![(BatchId::new(7), positions(&[0]))];
     harness.receive(START, ToMember::Confirmed { group: GROUP, batches });
     harness.step(START, Input::Disconnected);
     for _ in 0..2 {
@@ -195,25 +202,51 @@ fn outcomes_are_kept_until_they_are_confirmed() {
     harness.step(START, Input::WorkerDown { group: GROUP, worker: ANN });
     let batches = harness.resume();
     assert_eq!((batches[0].n_events, batches[0].n_reported, batches[0].events.len()), (3, 3, 1));
-    let batches = vec![(BatchId::new(7), u64::MAX)];
+    let batches = vec![(BatchId::new(7), positions(&[1]))];
     harness.receive(START, ToMember::Confirmed { group: GROUP, batches });
     assert!(harness.member.is_idle());
 }
 
-/// Batches for an earlier incarnation of a worker, or of an earlier session, must not be delivered:
-/// the leader takes them back when it learns of the restart. The test restarts the worker, then the
-/// link.
+/// Batches of an earlier session must not be delivered: the leader has taken them back.
 #[test]
-fn batches_for_earlier_incarnations_are_not_delivered() {
+fn batches_of_earlier_sessions_are_not_delivered() {
     let mut harness = Harness::new();
-    harness.step(START, Input::WorkerUp { group: GROUP, worker: ANN });
-    assert_eq!(harness.deliver(1, &[0]), 0);
-    harness.worker_incarnation += 1;
     let old = harness.session;
     harness.step(START, Input::Connected);
     harness.session = old;
     assert_eq!(harness.deliver(2, &[0]), 0);
     assert!(harness.member.is_idle());
+}
+
+/// A batch must go to the first worker that is idle, and back to the leader if none is for long.
+#[test]
+fn workers_share_one_queue() {
+    let mut harness = Harness::new();
+    assert_eq!([1, 2, 3].map(|batch| harness.deliver(batch, &[batch, 9])), [1, 0, 0]);
+    let bob = WorkerId::new(1);
+    let out = harness.step(START, Input::WorkerUp { group: GROUP, worker: bob });
+    let is_second = |batch: BatchId| batch.get() == 2;
+    assert!(matches!(out.last(), Some(&Output::Deliver { worker, batch, .. })
+        if worker == bob && is_second(batch)));
+    assert_eq!(returned(&harness.step(START + RETURN_AFTER / 2, Input::Wake)), []);
+    let out = harness.step(START + RETURN_AFTER, Input::Wake);
+    assert_eq!(returned(&out), [(3, 2)]);
+    let is_recall = |it: &&Output| matches!(it, Output::Recall { when: Recall::IfStarted, .. });
+    assert_eq!(out.iter().filter(is_recall).count(), 2, "the workers know what has started");
+}
+
+/// A draining member must give up its unstarted events at once, also those that arrive later.
+#[test]
+fn draining_member_returns_unstarted_events() {
+    let mut harness = Harness::new();
+    harness.deliver(1, &[0, 1]);
+    harness.deliver(2, &[2]);
+    let out = harness.step(START, Input::Drain);
+    assert_eq!(returned(&out), [(2, 1)]);
+    assert!(out.iter().any(|it| matches!(it, Output::Recall { when: Recall::Always, .. })));
+    harness.step(START, Input::WorkerUp { group: GROUP, worker: WorkerId::new(1) });
+    assert_eq!(harness.deliver(3, &[3]), 0);
+    assert_eq!(harness.resume().len(), 1);
 }
 
 /// A removed member must recall events that have not started, report no outcomes of what it held,
@@ -226,11 +259,15 @@ fn removed_member_drops_what_it_holds() {
     let out = harness.receive(START, ToMember::Removed { group: GROUP, n_removals: 1 });
     assert!(matches!(
         out[..],
-        [Output::Recall { .. }, Output::Removed { group: GROUP, n_removals: 1 }]
+        [
+            Output::Recall { .. },
+            Output::Send { message: ToLeader::Workers { n_workers: 0, .. }, .. },
+            Output::Removed { group: GROUP, n_removals: 1 }
+        ]
     ));
     assert_eq!(harness.resume(), []);
     let out = harness.step(START, report(1, &[1], &DeliveryResult::Done, true));
-    assert!(out.is_empty(), "its outcome is not reported");
+    assert_eq!(returned(&out), [], "its outcome is not reported");
     assert!(harness.member.is_idle());
     assert_eq!(harness.deliver(2, &[1]), 1);
     assert_eq!(harness.step(START, report(2, &[1], &DeliveryResult::Done, true)).len(), 1);

@@ -7,7 +7,7 @@ use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::limits::{BATCH_QUICK, MESSAGE_BYTES_MAX};
+use tidings_types::limits::MESSAGE_BYTES_MAX;
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
@@ -57,14 +57,13 @@ const START: Duration = Duration::from_secs(9);
 fn failure_skips_only_its_own_key() {
     let mut batches = WorkerBatches::new();
     batches.deliver(BatchId::new(1), batch(&["ann", "bob", "ann", "bob"]));
-    batches.deliver(BatchId::new(2), batch(&["ann"]));
-    assert_eq!(batches.start_next(START).unwrap().offset.get(), 0);
+    assert_eq!(batches.next(START, true).unwrap().offset.get(), 0);
     batches.finish(failed(), START);
     for offset in [1, 3] {
-        assert_eq!(batches.start_next(START).unwrap().offset.get(), offset);
+        assert_eq!(batches.next(START, true).unwrap().offset.get(), offset);
         batches.finish(DeliveryResult::Done, START);
     }
-    assert_eq!(batches.start_next(START), None, "a batch ends with its report");
+    assert_eq!(batches.next(START, true), None, "a batch ends with its report");
     let report = batches.take_report(START).unwrap();
     assert!(report.is_last);
     let expected = [
@@ -74,52 +73,32 @@ fn failure_skips_only_its_own_key() {
         (3, DeliveryResult::Done),
     ];
     assert_eq!(reported(&report), expected);
-    assert!(batches.start_next(START).is_some());
+    batches.deliver(BatchId::new(2), batch(&["ann"]));
+    assert!(batches.next(START, true).is_some());
     batches.finish(DeliveryResult::Done, START);
     assert_eq!(batches.take_report(START).unwrap().batch, BatchId::new(2));
     assert!(batches.is_idle());
 }
 
-/// Outcomes must not wait longer than REPORT_AFTER for a slow event after them. The test finishes
-/// one event, starts another one, and checks before and after that time.
+/// Neither finished nor unstarted events may wait for a slow event between them. A batch that has not
+/// started is not slow.
 #[test]
-fn slow_batch_reports_before_its_end() {
-    let mut batches = WorkerBatches::new();
-    batches.deliver(BatchId::new(1), batch(&["ann", "bob"]));
-    assert_eq!(batches.report_at(), None);
-    batches.start_next(START);
+fn slow_batch_gives_up_all_but_its_running_event() {
+    let (mut batches, id) = (WorkerBatches::new(), BatchId::new(1));
+    batches.deliver(id, batch(&["ann", "bob", "cid", "dan"]));
+    assert_eq!(batches.recall(id, Recall::IfStarted, START), None);
+    batches.next(START, true);
     batches.finish(DeliveryResult::Done, START);
-    batches.start_next(START);
+    batches.next(START, true);
     assert_eq!(batches.take_report(START), None);
-    let at = batches.report_at().unwrap();
-    assert_eq!(at, START + REPORT_AFTER);
-    let report = batches.take_report(at).unwrap();
-    assert!(!report.is_last);
+    assert_eq!(batches.recall(BatchId::new(2), Recall::Always, START), None);
+    let report = batches.recall(id, Recall::IfStarted, START).unwrap();
+    assert_eq!((report.n_returned, report.is_last), (2, false));
     assert_eq!(reported(&report), [(0, DeliveryResult::Done)]);
-    assert_eq!(batches.report_at(), None);
-    batches.finish(failed(), at);
-    let report = batches.take_report(at).unwrap();
-    assert!(report.is_last);
-    assert_eq!((reported(&report), report.duration), (vec![(1, failed())], REPORT_AFTER));
-}
-
-/// A handler that takes several events at once must get large batches although its target is slow.
-/// One that takes them one by one must not.
-#[test]
-fn round_trip_counts_less_if_events_are_handled_at_once() {
-    let round_trip = BATCH_QUICK * 2;
-    let duration = |takes_several| {
-        let mut batches = WorkerBatches::new();
-        batches.deliver(BatchId::new(1), batch(&["ann"]));
-        batches.start_next(START);
-        if takes_several {
-            assert_eq!(batches.peek(), None);
-        }
-        batches.finish(DeliveryResult::Done, START + round_trip);
-        batches.take_report(START + round_trip).unwrap().duration
-    };
-    assert_eq!(duration(false), round_trip);
-    assert!(duration(true) < BATCH_QUICK);
+    batches.finish(failed(), START);
+    assert_eq!(batches.next(START, true), None);
+    let report = batches.take_report(START).unwrap();
+    assert_eq!((reported(&report), report.is_last), (vec![(1, failed())], true));
 }
 
 /// The text of an error can quote a whole payload. The leader must get it nevertheless, or the event
@@ -137,7 +116,7 @@ fn long_error_fits_into_a_report() {
     for result in results {
         let mut batches = WorkerBatches::new();
         batches.deliver(BatchId::new(1), batch(&["ann"]));
-        batches.start_next(START);
+        batches.next(START, true);
         batches.finish(result, START);
         let report = batches.take_report(START).unwrap();
         assert!(format!("{report:?}").len() < 2 * MESSAGE_BYTES_MAX, "{:.200?}", report);
@@ -145,21 +124,18 @@ fn long_error_fits_into_a_report() {
 }
 
 /// A crash must blame the running event and no other one. The worker crashes in the second of three
-/// events, with another batch waiting.
+/// events.
 #[test]
 fn crash_blames_the_running_event() {
     let mut batches = WorkerBatches::new();
     batches.deliver(BatchId::new(1), batch(&["ann", "bob", "eve"]));
-    batches.deliver(BatchId::new(2), batch(&["ann"]));
-    batches.start_next(START);
+    batches.next(START, true);
     batches.finish(DeliveryResult::Done, START);
-    batches.start_next(START);
+    batches.next(START, true);
     assert_eq!(batches.running().unwrap().delivery.offset.get(), 1);
-    let reports = batches.crash(|_| failed(), START);
-    let all: Vec<_> = reports.iter().map(reported).collect();
-    let first = vec![(0, DeliveryResult::Done), (1, failed()), (2, DeliveryResult::NotStarted)];
-    assert_eq!(all, [first, vec![(0, DeliveryResult::NotStarted)]]);
-    assert!(reports.iter().all(|report| report.is_last));
+    let report = batches.crash(|_| failed(), START).unwrap();
+    assert_eq!(reported(&report), [(0, DeliveryResult::Done), (1, failed())]);
+    assert_eq!((report.n_returned, report.is_last), (1, true));
     assert!(batches.is_idle() && batches.running().is_none());
 }
 
@@ -169,7 +145,7 @@ fn crash_blames_the_running_event() {
 fn later_event_of_a_failed_key_counts_as_not_started() {
     let mut batches = WorkerBatches::new();
     batches.deliver(BatchId::new(1), batch(&["ann", "ann", "bob"]));
-    while batches.start_next(START).is_some() {}
+    while batches.next(START, true).is_some() {}
     for result in [failed(), DeliveryResult::Done, DeliveryResult::Done] {
         batches.finish(result, START);
     }
@@ -184,9 +160,9 @@ fn later_event_of_a_failed_key_counts_as_not_started() {
 fn event_that_was_not_started_is_not_overtaken() {
     let mut batches = WorkerBatches::new();
     batches.deliver(BatchId::new(1), batch(&["ann", "ann", "bob"]));
-    batches.start_next(START);
+    batches.next(START, true);
     batches.finish(DeliveryResult::NotStarted, START);
-    assert_eq!(batches.start_next(START).unwrap().offset.get(), 2);
+    assert_eq!(batches.next(START, true).unwrap().offset.get(), 2);
 }
 
 /// An event that was given up needs another kind of result. So a handler that takes several events at
@@ -199,9 +175,9 @@ fn event_that_was_given_up_is_started_alone() {
     deliveries[1].given_up = Some(Arc::new(error));
     batches.deliver(BatchId::new(1), deliveries);
     for offset in 0..3 {
-        assert_eq!(batches.start_next(START).unwrap().offset.get(), offset);
+        assert_eq!(batches.next(START, true).unwrap().offset.get(), offset);
         assert_eq!(batches.peek(), None);
-        assert_eq!(batches.start_next(START), None, "after {offset}");
+        assert_eq!(batches.next(START, true), None, "after {offset}");
         batches.finish(DeliveryResult::Done, START);
         assert_eq!(
             batches.peek().map(|next| next.offset.get()),
@@ -210,21 +186,21 @@ fn event_that_was_given_up_is_started_alone() {
     }
 }
 
-/// After `close` no event may start, and each one must still get an outcome.
+/// After `close` no event may start, and the others must return.
 #[test]
 fn closed_worker_returns_all_events() {
     let mut batches = WorkerBatches::new();
     batches.deliver(BatchId::new(1), batch(&["ann", "bob"]));
-    batches.start_next(START);
+    batches.next(START, true);
     batches.close();
     batches.finish(DeliveryResult::Done, START);
-    assert_eq!(batches.start_next(START), None);
+    assert_eq!(batches.next(START, true), None);
     let report = batches.take_report(START).unwrap();
-    assert_eq!(reported(&report), [(0, DeliveryResult::Done), (1, DeliveryResult::NotStarted)]);
+    assert_eq!((reported(&report), report.n_returned), (vec![(0, DeliveryResult::Done)], 1));
 }
 
-/// Each delivered event must get exactly one outcome, in the order of delivery, and each batch must
-/// end before the next one is reported. The test takes random steps.
+/// Each delivered event must get exactly one outcome, in the order of delivery, or be returned
+/// at the end of its batch. The test takes random steps.
 #[test]
 fn each_event_gets_one_outcome_in_order() {
     for seed in 0..200 {
@@ -235,7 +211,7 @@ fn each_event_gets_one_outcome_in_order() {
         for step in 0..400 {
             let now = START + Duration::from_millis(3 * step);
             match rng.below(10) {
-                0 => {
+                0 if batches.is_idle() => {
                     let n_events = 1 + rng.below(5);
                     let keys: Vec<_> = (0..n_events).map(|_| rng.below(3).to_string()).collect();
                     let events = (n_delivered..).zip(&keys);
@@ -244,23 +220,29 @@ fn each_event_gets_one_outcome_in_order() {
                     n_batches += 1;
                     batches.deliver(BatchId::new(n_batches), events);
                 }
-                1..5 => drop(batches.start_next(now)),
+                1..5 => drop(batches.next(now, true)),
                 5..8 if batches.running().is_some() => {
                     let result = if rng.below(3) == 0 { failed() } else { DeliveryResult::Done };
                     batches.finish(result, now);
                 }
                 8 if rng.below(20) == 0 => reports.extend(batches.crash(|_| failed(), now)),
+                8 => reports.extend(batches.recall(BatchId::new(n_batches), Recall::Always, now)),
                 _ => reports.extend(batches.take_report(now)),
             }
         }
         reports.extend(batches.crash(|_| failed(), START));
+        let mut n_returned = 0;
         for report in reports {
             assert_eq!(report.batch, BatchId::new(n_ended + 1), "seed {seed}");
             for outcome in &report.outcomes {
                 assert_eq!(outcome.offset.get(), n_reported, "seed {seed}");
                 n_reported += 1;
             }
-            n_ended += u64::from(report.is_last);
+            n_returned += u64::from(report.n_returned);
+            if report.is_last {
+                n_reported += mem::take(&mut n_returned);
+                n_ended += 1;
+            }
         }
         assert_eq!((n_reported, n_ended), (n_delivered, n_batches), "seed {seed}");
     }

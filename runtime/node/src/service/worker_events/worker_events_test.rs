@@ -92,25 +92,21 @@ async fn partition_moves_while_a_batch_starts() {
     }
 }
 
-/// A worker of a process without a lease uses up its notifications and starts nothing. When the
-/// lease is back it is notified once, and must then start all that it has. Here its process was
-/// suspended, removed from the group, and has joined again: the first batch was recalled.
+/// A worker without a lease must keep its batch until it is notified. After the batch it must not
+/// start the next one by itself: that batch would run under the deadline of the last event.
 #[tokio::test(start_paused = true)]
-async fn one_notification_is_enough_for_all_batches() {
+async fn each_notification_runs_one_batch() {
     let node = TestCore::start(Vec::new(), "nowhere").await.unwrap();
     let mut events = worker_events(&node, None);
     let inbox = Arc::clone(&events.parts.inbox);
-    inbox.with_batches(|batches| {
-        batches.deliver(BatchId::new(1), vec![delivery(1), delivery(2)]);
-        batches.recall(BatchId::new(1));
-        batches.deliver(BatchId::new(2), vec![delivery(3)]);
-        batches.deliver(BatchId::new(3), vec![delivery(4)]);
-    });
+    inbox.with_batches(|batches| batches.deliver(BatchId::new(1), vec![delivery(1)]));
     assert_eq!(events.next(), None);
     events.parts.lease.set_end(Duration::MAX);
-    assert_eq!(events.next().map(|next| next.offset), Some(Offset::new(3)));
-    let next = events.finish(DeliveryResult::Done);
-    assert_eq!(next.map(|next| next.offset), Some(Offset::new(4)));
-    assert_eq!(events.finish(DeliveryResult::Done), None);
-    assert!(inbox.with_batches(|batches| batches.is_idle()));
+    events.begin_batch();
+    assert_eq!(events.next().map(|next| next.offset), Some(Offset::new(1)));
+    events.finish_all(vec![DeliveryResult::Done]);
+    inbox.with_batches(|batches| batches.deliver(BatchId::new(2), vec![delivery(2)]));
+    assert_eq!(events.next(), None);
+    events.begin_batch();
+    assert_eq!(events.next().map(|next| next.offset), Some(Offset::new(2)));
 }
