@@ -40,7 +40,7 @@ export function backlogView({ main: { backlog, oldest_unsettled_ms: oldest } }) 
       backlog.tenants.map((it) =>
         h(
           'tr',
-          h('td.code', printable(it.tenant)),
+          h('td.code', printable(it.tenant) || '(no key)'),
           [it.running, it.keys, it.events].map(numberCell),
         ),
       ),

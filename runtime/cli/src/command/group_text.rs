@@ -47,7 +47,8 @@ fn backlog(backlog: &BacklogInfo) -> Vec<String> {
         vec![key.key.clone(), count(key.events), oldest, key.waits_for.text.clone()]
     });
     let tenants = backlog.tenants.iter().map(|it| {
-        vec![it.tenant.clone(), count(it.events), count(it.keys), count(it.running.into())]
+        let tenant = if it.tenant.is_empty() { "(no key)" } else { &it.tenant };
+        vec![tenant.to_owned(), count(it.events), count(it.keys), count(it.running.into())]
     });
     let paragraphs = [
         (!lines.is_empty()).then(|| lines.join("\n")),

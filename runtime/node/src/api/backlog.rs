@@ -99,7 +99,7 @@ pub struct WaitingKeyInfo {
 /// A tenant whose events wait for its limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingTenantInfo {
-    /// The start of the key prefix. It can contain any character.
+    /// The start of the key prefix; empty for events without a key. It can contain any character.
     pub tenant: String,
     pub keys: u64,
     pub events: u64,
