@@ -152,7 +152,9 @@ impl GroupProblems<'_> {
         let (title, breakers) = (format!("{service} is failing"), &self.backlog.circuit_breakers);
         let Some(first) = breakers.first() else {
             let detail = format!("{} Failed events are retried with back-off.", self.pending());
-            return (FAILURES_MIN <= *consecutive_failures).then(|| ProblemInfo {
+            // Undecodable events are a problem of their own.
+            let is_failing = FAILURES_MIN <= *consecutive_failures && self.undecodable().is_empty();
+            return is_failing.then(|| ProblemInfo {
                 error: self.group.last_error.clone(),
                 since: self.group.state_since.clone(),
                 command: format!("tidings group retrying {name}"),
