@@ -1,7 +1,17 @@
 // One event: what did each service do with it, and which events followed?
 
 import { h } from './dom.js';
-import { clock, duration, eventLink, failures, keyLink, position, since, until } from './format.js';
+import {
+  clock,
+  duration,
+  eventLink,
+  failures,
+  keyLink,
+  position,
+  printable,
+  since,
+  until,
+} from './format.js';
 import { keyPage } from './key-page.js';
 import { payloadBlock } from './payload.js';
 import { byAttention, durationOrResult, resultOf } from './results.js';
@@ -69,7 +79,7 @@ export function eventPage(idOrTopic, offset) {
           pair(
             'Key',
             event.key
-              ? h('a.code.as-sent', { href: keyLink(event.key) }, h('u', event.key))
+              ? h('a.code.as-sent', { href: keyLink(event.key) }, h('u', printable(event.key)))
               : 'none, so it is not ordered',
           ),
           pair('Id', h('span.code', event.id)),
