@@ -125,6 +125,8 @@ pub(super) struct World {
     pub(super) dead_letter_percent: u64,
     /// Every success of the first group emits an event.
     pub(super) always_emits: bool,
+    /// No success emits an event.
+    pub(super) has_plain_acks: bool,
     /// Delivered events, in order.
     pub(super) delivered: Vec<Seen>,
     /// Started events, in order.
@@ -198,6 +200,7 @@ impl World {
             poison: None,
             dead_letter_percent: 0,
             always_emits: false,
+            has_plain_acks: false,
             delivered: Vec::new(),
             started: Vec::new(),
             last_batch: Vec::new(),
@@ -1039,7 +1042,8 @@ impl World {
             let after = Duration::from_millis(after);
             return DeliveryResult::Retry { after, class: FailureClass::Error, message };
         }
-        if group == self.groups[0] && (self.always_emits || self.chance(20)) {
+        if group == self.groups[0] && !self.has_plain_acks && (self.always_emits || self.chance(20))
+        {
             return DeliveryResult::DoneEmitting(vec![self.mail(group, delivery)]);
         }
         if self.chance(10) { DeliveryResult::Ignored } else { DeliveryResult::Done }

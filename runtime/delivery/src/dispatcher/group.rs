@@ -221,7 +221,9 @@ impl GroupDispatcher {
                 self.scheduler.open_gates();
             }
             self.give_suspects_their_turn(may_deliver, step);
-            if !(has_scanned | (may_deliver && self.deliver(step))) {
+            let has_delivered = may_deliver && self.deliver(step);
+            // A key that was found at a closed gate may have given up a turn that another one needs.
+            if !(has_scanned || has_delivered || (is_served && self.scheduler.open_gates())) {
                 break;
             }
         }

@@ -1,12 +1,13 @@
 //! Outcome queue: outcomes of a group on their way into the log.
 //!
 //! Acks and failed attempts of a topic share one section. Each transaction and each dead letter has
-//! its own.
+//! its own. The acks of all topics are proposed together, and ahead of each transaction. Otherwise a
+//! crash could repeat an event after a later event of its key has been settled.
 //!
 //! Invariant: an outcome is here or proposed until the log has applied or refused it. A lost
 //! proposal returns to this queue, and is repeated after a pause.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
@@ -44,13 +45,12 @@ const DEAD_LETTER_PAUSE_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct OutcomeQueue {
     acks: BTreeMap<TopicId, PendingAcks>,
-    /// Topics with outcomes in `acks` and no proposed section.
-    ready: BTreeSet<TopicId>,
     /// In the order of their numbers.
     transactions: VecDeque<PendingTransaction>,
     dead_letters: VecDeque<PendingDeadLetter>,
     /// The epoch with which the log accepts outcomes.
     epoch: GroupEpoch,
+    n_acks_in_flight: usize,
     n_transactions_made: u64,
     n_transactions_in_flight: usize,
     transaction_bytes_in_flight: usize,
@@ -73,8 +73,6 @@ pub(super) struct OutcomeQueue {
 struct PendingAcks {
     done: Vec<Offset>,
     failures: Vec<PendingFailure>,
-    /// A section is proposed. There is at most one.
-    is_proposed: bool,
 }
 
 impl OutcomeQueue {
@@ -206,11 +204,7 @@ impl OutcomeQueue {
     }
 
     fn pending_acks(&mut self, topic: TopicId) -> &mut PendingAcks {
-        let pending_acks = self.acks.entry(topic).or_default();
-        if pending_acks.is_empty() && !pending_acks.is_proposed {
-            self.ready.insert(topic);
-        }
-        pending_acks
+        self.acks.entry(topic).or_default()
     }
 
     /// Proposes as many outcomes as the limits allow.
@@ -222,13 +216,16 @@ impl OutcomeQueue {
         if now_ms < self.propose_after_ms {
             return;
         }
-        while let Some(topic) = self.ready.pop_first() {
-            self.propose_acks(topic, scheduler, step);
-        }
-        while !self.must_keep_order
-            && self.n_transactions_in_flight < TRANSACTIONS_IN_FLIGHT_MAX
-            && self.transaction_bytes_in_flight < TRANSACTION_BYTES_IN_FLIGHT_MAX
+        let is_due = match self.transactions.is_empty() {
+            true => self.n_acks_in_flight == 0,
+            false => self.may_propose_transaction(),
+        };
+        for (topic, pending_acks) in
+            if is_due { mem::take(&mut self.acks) } else { BTreeMap::new() }
         {
+            self.propose_acks(topic, pending_acks, scheduler, step);
+        }
+        while self.may_propose_transaction() {
             let Some(mut pending) = self.transactions.pop_front() else { break };
             if scheduler.events().awaits_commit(pending.id, pending.delivery_id) {
                 pending.transaction.epoch = self.epoch;
@@ -252,26 +249,31 @@ impl OutcomeQueue {
         }
     }
 
+    const fn may_propose_transaction(&self) -> bool {
+        !self.must_keep_order
+            && self.n_transactions_in_flight < TRANSACTIONS_IN_FLIGHT_MAX
+            && self.transaction_bytes_in_flight < TRANSACTION_BYTES_IN_FLIGHT_MAX
+    }
+
     fn propose_acks(
         &mut self,
         topic: TopicId,
-        scheduler: &mut Scheduler,
+        PendingAcks { mut done, mut failures }: PendingAcks,
+        scheduler: &Scheduler,
         step: &mut StepContext<'_>,
     ) {
-        let pending_acks = self.acks.entry(topic).or_default();
-        let mut done = mem::take(&mut pending_acks.done);
-        let n_failures = pending_acks.failures.len().min(FAILURES_MAX);
-        let mut failures: Vec<_> = pending_acks.failures.drain(..n_failures).collect();
         // An attempt that was counted meanwhile must not be proposed again: it would count twice.
         failures.retain(|it| scheduler.events().awaits_commit(it.id, it.delivery_id));
+        if FAILURES_MAX < failures.len() {
+            self.pending_acks(topic).failures = failures.split_off(FAILURES_MAX);
+        }
         for pending in &mut failures {
             pending.failed_attempt.epoch = self.epoch;
         }
         if done.is_empty() && failures.is_empty() {
-            self.acks_ended(topic);
             return;
         }
-        pending_acks.is_proposed = true;
+        self.n_acks_in_flight += 1;
         let acks = Acks {
             group: step.group,
             topic,
@@ -365,7 +367,7 @@ impl OutcomeQueue {
 
     fn proposal_ended(&mut self, pending: &PendingProposal) {
         match pending {
-            PendingProposal::Acks { topic, .. } => self.acks_ended(*topic),
+            PendingProposal::Acks { .. } => self.n_acks_in_flight -= 1,
             PendingProposal::Transaction(pending) => {
                 self.n_transactions_in_flight -= 1;
                 self.transaction_bytes_in_flight -= pending.n_bytes;
@@ -375,18 +377,10 @@ impl OutcomeQueue {
         }
     }
 
-    fn acks_ended(&mut self, topic: TopicId) {
-        let pending_acks = self.acks.entry(topic).or_default();
-        pending_acks.is_proposed = false;
-        if !pending_acks.is_empty() {
-            self.ready.insert(topic);
-        }
-    }
-
     /// When proposals that have to wait can be made.
     pub(super) fn wakes_ms(&self) -> [Option<u64>; 2] {
         let has_dead_letters = !self.dead_letters.is_empty();
-        let has_any = has_dead_letters || !self.ready.is_empty() || !self.transactions.is_empty();
+        let has_any = has_dead_letters || !self.acks.is_empty() || !self.transactions.is_empty();
         [
             has_any.then_some(self.propose_after_ms),
             has_dead_letters.then_some(self.dead_letters_after_ms),
@@ -425,11 +419,5 @@ impl OutcomeQueue {
             self.is_quota_full = false;
             step.report_resume(PauseReason::DeadLettersFull);
         }
-    }
-}
-
-impl PendingAcks {
-    const fn is_empty(&self) -> bool {
-        self.done.is_empty() && self.failures.is_empty()
     }
 }

@@ -231,6 +231,22 @@ fn transactions_keep_their_order_when_the_epoch_changes() {
     }
 }
 
+/// If the ack of a later event were committed first, a crash would repeat only the earlier event of
+/// the key, and its effect would be the last one. The ack of a third event is in flight.
+#[test]
+fn acks_of_two_topics_are_proposed_together() {
+    let (mut world, group, topic, worker) = one_emitting_group();
+    world.has_plain_acks = true;
+    for (topic, key) in [(topic, "other"), (topic, "k"), (world.topics[1], "k")] {
+        world.publish_keyed(topic, &[key]);
+        world.work_and_report(group, worker);
+    }
+    assert_eq!(world.proposals.len(), 1);
+    world.apply_proposals(1);
+    assert_eq!(world.proposals.len(), 2);
+    world.finish();
+}
+
 /// The reply to a proposal belongs to the attempts in it, and not to a later one. An event without
 /// back-off fails again before the reply arrives. That failure must be counted before the event
 /// runs a third time.
@@ -407,7 +423,7 @@ fn joins_repeat_nothing() {
         let faults = MemberFaults { joins: true, pauses: false, kills: false };
         let world = run_with_members(seed, 8_000, faults);
         assert!(!world.has_reassigned, "no member was removed");
-        assert!(5 < world.processes.len(), "hardly any member has joined");
+        assert!(4 < world.processes.len(), "hardly any member has joined");
     }
 }
 

@@ -113,7 +113,11 @@ impl GroupDispatcher {
                 self.scheduler.note_success(id);
                 return true;
             }
-            DeliveryResult::Retry { class: FailureClass::RetryIn, .. } => return false,
+            DeliveryResult::Retry { class: FailureClass::RetryIn, .. } => {
+                // The handler has chosen the time. As a probe, the event would take every turn.
+                self.scheduler.change_history(id, |history| history.last_failure = None);
+                return false;
+            }
             DeliveryResult::Retry { after, class, message } => {
                 (*class, message, millis(*after) == u64::MAX)
             }

@@ -355,11 +355,11 @@ impl Scheduler {
             (Some(tenant), 0) if ends => self.tenants.key_ended(tenant),
             _ => {}
         }
-        // A dead letter keeps its turn until it is committed.
-        if ends && stage == Stage::DeadLettering {
-            self.suspects.remove(&id);
-        } else if ends {
+        if ends {
+            // A dead letter keeps its turn until it is committed.
+            let keeps_turn = stage == Stage::DeadLettering && self.given_up.contains(&id);
             self.end_turns(id);
+            self.given_up.extend(keeps_turn.then_some(id));
         }
     }
 

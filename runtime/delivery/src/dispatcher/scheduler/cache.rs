@@ -84,11 +84,11 @@ impl Scheduler {
         self.learn_from(id, event);
         let key = self.get(id).key;
         let found = self.table.key(key);
-        let is_first = found.first() == Some(id);
+        let (is_first, is_blocked) = (found.first() == Some(id), found.is_blocked());
         if found.first_deferred() != Some(id) {
             return;
         }
-        let has_room = if found.is_blocked() {
+        let has_room = if is_blocked {
             self.has_room_for_blocked()
         } else if is_first {
             is_needed || self.has_cache_room() || self.is_starved(Lane::First)
@@ -100,7 +100,8 @@ impl Scheduler {
         } else if is_first {
             self.table.keep_name(key, event);
         }
-        if is_first {
+        // Without its payload, a key that waits for a handler would be read again and again.
+        if is_first && (has_room || !is_blocked) {
             self.place(key);
         }
     }

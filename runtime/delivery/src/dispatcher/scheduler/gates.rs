@@ -162,8 +162,9 @@ impl Scheduler {
         }
     }
 
-    /// Lets the keys pass whose gate has opened.
-    pub(in crate::dispatcher) fn open_gates(&mut self) {
+    /// Lets the keys pass whose gate has opened. Returns whether there were any.
+    pub(in crate::dispatcher) fn open_gates(&mut self) -> bool {
+        let n_moves_before = self.n_moves_left;
         self.let_pass(Queue::BackOff, |_| true);
         self.let_pass(Queue::GivenUp, |_| true);
         for queue in self.type_queues() {
@@ -186,6 +187,7 @@ impl Scheduler {
                 _ => self.tenants.rest(tenant, !self.table.queues().is_empty(queue), self.now_ms),
             }
         }
+        self.n_moves_left < n_moves_before
     }
 
     /// The queues of circuit breakers and of restricted types.
@@ -219,6 +221,7 @@ impl Scheduler {
         {
             self.breakers.start_probe(event_type, (probe.topic, probe.offset));
             self.place(key);
+            self.n_moves_left -= 1;
         }
     }
 
