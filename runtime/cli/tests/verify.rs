@@ -80,9 +80,13 @@ fn runs_pass_and_forged_histories_do_not() {
 
     // Remove every trace of one acknowledged event from one group.
     let text = fs::read_to_string(&history).expect("the run wrote it");
+    let parse = |line: &str| serde_json::from_str::<Value>(line).expect("each line is JSON");
+    // A fixed offset could belong to a publish whose answer was lost in a kill.
+    let acked = text.lines().map(parse).rfind(|line| line["seen"] == "published");
+    let offset = acked.expect("events were acknowledged")["first"].clone();
     let is_of_it = |line: &str| {
-        let line: Value = serde_json::from_str(line).expect("each line is JSON");
-        line["group"] == 2 && line["offset"] == 100 && line["topic"] == 1
+        let line = parse(line);
+        line["group"] == 2 && line["offset"] == offset && line["topic"] == 1
     };
     let kept: Vec<_> = text.lines().filter(|line| !is_of_it(line)).collect();
     assert!(kept.len() < text.lines().count(), "the event was handled");
