@@ -401,13 +401,18 @@ impl Delivered {
             Accepted { offset_range, index: self.index, at: 40, records: records.clone() };
         self.next = self.next.plus(N.into());
         self.step(Input::Effects(&[Effect::Accepted(accepted)]));
-        let mut n_removals = N;
+        let (mut n_removals, mut n_delivered) = (N, 0);
         while 0 < n_removals {
             assert!(!self.out.is_empty(), "the dispatcher goes on by itself");
             for output in std::mem::take(&mut self.out) {
+                if let Output::Send { message: ToMember::Deliver { deliveries, .. }, .. } = &output
+                {
+                    n_delivered += deliveries.len();
+                }
                 n_removals -= self.carry_out(output);
             }
         }
+        assert_eq!(n_delivered, N as usize, "each event goes to a worker once");
     }
 
     /// Number of settled events.
