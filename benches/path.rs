@@ -204,11 +204,10 @@ fn deliver(group: &mut Group<'_>) {
         let mut batches = WorkerBatches::new();
         let run = |deliveries: Vec<Delivery>| {
             batches.deliver(BatchId::new(1), deliveries);
-            let mut reports = Vec::new();
-            while batches.next(NOW, true, &mut reports).is_some() {
+            while batches.next(NOW, true).is_some() {
                 batches.finish(DeliveryResult::Done, NOW);
             }
-            reports
+            batches.take_report(NOW).expect("all events have ended")
         };
         bencher.iter_batched(deliveries, run, BatchSize::SmallInput);
     });
