@@ -288,7 +288,7 @@ mod tests {
     }
 
     /// Pings of a restarted node must not keep its earlier incarnation in the group. Otherwise the
-    /// slots of that one would be blocked as long as the node runs.
+    /// keys of that one would be blocked as long as the node runs.
     #[test]
     fn pings_count_for_one_incarnation_only() {
         let mut harness = Harness::new();

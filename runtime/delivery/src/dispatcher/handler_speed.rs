@@ -31,6 +31,15 @@ impl HandlerSpeed {
         self.batch_time = (self.batch_time + duration.min(RETURN_AFTER)) / 2;
     }
 
+    /// A batch has returned events. If it has not run at all, the machine may only be busy; then small
+    /// batches would make that worse.
+    pub(super) fn batch_returned(&mut self, has_run: bool) {
+        self.batch_time = RETURN_AFTER;
+        if has_run {
+            self.event_time = RETURN_AFTER;
+        }
+    }
+
     /// Events in the next batch.
     pub(super) fn batch_size(self) -> usize {
         let n_events = BATCH_WORK.as_nanos() / self.event_time.as_nanos().max(1);
@@ -59,6 +68,16 @@ mod tests {
             speed.batch_ended(speed.batch_size(), event_time * speed.batch_size() as u32);
         }
         (speed.batch_size(), speed.n_prefetched(8))
+    }
+
+    #[test]
+    fn only_a_slow_handler_makes_batches_small() {
+        let mut speed = HandlerSpeed::default();
+        (0..40).for_each(|_| speed.batch_ended(64, Duration::from_micros(64)));
+        speed.batch_returned(false);
+        assert_eq!((speed.batch_size(), speed.n_prefetched(8)), (64, 0));
+        speed.batch_returned(true);
+        assert_eq!(speed.batch_size(), 1);
     }
 
     #[test]

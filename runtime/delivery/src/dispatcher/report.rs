@@ -12,7 +12,6 @@ use tidings_types::seam::millis;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::handler_speed::HandlerSpeed;
 use crate::dispatcher::in_flight::Reported;
 use crate::dispatcher::interface::{Notice, Output};
 use crate::dispatcher::pending_proposals::StepContext;
@@ -36,7 +35,7 @@ impl GroupDispatcher {
         };
         let speed = &mut self.members.get_mut(member_idx).speed;
         if 0 < report.n_returned {
-            *speed = HandlerSpeed::default();
+            speed.batch_returned(!report.duration.is_zero());
         } else if report.is_last {
             speed.batch_ended(ended.len(), report.duration);
         }
