@@ -12,6 +12,8 @@
 //! Publishers choose the keys. Therefore the hasher of the table has a random seed, and no decision
 //! depends on the order of its entries.
 
+#![expect(clippy::disallowed_types, reason = "the map is never iterated")]
+
 use std::collections::{BTreeSet, HashMap};
 use std::iter::successors;
 
