@@ -360,7 +360,8 @@ async fn panic_in_a_batch_dead_letters_only_the_failing_event() {
     assert_eq!(dead_letters.len(), 1);
     assert_eq!(
         (dead_letters[0].reason.as_str(), dead_letters[0].attempts),
-        ("attempts_exhausted", 3)
+        ("attempts_exhausted", 4),
+        "the failure of the whole batch opens the circuit breaker, so three more calls count"
     );
     assert_eq!(dead_letters[0].event.key.as_deref(), Some("panic"));
     assert_eq!(node.published::<Done>().await.len(), 39);

@@ -40,20 +40,21 @@ async fn a_full_quota_of_dead_letters_blocks_only_failing_keys() {
     assert_eq!((group.dead_letters, calls.of("bad").len()), (10_000, 10_050));
 }
 
+/// Each event would use up its attempts before the next one arrives. Only the events before the circuit
+/// breaker opens may do so.
 #[tokio::test(start_paused = true)]
-async fn an_outage_of_two_hours_makes_at_most_four_dead_letters() {
+async fn a_long_outage_makes_only_four_dead_letters() {
+    version!(Impatient, |plan| plan.on::<Job>(impatient));
     let calls = Calls::default();
-    let node = calls.service::<Plain>().start().await;
+    let node = calls.service::<Impatient>().start().await;
     calls.state().is_down = true;
     for task in keys("key", 24, 0, Ending::Done) {
         node.publish(Job::from(task)).await;
-        sleep(5.mins()).await;
+        sleep(5.secs()).await;
     }
     calls.state().is_down = false;
     node.wait_until_settled(GROUP).await;
-    let n_dead = node.dead_letters().await.len();
-    assert!(n_dead <= 4, "{n_dead} dead letters");
-    assert_eq!(calls.n_done("key"), 24 - n_dead);
+    assert_eq!((node.dead_letters().await.len(), calls.n_done("key")), (4, 20));
 }
 
 #[tokio::test(start_paused = true)]
