@@ -51,10 +51,13 @@ impl Handle<Dose> for Pharmacy {
 #[tokio::test(start_paused = true)]
 async fn service_reacts_to_its_dead_letters() {
     let node = TestNode::start(|| Pharmacy).await;
-    for number in 10..17 {
-        node.publish(dose(&number.to_string(), number)).await;
+    // Without the success in between, five failing events would open the circuit breaker.
+    for numbers in [11..14, 10..11, 14..17] {
+        for number in numbers {
+            node.publish(dose(&number.to_string(), number)).await;
+        }
+        node.wait_until_settled("pharmacy").await;
     }
-    node.wait_until_settled("pharmacy").await;
     let mut refunds = node.published::<Refunded>().await;
     refunds.sort_by(|a, b| a.who.cmp(&b.who));
     let shown: Vec<_> =
@@ -72,6 +75,6 @@ async fn service_reacts_to_its_dead_letters() {
     let mut dead_letters = node.dead_letters().await;
     dead_letters.sort_by_key(|dead_letter| dead_letter.event.offset);
     let attempts: Vec<_> = dead_letters.iter().map(|it| (it.event.offset, it.attempts)).collect();
-    assert_eq!(attempts, [(1, 1), (2, 3), (3, 3), (4, 3), (5, 3), (6, 3)]);
+    assert_eq!(attempts, [(0, 1), (1, 3), (2, 3), (4, 3), (5, 3), (6, 3)]);
     assert!(dead_letters.iter().all(|dead_letter| !dead_letter.message.is_empty()));
 }
