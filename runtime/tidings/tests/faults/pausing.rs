@@ -306,7 +306,7 @@ impl Handle<Dose> for Dependent {
     }
 }
 
-/// An outage of an hour must not use up the attempts of the queued events. Without the circuit
+/// A long outage must not use up the attempts of the queued events. Without the circuit
 /// breaker all of them would be dead letters after three minutes. Instead the group must retry
 /// one event per second, and go on by itself afterwards, in order per key.
 #[tokio::test(start_paused = true)]
@@ -316,13 +316,13 @@ async fn outage_holds_back_retries_and_makes_no_dead_letters() {
     let node = TestNode::start(move || Dependent { journal: for_workers.clone() }).await;
     let events: Vec<_> = (0..600).map(|n| dose(&format!("u{}", n % 100), n)).collect();
     node.publisher().publish_all(&events).await.unwrap();
-    sleep(60.mins()).await;
+    sleep(15.mins()).await;
     let name = group("dependent");
     let shown = node.handle().group(&name).await.unwrap();
     assert_eq!((shown.dead_letters, shown.lag), (0, 600));
     let n_attempts = journal.all().len();
     // Each key has its first attempt; then there is at most one probe per second.
-    assert!((150..4_200).contains(&n_attempts), "{n_attempts} attempts");
+    assert!((150..1_500).contains(&n_attempts), "{n_attempts} attempts");
 
     IS_DOWN.store(false, Ordering::Relaxed);
     node.wait_until_settled("dependent").await;
