@@ -1,5 +1,4 @@
-//! Small histories for the rules of scheduling by key: order across topics, epochs that a join starts,
-//! and failures that use no attempt.
+//! Small histories for order across topics, epochs of joins, and failures that use no attempt.
 
 #![allow(
     clippy::indexing_slicing,

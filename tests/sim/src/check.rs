@@ -1,8 +1,16 @@
-//! Checks of the replicas during a run, for properties that the history does not show.
+//! Checks of replicas and of scheduling during a run, for properties that the history does not show.
 
 pub(crate) mod agreement;
 
+pub(crate) mod breakers;
+
+pub(crate) mod group_model;
+
 pub(crate) mod leaders;
+
+pub(crate) mod limits;
+
+pub(crate) mod progress;
 
 pub(crate) mod steps;
 

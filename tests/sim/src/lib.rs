@@ -21,6 +21,8 @@ mod net;
 
 mod fault;
 
+mod workload;
+
 mod plan;
 
 mod check;

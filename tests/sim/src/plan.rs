@@ -9,6 +9,7 @@ use tidings_verify::history::RunInfo;
 use crate::fault::{self, Fault};
 use crate::net::Noise;
 use crate::rng::SimRng;
+use crate::workload::Workload;
 
 const SECOND: u64 = 1_000_000;
 
@@ -74,6 +75,9 @@ pub struct Plan {
     /// Workers per group and node.
     pub(crate) n_workers: u32,
     pub(crate) handlers: Handlers,
+    pub(crate) workload: Workload,
+    /// Whether the run has no faults at all and no operator, so that progress can be judged.
+    pub(crate) is_steady: bool,
     /// Attempts until an event becomes a dead letter.
     pub(crate) attempts_max: u32,
     /// Percentage of publish calls whose event is published later.
@@ -107,8 +111,22 @@ impl Plan {
                 let faults = fault::with_majority_rollback(plan.faults, rng, plan.load_us);
                 Self { groups: Vec::new(), serving: Vec::new(), later_percent: 0, faults, ..plan }
             }
+            10..20 => plan.steady(),
+            20..30 => plan.steady().troubled(rng),
             _ => plan,
         }
+    }
+
+    /// The same load without faults.
+    fn steady(self) -> Self {
+        let handlers = Handlers { kill: 0, ..self.handlers };
+        Self { is_steady: true, faults: Vec::new(), noise: Noise::default(), handlers, ..self }
+    }
+
+    /// Many keys and little capacity, so that circuit breakers open and retries compete for workers.
+    fn troubled(self, rng: &mut SimRng) -> Self {
+        let workload = self.workload.troubled(rng, self.load_us);
+        Self { workload, n_keys: 40, n_workers: rng.between(1, 2) as u32, ..self }
     }
 
     fn without_rollback(n_stores: usize, seed: u64, rng: &mut SimRng) -> Self {
@@ -147,7 +165,7 @@ impl Plan {
             n_calls: if is_busy { 600 } else { rng.between(150, 250) },
             large_percent: if is_busy { 30 } else { 1 },
             n_topics,
-            n_keys: rng.between(1, 12),
+            n_keys: if rng.percent(50) { rng.between(1, 12) } else { rng.between(12, 60) },
             groups,
             serving,
             retention: Retention {
@@ -159,6 +177,8 @@ impl Plan {
             },
             n_workers: rng.between(1, 3) as u32,
             handlers: Handlers::random(rng),
+            workload: Workload::random(rng, load_us),
+            is_steady: false,
             noise,
             clock_rates: rng.pick(&[(1_000, 1_000), (990, 1_010)]).unwrap_or((1_000, 1_000)),
             segment_bytes: rng.pick(&sizes).unwrap_or(96 << 10),
@@ -216,6 +236,8 @@ impl Plan {
             retention: Retention::FOREVER,
             n_workers: 2,
             handlers: Handlers::default(),
+            workload: Workload::plain(),
+            is_steady: false,
             noise: Noise::default(),
             clock_rates: (1_000, 1_000),
             segment_bytes: 64 << 10,
@@ -249,9 +271,8 @@ impl Plan {
             acknowledged_min: self.acknowledged_min,
             faults_min: 0,
             shows_removals_by_epoch: false,
-            // The dispatcher does not keep the order across topics yet.
-            has_broker: true,
-            has_batches: false,
+            has_broker: false,
+            has_batches: self.workload.batching.is_some(),
         }
     }
 

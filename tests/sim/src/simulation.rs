@@ -14,6 +14,8 @@ mod finish;
 
 mod group_admin;
 
+mod handlers;
+
 mod members;
 
 mod nemesis;
@@ -23,6 +25,8 @@ mod notes;
 mod publish;
 
 mod scheduled;
+
+mod scheduling;
 
 mod services;
 
@@ -52,6 +56,7 @@ pub(crate) use admin::Admin;
 pub(crate) use publish::Calls;
 
 use scheduled::ScheduledEvents;
+use scheduling::Scheduling;
 
 pub(crate) const MS: u64 = 1_000;
 pub(crate) const SECOND: u64 = 1_000 * MS;
@@ -87,6 +92,9 @@ pub(crate) struct Simulation {
     memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
     n_emitted: u32,
     scheduled: ScheduledEvents,
+    scheduling: Scheduling,
+    /// Groups that the operator has told to forget the new event type.
+    forgetting: BTreeSet<GroupId>,
     /// Whether a wall clock has ever jumped.
     has_jumped: bool,
     /// The newest entry that a replica has included in a checkpoint.
@@ -149,6 +157,8 @@ impl Simulation {
             memberships: BTreeMap::new(),
             n_emitted: 0,
             scheduled: ScheduledEvents::default(),
+            scheduling: Scheduling::default(),
+            forgetting: BTreeSet::new(),
             has_jumped: false,
             checkpoint: None,
             next_checkpoint_us: plan.checkpoint_every_us,
@@ -326,6 +336,7 @@ impl Simulation {
     }
 
     pub(crate) fn record(&mut self, seen: HistoryEvent) {
+        self.follow(&seen);
         self.record.add(seen);
     }
 

@@ -46,6 +46,44 @@ counts! {
     deliveries,
     /// Handler attempts that failed.
     failures,
+    /// Attempts on slow keys.
+    slow_attempts,
+    /// Attempts on hanging keys.
+    hanging_attempts,
+    /// Attempts on keys that always fail.
+    failing_attempts,
+    /// Attempts that asked to wait.
+    waiting_attempts,
+    /// Attempts that failed in an outage.
+    outage_attempts,
+    /// Attempts that shared a handler call with an earlier event.
+    batched_attempts,
+    /// Committed failures that used no attempt.
+    uncounted,
+    /// Events that a worker ignored.
+    ignored,
+    /// Events that reached a member which accepts their type, while another member did not accept it.
+    routed_by_type,
+    /// Groups that had to forget an event type.
+    forgotten_types,
+    /// Reads from disk of events that the leader had read before.
+    reloads,
+    /// Attempts that started while a group had more unsettled events than it may track (I29).
+    beyond_tracked_pool,
+    /// Attempts that took the last place of a concurrency limit (I31).
+    at_concurrency_limit,
+    /// Attempts that started at nine tenths of a rate limit or more (I31).
+    at_rate_limit,
+    /// Times that an event which could start was checked against idle workers (I27).
+    progress_checks,
+    /// Times that a first attempt waited behind retries, or a retry behind first attempts (I32).
+    turn_checks,
+    /// Failures that certainly had to use an attempt (I30).
+    must_count_checks,
+    /// Failures at a circuit breaker that was certainly open (I30).
+    open_breaker_checks,
+    /// Events that used up their attempts and were checked against outages (I30).
+    exhaustion_checks,
     /// Dead letters at the end of runs.
     dead_letters,
     /// Killed processes.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_delivery::worker_batches::{DeliveryResult, WorkerBatches};
+use tidings_delivery::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::Suspect;
 
@@ -23,8 +23,8 @@ pub(crate) struct Worker {
     pub(crate) known_start: u64,
     /// Incremented for each start and each event, to ignore outdated `Handled` events.
     pub(crate) run: u64,
-    /// How the running event will end.
-    pub(crate) ending: Option<HandlerEnding>,
+    /// The events of the running handler call, and how each of them will end.
+    pub(crate) endings: Vec<(Delivery, HandlerEnding)>,
     /// The batch that has started, as noted for the next process.
     pub(crate) started: Vec<Suspect>,
 }

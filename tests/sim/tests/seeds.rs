@@ -55,3 +55,33 @@ fn seed_repeats_a_run() {
         assert_eq!(hashes.len(), 3);
     }
 }
+
+/// Each situation of scheduling must occur, and each of its checks must have something to judge.
+/// Otherwise the seeds would pass for lack of it.
+#[test]
+fn every_situation_of_scheduling_occurs() {
+    let stats = run_all(1, 4_000..4_060);
+    let counts = [
+        ("slow_attempts", stats.slow_attempts, 100),
+        ("hanging_attempts", stats.hanging_attempts, 10),
+        ("failing_attempts", stats.failing_attempts, 100),
+        ("waiting_attempts", stats.waiting_attempts, 100),
+        ("outage_attempts", stats.outage_attempts, 100),
+        ("batched_attempts", stats.batched_attempts, 10),
+        ("uncounted", stats.uncounted, 100),
+        ("ignored", stats.ignored, 100),
+        ("routed_by_type", stats.routed_by_type, 10),
+        ("forgotten_types", stats.forgotten_types, 1),
+        ("reloads", stats.reloads, 100),
+        ("beyond_tracked_pool", stats.beyond_tracked_pool, 10),
+        ("at_concurrency_limit", stats.at_concurrency_limit, 100),
+        ("at_rate_limit", stats.at_rate_limit, 10),
+        ("progress_checks", stats.progress_checks, 100),
+        ("turn_checks", stats.turn_checks, 10),
+        ("must_count_checks", stats.must_count_checks, 100),
+        ("open_breaker_checks", stats.open_breaker_checks, 10),
+        ("exhaustion_checks", stats.exhaustion_checks, 10),
+    ];
+    let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();
+    assert!(rare.is_empty(), "{rare:?} of {counts:?}");
+}

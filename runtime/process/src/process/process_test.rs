@@ -14,7 +14,7 @@ use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, Token, TopicId, WorkerId};
 use tidings_types::layout::command::{Command, GroupStart};
-use tidings_types::limits::{CALL_TIMEOUT, PAYLOAD_BYTES_DEFAULT};
+use tidings_types::limits::{CALL_TIMEOUT, PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::ByteGate;
@@ -77,6 +77,7 @@ impl Node {
             timeout_factor,
             suspects: Vec::new(),
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            tracked_events: TRACKED_POOL_EVENTS,
             batches: batches.clone(),
             rng,
         };

@@ -13,7 +13,7 @@ use tidings_process::{CommandResult, Input, Leader, Message, Note, Output, Parts
 use tidings_replica::{CommitMark, RecoveredLog, Replica, ReplicaOptions, StepTime};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
-use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
+use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::seam::SplitMix;
 
 use crate::crash::node_promises::{NodePromises, Sent};
@@ -62,6 +62,7 @@ impl<'a> Node<'a> {
             timeout_factor: None,
             suspects: Vec::new(),
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            tracked_events: TRACKED_POOL_EVENTS,
             batches: std::sync::Arc::default(),
             rng: SplitMix::new(identity.incarnation.get()),
         };

@@ -6,13 +6,14 @@ use tidings_process::{CommandFailure, CommandResult, Input};
 use tidings_replica::RemovalRefused;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId, TopicId};
-use tidings_types::layout::command::{Command, GroupStart};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::Caller;
 use crate::plan::{Plan, topic_id};
 use crate::simulation::{MS, Simulation};
+use crate::workload::EventType;
 
 /// A request to the cluster.
 #[derive(Clone, Debug)]
@@ -45,7 +46,9 @@ impl Admin {
                 name,
                 topics,
                 start: GroupStart::Earliest,
-                types: Default::default(),
+                types: DeclaredTypes::Add(
+                    EventType::DECLARED.map(|it| it.name().to_owned()).into(),
+                ),
             }
         });
         let todo = topics.chain(groups).map(AdminRequest::Command).collect();
@@ -91,6 +94,7 @@ impl Simulation {
     pub(crate) fn operate(&mut self) {
         self.after(50 * MS, SimEvent::Operate);
         self.request_checkpoint();
+        self.check_progress();
         self.operate_groups();
         self.operate_recoveries();
         if let Some((at, start, _)) = self.admin.in_flight

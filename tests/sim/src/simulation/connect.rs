@@ -60,6 +60,7 @@ impl Simulation {
         }
         let Some(running) = self.running_mut(at) else { return };
         running.links.insert(peer, link);
+        self.disturb();
         self.send_input(at, Input::LinkUp { peer, version: 2 });
     }
 
@@ -141,6 +142,7 @@ impl Simulation {
         let Some(running) = self.running_mut(at) else { return };
         if running.links.get(&peer) == Some(&link) {
             running.links.remove(&peer);
+            self.disturb();
             self.send_input(at, Input::LinkDown(peer));
         }
     }

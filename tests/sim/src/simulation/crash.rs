@@ -11,7 +11,6 @@ use tidings_process::{Parts, Process};
 use tidings_replica::{Output, RecoveredLog, Replica, ReplicaOptions};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::Suspect;
-use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
 use tidings_types::limits::TICK;
 use tidings_types::sync::ByteGate;
 use tidings_verify::history::HistoryEvent;
@@ -60,7 +59,8 @@ impl Simulation {
             replica,
             timeout_factor: (self.nodes.len() > 1 || self.plan.grows()).then_some(1),
             suspects: self.node(at).suspects.clone(),
-            payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            payload_bytes: self.plan.workload.payload_bytes,
+            tracked_events: self.plan.workload.tracked_events,
             batches: Arc::clone(&batches),
             rng: self.rng.generator(),
         };

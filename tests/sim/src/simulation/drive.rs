@@ -80,10 +80,13 @@ impl Simulation {
             }
             if self.rng.below(STEPS_PER_PAUSE) == 0 {
                 running.is_delivery_postponed = true;
-                let is_long = self.rng.below(LONG_POSTPONEMENTS) == 0;
+                let is_long = !self.is_steady() && self.rng.below(LONG_POSTPONEMENTS) == 0;
                 let max_us = if is_long { LONG_POSTPONED_US_MAX } else { POSTPONED_US_MAX };
                 let delay = self.rng.below(max_us);
                 self.schedule(at, delay, ProcessEvent::Deliver);
+                if is_long {
+                    self.disturb_for(delay);
+                }
                 break;
             }
             let mut out = Vec::new();
@@ -168,9 +171,13 @@ impl Simulation {
 
     fn disk_delay(&mut self, at: usize) -> u64 {
         let usual = 500 + self.rng.below(4 * MS);
-        let hiccup = if !self.is_calm && self.rng.percent(1) { 100 * MS } else { 0 };
+        let hiccup = if !self.is_steady() && self.rng.percent(1) { 100 * MS } else { 0 };
         let (until, by) = self.node(at).slow;
-        usual + hiccup + if self.now_us < until { by } else { 0 }
+        let extra = hiccup + if self.now_us < until { by } else { 0 };
+        if 0 < extra {
+            self.disturb_for(extra);
+        }
+        usual + extra
     }
 
     /// Completes the current log write: the bytes are written and synced.
@@ -224,7 +231,11 @@ impl Simulation {
                 *max_bytes = PART_BYTES.min(*max_bytes);
                 self.rng.below(10 * MS)
             }
-            Task::ReadEvents { .. } | Task::ReadScheduled(_) => 100 + self.rng.below(4 * MS),
+            Task::ReadEvents { group, topic, from, .. } => {
+                self.count_reload(group.get(), (topic.get(), from.get()));
+                100 + self.rng.below(4 * MS)
+            }
+            Task::ReadScheduled(_) => 100 + self.rng.below(4 * MS),
         };
         self.schedule(at, delay, ProcessEvent::Read(task));
     }

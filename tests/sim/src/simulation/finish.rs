@@ -20,6 +20,7 @@ const READ_BYTES: usize = 64 * 1024;
 impl Simulation {
     /// Ends the run if all work is done. Otherwise checks again later, up to a time limit.
     pub(crate) fn check_finished(&mut self) {
+        self.forget_unhandled_type();
         let unfinished = if self.may_fork { self.unsettled_fork() } else { self.unfinished() };
         match unfinished {
             None if self.may_fork => self.is_done = true,

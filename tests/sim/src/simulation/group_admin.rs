@@ -16,7 +16,7 @@ const EVENTS_MAX: usize = 5;
 impl Simulation {
     /// Sends a random command from time to time, when no other one is pending.
     pub(crate) fn operate_groups(&mut self) {
-        if self.is_calm || !self.admin.is_idle() || !self.rng.percent(2) {
+        if self.is_steady() || !self.admin.is_idle() || !self.rng.percent(2) {
             return;
         }
         if self.rng.percent(10) {

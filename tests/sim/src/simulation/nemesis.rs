@@ -171,6 +171,7 @@ impl Simulation {
 
     /// Stops a process that drains, once it is done or `until_us` has come.
     pub(crate) fn stop_drained(&mut self, at: usize, until_us: u64, down_us: u64) {
+        self.disturb();
         let Some(running) = self.running_mut(at) else { return };
         if running.process.is_drained() || until_us <= self.now_us {
             self.kill(at);

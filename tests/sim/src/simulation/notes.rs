@@ -23,6 +23,7 @@ impl Simulation {
                     store.leads = is_leader;
                 }
                 self.record_status(at);
+                self.disturb();
                 for group in &groups {
                     self.membership(group.group, group.epoch, &group.members);
                 }
@@ -58,6 +59,12 @@ impl Simulation {
                 Effect::MembersChanged { group, epoch, members, .. } if self.node(at).leads() => {
                     self.membership(*group, *epoch, members);
                 }
+                Effect::Failed { group, topic, offset, failures } => {
+                    self.failure_applied(group.get(), (topic.get(), offset.get()), *failures);
+                }
+                Effect::Suspected { group, topic, offset, .. } => {
+                    self.event_suspected(group.get(), (topic.get(), offset.get()));
+                }
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::GroupChanged(snapshot) => {
                     self.memberships.entry(snapshot.group).or_default();
@@ -88,6 +95,7 @@ impl Simulation {
         // The checker knows only topics, and the events of this one are in no topic yet.
         if !records.is_scheduled() {
             self.check_appended(accepted, &events);
+            self.events_appended(accepted, &records);
             self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
         }
     }
@@ -132,6 +140,7 @@ impl Simulation {
         }
         *known_epoch = epoch;
         let before = std::mem::replace(known, members.to_vec());
+        self.disturb();
         for (node, _) in before {
             if !members.iter().any(|(member, _)| *member == node) {
                 self.record(HistoryEvent::Removed { group: group.get(), node: node.get() });

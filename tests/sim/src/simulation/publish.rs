@@ -13,9 +13,7 @@ use crate::event_queue::SimEvent;
 use crate::node::OpenCall;
 use crate::payload;
 use crate::simulation::{MS, Simulation};
-
-/// First key number of events without a key. Each of them has its own.
-const KEYLESS: u64 = 1 << 32;
+use crate::workload::{KEYLESS, key_text};
 
 /// All publish calls of a run.
 #[derive(Debug, Default)]
@@ -87,7 +85,11 @@ impl Simulation {
         let (Some(at), Some(topic)) = (self.rng.pick(&running), self.rng.pick(&topics)) else {
             return self.call_later();
         };
-        let n_events = if self.rng.percent(75) { 1 } else { self.rng.between(2, 4) };
+        let n_events = match self.rng.below(100) {
+            roll if roll < self.plan.workload.burst_percent => self.rng.between(10, 40),
+            0..25 => self.rng.between(2, 4),
+            _ => 1,
+        };
         if self.publish(at, topic, n_events).is_none() {
             self.call_later();
         } else if self.rng.percent(self.plan.later_percent) {
@@ -117,21 +119,23 @@ impl Simulation {
             let event = self.calls.event();
             let n_keys = self.plan.n_keys;
             let key = match self.rng.below(n_keys + 1) {
+                _ if self.rng.percent(self.plan.workload.hot_percent) => 0,
                 0 if self.rng.percent(50) => KEYLESS + event,
                 key => key,
             };
-            let is_large = self.rng.percent(self.plan.large_percent);
+            // A burst must fit into the bytes that a process admits.
+            let is_large = n_events < 10 && self.rng.percent(self.plan.large_percent);
             let n_filler = self.rng.below(if is_large { 6_000 } else { 400 });
             events.push((event, key));
-            let key_text = if key < KEYLESS { format!("key-{key}") } else { String::new() };
+            let kind = self.plan.workload.event_type(event).name();
             let content = payload::encode(event, key, n_filler as usize);
-            parts.push((format!("event-{event}"), key_text, content));
+            parts.push((format!("event-{event}"), kind, key_text(key), content));
         }
         let events_new: Vec<NewEvent<'_>> = parts
             .iter()
-            .map(|(id, key, payload)| NewEvent {
+            .map(|(id, kind, key, payload)| NewEvent {
                 id,
-                kind: "sim.happened.v1",
+                kind,
                 key: key.as_bytes(),
                 time_ms: 0,
                 headers: &[],

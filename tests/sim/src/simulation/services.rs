@@ -1,6 +1,5 @@
 //! Services of a process: they join their groups and start their workers.
 
-use tidings_delivery::declaration::Declaration;
 use tidings_delivery::member;
 use tidings_process::Input;
 use tidings_types::id::{GroupId, WorkerId};
@@ -22,7 +21,8 @@ impl Simulation {
         for group in served {
             let Some(running) = self.running_mut(at) else { return };
             if running.services.insert(group) {
-                let (declaration, reply) = (Declaration::default(), Caller::Service(group));
+                let declaration = self.plan.workload.declaration(self.version(at));
+                let reply = Caller::Service(group);
                 self.send_input(at, Input::JoinGroup { group, declaration, reply });
             }
         }

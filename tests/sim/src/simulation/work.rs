@@ -21,6 +21,7 @@ use crate::payload;
 use crate::plan::topic_id;
 use crate::simulation::{MS, Simulation};
 use crate::workers::{HANDLER_TIMEOUT, HandlerEnding, Worker, WorkerKey};
+use crate::workload::key_text;
 
 /// One event in this number kills every process that handles it.
 const OFFSETS_PER_KILLER: u64 = 50;
@@ -71,9 +72,18 @@ impl Simulation {
         report.into_iter().for_each(|report| self.send_report(at, key, report));
         match next {
             Some(next) if next.given_up.is_some() => self.react(at, key),
-            Some(next) => self.start_event(at, key, &next),
+            Some(next) if !self.has_handler(at, key.0, &next) => self.ignore(at, key, &next),
+            Some(next) => self.start_call(at, key, next),
             None => {}
         }
+    }
+
+    fn ignore(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
+        self.stats.ignored += 1;
+        let (group, topic, offset) = (key.0.get(), delivery.topic.get(), delivery.offset.get());
+        self.record(HistoryEvent::Ignored { group, topic, offset });
+        self.attempt_ended(at, key, delivery, &DeliveryResult::Ignored);
+        self.finish_event(at, key, DeliveryResult::Ignored);
     }
 
     /// A service reacts to a dead letter, sometimes with an event.
@@ -99,9 +109,37 @@ impl Simulation {
         self.send_input(at, Input::Member(member::Input::Report { group, worker, report }));
     }
 
-    fn start_event(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
+    /// Calls a handler with this event. A batch handler also gets the next events of its type.
+    fn start_call(&mut self, at: usize, key: WorkerKey, first: Delivery) {
+        let (mut endings, mut takes_us, mut next) = (Vec::new(), 0, Some(first));
+        while let Some(delivery) = next {
+            self.record_start(at, key, &delivery);
+            let (ending, ends_us) = self.handler_ending(key.0, &delivery);
+            takes_us = takes_us.max(ends_us);
+            next = self.next_of_call(at, key, &delivery);
+            endings.push((delivery, ending));
+        }
+        let Some(worker) = self.worker(at, key) else { return };
+        worker.run += 1;
+        worker.endings = endings;
+        let run = worker.run;
+        self.schedule(at, takes_us, ProcessEvent::Handled { worker: key, run });
+    }
+
+    fn next_of_call(&mut self, at: usize, key: WorkerKey, last: &Delivery) -> Option<Delivery> {
+        if !self.plan.workload.is_batched(self.event_type(last)) {
+            return None;
+        }
+        let now = self.mono(at);
+        let batches = &mut self.worker(at, key)?.batches;
+        batches.peek().filter(|next| next.event.kind() == last.event.kind())?;
+        let next = batches.next(now, true);
+        self.stats.batched_attempts += 1;
+        next
+    }
+
+    fn record_start(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
         self.stats.deliveries += 1;
-        let (ending, takes_us) = self.handler_ending(key.0, delivery);
         let content = payload::decode(delivery.event.payload());
         let node = self.id(at).get();
         self.trace.note(content.event << 20 | delivery.offset.get());
@@ -120,11 +158,7 @@ impl Simulation {
             attempt: delivery.attempt,
             epoch: Some(u64::from(delivery.epoch.get())),
         });
-        let Some(worker) = self.worker(at, key) else { return };
-        worker.run += 1;
-        worker.ending = Some(ending);
-        let run = worker.run;
-        self.schedule(at, takes_us, ProcessEvent::Handled { worker: key, run });
+        self.attempt_started(at, key, delivery);
     }
 
     /// Chooses how a handler ends, and how long it takes.
@@ -143,6 +177,9 @@ impl Simulation {
         }
         if 0 < handlers.kill && delivery.offset.get() % OFFSETS_PER_KILLER == 3 {
             return (HandlerEnding::EndsProcess, takes);
+        }
+        if let Some(ending) = self.troubled_ending(delivery) {
+            return ending;
         }
         let mut bound = handlers.fail;
         if roll < bound {
@@ -181,14 +218,14 @@ impl Simulation {
     }
 
     /// Result of a failed attempt: a retry or a dead letter.
-    fn failed(&mut self, delivery: &Delivery, class: FailureClass) -> DeliveryResult {
+    pub(crate) fn failed(&mut self, delivery: &Delivery, class: FailureClass) -> DeliveryResult {
         let policy = RetryPolicy {
             min: Duration::from_millis(self.plan.retry_min_ms),
             max: Duration::from_secs(1),
             attempts: self.plan.attempts_max,
         };
         let message = "it failed".to_owned();
-        match decide(&policy, delivery.attempt, &mut self.rng.generator()) {
+        match decide(&policy, delivery.attempt - delivery.n_uncounted, &mut self.rng.generator()) {
             RetryDecision::Again { after } => DeliveryResult::Retry { after, class, message },
             RetryDecision::Dead => {
                 DeliveryResult::GiveUp { reason: DeadReason::AttemptsExhausted, class, message }
@@ -201,12 +238,12 @@ impl Simulation {
     pub(crate) fn unanswered_event(&mut self, later_ms: Option<u64>) -> (u64, bytes::Bytes) {
         let (event, key) = (self.calls.event(), self.rng.below(self.plan.n_keys));
         let topic = topic_id(self.plan.n_topics - 1);
-        let (id, key_text) = (format!("event-{event}"), format!("key-{key}"));
+        let (id, key_text) = (format!("event-{event}"), key_text(key));
         let content = payload::encode(event, key, self.rng.below(100) as usize);
         let mut builder = RecordsBuilder::with_capacity(0);
         builder.push(&NewEvent {
             id: &id,
-            kind: "sim.followed.v1",
+            kind: self.plan.workload.event_type(event).name(),
             key: key_text.as_bytes(),
             time_ms: later_ms.unwrap_or_default(),
             headers: &[],
@@ -229,23 +266,32 @@ impl Simulation {
         (event, section)
     }
 
-    /// Ends a handler, in the way that was chosen at its start.
+    /// Ends a handler call, in the way that was chosen at its start.
     pub(crate) fn handled(&mut self, at: usize, key: WorkerKey, run: u64) {
         let Some(worker) = self.worker(at, key).filter(|worker| worker.run == run) else {
             return;
         };
-        let Some(running) = worker.batches.running().map(|running| running.delivery.clone()) else {
-            return;
-        };
-        match worker.ending.take() {
-            Some(HandlerEnding::Returns(result)) => {
-                self.record_end(at, key, &running, &result);
-                self.finish_event(at, key, result);
-            }
-            Some(HandlerEnding::Crashes) => self.worker_crashed(at, key, &running),
-            Some(HandlerEnding::EndsProcess) => self.process_crashed(at, key.0, &running),
-            None => {}
+        let endings = std::mem::take(&mut worker.endings);
+        let killer = endings.iter().find(|(_, it)| matches!(it, HandlerEnding::EndsProcess));
+        if let Some((culprit, _)) = killer {
+            return self.process_crashed(at, key.0, culprit);
         }
+        let has_crashed = endings.iter().any(|(_, it)| matches!(it, HandlerEnding::Crashes));
+        let (mut results, mut failed_keys) = (Vec::new(), Vec::new());
+        for (delivery, ending) in endings {
+            let result = match ending {
+                _ if failed_keys.contains(&delivery.event.key_hash) => DeliveryResult::NotStarted,
+                HandlerEnding::Returns(result) if !has_crashed => result,
+                _ => self.failed(&delivery, FailureClass::Panic),
+            };
+            failed_keys.extend((!result.is_success()).then_some(delivery.event.key_hash));
+            self.record_end(at, key, &delivery, &result);
+            results.push(result);
+        }
+        if has_crashed {
+            return self.worker_crashed(at, key, results);
+        }
+        results.into_iter().for_each(|result| self.finish_event(at, key, result));
     }
 
     /// A handler crashes its process. Each node may do that three times for one event: twice before
@@ -283,6 +329,7 @@ impl Simulation {
             | DeliveryResult::Ignored => HandlerOutcome::Done,
             DeliveryResult::NotStarted | DeliveryResult::Reacted(_) => HandlerOutcome::Lost,
         };
+        self.attempt_ended(at, key, delivery, result);
         self.stats.failures += u64::from(outcome != HandlerOutcome::Done);
         self.record(HistoryEvent::Ended {
             group: key.0.get(),
@@ -294,18 +341,17 @@ impl Simulation {
         });
     }
 
-    /// Crashes a worker. Its running event has failed, the other events are returned, and the
-    /// worker restarts.
-    fn worker_crashed(&mut self, at: usize, key: WorkerKey, culprit: &Delivery) {
-        let now = self.mono(at);
-        let result = self.failed(culprit, FailureClass::Panic);
-        self.record_end(at, key, culprit, &result);
+    /// Crashes a worker. Its running events fail with these results, the other events are returned,
+    /// and the worker restarts.
+    fn worker_crashed(&mut self, at: usize, key: WorkerKey, results: Vec<DeliveryResult>) {
+        let (now, mut results) = (self.mono(at), results.into_iter());
         let (group, node, worker) = (key.0.get(), self.id(at).get(), worker_name(at, key));
         self.record(HistoryEvent::WorkerGone { group, node, worker });
         let Some(worker) = self.worker(at, key) else { return };
         worker.run += 1;
         worker.is_up = false;
-        let report = worker.batches.crash(|_| result.clone(), now);
+        let report =
+            worker.batches.crash(|_| results.next().expect("each running event has a result"), now);
         if let Some(report) = report {
             self.send_report(at, key, report);
         }

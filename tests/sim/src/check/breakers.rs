@@ -1,0 +1,81 @@
+//! I30: an outage exhausts at most four new events, and beside successes a failure counts.
+//!
+//! The leader sees results a little later than handlers end, and perhaps in another order. So these
+//! checks apply only where the results are far enough apart to leave no doubt, and only to the time
+//! since `from_us`, in which there was one leader and no fault.
+
+use std::collections::BTreeSet;
+
+use crate::check::group_model::{Results, Unsettled};
+
+/// Longest time from the end of a handler until the leader knows its result.
+const REPORT_US: u64 = 60_000;
+/// Different events that must fail to open a breaker.
+const OPENING_EVENTS: usize = 5;
+
+/// The end of the last success before a time.
+fn last_success(results: &Results, before_us: u64) -> Option<u64> {
+    results.successes_us.iter().rev().copied().find(|at_us| *at_us < before_us)
+}
+
+fn can_open(results: &Results, from_us: u64, to_us: u64) -> bool {
+    let errors = results.errors.iter().rev().skip_while(|(at_us, _)| to_us < *at_us);
+    let mut events = BTreeSet::new();
+    errors.take_while(|(at_us, _)| from_us <= *at_us).any(|(_, event)| {
+        events.insert(*event);
+        OPENING_EVENTS <= events.len()
+    })
+}
+
+/// Whether a retry after a failure at `failed_us` certainly starts and counts at `now_us`: a success
+/// has followed that failure, or too few events have failed to open the breaker.
+pub(crate) fn lets_pass(
+    results: &Results,
+    failed_us: Option<u64>,
+    from_us: u64,
+    now_us: u64,
+) -> bool {
+    let success_us = last_success(results, now_us.saturating_sub(REPORT_US));
+    let success_us = success_us.filter(|at_us| from_us <= *at_us);
+    let follows_success =
+        failed_us.zip(success_us).is_some_and(|(failed, success)| failed + REPORT_US < success);
+    let closed_us = success_us.map_or(0, |at_us| at_us.saturating_sub(REPORT_US));
+    follows_success || !can_open(results, closed_us, u64::MAX)
+}
+
+/// Whether the failure of this attempt must use an attempt. `None` if the simulator cannot know.
+pub(crate) fn must_count(
+    results: &Results,
+    event: &Unsettled,
+    attempt: u32,
+    from_us: u64,
+) -> Option<bool> {
+    let mut failures = event.failures.iter().rev();
+    let failure = failures.next().filter(|it| it.attempt == attempt && from_us <= it.at_us)?;
+    if failure.is_wanted {
+        return Some(false);
+    }
+    let previous_us = failures.find(|it| !it.is_wanted).map(|it| it.at_us);
+    if lets_pass(results, previous_us, from_us, failure.at_us) {
+        return Some(true);
+    }
+    let failing_us = outage_start_us(results, from_us);
+    let is_open = can_open(results, failing_us, failure.at_us.saturating_sub(REPORT_US));
+    let is_new = event.failures.first().is_some_and(|first| failing_us <= first.at_us);
+    (is_open && is_new).then_some(false)
+}
+
+/// From this time on, the leader has certainly seen only failures.
+fn outage_start_us(results: &Results, from_us: u64) -> u64 {
+    results.successes_us.last().map_or(0, |at_us| at_us + REPORT_US).max(from_us)
+}
+
+/// Checks the events that have first failed and used up their attempts since the last success.
+pub(crate) fn check_exhausted(results: &Results, from_us: u64) -> Result<(), String> {
+    let start_us = outage_start_us(results, from_us);
+    let n_new = results.exhausted_us.iter().filter(|at_us| start_us <= **at_us).count();
+    if n_new < OPENING_EVENTS {
+        return Ok(());
+    }
+    Err(format!("I30: an outage since {start_us} µs has made {n_new} new events dead letters"))
+}

@@ -1,0 +1,232 @@
+//! What the simulator knows about a group from the log and from its own handlers.
+//!
+//! The checks of scheduling use only this model. They never ask the dispatcher.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::workload::{EventType, tenant};
+
+/// Topic and offset of an event.
+pub(crate) type Place = (u32, u64);
+/// A worker, by the id of its node and its number.
+pub(crate) type WorkerName = (u32, u32);
+
+/// An event that the group has not settled.
+#[derive(Clone, Debug)]
+pub(crate) struct Unsettled {
+    pub(crate) event: u64,
+    pub(crate) key: u64,
+    pub(crate) event_type: EventType,
+    pub(crate) n_bytes: usize,
+    pub(crate) stage: Stage,
+    /// The ends of its failed attempts, oldest first.
+    pub(crate) failures: Vec<Failure>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// It may start from this time on, as far as the event itself is concerned.
+    Due {
+        at_us: u64,
+    },
+    Running,
+    /// It has succeeded on this node, so the next event of its key may start.
+    Done {
+        node: u32,
+    },
+    /// The leader decides when it comes again, or makes it a dead letter.
+    GivenUp,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Failure {
+    pub(crate) at_us: u64,
+    pub(crate) attempt: u32,
+    /// The handler has asked to wait.
+    pub(crate) is_wanted: bool,
+}
+
+/// How an attempt has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    Success,
+    /// No handler ran.
+    Ignored,
+    /// An earlier event of its key has failed in the same call, so it comes again.
+    Void,
+    Fatal,
+    /// With the back-off, unless the event is given up.
+    Error {
+        after_us: Option<u64>,
+    },
+    Wait {
+        after_us: u64,
+    },
+}
+
+/// A handler's work on one event.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attempt {
+    pub(crate) worker: WorkerName,
+    pub(crate) place: Place,
+    pub(crate) key: u64,
+    pub(crate) number: u32,
+    pub(crate) n_bytes: usize,
+    pub(crate) started_us: u64,
+}
+
+impl Attempt {
+    pub(crate) const fn is_retry(&self) -> bool {
+        1 < self.number
+    }
+}
+
+/// The results of one event type, in the order in which handlers ended.
+#[derive(Debug, Default)]
+pub(crate) struct Results {
+    pub(crate) successes_us: Vec<u64>,
+    /// Time and event of each error.
+    pub(crate) errors: Vec<(u64, u64)>,
+    /// For each event that has used up its attempts, the time of its first failure.
+    pub(crate) exhausted_us: Vec<u64>,
+}
+
+/// One group.
+#[derive(Debug, Default)]
+pub(crate) struct GroupModel {
+    /// By a number that follows the order of the log.
+    pub(crate) unsettled: BTreeMap<u64, Unsettled>,
+    numbers: BTreeMap<Place, u64>,
+    n_events: u64,
+    pub(crate) running: Vec<Attempt>,
+    /// The attempts that have started in the last second.
+    pub(crate) recent: VecDeque<Attempt>,
+    /// When each worker, and each key, last ended an attempt.
+    pub(crate) worker_ended_us: BTreeMap<WorkerName, u64>,
+    pub(crate) key_ended_us: BTreeMap<u64, u64>,
+    /// When a first attempt, and when a retry, last ended.
+    pub(crate) turn_ended_us: [u64; 2],
+    pub(crate) results: BTreeMap<EventType, Results>,
+    /// When an event was last settled while the pool of tracked events may have been full. Later events
+    /// were perhaps not read before.
+    pub(crate) crowded_us: u64,
+}
+
+impl GroupModel {
+    pub(crate) fn add(&mut self, place: Place, event: Unsettled) {
+        self.n_events += 1;
+        self.numbers.insert(place, self.n_events);
+        self.unsettled.insert(self.n_events, event);
+    }
+
+    pub(crate) fn get(&self, place: Place) -> Option<&Unsettled> {
+        self.unsettled.get(self.numbers.get(&place)?)
+    }
+
+    /// The number of earlier events that have not succeeded.
+    pub(crate) fn rank(&self, place: Place) -> usize {
+        let earlier = self.unsettled.range(..self.numbers.get(&place).copied().unwrap_or_default());
+        earlier.filter(|(_, event)| !matches!(event.stage, Stage::Done { .. })).count()
+    }
+
+    pub(crate) fn settle(&mut self, place: Place, now_us: u64) -> Option<Unsettled> {
+        // The handler of an event that an operator has given up no longer counts.
+        self.running.retain(|attempt| attempt.place != place);
+        let event = self.unsettled.remove(&self.numbers.remove(&place)?)?;
+        self.key_ended_us.insert(event.key, now_us);
+        Some(event)
+    }
+
+    pub(crate) fn start(&mut self, attempt: Attempt) {
+        while self.recent.front().is_some_and(|it| it.started_us + 1_000_000 <= attempt.started_us)
+        {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(attempt);
+        if let Some(event) =
+            self.numbers.get(&attempt.place).and_then(|n| self.unsettled.get_mut(n))
+        {
+            event.stage = Stage::Running;
+            self.running.push(attempt);
+        }
+    }
+
+    /// `attempt` is the number of the attempt.
+    pub(crate) fn end(
+        &mut self,
+        worker: WorkerName,
+        (place, attempt): (Place, u32),
+        ending: Ending,
+        now_us: u64,
+    ) {
+        self.worker_ended_us.insert(worker, now_us);
+        let n_before = self.running.len();
+        self.running.retain(|it| (it.worker, it.place) != (worker, place));
+        if self.running.len() == n_before && ending != Ending::Ignored {
+            return;
+        }
+        let Some(event) = self.numbers.get(&place).and_then(|n| self.unsettled.get_mut(n)) else {
+            return;
+        };
+        self.key_ended_us.insert(event.key, now_us);
+        if let Some(ended_us) = self.turn_ended_us.get_mut(usize::from(1 < attempt)) {
+            *ended_us = now_us;
+        }
+        let results = self.results.entry(event.event_type).or_default();
+        let failure = |is_wanted| Failure { at_us: now_us, attempt, is_wanted };
+        let due = |after_us| Stage::Due { at_us: now_us + after_us };
+        event.stage = match ending {
+            Ending::Success => {
+                results.successes_us.push(now_us);
+                Stage::Done { node: worker.0 }
+            }
+            Ending::Ignored => Stage::Done { node: worker.0 },
+            Ending::Void => due(0),
+            Ending::Fatal => Stage::GivenUp,
+            Ending::Error { after_us } => {
+                results.errors.push((now_us, event.event));
+                event.failures.push(failure(false));
+                after_us.map_or(Stage::GivenUp, due)
+            }
+            Ending::Wait { after_us } => {
+                event.failures.push(failure(true));
+                due(after_us)
+            }
+        };
+    }
+
+    /// A node is no member any more. Its events come again, unless their outcomes are committed.
+    pub(crate) fn remove_member(&mut self, node: u32, now_us: u64) {
+        for attempt in self.running.extract_if(.., |attempt| attempt.worker.0 == node) {
+            if let Some(event) =
+                self.numbers.get(&attempt.place).and_then(|n| self.unsettled.get_mut(n))
+            {
+                event.stage = Stage::Due { at_us: now_us };
+            }
+        }
+        for event in self.unsettled.values_mut().filter(|it| it.stage == Stage::Done { node }) {
+            event.stage = Stage::Due { at_us: now_us };
+        }
+    }
+
+    /// The number of handler calls that run for one tenant, or for all.
+    pub(crate) fn n_calls(&self, of_tenant: Option<u64>) -> usize {
+        let running = self.running.iter().filter(|it| is_of(it, of_tenant));
+        let mut workers: Vec<_> = running.map(|attempt| attempt.worker).collect();
+        workers.sort_unstable();
+        workers.dedup();
+        workers.len()
+    }
+
+    /// The attempts of the last second, for one tenant or for all.
+    pub(crate) fn recent_of(
+        &self,
+        of_tenant: Option<u64>,
+    ) -> impl DoubleEndedIterator<Item = &Attempt> {
+        self.recent.iter().filter(move |it| is_of(it, of_tenant))
+    }
+}
+
+fn is_of(attempt: &Attempt, of_tenant: Option<u64>) -> bool {
+    of_tenant.is_none_or(|of_tenant| tenant(attempt.key) == of_tenant)
+}

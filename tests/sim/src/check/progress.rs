@@ -1,0 +1,140 @@
+//! I27: without faults, no worker of any member idles for 200 ms while an event could start there.
+//! I32: while first attempts and retries both wait, both get their turn.
+//!
+//! An event *could start* if the earlier events of its key have succeeded, its back-off has ended, no
+//! circuit breaker can hold it back, and neither a limit nor a pool is in its way.
+
+use std::collections::BTreeSet;
+
+use tidings_delivery::declaration::Limit;
+
+use crate::check::breakers::lets_pass;
+use crate::check::group_model::{GroupModel, Stage, Unsettled, WorkerName};
+use crate::stats::Stats;
+use crate::workload::{Version, Workload, tenant};
+
+const PATIENCE_US: u64 = 200_000;
+/// Attempts of one kind that may start in a row while an attempt of the other kind waits.
+const OVERTAKING_MAX: usize = 12;
+/// The leader's bookkeeping and the record around a payload take no more than this.
+const EVENT_OVERHEAD_BYTES: usize = 256;
+
+/// A group at one moment.
+pub(crate) struct Moment<'a> {
+    pub(crate) model: &'a GroupModel,
+    pub(crate) workload: &'a Workload,
+    /// All workers that are up, with their version and whether they run no handler.
+    pub(crate) workers: &'a [(WorkerName, Version, bool)],
+    /// Since when there has been one leader and no fault.
+    pub(crate) from_us: u64,
+    pub(crate) now_us: u64,
+}
+
+impl Moment<'_> {
+    /// Checks the next event of each key.
+    pub(crate) fn check(&self, stats: &mut Stats) -> Result<(), String> {
+        // Another group takes half of the pool at most, and this group gets half of the rest.
+        let n_tracked = self.workload.tracked_events / 4;
+        let mut blocked_keys = BTreeSet::new();
+        for event in self.model.unsettled.values().take(n_tracked) {
+            if matches!(event.stage, Stage::Done { .. }) || !blocked_keys.insert(event.key) {
+                continue;
+            }
+            let Some(due_us) = self.due_us(event) else { continue };
+            stats.progress_checks += 1;
+            self.check_idle_workers(event, due_us)?;
+            self.check_turns(event, due_us, stats)?;
+        }
+        Ok(())
+    }
+
+    /// Since when only workers, limits and memory can be in the way of the next event of a key.
+    fn due_us(&self, event: &Unsettled) -> Option<u64> {
+        let Stage::Due { at_us } = event.stage else { return None };
+        let key_free_us = self.model.key_ended_us.get(&event.key).copied().unwrap_or_default();
+        let due_us = at_us.max(key_free_us).max(self.from_us).max(self.model.crowded_us);
+        let results = self.model.results.get(&event.event_type);
+        let failed_us = event.failures.iter().rev().find(|it| !it.is_wanted).map(|it| it.at_us);
+        let judged_us = self.now_us.saturating_sub(PATIENCE_US);
+        let passes = |results| lets_pass(results, failed_us, self.from_us, judged_us);
+        let is_held = failed_us.is_some() && !results.is_some_and(passes);
+        (due_us <= self.now_us && !is_held).then_some(due_us)
+    }
+
+    /// Since when a limit has been no reason to wait. `None` if it is one now.
+    fn unlimited_us(&self, limit: Limit, of_tenant: Option<u64>) -> Option<u64> {
+        if limit == Limit::default() {
+            return Some(0);
+        }
+        let is_full = limit
+            .concurrency
+            .is_some_and(|max| max.get() as usize <= self.model.n_calls(of_tenant));
+        (!is_full).then(|| self.last_change_us(of_tenant))
+    }
+
+    /// When an attempt last started or ended. Older events may have taken each place that was free.
+    fn last_change_us(&self, of_tenant: Option<u64>) -> u64 {
+        let started_us = self.model.recent_of(of_tenant).next_back().map(|it| it.started_us);
+        let ended = self.model.key_ended_us.iter();
+        let ended = ended.filter(|(key, _)| of_tenant.is_none_or(|it| tenant(**key) == it));
+        ended.map(|(_, at_us)| *at_us).chain(started_us).max().unwrap_or_default()
+    }
+
+    /// Since when the pool of payloads has been no reason to wait. `None` if it is one now.
+    fn memory_free_us(&self, event: &Unsettled) -> Option<u64> {
+        // Another group takes half of the pool at most, and a quarter of a share is for the cache.
+        let n_bytes_max = self.workload.payload_bytes / 16 * 3;
+        let size = |n_bytes: usize| n_bytes + EVENT_OVERHEAD_BYTES;
+        let n_running: usize = self.model.running.iter().map(|it| size(it.n_bytes)).sum();
+        let n_unsettled: usize = self.model.unsettled.values().map(|it| size(it.n_bytes)).sum();
+        if n_unsettled <= n_bytes_max && 1 << 20 < n_bytes_max {
+            return Some(0);
+        }
+        let fits = n_running == 0 || n_running + size(event.n_bytes) <= n_bytes_max;
+        fits.then(|| self.last_change_us(None))
+    }
+
+    fn check_idle_workers(&self, event: &Unsettled, due_us: u64) -> Result<(), String> {
+        let wait_us = self.workload.batching.map_or(0, |it| it.wait.as_micros() as u64);
+        let is_long = |since_us: u64| since_us + wait_us + PATIENCE_US < self.now_us;
+        let is_idle = |(worker, version, is_idle): &&(WorkerName, Version, bool)| {
+            let ended_us = self.model.worker_ended_us.get(worker).copied().unwrap_or_default();
+            *is_idle && version.may_get(event.event_type) && is_long(ended_us)
+        };
+        let Some((worker, ..)) = self.workers.iter().filter(|_| is_long(due_us)).find(is_idle)
+        else {
+            return Ok(());
+        };
+        let free_since = [
+            self.unlimited_us(self.workload.limit, None),
+            self.unlimited_us(self.workload.tenant_limit, Some(tenant(event.key))),
+            self.memory_free_us(event),
+        ];
+        if !free_since.into_iter().all(|since_us| since_us.is_some_and(is_long)) {
+            return Ok(());
+        }
+        Err(format!("I27: worker {worker:?} idles, and {event:?} could start since {due_us} µs"))
+    }
+
+    fn check_turns(&self, event: &Unsettled, due_us: u64, stats: &mut Stats) -> Result<(), String> {
+        let is_retry = !event.failures.is_empty();
+        let is_for_all =
+            self.workers.iter().all(|(_, version, _)| version.may_get(event.event_type));
+        let has_turn = self.model.running.iter().any(|attempt| attempt.is_retry() == is_retry);
+        if !is_for_all || has_turn || self.workload.tenant_limit != Limit::default() {
+            return Ok(());
+        }
+        let ended_us = self.model.turn_ended_us.get(usize::from(is_retry)).copied();
+        let since_us = due_us.max(ended_us.unwrap_or_default());
+        stats.turn_checks += u64::from(!self.model.running.is_empty());
+        let later =
+            self.model.recent.iter().filter(|it| since_us + PATIENCE_US / 2 < it.started_us);
+        let n_overtaking = later.filter(|attempt| attempt.is_retry() != is_retry).count();
+        if n_overtaking <= OVERTAKING_MAX {
+            return Ok(());
+        }
+        Err(format!(
+            "I32: {n_overtaking} attempts of the other kind have overtaken {event:?} since {since_us} µs"
+        ))
+    }
+}

@@ -1,0 +1,284 @@
+//! Keeps a model of each group up to date, and runs the checks of scheduling on it.
+//!
+//! Progress can be judged only while nothing disturbs the cluster: in a steady run, and after the
+//! faults of any other run.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_types::effect::{Accepted, FailureRecord};
+use tidings_types::id::GroupId;
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::records::Records;
+use tidings_verify::history::HistoryEvent;
+
+use crate::check::breakers::{check_exhausted, must_count};
+use crate::check::group_model::{Attempt, Ending, GroupModel, Place, Stage, Unsettled, WorkerName};
+use crate::check::limits::{check_limits, check_pools};
+use crate::check::progress::Moment;
+use crate::payload;
+use crate::plan::topic_id;
+use crate::simulation::{SECOND, Simulation};
+use crate::workers::WorkerKey;
+use crate::workload::Version;
+
+/// After a disturbance, the cluster has this long to remove members, resume and read its backlog.
+const RECOVERY_US: u64 = 2 * SECOND;
+
+/// The models of all groups.
+#[derive(Debug, Default)]
+pub(crate) struct Scheduling {
+    groups: BTreeMap<u32, GroupModel>,
+    /// For each topic, the first offset that no replica has applied.
+    ends: BTreeMap<u32, u64>,
+    /// Group, event and number of the failures that are committed, and how many did not count.
+    failures: BTreeMap<(u32, Place), (u32, u32)>,
+    /// Group and place of the unsettled events on which a process has died.
+    suspects: BTreeSet<(u32, Place)>,
+    /// For each group and topic, the highest offset from which the disk was read since the last
+    /// disturbance.
+    read_from: BTreeMap<(u32, u32), u64>,
+    disturbed_us: u64,
+}
+
+impl Simulation {
+    /// Whether the simulator leaves out its small faults: long delays of delivery and of disks.
+    pub(crate) const fn is_steady(&self) -> bool {
+        self.plan.is_steady || self.is_calm
+    }
+
+    /// Something has happened after which events may wait for a while.
+    pub(crate) fn disturb(&mut self) {
+        self.disturb_for(0);
+    }
+
+    /// A disturbance starts that lasts for this time, perhaps beyond the end of the faults.
+    pub(crate) fn disturb_for(&mut self, length_us: u64) {
+        self.scheduling.disturbed_us = self.scheduling.disturbed_us.max(self.now_us + length_us);
+        self.scheduling.read_from.clear();
+    }
+
+    /// A leader reads events from its disk. A read that goes back is for deferred events.
+    pub(crate) fn count_reload(&mut self, group: u32, (topic, from): Place) {
+        let highest = self.scheduling.read_from.entry((group, topic)).or_default();
+        self.stats.reloads += u64::from(from < *highest);
+        *highest = from.max(*highest);
+    }
+
+    /// The start of the time without disturbances, if there are none now.
+    fn quiet_from_us(&self) -> Option<u64> {
+        let from_us = self.scheduling.disturbed_us + RECOVERY_US;
+        (self.is_steady() && from_us <= self.now_us).then_some(from_us)
+    }
+
+    fn report_violation(&mut self, group: u32, result: Result<(), String>) {
+        if let Err(what) = result {
+            self.fail(format!("{what} (group {group})"));
+        }
+    }
+
+    /// Follows a line of the history.
+    pub(crate) fn follow(&mut self, seen: &HistoryEvent) {
+        let now_us = self.now_us;
+        match *seen {
+            HistoryEvent::Down { node, .. } => {
+                let models = self.scheduling.groups.values_mut();
+                models.for_each(|model| model.remove_member(node, now_us));
+                self.disturb();
+            }
+            HistoryEvent::Removed { group, node } => {
+                self.scheduling.groups.entry(group).or_default().remove_member(node, now_us);
+                self.disturb();
+            }
+            HistoryEvent::Up { .. } | HistoryEvent::Healed => self.disturb(),
+            HistoryEvent::Settled { group, topic, first, n_events, is_dead } => {
+                for offset in first..first + n_events {
+                    self.event_settled(group, (topic, offset), is_dead);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// A replica has appended events to a topic.
+    pub(crate) fn events_appended(&mut self, accepted: &Accepted, records: &Records) {
+        let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
+        let end = self.scheduling.ends.entry(topic).or_default();
+        if first < *end {
+            return;
+        }
+        *end = first + u64::from(accepted.offset_range.n_events);
+        for (stored, offset) in records.events().flatten().zip(first..) {
+            let payload::Content { event, key, .. } = payload::decode(stored.payload());
+            let unsettled = Unsettled {
+                event,
+                key,
+                event_type: self.plan.workload.event_type(event),
+                n_bytes: stored.payload().len(),
+                stage: Stage::Due { at_us: self.now_us },
+                failures: Vec::new(),
+            };
+            for (group, topics) in (1..).zip(&self.plan.groups) {
+                if topics.iter().any(|number| topic_id(*number) == topic) {
+                    let model = self.scheduling.groups.entry(group).or_default();
+                    model.add((topic, offset), unsettled.clone());
+                }
+            }
+        }
+    }
+
+    fn event_settled(&mut self, group: u32, place: Place, is_dead: bool) {
+        if self.scheduling.suspects.remove(&(group, place)) {
+            self.disturb();
+        }
+        let (from_us, now_us) = (self.quiet_from_us(), self.now_us);
+        let n_tracked = self.plan.workload.tracked_events / 4;
+        for model in
+            self.scheduling.groups.values_mut().filter(|it| n_tracked <= it.unsettled.len())
+        {
+            model.crowded_us = now_us;
+        }
+        let model = self.scheduling.groups.entry(group).or_default();
+        let Some(event) = model.settle(place, now_us).filter(|_| is_dead) else { return };
+        let (n_failed, n_uncounted) =
+            self.scheduling.failures.get(&(group, place)).copied().unwrap_or_default();
+        let is_exhausted = self.plan.attempts_max <= n_failed - n_uncounted;
+        let (Some(from_us), Some(first), true) = (from_us, event.failures.first(), is_exhausted)
+        else {
+            return;
+        };
+        let results = model.results.entry(event.event_type).or_default();
+        results.exhausted_us.push(first.at_us);
+        self.stats.exhaustion_checks += 1;
+        let result = check_exhausted(results, from_us);
+        self.report_violation(group, result);
+    }
+
+    /// A handler starts on an event.
+    pub(crate) fn attempt_started(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
+        let attempt = Attempt {
+            worker: (self.id(at).get(), key.1.get()),
+            place: (delivery.topic.get(), delivery.offset.get()),
+            key: payload::decode(delivery.event.payload()).key,
+            number: delivery.attempt,
+            n_bytes: delivery.event.payload().len(),
+            started_us: self.now_us,
+        };
+        let (group, is_quiet) = (key.0.get(), self.quiet_from_us().is_some());
+        let Self { scheduling, plan, stats, nodes, .. } = self;
+        let model = scheduling.groups.entry(group).or_default();
+        model.start(attempt);
+        let n_per_call = plan.workload.batching.map_or(1, |batching| batching.size);
+        let n_workers = if is_quiet { 1 } else { nodes.len() * plan.n_workers as usize };
+        let n_held = n_workers * n_per_call;
+        let mut result = check_limits(model, &plan.workload, (&attempt, n_held), stats);
+        if is_quiet {
+            result = result.and(check_pools(model, &plan.workload, &attempt, stats));
+        }
+        self.report_violation(group, result);
+    }
+
+    /// A worker has finished an event.
+    pub(crate) fn attempt_ended(
+        &mut self,
+        at: usize,
+        key: WorkerKey,
+        delivery: &Delivery,
+        result: &DeliveryResult,
+    ) {
+        let ending = match result {
+            DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => Ending::Success,
+            DeliveryResult::Ignored | DeliveryResult::Skipped { .. } => Ending::Ignored,
+            DeliveryResult::NotStarted => Ending::Void,
+            DeliveryResult::DeadLetter { .. } | DeliveryResult::Reacted(_) => Ending::Fatal,
+            DeliveryResult::GiveUp { .. } => Ending::Error { after_us: None },
+            DeliveryResult::Retry { after, class: FailureClass::RetryIn, .. } => {
+                Ending::Wait { after_us: after.as_micros() as u64 }
+            }
+            DeliveryResult::Retry { after, .. } => {
+                Ending::Error { after_us: Some(after.as_micros() as u64) }
+            }
+        };
+        let (worker, now_us) = ((self.id(at).get(), key.1.get()), self.now_us);
+        let place = (delivery.topic.get(), delivery.offset.get());
+        let model = self.scheduling.groups.entry(key.0.get()).or_default();
+        model.end(worker, (place, delivery.attempt), ending, now_us);
+    }
+
+    /// A replica has applied the report that a process died on an event.
+    pub(crate) fn event_suspected(&mut self, group: u32, place: Place) {
+        if self.scheduling.groups.get(&group).is_some_and(|model| model.get(place).is_some()) {
+            self.scheduling.suspects.insert((group, place));
+        }
+    }
+
+    /// A replica has applied a failed attempt.
+    pub(crate) fn failure_applied(&mut self, group: u32, place: Place, failures: FailureRecord) {
+        let FailureRecord { attempts: attempt, n_uncounted, .. } = failures;
+        let known = self.scheduling.failures.entry((group, place)).or_default();
+        if attempt <= known.0 {
+            return;
+        }
+        let is_counted = n_uncounted == known.1;
+        *known = (attempt, n_uncounted);
+        if !is_counted {
+            self.stats.uncounted += 1;
+            self.record(HistoryEvent::Uncounted {
+                group,
+                topic: place.0,
+                offset: place.1,
+                attempt,
+            });
+        }
+        let Some(from_us) = self.quiet_from_us() else { return };
+        let Some(model) = self.scheduling.groups.get(&group) else { return };
+        let Some(event) = model.get(place) else { return };
+        let results = model.results.get(&event.event_type);
+        let Some(must_count) = results.and_then(|it| must_count(it, event, attempt, from_us))
+        else {
+            return;
+        };
+        let is_wanted = event.failures.last().is_some_and(|failure| failure.is_wanted);
+        self.stats.must_count_checks += u64::from(must_count);
+        self.stats.open_breaker_checks += u64::from(!must_count && !is_wanted);
+        if must_count != is_counted {
+            let what = if is_counted { "uses an attempt" } else { "uses no attempt" };
+            let what = format!("I30: failure {attempt} of {event:?} {what}");
+            self.report_violation(group, Err(what));
+        }
+    }
+
+    /// Checks that no event waits without a reason.
+    pub(crate) fn check_progress(&mut self) {
+        if !self.admin.is_idle() || !self.scheduling.suspects.is_empty() {
+            self.disturb();
+        }
+        let Some(from_us) = self.quiet_from_us() else { return };
+        for group in self.admin.groups().to_vec() {
+            let workers = self.workers_of(group);
+            let Self { scheduling, plan, stats, now_us, .. } = self;
+            let Some(model) = scheduling.groups.get(&group.get()) else { continue };
+            let moment = Moment {
+                model,
+                workload: &plan.workload,
+                workers: &workers,
+                from_us,
+                now_us: *now_us,
+            };
+            let result = moment.check(stats);
+            self.report_violation(group.get(), result);
+        }
+    }
+
+    fn workers_of(&self, group: GroupId) -> Vec<(WorkerName, Version, bool)> {
+        let mut found = Vec::new();
+        for (at, node) in self.nodes.iter().enumerate() {
+            let workers = node.running.iter().flat_map(|running| &running.workers);
+            for ((_, id), worker) in workers.filter(|(key, it)| key.0 == group && it.is_up) {
+                let is_idle = worker.batches.running().is_none();
+                found.push(((node.id.get(), id.get()), self.version(at), is_idle));
+            }
+        }
+        found
+    }
+}

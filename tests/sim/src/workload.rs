@@ -1,0 +1,238 @@
+//! Workload of a run: its keys and event types, how handlers treat them, and what services declare.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+use std::ops::Range;
+use std::time::Duration;
+
+use tidings_delivery::declaration::{Batching, Declaration, Limit, TenantLimit};
+use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
+
+use crate::rng::SimRng;
+
+const MS: u64 = 1_000;
+const SECOND: u64 = 1_000 * MS;
+/// First key number of events without a key. Each of them has its own.
+pub(crate) const KEYLESS: u64 = 1 << 32;
+const N_TENANTS: u64 = 3;
+
+/// The type of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum EventType {
+    Happened,
+    /// Its handler needs a dependency, which can have an outage.
+    Charged,
+    /// Only the new version of the service handles it.
+    Added,
+    /// No version declares it.
+    Foreign,
+}
+
+impl EventType {
+    /// The types that the new version handles.
+    pub(crate) const DECLARED: [Self; 3] = [Self::Happened, Self::Charged, Self::Added];
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Happened => "sim.happened.v1",
+            Self::Charged => "sim.charged.v1",
+            Self::Added => "sim.added.v1",
+            Self::Foreign => "sim.foreign.v1",
+        }
+    }
+}
+
+/// The version of the services that a process runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Version {
+    /// It does not know [`EventType::Added`].
+    Old,
+    /// It ignores that type on purpose.
+    Ignoring,
+    New,
+}
+
+impl Version {
+    pub(crate) fn handles(self, event_type: EventType) -> bool {
+        event_type != EventType::Foreign && (event_type != EventType::Added || self == Self::New)
+    }
+
+    /// Whether it may get events of this type while the group remembers all declared types.
+    pub(crate) fn may_get(self, event_type: EventType) -> bool {
+        event_type != EventType::Added || self != Self::Old
+    }
+}
+
+/// How handlers treat the events of a key until the faults end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyBehaviour {
+    Healthy,
+    Slow,
+    /// Each attempt runs until its timeout.
+    Hanging,
+    /// Each attempt fails.
+    Failing,
+    /// The handler asks to wait for a while after the first attempt, with `retry_in`.
+    Waiting,
+}
+
+/// The workload of a run.
+#[derive(Clone, Debug)]
+pub(crate) struct Workload {
+    seed: u64,
+    /// Percentage of events with the key 0.
+    pub(crate) hot_percent: u64,
+    /// Percentage of calls with dozens of events.
+    pub(crate) burst_percent: u64,
+    /// Each behaviour other than the healthy one, with its percentage of the keys.
+    behaviours: Vec<(KeyBehaviour, u64)>,
+    has_several_types: bool,
+    has_mixed_versions: bool,
+    /// When the dependency of [`EventType::Charged`] is down.
+    pub(crate) outage_us: Range<u64>,
+    pub(crate) limit: Limit,
+    pub(crate) tenant_limit: Limit,
+    /// Set if the handler of [`EventType::Happened`] takes several events in one call.
+    pub(crate) batching: Option<Batching>,
+    /// Size of the leader's pool of payloads.
+    pub(crate) payload_bytes: usize,
+    /// Size of the leader's pool of tracked events.
+    pub(crate) tracked_events: usize,
+}
+
+impl Workload {
+    /// One type, one version, healthy keys, no limits and the usual pools.
+    pub(crate) fn plain() -> Self {
+        Self {
+            seed: 0,
+            hot_percent: 0,
+            burst_percent: 0,
+            behaviours: Vec::new(),
+            has_several_types: false,
+            has_mixed_versions: false,
+            outage_us: 0..0,
+            limit: Limit::default(),
+            tenant_limit: Limit::default(),
+            batching: None,
+            payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            tracked_events: TRACKED_POOL_EVENTS,
+        }
+    }
+
+    pub(crate) fn random(rng: &mut SimRng, load_us: u64) -> Self {
+        let plain = Self::plain();
+        let mut some = |percent, most| if rng.percent(percent) { rng.between(1, most) } else { 0 };
+        let (hot_percent, burst_percent) = (some(40, 60), some(60, 4));
+        let behaviours = vec![
+            (KeyBehaviour::Slow, some(40, 30)),
+            (KeyBehaviour::Hanging, some(15, 8)),
+            (KeyBehaviour::Failing, some(40, 30)),
+            (KeyBehaviour::Waiting, some(35, 20)),
+        ];
+        let outage_start_us = rng.between(SECOND, load_us / 2);
+        let outage_length_us = if rng.percent(40) { rng.between(SECOND, load_us / 2) } else { 0 };
+        let batching = Batching {
+            size: rng.between(2, 8) as usize,
+            wait: Duration::from_millis(rng.pick(&[0, 5, 50]).unwrap_or_default()),
+        };
+        Self {
+            seed: rng.number(),
+            hot_percent,
+            burst_percent,
+            behaviours,
+            has_several_types: rng.percent(75),
+            has_mixed_versions: rng.percent(40),
+            outage_us: outage_start_us..outage_start_us + outage_length_us,
+            limit: random_limit(rng, 4, 50),
+            tenant_limit: random_limit(rng, 2, 40),
+            batching: rng.percent(20).then_some(batching),
+            payload_bytes: rng
+                .pick(&[1, 4 << 10, 16 << 10, 16 << 10, 64 << 10, plain.payload_bytes])
+                .unwrap_or(1),
+            tracked_events: rng
+                .pick(&[16, 100, 400, plain.tracked_events, plain.tracked_events])
+                .unwrap_or(16),
+        }
+    }
+
+    /// The same workload with a long outage, bursts and many keys that ask to wait.
+    pub(crate) fn troubled(self, rng: &mut SimRng, load_us: u64) -> Self {
+        let start_us = rng.between(load_us / 5, load_us / 2);
+        Self {
+            burst_percent: 3,
+            behaviours: vec![(KeyBehaviour::Waiting, rng.below(25)), (KeyBehaviour::Failing, 5)],
+            has_several_types: true,
+            outage_us: start_us..start_us + load_us / 3,
+            ..self
+        }
+    }
+
+    /// A number below 100 that depends only on the run and the arguments.
+    fn roll(&self, purpose: u64, number: u64) -> u64 {
+        SimRng::new(self.seed ^ purpose << 56 ^ number.wrapping_mul(0x9E37_79B9)).below(100)
+    }
+
+    pub(crate) fn event_type(&self, event: u64) -> EventType {
+        match self.roll(1, event) {
+            _ if !self.has_several_types => EventType::Happened,
+            0..45 => EventType::Happened,
+            45..85 => EventType::Charged,
+            85..95 => EventType::Added,
+            _ => EventType::Foreign,
+        }
+    }
+
+    pub(crate) fn behaviour(&self, key: u64) -> KeyBehaviour {
+        let (roll, mut bound) = (self.roll(2, key), 0);
+        let found = self.behaviours.iter().find(|(_, percent)| {
+            bound += percent;
+            roll < bound
+        });
+        found.map_or(KeyBehaviour::Healthy, |(behaviour, _)| *behaviour)
+    }
+
+    /// The version that a node runs after this start. So a restart is a deploy or a rollback.
+    pub(crate) fn version(&self, at: usize, start: u32) -> Version {
+        match self.roll(3, (at as u64) << 16 | u64::from(start)) {
+            0..45 if self.has_mixed_versions => Version::Old,
+            45..55 if self.has_mixed_versions => Version::Ignoring,
+            _ => Version::New,
+        }
+    }
+
+    pub(crate) fn declaration(&self, version: Version) -> Declaration {
+        let names = |is_named: &dyn Fn(EventType) -> bool| -> BTreeSet<String> {
+            let types = EventType::DECLARED.into_iter().filter(|it| is_named(*it));
+            types.map(|it| it.name().to_owned()).collect()
+        };
+        let tenant_limit = TenantLimit { separator: ':', limit: self.tenant_limit };
+        Declaration {
+            handled: Some(names(&|it| version.handles(it))),
+            ignored: names(&|it| version.may_get(it) && !version.handles(it)),
+            batched: names(&|it| self.is_batched(it)),
+            batching: self.batching.unwrap_or_default(),
+            limit: self.limit,
+            tenant_limit: (self.tenant_limit != Limit::default()).then_some(tenant_limit),
+        }
+    }
+
+    pub(crate) fn is_batched(&self, event_type: EventType) -> bool {
+        self.batching.is_some() && event_type == EventType::Happened
+    }
+}
+
+fn random_limit(rng: &mut SimRng, concurrency_max: u64, rate_min: u64) -> Limit {
+    let mut some =
+        |min, max| NonZeroU32::new(rng.between(min, max) as u32).filter(|_| rng.percent(12));
+    Limit { concurrency: some(1, concurrency_max), per_second: some(rate_min, 2 * rate_min) }
+}
+
+/// The tenant of a key. Events without a key share one.
+pub(crate) const fn tenant(key: u64) -> u64 {
+    if key < KEYLESS { key % N_TENANTS } else { N_TENANTS }
+}
+
+/// A key as it is published.
+pub(crate) fn key_text(key: u64) -> String {
+    if key < KEYLESS { format!("t{}:key-{key}", tenant(key)) } else { String::new() }
+}
