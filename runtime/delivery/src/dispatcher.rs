@@ -97,6 +97,8 @@ pub struct Dispatcher {
     used: Budget,
     /// Wall time, to show to operators.
     wall_ms: u64,
+    /// Monotonic time, by which rates are measured. Without it they use cluster time.
+    mono_ms: Option<u64>,
     /// Groups that changed in this step.
     dirty: Vec<GroupId>,
     /// When groups want to be woken, in ms of cluster time. Outdated entries are harmless.
@@ -135,6 +137,7 @@ impl Dispatcher {
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
             wall_ms: 0,
+            mono_ms: None,
             dirty: Vec::new(),
             wakes: BinaryHeap::new(),
             requested_wake_ms: None,
@@ -160,6 +163,12 @@ impl Dispatcher {
     /// Sets the wall time, which is only shown to operators.
     pub const fn set_wall_clock(&mut self, wall_ms: u64) {
         self.wall_ms = wall_ms;
+    }
+
+    /// Sets the monotonic time, by which rate limits are measured. Cluster time is not exact enough
+    /// for them: after a restart it runs a tenth faster until it has caught up with wall time.
+    pub fn set_monotonic_clock(&mut self, mono: Duration) {
+        self.mono_ms = Some(millis(mono));
     }
 
     /// Takes an input at the given cluster time, and appends what to do.
@@ -379,7 +388,7 @@ impl Dispatcher {
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
         let (budget, wall_ms) = (self.pools.share(others), self.wall_ms);
-        found.scheduler.start_step(now_ms, budget);
+        found.scheduler.start_step(now_ms, self.mono_ms.unwrap_or(now_ms), budget);
         let mut step = StepContext {
             group,
             now_ms,

@@ -1,5 +1,9 @@
 //! Tests of named faults under load. The checker verifies all invariants after each run.
 
+use std::num::NonZeroU32;
+
+use tidings_delivery::declaration::Limit;
+
 use crate::fault::{Cut, Fault, FaultTarget};
 use crate::net::Noise;
 use crate::plan::Plan;
@@ -265,4 +269,18 @@ fn f49_snapshot_is_installed_despite_purges_and_crashes() {
     let frequent_purges = |plan| Plan { checkpoint_every_us: 100 * MS, later_percent: 0, ..plan };
     let stats = run_faults(3, frequent_purges, &faults);
     assert!(stats.installs >= 3 && stats.checkpoints > 20, "{stats:?}");
+}
+
+/// After a restart, cluster time runs a tenth faster until it has caught up. A backlog must still
+/// start at the rate that the author set.
+#[test]
+fn rate_limit_holds_after_a_restart() {
+    let limit = Limit { concurrency: None, per_second: NonZeroU32::new(200) };
+    let with_backlog = |mut plan: Plan| {
+        (plan.workload.limit, plan.workload.burst_percent) = (limit, 30);
+        Plan { groups: vec![vec![0, 1]], serving: vec![vec![0]], ..plan }
+    };
+    let kill = (4 * SECOND, Fault::Kill(FaultTarget::Leader, 3 * SECOND));
+    let stats = run_faults(1, with_backlog, &[kill]);
+    assert!(stats.at_rate_limit > 1_000, "{stats:?}");
 }

@@ -68,14 +68,21 @@ pub(super) struct Scheduler {
     n_moves_left: usize,
     /// Cluster time of this step.
     now_ms: u64,
+    /// Monotonic time of this step, which token buckets and tenants use.
+    mono_ms: u64,
     budget: Budget,
 }
 
 impl Scheduler {
     /// Must be called first in each step.
-    pub(super) const fn start_step(&mut self, now_ms: u64, budget: Budget) {
-        (self.now_ms, self.budget) = (now_ms, budget);
+    pub(super) const fn start_step(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
+        (self.now_ms, self.mono_ms, self.budget) = (now_ms, mono_ms, budget);
         self.n_moves_left = gates::MOVES_PER_STEP;
+    }
+
+    /// The cluster time at which a monotonic time is about to come.
+    const fn cluster_ms(&self, mono_ms: u64) -> u64 {
+        self.now_ms.saturating_add(mono_ms.saturating_sub(self.mono_ms))
     }
 
     /// The memory that the group uses.

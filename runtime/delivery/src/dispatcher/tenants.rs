@@ -20,7 +20,7 @@ pub(super) struct TenantId(u64);
 pub(super) struct Tenants {
     limit: Option<TenantLimit>,
     usage: BTreeMap<TenantId, Usage>,
-    /// When each tenant must be looked at again, in milliseconds of cluster time.
+    /// When each tenant must be looked at again, in milliseconds of monotonic time.
     timers: BTreeSet<(u64, TenantId)>,
 }
 

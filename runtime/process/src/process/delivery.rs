@@ -85,6 +85,7 @@ impl<R> Process<R> {
     pub(super) fn step_dispatcher(&mut self, now: StepTime, input: dispatcher::Input<'_>) {
         let cluster_now = self.cluster_now(now);
         self.dispatcher.set_wall_clock(now.wall_ms);
+        self.dispatcher.set_monotonic_clock(now.mono);
         self.dispatcher.step(cluster_now, input, &mut self.dispatcher_outputs);
     }
 

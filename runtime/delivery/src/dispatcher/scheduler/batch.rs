@@ -58,7 +58,7 @@ impl Scheduler {
     pub(super) fn is_at_limit(&self) -> bool {
         let Limit { concurrency, per_second } = self.limit;
         concurrency.is_some_and(|max| max.get() as usize <= self.batches.n_running())
-            || self.bucket.n_tokens(per_second, self.now_ms) == 0
+            || self.bucket.n_tokens(per_second, self.mono_ms) == 0
     }
 
     /// The event with which the next batch of this lane would start.
@@ -126,6 +126,7 @@ impl Scheduler {
         self.ready_since_ms = since_ms;
         let rate = self.limit.per_second.filter(|_| is_any_ready);
         let token_ms = rate.and_then(|rate| self.bucket.more_than_ms(0, rate));
+        let token_ms = token_ms.map(|at_ms| self.cluster_ms(at_ms));
         waits.filter_map(move |wait| Some(since_ms?.saturating_add(millis(wait)))).chain(token_ms)
     }
 
@@ -133,7 +134,7 @@ impl Scheduler {
         let per_second = self.limit.per_second;
         let (n_events, n_bytes, n_tokens) = match size {
             BatchSize::Adaptive(n_events) => {
-                (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(per_second, self.now_ms))
+                (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(per_second, self.mono_ms))
             }
             // It may take the tokens of a whole second in advance. The next batch waits longer.
             BatchSize::Fixed(Batching { size, .. }) => {
@@ -212,15 +213,15 @@ impl Scheduler {
         tracked.stage() == Stage::Waiting
             && !tracked.has_failed()
             && restriction.is_none_or(|it| self.types.is_accepted_by(it, member))
-            && tenant.is_none_or(|it| has_permit && self.tenants.has_token(it, self.now_ms))
+            && tenant.is_none_or(|it| has_permit && self.tenants.has_token(it, self.mono_ms))
     }
 
     fn take_event(&mut self, id: TrackedId, batch: &mut OpenBatch) {
         if self.has_limits() && self.is_limited(id) {
             batch.n_tokens = batch.n_tokens.saturating_sub(1);
-            self.bucket.take(self.limit.per_second, self.now_ms);
+            self.bucket.take(self.limit.per_second, self.mono_ms);
             if let Some(tenant) = self.table.key(self.get(id).key).tenant {
-                self.tenants.take_token(tenant, self.now_ms);
+                self.tenants.take_token(tenant, self.mono_ms);
             }
         }
         batch.n_bytes += self.get(id).payload().map_or(0, Event::encoded_bytes);

@@ -118,7 +118,7 @@ impl Scheduler {
         let tenant = found.tenant.filter(|_| !found.has_permit && self.is_limited(id))?;
         let has_permit = self.n_unread_in_flight == 0
             && self.is_next(Queue::Tenant(tenant), key)
-            && self.tenants.try_permit(tenant, self.now_ms);
+            && self.tenants.try_permit(tenant, self.mono_ms);
         self.table.key_mut(key).has_permit = has_permit;
         at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
     }
@@ -178,13 +178,13 @@ impl Scheduler {
         }
         while 0 < self.n_moves_left
             && self.n_unread_in_flight == 0
-            && let Some(tenant) = self.tenants.next_due(self.now_ms)
+            && let Some(tenant) = self.tenants.next_due(self.mono_ms)
         {
             let queue = Queue::Tenant(tenant);
             self.let_pass(queue, |_| true);
             match self.n_moves_left {
                 0 => self.tenants.wake(tenant),
-                _ => self.tenants.rest(tenant, !self.table.queues().is_empty(queue), self.now_ms),
+                _ => self.tenants.rest(tenant, !self.table.queues().is_empty(queue), self.mono_ms),
             }
         }
         self.n_moves_left < n_moves_before
@@ -282,7 +282,7 @@ impl Scheduler {
         let times = [
             (self.n_moves_left == 0).then_some(self.now_ms + 1),
             self.table.queues().first(Queue::BackOff).map(|(at_ms, _)| at_ms),
-            self.tenants.next_timer_ms(),
+            self.tenants.next_timer_ms().map(|at_ms| self.cluster_ms(at_ms)),
             self.suspects.values().copied().min(),
         ];
         times.into_iter().flatten().chain(self.type_queues().into_iter().filter_map(probe_ms))
