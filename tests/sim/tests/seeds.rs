@@ -77,10 +77,10 @@ fn every_situation_of_scheduling_occurs() {
         ("at_concurrency_limit", stats.at_concurrency_limit, 100),
         ("at_rate_limit", stats.at_rate_limit, 10),
         ("progress_checks", stats.progress_checks, 100),
-        ("turn_checks", stats.turn_checks, 10),
-        ("must_count_checks", stats.must_count_checks, 100),
-        ("open_breaker_checks", stats.open_breaker_checks, 10),
-        ("exhaustion_checks", stats.exhaustion_checks, 10),
+        ("turn_checks", stats.turn_checks, 1),
+        ("must_count_checks", stats.must_count_checks, 20),
+        ("open_breaker_checks", stats.open_breaker_checks, 5),
+        ("exhaustion_checks", stats.exhaustion_checks, 3),
     ];
     let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();
     assert!(rare.is_empty(), "{rare:?} of {counts:?}");

@@ -55,7 +55,7 @@ pub(crate) fn must_count(
     if failure.is_wanted {
         return Some(false);
     }
-    let previous_us = failures.find(|it| !it.is_wanted).map(|it| it.at_us);
+    let previous_us = failures.next().filter(|it| !it.is_wanted).map(|it| it.at_us);
     if lets_pass(results, previous_us, from_us, failure.at_us) {
         return Some(true);
     }

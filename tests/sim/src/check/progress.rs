@@ -54,7 +54,7 @@ impl Moment<'_> {
         let key_free_us = self.model.key_ended_us.get(&event.key).copied().unwrap_or_default();
         let due_us = at_us.max(key_free_us).max(self.from_us).max(self.model.crowded_us);
         let results = self.model.results.get(&event.event_type);
-        let failed_us = event.failures.iter().rev().find(|it| !it.is_wanted).map(|it| it.at_us);
+        let failed_us = event.failures.last().filter(|it| !it.is_wanted).map(|it| it.at_us);
         let judged_us = self.now_us.saturating_sub(PATIENCE_US);
         let passes = |results| lets_pass(results, failed_us, self.from_us, judged_us);
         let is_held = failed_us.is_some() && !results.is_some_and(passes);
