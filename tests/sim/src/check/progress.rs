@@ -25,6 +25,8 @@ pub(crate) struct Moment<'a> {
     pub(crate) workload: &'a Workload,
     /// All workers that are up, with their version and whether they run no handler.
     pub(crate) workers: &'a [(WorkerName, Version, bool)],
+    /// The largest payload of the run so far.
+    pub(crate) largest_bytes: usize,
     /// Since when there has been one leader and no fault.
     pub(crate) from_us: u64,
     pub(crate) now_us: u64,
@@ -82,9 +84,11 @@ impl Moment<'_> {
 
     /// Since when the pool of payloads has been no reason to wait. `None` if it is one now.
     fn memory_free_us(&self, event: &Unsettled) -> Option<u64> {
-        // Another group takes half of the pool at most, and a quarter of a share is for the cache.
-        let n_bytes_max = self.workload.payload_bytes / 16 * 3;
         let size = |n_bytes: usize| n_bytes + EVENT_OVERHEAD_BYTES;
+        // Another group takes half of the pool, and beyond it one event in flight and one in its cache.
+        // This group gets half of the rest, of which a quarter is for the cache.
+        let rest = (self.workload.payload_bytes / 2).saturating_sub(2 * size(self.largest_bytes));
+        let n_bytes_max = rest / 8 * 3;
         let n_running: usize = self.model.running.iter().map(|it| size(it.n_bytes)).sum();
         let n_unsettled: usize = self.model.unsettled.values().map(|it| size(it.n_bytes)).sum();
         if n_unsettled <= n_bytes_max && 1 << 20 < n_bytes_max {

@@ -38,6 +38,7 @@ pub(crate) struct Scheduling {
     /// For each group and topic, the highest offset from which the disk was read since the last
     /// disturbance.
     read_from: BTreeMap<(u32, u32), u64>,
+    largest_bytes: usize,
     disturbed_us: u64,
 }
 
@@ -110,6 +111,8 @@ impl Simulation {
         *end = first + u64::from(accepted.offset_range.n_events);
         for (stored, offset) in records.events().flatten().zip(first..) {
             let payload::Content { event, key, .. } = payload::decode(stored.payload());
+            self.scheduling.largest_bytes =
+                self.scheduling.largest_bytes.max(stored.payload().len());
             let unsettled = Unsettled {
                 event,
                 key,
@@ -262,6 +265,7 @@ impl Simulation {
                 model,
                 workload: &plan.workload,
                 workers: &workers,
+                largest_bytes: scheduling.largest_bytes,
                 from_us,
                 now_us: *now_us,
             };
