@@ -328,8 +328,13 @@ fn work_of_an_earlier_term_is_dropped() {
         duration: Duration::ZERO,
     };
     let (is_last, duration) = (true, Duration::ZERO);
-    let report =
-        BatchReport { batch, outcomes: vec![outcome(DeliveryResult::Done)], is_last, duration };
+    let report = BatchReport {
+        batch,
+        outcomes: vec![outcome(DeliveryResult::Done)],
+        n_returned: 0,
+        is_last,
+        duration,
+    };
     node.step(Input::Member(member::Input::Report { group, worker: WORKER, report }));
     node.process
         .work
