@@ -9,7 +9,7 @@ use std::mem;
 use slab::Slab;
 
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_queues::Lane;
+use crate::dispatcher::key_queues::AttemptKind;
 use crate::dispatcher::tracked_events::{BatchPosition, TrackedEvents, TrackedId};
 use crate::message::{BadMessage, Positions};
 use crate::worker_batches::{BatchId, BatchReport};
@@ -19,7 +19,7 @@ use crate::worker_batches::{BatchId, BatchReport};
 pub(super) struct SentBatch {
     pub(super) id: BatchId,
     pub(super) member: MemberIdx,
-    pub(super) lane: Lane,
+    pub(super) kind: AttemptKind,
     /// `None` for events that this leader does not track.
     pub(super) events: Vec<Option<TrackedId>>,
     /// The first `n_reported` events have an outcome.
@@ -78,7 +78,7 @@ impl InFlightBatches {
             self.reporting.insert((sent.member, sent.id), idx);
             let running = self.running.entry(sent.member).or_default();
             running.n_batches += 1;
-            running.n_retries += usize::from(sent.lane == Lane::Retry);
+            running.n_retries += usize::from(sent.kind == AttemptKind::Retry);
         }
         let unconfirmed = Positions::default();
         self.batches.insert(InFlightBatch { sent, n_open, unconfirmed, is_dirty: false });
@@ -121,7 +121,7 @@ impl InFlightBatches {
         let untracked = (first..).zip(&ended).filter(|(_, id)| id.is_none());
         untracked.for_each(|(position, _)| unconfirmed.insert(position));
         if report.is_last {
-            let is_retry = sent.lane == Lane::Retry;
+            let is_retry = sent.kind == AttemptKind::Retry;
             self.reporting.remove(&(member, report.batch));
             let running = self.running.entry(member).or_default();
             running.n_batches -= 1;

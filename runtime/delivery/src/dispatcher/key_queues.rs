@@ -12,7 +12,7 @@ use crate::dispatcher::tracked_events::KeyId;
 
 /// First attempts and retries take turns, so that neither can occupy all workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lane {
+pub(super) enum AttemptKind {
     First,
     Retry,
 }
@@ -21,13 +21,13 @@ pub(super) enum Lane {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Queue {
     /// A free worker of any member.
-    Ready(Lane),
+    Ready(AttemptKind),
     /// A free worker of this member, which has outcomes of the key that are not committed.
     ReadyAt(MemberIdx),
     /// A free worker of a member that accepts this restricted type.
     ReadyFor(TypeId),
     /// Its payload.
-    Load(Lane),
+    Load(AttemptKind),
     /// The end of its back-off.
     BackOff,
     /// An operator.

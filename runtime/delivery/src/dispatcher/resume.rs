@@ -22,7 +22,7 @@ use tidings_types::limits::{RESUME_BATCHES_MAX, RESUME_EVENTS_MAX};
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::in_flight::SentBatch;
-use crate::dispatcher::key_queues::Lane;
+use crate::dispatcher::key_queues::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::pending_proposals::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
@@ -130,9 +130,9 @@ impl GroupDispatcher {
             }
         }
         if is_recalled || events.iter().any(Option::is_some) {
-            let lane = if is_retry { Lane::Retry } else { Lane::First };
+            let kind = if is_retry { AttemptKind::Retry } else { AttemptKind::First };
             let n_reported = resumed.n_reported as usize;
-            self.scheduler.add_batch(SentBatch { id: batch, member, lane, events, n_reported });
+            self.scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported });
         }
         if is_recalled {
             self.members.send(member, ToMember::Recall { group, batch }, step);

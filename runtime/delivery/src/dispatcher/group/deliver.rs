@@ -7,7 +7,7 @@ use super::GroupDispatcher;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::in_flight::SentBatch;
-use crate::dispatcher::key_queues::Lane;
+use crate::dispatcher::key_queues::AttemptKind;
 use crate::dispatcher::pending_proposals::StepContext;
 use crate::dispatcher::scheduler::BatchSize;
 use crate::dispatcher::tracked_events::TrackedId;
@@ -24,40 +24,40 @@ impl GroupDispatcher {
             let Some(member) = self.members.least_busy(window, &without_work, step.sessions) else {
                 break;
             };
-            let Some((lane, size)) = self.next_batch(member) else {
+            let Some((kind, size)) = self.next_batch(member) else {
                 without_work.push(member);
                 continue;
             };
-            let ids = self.scheduler.take_batch((member, lane), size);
-            self.send_batch((member, lane), &ids, step);
+            let ids = self.scheduler.take_batch((member, kind), size);
+            self.send_batch((member, kind), &ids, step);
             self.members.chose(member);
-            (self.has_retried, has_delivered) = (lane == Lane::Retry, true);
+            (self.has_retried, has_delivered) = (kind == AttemptKind::Retry, true);
         }
         has_delivered
     }
 
-    /// The lane and the size of the next batch for a member. While first attempts are ready, retries
+    /// The kind of attempts and the size of the next batch for a member. While first attempts are ready, retries
     /// get every second batch and half of the workers at most.
-    fn next_batch(&mut self, member_idx: MemberIdx) -> Option<(Lane, BatchSize)> {
+    fn next_batch(&mut self, member_idx: MemberIdx) -> Option<(AttemptKind, BatchSize)> {
         let member = self.members.get(member_idx);
         let adaptive = BatchSize::Adaptive(member.speed.batch_size());
         let declaration = member.declaration.as_ref()?;
-        let first = self.scheduler.peek(member_idx, Lane::First).map(|event| {
+        let first = self.scheduler.peek(member_idx, AttemptKind::First).map(|event| {
             let is_batched = declaration.is_batched(event.kind());
             if is_batched { BatchSize::Fixed(declaration.batching) } else { adaptive }
         });
         let first = first.filter(|&size| !self.scheduler.waits_to_fill(member_idx, size));
         let n_retries = self.scheduler.batches().running(member_idx).n_retries;
         let may_retry = first.is_none() || (!self.has_retried && 2 * n_retries < member.n_workers);
-        if may_retry && self.scheduler.peek(member_idx, Lane::Retry).is_some() {
-            return Some((Lane::Retry, adaptive));
+        if may_retry && self.scheduler.peek(member_idx, AttemptKind::Retry).is_some() {
+            return Some((AttemptKind::Retry, adaptive));
         }
-        first.map(|size| (Lane::First, size))
+        first.map(|size| (AttemptKind::First, size))
     }
 
     fn send_batch(
         &mut self,
-        (member, lane): (MemberIdx, Lane),
+        (member, kind): (MemberIdx, AttemptKind),
         ids: &[TrackedId],
         step: &mut StepContext<'_>,
     ) {
@@ -79,7 +79,7 @@ impl GroupDispatcher {
         let redriven = (0..).zip(ids).filter_map(redrive).collect();
         let (group, batch) = (step.group, step.batch_ids.next());
         let events = ids.iter().copied().map(Some).collect();
-        scheduler.add_batch(SentBatch { id: batch, member, lane, events, n_reported: 0 });
+        scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported: 0 });
         members.send(member, ToMember::Deliver { group, batch, deliveries, redriven }, step);
     }
 }

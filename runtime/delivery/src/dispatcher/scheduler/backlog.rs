@@ -8,7 +8,7 @@ use crate::backlog::{
     BACKLOG_NAMES_MAX, Backlog, OpenBreaker, WaitReason, WaitingCount, WaitingKey, WaitingTenant,
 };
 use crate::dispatcher::event_types::TypeId;
-use crate::dispatcher::key_queues::{Lane, Queue, QueuedKeys};
+use crate::dispatcher::key_queues::{AttemptKind, Queue, QueuedKeys};
 use crate::dispatcher::tenants::prefix;
 use crate::dispatcher::tracked_events::{KeyId, Stage};
 
@@ -34,7 +34,7 @@ impl Scheduler {
     }
 
     fn all_queues(&self) -> impl Iterator<Item = (Queue, &QueuedKeys)> {
-        self.table.queues().iter(Queue::Ready(Lane::First)..)
+        self.table.queues().iter(Queue::Ready(AttemptKind::First)..)
     }
 
     fn reason(&self, queue: Queue, is_quota_full: bool) -> WaitReason {
@@ -52,7 +52,7 @@ impl Scheduler {
             _ if self.is_at_limit() => WaitReason::GroupLimit,
             _ if self.is_out_of_memory() => WaitReason::Read,
             // While other events are ready, a deferred event would not start sooner with its payload.
-            Queue::Load(lane) if self.table.queues().is_empty(Queue::Ready(lane)) => {
+            Queue::Load(kind) if self.table.queues().is_empty(Queue::Ready(kind)) => {
                 WaitReason::Read
             }
             _ => WaitReason::FreeWorker,

@@ -14,7 +14,7 @@ use super::Scheduler;
 use crate::declaration::{Batching, Limit};
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_queues::{Lane, Queue};
+use crate::dispatcher::key_queues::{AttemptKind, Queue};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 use crate::worker_batches::Delivery;
 
@@ -61,9 +61,13 @@ impl Scheduler {
             || self.bucket.n_tokens(per_second, self.mono_ms) == 0
     }
 
-    /// The event with which the next batch of this lane would start.
-    pub(in crate::dispatcher) fn peek(&mut self, member: MemberIdx, lane: Lane) -> Option<&Event> {
-        let key = self.next_key(member, lane)?;
+    /// The event with which the next batch for this kind of attempt would start.
+    pub(in crate::dispatcher) fn peek(
+        &mut self,
+        member: MemberIdx,
+        kind: AttemptKind,
+    ) -> Option<&Event> {
+        let key = self.next_key(member, kind)?;
         self.get(self.table.key(key).first()?).payload()
     }
 
@@ -71,7 +75,7 @@ impl Scheduler {
     pub(in crate::dispatcher) fn waits_to_fill(&self, member: MemberIdx, size: BatchSize) -> bool {
         let BatchSize::Fixed(Batching { size, wait }) = size else { return false };
         let n_events = |queue| self.table.queues().n_events(queue);
-        let n_ready: usize = self.queues_of(member, Lane::First).map(n_events).sum();
+        let n_ready: usize = self.queues_of(member, AttemptKind::First).map(n_events).sum();
         let is_cache_full = self.budget.cache_bytes() / 2 <= self.events().cached().n_bytes;
         let due_ms = self.ready_since_ms.unwrap_or(self.now_ms).saturating_add(millis(wait));
         n_ready < size && !is_cache_full && self.now_ms < due_ms
@@ -80,16 +84,16 @@ impl Scheduler {
     /// Takes the events of the next batch, and marks them as in flight.
     pub(in crate::dispatcher) fn take_batch(
         &mut self,
-        (member, lane): (MemberIdx, Lane),
+        (member, kind): (MemberIdx, AttemptKind),
         size: BatchSize,
     ) -> Vec<TrackedId> {
         let mut batch = self.open_batch(size);
         while batch.ids.len() < batch.n_events_max
-            && let Some(key) = self.next_key(member, lane)
+            && let Some(key) = self.next_key(member, kind)
             && self.take_events((member, key), &mut batch)
         {}
         self.count_delivered(batch.ids.len(), batch.n_bytes);
-        if lane == Lane::First {
+        if kind == AttemptKind::First {
             self.ready_since_ms = None;
         }
         batch.ids
@@ -119,7 +123,7 @@ impl Scheduler {
         &mut self,
         waits: W,
     ) -> impl Iterator<Item = u64> + use<W> {
-        let next = self.table.queues().iter(Queue::Ready(Lane::First)..).next();
+        let next = self.table.queues().iter(Queue::Ready(AttemptKind::First)..).next();
         let is_any_ready =
             matches!(next, Some((Queue::Ready(_) | Queue::ReadyAt(_) | Queue::ReadyFor(_), _)));
         let since_ms = is_any_ready.then(|| self.ready_since_ms.unwrap_or(self.now_ms));
@@ -149,19 +153,19 @@ impl Scheduler {
         OpenBatch { ids, n_events_max, n_bytes: 0, n_bytes_max, n_tokens }
     }
 
-    /// The queues from which a member takes the events of a lane.
-    fn queues_of(&self, member: MemberIdx, lane: Lane) -> impl Iterator<Item = Queue> {
+    /// The queues from which a member takes the events for a kind of attempt.
+    fn queues_of(&self, member: MemberIdx, kind: AttemptKind) -> impl Iterator<Item = Queue> {
         let accepted =
             self.types.restricted().filter(move |&it| self.types.is_accepted_by(it, member));
         let others = accepted.map(Queue::ReadyFor).chain([Queue::ReadyAt(member)]);
-        [Queue::Ready(lane)].into_iter().chain(others.filter(move |_| lane == Lane::First))
+        [Queue::Ready(kind)].into_iter().chain(others.filter(move |_| kind == AttemptKind::First))
     }
 
     /// The first key that this member may take.
-    fn next_key(&mut self, member: MemberIdx, lane: Lane) -> Option<KeyId> {
+    fn next_key(&mut self, member: MemberIdx, kind: AttemptKind) -> Option<KeyId> {
         loop {
             let firsts =
-                self.queues_of(member, lane).filter_map(|it| self.table.queues().first(it));
+                self.queues_of(member, kind).filter_map(|it| self.table.queues().first(it));
             let (_, key) = firsts.min()?;
             // A gate may have closed since the key became ready.
             let place = self.table.key(key).place();

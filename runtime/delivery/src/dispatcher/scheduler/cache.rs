@@ -17,7 +17,7 @@ use tidings_types::seam::millis;
 use super::Scheduler;
 use crate::dispatcher::breaker::EventRef;
 use crate::dispatcher::interface::{Output, PauseReason, ReadResult};
-use crate::dispatcher::key_queues::{Lane, Queue};
+use crate::dispatcher::key_queues::{AttemptKind, Queue};
 use crate::dispatcher::pending_proposals::StepContext;
 use crate::dispatcher::subscription_reader::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
@@ -27,8 +27,8 @@ use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 pub(super) struct Cache {
     /// The workers of all members.
     n_workers: usize,
-    /// The current read of each lane.
-    loads: Vec<(Lane, EventRef)>,
+    /// The current read for each kind of attempt.
+    loads: Vec<(AttemptKind, EventRef)>,
     /// No read starts before this time.
     load_after_ms: u64,
     /// The event whose read has failed and was reported.
@@ -60,8 +60,8 @@ impl Scheduler {
         // Fast handlers reach the next events sooner than the scan and a second read would.
         let reads_past = || {
             self.cache.flows_until_ms <= self.now_ms
-                && (self.is_starved(Lane::First) || (is_filling && self.has_cache_room()))
-                && self.table.queues().is_empty(Queue::Load(Lane::First))
+                && (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_room()))
+                && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
         };
         !self.is_full() && (reads_ahead || (may_deliver && reads_past()))
     }
@@ -91,7 +91,7 @@ impl Scheduler {
         let has_room = if is_blocked {
             self.has_room_for_blocked()
         } else if is_first {
-            is_needed || self.has_cache_room() || self.is_starved(Lane::First)
+            is_needed || self.has_cache_room() || self.is_starved(AttemptKind::First)
         } else {
             self.has_room_behind(key, event.encoded_bytes())
         };
@@ -134,32 +134,33 @@ impl Scheduler {
     }
 
     /// Whether a free worker might find nothing to start, and there is memory to change that.
-    fn is_starved(&self, lane: Lane) -> bool {
+    fn is_starved(&self, kind: AttemptKind) -> bool {
         let queues = self.table.queues();
         let is_any_ready = || {
             let next = queues.iter(Queue::ReadyAt(0)..).next();
             matches!(next, Some((Queue::ReadyAt(_) | Queue::ReadyFor(_), _)))
         };
         let has_memory = self.events().cached().n_bytes < 2 * self.budget.cache_bytes();
-        queues.is_empty(Queue::Ready(lane)) && (has_memory || !is_any_ready())
+        queues.is_empty(Queue::Ready(kind)) && (has_memory || !is_any_ready())
     }
 
-    /// Reads the oldest deferred event of each lane that could start.
+    /// Reads the oldest deferred event for each kind of attempt that could start.
     pub(in crate::dispatcher) fn request_loads(&mut self, step: &mut StepContext<'_>) {
-        for lane in [Lane::First, Lane::Retry] {
-            let is_reading = self.cache.loads.iter().any(|&(other, _)| other == lane);
-            let first = self.table.queues().first(Queue::Load(lane));
+        for kind in [AttemptKind::First, AttemptKind::Retry] {
+            let is_reading = self.cache.loads.iter().any(|&(other, _)| other == kind);
+            let first = self.table.queues().first(Queue::Load(kind));
             let Some((order, key)) = first.filter(|_| !is_reading) else { continue };
             // Under a steady load, newer events would otherwise keep the cache full for ever.
-            let oldest_ready = self.table.queues().first(Queue::Ready(lane));
-            let is_overtaken = lane == Lane::First && oldest_ready.is_some_and(|it| order < it.0);
-            let is_wanted = is_overtaken || self.is_cache_half_empty() || self.is_starved(lane);
+            let oldest_ready = self.table.queues().first(Queue::Ready(kind));
+            let is_overtaken =
+                kind == AttemptKind::First && oldest_ready.is_some_and(|it| order < it.0);
+            let is_wanted = is_overtaken || self.is_cache_half_empty() || self.is_starved(kind);
             if let Some(tracked) = self.table.key(key).first().map(|id| self.get(id))
                 && is_wanted
                 && self.cache.load_after_ms <= self.now_ms
             {
                 let (group, topic, from) = (step.group, tracked.topic, tracked.offset);
-                self.cache.loads.push((lane, (topic, from)));
+                self.cache.loads.push((kind, (topic, from)));
                 step.out.push(Output::Read { group, topic, from, max_bytes: READ_STEP_BYTES });
             }
         }

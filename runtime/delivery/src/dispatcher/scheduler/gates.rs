@@ -7,7 +7,7 @@ use tidings_types::seam::millis;
 use super::Scheduler;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::TypeId;
-use crate::dispatcher::key_queues::{Lane, Place, Queue};
+use crate::dispatcher::key_queues::{AttemptKind, Place, Queue};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 
 /// Keys that leave a closed gate in one step. The end of an outage can release a million keys, and
@@ -48,14 +48,14 @@ impl Scheduler {
         let id = self.table.key(key).first().filter(|_| self.table.key(key).n_in_flight() == 0)?;
         let tracked = self.get(id);
         let order = tracked.order.filter(|_| tracked.stage() == Stage::Waiting)?.get();
-        let lane = if tracked.has_failed() { Lane::Retry } else { Lane::First };
+        let kind = if tracked.has_failed() { AttemptKind::Retry } else { AttemptKind::First };
         let needs_type = tracked.history().is_some_and(|history| history.event_type.is_none());
         let needs_tenant =
             self.tenants.separator().is_some() && self.table.key(key).tenant.is_none();
         if let Some(event) = tracked.payload().filter(|_| needs_type || needs_tenant).cloned() {
             self.learn_from(id, &event);
         }
-        if lane == Lane::Retry
+        if kind == AttemptKind::Retry
             && let Some(place) = self.failure_gate(key, id, order)
         {
             return Some(place);
@@ -64,7 +64,7 @@ impl Scheduler {
             return Some(place);
         }
         let (tracked, found) = (self.get(id), self.table.key(key));
-        let Some(event) = tracked.payload() else { return at(Queue::Load(lane), order) };
+        let Some(event) = tracked.payload() else { return at(Queue::Load(kind), order) };
         let restriction = self.types.restriction(event.kind());
         // If the member and the leader died together, the uncommitted events would be handled again.
         // Another member must not have handled later events of the key by then.
@@ -73,13 +73,13 @@ impl Scheduler {
                 restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member));
             return at(Queue::ReadyAt(found.member), order).filter(|_| is_accepted);
         }
-        match (restriction, tracked.history().filter(|_| lane == Lane::Retry)) {
+        match (restriction, tracked.history().filter(|_| kind == AttemptKind::Retry)) {
             (Some(it), _) if self.has_room_for(it, order) => at(Queue::ReadyFor(it), order),
             (Some(it), _) => at(Queue::Handler(it), order),
             // Other suspects wait for this one, so it goes first.
-            (None, Some(history)) if 0 < history.n_deaths => at(Queue::Ready(lane), 0),
-            (None, Some(history)) => at(Queue::Ready(lane), history.failures.retry_at_ms),
-            (None, None) => at(Queue::Ready(lane), order),
+            (None, Some(history)) if 0 < history.n_deaths => at(Queue::Ready(kind), 0),
+            (None, Some(history)) => at(Queue::Ready(kind), history.failures.retry_at_ms),
+            (None, None) => at(Queue::Ready(kind), order),
         }
     }
 
@@ -227,8 +227,11 @@ impl Scheduler {
 
     /// Whether another key that waits for a member with this type should get its payload back.
     fn wants_more_for(&self, event_type: TypeId) -> bool {
-        let queues =
-            [Queue::ReadyFor(event_type), Queue::Load(Lane::First), Queue::Load(Lane::Retry)];
+        let queues = [
+            Queue::ReadyFor(event_type),
+            Queue::Load(AttemptKind::First),
+            Queue::Load(AttemptKind::Retry),
+        ];
         let n_keys: usize = queues.into_iter().map(|queue| self.table.queues().len(queue)).sum();
         let n_keys_max = if self.has_cache_room() { READY_FOR_TYPE_MAX } else { 1 };
         self.types.is_accepted(event_type) && n_keys < n_keys_max
