@@ -53,7 +53,7 @@ pub enum ToLeader {
     ServiceDraining { group: GroupId },
     /// The number of workers that can take batches has changed.
     Workers { group: GroupId, n_workers: u32 },
-    /// Deliveries with this many [bytes](ToMember::paced_bytes) have arrived since the last message of
+    /// Deliveries of this many bytes have arrived since the last message of
     /// this kind.
     Received { n_bytes: u64 },
     /// Outcomes of delivered events.
