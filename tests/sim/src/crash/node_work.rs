@@ -98,7 +98,11 @@ pub(crate) fn step(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
             0 => retry(Duration::from_millis(300)),
             _ => DeliveryResult::Done,
         })?,
-        2 => node.handle(GROUP, |_| retry(Duration::from_millis(100)))?,
+        // Time passes with each report. If every attempt failed, a retry would always be due.
+        2 => node.handle(GROUP, |event| match event {
+            0..3 => retry(Duration::from_millis(100)),
+            _ => DeliveryResult::Done,
+        })?,
         3 => node
             .handle(GROUP, |event| if event == 0 { dead_letter() } else { DeliveryResult::Done })?,
         5 => {
