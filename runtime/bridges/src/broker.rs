@@ -141,6 +141,10 @@ pub(crate) enum BrokerError {
     /// The connection has ended because of another message, which has the reason.
     #[error("the connection has ended")]
     NotSent,
+    /// An earlier message of its key was refused permanently. That one becomes a dead letter first, and then this one
+    /// is delivered again. So sending it now would store it twice.
+    #[error("an earlier event of its key was refused")]
+    HeldBack,
     /// It does not accept the message now.
     #[error("{0}")]
     Retryable(String),
@@ -153,6 +157,15 @@ impl BrokerError {
     /// Whether the next message needs a new connection.
     pub(crate) const fn ends_connection(&self) -> bool {
         matches!(self, Self::Unreachable(_) | Self::Disconnected(_) | Self::NotSent)
+    }
+
+    /// The result of the later messages of the same key, which are not sent.
+    pub(crate) fn of_later_messages(&self) -> Self {
+        match self {
+            Self::Permanent(_) => Self::HeldBack,
+            Self::Disconnected(_) => Self::NotSent,
+            _ => self.clone(),
+        }
     }
 }
 
@@ -260,13 +273,8 @@ pub(crate) async fn send_by_key<'a, F: Future<Output = Vec<Result<Stored, Broker
             Some(error) => vec![Err(error.clone()); round.len()],
         };
         for ((idx, result), queue) in indexes.into_iter().zip(sent).zip(&mut queues) {
-            // Later messages of the key must not overtake a retry. They may follow a dead letter.
-            let of_later = match &result {
-                Ok(_) | Err(BrokerError::Permanent(_)) => None,
-                Err(BrokerError::Disconnected(_)) => Some(BrokerError::NotSent),
-                Err(error) => Some(error.clone()),
-            };
-            if let Some(error) = of_later {
+            if let Err(error) = &result {
+                let error = error.of_later_messages();
                 results.extend(queue.map(|(idx, _)| (idx, Err(error.clone()))));
                 ended = ended.or_else(|| error.ends_connection().then_some(error));
             }

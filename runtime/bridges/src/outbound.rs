@@ -420,9 +420,10 @@ mod tests {
         assert_eq!(n_failed_of(refused()).await, 64);
     }
 
-    /// An event that is never accepted becomes a dead letter. Later ones of its key must not.
+    /// An event that is never accepted becomes a dead letter. Later events of its key are delivered again
+    /// after that, so they must be neither refused nor stored now.
     #[tokio::test]
-    async fn a_refused_event_does_not_refuse_later_ones() {
+    async fn a_refused_event_holds_back_later_ones() {
         let message = |id: &str| Message {
             id: Some(id.to_owned()),
             key: "order-7".to_owned(),
@@ -430,7 +431,9 @@ mod tests {
         };
         let writer = Strict { is_closed: AtomicBool::new(false) };
         let sent = writer.send_all(&["a", "large", "b"].map(message), InFlight::OnePerKey).await;
-        assert_eq!(sent.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false, true]);
+        let errors: Vec<_> = sent.into_iter().map(Result::err).collect();
+        let refused = BrokerError::Permanent("too large".to_owned());
+        assert_eq!(errors, [None, Some(refused), Some(BrokerError::HeldBack)]);
     }
 
     #[tokio::test]

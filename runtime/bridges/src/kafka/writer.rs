@@ -146,11 +146,10 @@ impl KafkaWriter {
     ) -> Vec<(usize, Result<Stored, BrokerError>)> {
         let Some((&(idx, first), rest)) = of_key.split_first() else { return Vec::new() };
         let first = self.confirmed(self.enqueue(first)).await;
+        let mut refusal = first.as_ref().err().map(BrokerError::of_later_messages);
         let send = |&(idx, message)| {
-            let enqueued = match &first {
-                Ok(_) | Err(BrokerError::Permanent(_)) => self.enqueue(message),
-                Err(error) => Err(error.clone()),
-            };
+            let enqueued = refusal.clone().map_or_else(|| self.enqueue(message), Err);
+            refusal = enqueued.as_ref().err().map(BrokerError::of_later_messages);
             async move { (idx, self.confirmed(enqueued).await) }
         };
         let mut sent = join_all(rest.iter().map(send)).await;

@@ -100,7 +100,9 @@ async fn send<W: Writer>(
         if unsent.is_empty() || RETRY_MAX <= began.elapsed() {
             return results;
         }
-        sleep(RETRY_PAUSE).await;
+        if slots.iter().any(|result| !matches!(result, Err(BrokerError::HeldBack))) {
+            sleep(RETRY_PAUSE).await;
+        }
         let sent = sender.send(&unsent).await;
         slots.into_iter().zip(sent).for_each(|(slot, result)| *slot = result);
     }
