@@ -153,8 +153,8 @@ pub(super) struct World {
     n_redriven: BTreeMap<Seen, usize>,
     n_transactions: usize,
     mail_ids: BTreeSet<String>,
-    /// A member was removed, so work can have been repeated.
-    pub(super) has_reassigned: bool,
+    /// A member was removed or a group was moved, so work can have been repeated.
+    pub(super) may_repeat: bool,
     pub(super) n_delivered: usize,
     /// Number of seeks.
     pub(super) n_seeks: usize,
@@ -219,7 +219,7 @@ impl World {
             n_redriven: BTreeMap::new(),
             n_transactions: 0,
             mail_ids: BTreeSet::new(),
-            has_reassigned: false,
+            may_repeat: false,
             n_delivered: 0,
             n_seeks: 0,
             pools: None,
@@ -270,7 +270,7 @@ impl World {
         for node in (1..=n_nodes).map(NodeId::new) {
             world.add_member(node);
         }
-        world.has_reassigned = false;
+        world.may_repeat = false;
         world
     }
 
@@ -324,7 +324,7 @@ impl World {
 
     pub(super) fn leave(&mut self, group: GroupId, node: NodeId) {
         let incarnation = self.processes.get(&node).map_or(1, |process| process.incarnation);
-        self.has_reassigned = true;
+        self.may_repeat = true;
         let incarnation = Incarnation::new(incarnation);
         self.command(Command::LeaveGroup { group, node, incarnation });
     }
@@ -420,7 +420,7 @@ impl World {
                     let Command::LeaveGroup { node, .. } = &command else { panic!("{command:?}") };
                     let may_start = self.now() < self.processes[node].member.lease_end();
                     assert!(!may_start, "{node} is removed and may still start events");
-                    self.has_reassigned = true;
+                    self.may_repeat = true;
                     self.commands.push_back(command);
                 }
                 failure_detector::Output::WakeAt(at) => {
@@ -559,7 +559,7 @@ impl World {
         self.break_link(node);
         self.in_flight.retain(|_, out| out.node != node);
         self.running.values_mut().for_each(|all| all.retain(|running| running.node != node));
-        self.has_reassigned = true;
+        self.may_repeat = true;
         let incarnation = self.processes[&node].incarnation + 1;
         self.start(node, incarnation, Member::new(Incarnation::new(incarnation), 1));
         self.processes.get_mut(&node).unwrap().joins =
@@ -901,7 +901,7 @@ impl World {
             matches!(self.state.event_state(group, topic, offset), EventState::Waiting { .. });
         // As long as no member is removed, no other worker can have an event that is in flight
         // here.
-        let is_out = self.in_flight.contains_key(&seen) && !self.has_reassigned;
+        let is_out = self.in_flight.contains_key(&seen) && !self.may_repeat;
         if !is_open || is_out || self.succeeded.contains(&seen) {
             return;
         }
@@ -1125,7 +1125,7 @@ impl World {
             let seen = (group, outcome.topic, outcome.offset);
             let is_its = |out: &InFlight| (out.node, out.batch) == (node, report.batch);
             let Some(_) = self.in_flight.get(&seen).filter(|out| is_its(out)) else {
-                assert!(self.has_reassigned, "{seen:?} was not in flight");
+                assert!(self.may_repeat, "{seen:?} was not in flight");
                 continue;
             };
             self.in_flight.remove(&seen);
@@ -1307,7 +1307,7 @@ impl World {
                     let n_ends = self.n_ends.get(&seen).copied().unwrap_or_default();
                     let n_redriven = self.n_redriven.get(&seen).copied().unwrap_or_default();
                     assert!(n_redriven < n_ends, "{seen:?} was not settled");
-                    if !self.has_reassigned {
+                    if !self.may_repeat {
                         assert_eq!(n_ends, 1 + n_redriven, "{seen:?} was not settled exactly once");
                     }
                 }
@@ -1315,7 +1315,7 @@ impl World {
             assert_eq!(group.n_redriven, 0);
             assert_eq!(observed, Default::default(), "something is still in flight");
         }
-        if !self.has_reassigned {
+        if !self.may_repeat {
             assert_eq!(self.mail_ids.len(), self.n_transactions);
             // Attempts that another node has settled meanwhile do not count.
             let n_most = self.n_failures_reported + self.n_dead_letters_reported;

@@ -374,7 +374,7 @@ fn seek_moves_the_group_position() {
         began.filter(|seen| (seen.0, seen.1) == (group, topic)).map(|seen| seen.2.get()).collect()
     };
     assert_eq!(began(&mut world), [0, 1, 2, 3, 4, 5]);
-    world.has_reassigned = true;
+    world.may_repeat = true;
     seek(&mut world, 3);
     world.run(|_| false);
     assert_eq!(began(&mut world), [3, 4, 5]);
@@ -419,7 +419,7 @@ fn failures_before_a_seek_do_not_count_after_it() {
     assert_eq!(event_state(&world), EventState::Dead);
     world.break_link(holder);
     world.dead_letter_percent = 0;
-    world.has_reassigned = true;
+    world.may_repeat = true;
     world.command(Command::Seek { group, topic, to: Offset::ZERO });
     world.heal();
     world.run(|_| false);

@@ -96,7 +96,7 @@ fn seek_back(world: &mut World, group: GroupId, topic: TopicId) {
     let is_it = |subscription: &&SubscriptionView| subscription.topic == topic;
     let floor = view.subscriptions.iter().find(is_it).unwrap().floor;
     let to = Offset::new(world.rng.below(floor.get() + 1));
-    world.has_reassigned = true;
+    world.may_repeat = true;
     world.command(Command::Seek { group, topic, to });
 }
 
@@ -411,7 +411,7 @@ fn healthy_members_lose_and_repeat_nothing() {
             8_000,
             MemberFaults { joins: false, pauses: false, kills: false },
         );
-        assert!(!world.has_reassigned, "no member was removed");
+        assert!(!world.may_repeat, "no member was removed");
     }
 }
 
@@ -422,7 +422,7 @@ fn joins_repeat_nothing() {
     for seed in 5_000..5_020 {
         let faults = MemberFaults { joins: true, pauses: false, kills: false };
         let world = run_with_members(seed, 8_000, faults);
-        assert!(!world.has_reassigned, "no member was removed");
+        assert!(!world.may_repeat, "no member was removed");
         assert!(4 < world.processes.len(), "hardly any member has joined");
     }
 }
@@ -436,7 +436,7 @@ fn suspended_and_killed_members_lose_nothing() {
     for seed in 4_000..4_024 {
         let world =
             run_with_members(seed, 8_000, MemberFaults { joins: true, pauses: true, kills: true });
-        n_with_removals += usize::from(world.has_reassigned);
+        n_with_removals += usize::from(world.may_repeat);
     }
     assert!(10 < n_with_removals, "members were removed in only {n_with_removals} runs");
 }
