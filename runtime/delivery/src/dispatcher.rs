@@ -48,6 +48,7 @@ mod member_session;
 mod members_test;
 mod offset_index;
 mod outcome_queue;
+mod payload_store;
 mod pending_proposals;
 #[cfg(test)]
 mod promises_test;

@@ -7,6 +7,7 @@ use std::sync::{PoisonError, RwLock};
 use tidings_delivery::worker_batches::DeliveryResult;
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::records::Event;
 use tidings_types::seam::Clock;
 
 use crate::api::{UndecodableInfo, time_text};
@@ -27,14 +28,15 @@ pub(crate) struct DecodeFailures {
 
 impl DecodeFailures {
     /// Takes the result of one event of this type.
-    pub(crate) fn record(&self, kind: &str, result: &DeliveryResult, clock: &dyn Clock) {
+    pub(crate) fn record(&self, event: &Event, result: &DeliveryResult, clock: &dyn Clock) {
         match result {
             DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message } => {
-                self.change(|types| add(types, kind, message, clock.wall_ms()));
+                self.change(|types| add(types, event.kind(), message, clock.wall_ms()));
             }
             _ if !self.has_any.load(Ordering::Relaxed) => {}
             DeliveryResult::NotStarted | DeliveryResult::Ignored | DeliveryResult::Reacted(_) => {}
             _ => {
+                let kind = event.kind();
                 if self.types.read().unwrap_or_else(PoisonError::into_inner).contains_key(kind) {
                     self.change(|types| drop(types.remove(kind)));
                 }

@@ -77,7 +77,7 @@ async fn run_each<E: Event, S: Handle<E>>(
             Err(error) => worker_context.undecodable(&delivery, &error),
         };
         delivery = events.finish(result)?;
-        if delivery.event.kind() != E::KIND {
+        if !delivery.event.is_kind(E::KIND) {
             return Some(delivery);
         }
     }

@@ -1,6 +1,6 @@
 //! The limits of the dispatcher, each under the load that reaches it.
 
-use tidings_types::id::TopicId;
+use tidings_types::id::{TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::{Command, DeadReason};
 use tidings_types::limits::{GROUP_DEAD_LETTERS_MAX, GROUP_IN_FLIGHT_EVENTS_MAX};
@@ -36,6 +36,29 @@ fn unsettled_events_are_limited() {
         let observed = world.dispatcher.observe(group).unwrap();
         assert_eq!(observed.n_in_flight + observed.n_uncommitted, GROUP_IN_FLIGHT_EVENTS_MAX);
     }
+    world.finish();
+}
+
+/// A group whose handlers are slow must use the memory that another group frees, although nothing
+/// happens in the slow group itself.
+#[test]
+fn memory_that_another_group_frees_is_used() {
+    const N_WORKERS: u32 = 100;
+    let mut world = World::new(7, N_WORKERS);
+    (world.fail_percent, world.has_plain_acks) = (0, true);
+    world.set_pools(8_000, 100_000);
+    world.lead();
+    let (fast, slow) = (world.groups[0], world.groups[1]);
+    let keys: Vec<_> = (0..N_WORKERS).map(|n| format!("k-{n}")).collect();
+    world.publish_keyed(world.topics[0], &keys);
+    let n_in_flight = |world: &World, group| world.dispatcher.observe(group).unwrap().n_in_flight;
+    let n_before = n_in_flight(&world, slow);
+    while 0 < n_in_flight(&world, fast) {
+        (0..N_WORKERS).for_each(|worker| world.work_and_report(fast, WorkerId::new(worker)));
+        world.apply_proposals(usize::MAX);
+    }
+    world.pass(100);
+    assert!(n_before < n_in_flight(&world, slow), "still {n_before} events in flight");
     world.finish();
 }
 

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_types::event::kind_without_version;
+use tidings_types::layout::records::Event;
 
 use crate::declaration::Declaration;
 
@@ -68,14 +69,17 @@ impl EventTypes {
         }
     }
 
+    /// The restriction that applies to an event, if any. There is none outside of a deploy.
+    pub(super) fn restriction(&self, event: &Event) -> Option<TypeId> {
+        if self.restricted.is_empty() { None } else { self.restriction_of_type(event.kind()) }
+    }
+
     /// The restriction that applies to events of this type, if any.
     ///
     /// A version that nobody has declared follows a declared version of its type. So it becomes a
     /// dead letter of a member that knows the type, and an older member does not skip it.
-    pub(super) fn restriction(&self, name: &str) -> Option<TypeId> {
-        if self.restricted.is_empty() {
-            None
-        } else if self.declared.contains(name) {
+    fn restriction_of_type(&self, name: &str) -> Option<TypeId> {
+        if self.declared.contains(name) {
             self.ids.get(name).copied().filter(|id| self.restricted.contains_key(id))
         } else {
             self.restricted_names.get(kind_without_version(name)).copied()
@@ -145,7 +149,7 @@ mod tests {
 
     fn takers(types: &EventTypes, name: &str) -> Vec<MemberIdx> {
         let takes = |&member: &MemberIdx| {
-            types.restriction(name).is_none_or(|id| types.is_accepted_by(id, member))
+            types.restriction_of_type(name).is_none_or(|id| types.is_accepted_by(id, member))
         };
         (0..2).filter(takes).collect()
     }

@@ -41,6 +41,8 @@ use crate::worker_batches::BatchId;
 const SCAN_STEP_EVENTS: usize = 256;
 /// How often a group that can track no more events checks whether other groups have freed memory.
 const FULL_CHECK_MS: u64 = 1_000;
+/// How often a group whose ready events wait for memory checks the same.
+const MEMORY_CHECK_MS: u64 = 20;
 /// A member runs one suspect at a time for each of this many workers. So the suspects that a killed
 /// process leaves behind take about as long as this many events.
 const WORKERS_PER_SUSPECT: usize = 8;
@@ -273,6 +275,7 @@ impl GroupDispatcher {
             .chain(self.scheduler.read_wakes_ms())
             .chain(self.scan.wakes_ms())
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())
+            .chain(self.scheduler.waits_for_memory().then_some(now_ms + MEMORY_CHECK_MS))
             .chain(self.is_reported_full.then_some(now_ms + FULL_CHECK_MS));
         let next_ms = times.filter(|&time| now_ms < time).min();
         let requested_ms = self.requested_wake_ms.filter(|&requested_ms| now_ms < requested_ms);

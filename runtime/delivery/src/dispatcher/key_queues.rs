@@ -137,6 +137,12 @@ impl KeyQueues {
         queues.map(|(&queue, queued)| (queue, queued))
     }
 
+    /// Whether a key in one of these queues waits only for a worker.
+    pub(super) fn has_ready(&self, from: RangeFrom<Queue>) -> bool {
+        let next = self.iter(from).next();
+        matches!(next, Some((Queue::Ready(_) | Queue::ReadyAt(_) | Queue::ReadyFor(_), _)))
+    }
+
     /// The events of all keys in [blocked](Queue::is_blocked) queues.
     pub(super) const fn n_blocked_events(&self) -> usize {
         self.n_blocked_events

@@ -142,7 +142,7 @@ impl KeyTable {
     /// The start of a key, for operators.
     pub(super) fn name(&self, key: KeyId) -> Option<Box<str>> {
         let key = self.key(key);
-        key.name.clone().or_else(|| self.events.get(key.first?).payload().map(name_of))
+        key.name.clone().or_else(|| self.events.payload(key.first?).map(name_of))
     }
 
     /// Tracks an event, which is not in the queue of its key yet.
@@ -199,9 +199,9 @@ impl KeyTable {
     }
 
     /// Adds a redriven event ahead of all events of its key that are not redriven.
-    pub(super) fn insert_redriven(&mut self, id: TrackedId, event: Event) {
+    pub(super) fn insert_redriven(&mut self, id: TrackedId, event: &Event) {
         self.events.get_mut(id).order = self.next_order(0);
-        self.events.set_payload(id, Some(event));
+        self.events.set_payload(id, event);
         let key = self.events.get(id).key;
         self.link_after(self.key(key).last_redriven, id);
         self.key_mut(key).last_redriven = Some(id);
@@ -227,8 +227,7 @@ impl KeyTable {
 
     /// Gives the first deferred event of a key its payload.
     pub(super) fn cache(&mut self, id: TrackedId, event: &Event) {
-        // A copy, because the event shares the memory of a whole log entry.
-        self.events.set_payload(id, Some(event.detached()));
+        self.events.set_payload(id, event);
         let tracked = self.events.get(id);
         let (key, n_bytes, next) = (tracked.key, tracked.n_bytes(), tracked.next);
         let first_deferred = self.deferred_from(next);
@@ -243,7 +242,7 @@ impl KeyTable {
         let first = found.last_redriven.map_or(found.first, |id| self.events.get(id).next);
         let mut next = first;
         while let Some(id) = next
-            && let Some(event) = self.events.get(id).payload()
+            && let Some(event) = self.events.payload(id)
         {
             if self.key(key).name.is_none() {
                 self.key_mut(key).name = Some(name_of(event));
@@ -268,7 +267,7 @@ impl KeyTable {
         let (key, n_bytes) = (tracked.key, tracked.n_bytes());
         if 0 < n_bytes {
             self.key_mut(key).payload_bytes -= n_bytes as u32;
-            self.events.set_payload(id, None);
+            self.events.drop_payload(id);
         }
     }
 
@@ -296,7 +295,7 @@ impl KeyTable {
     }
 
     fn deferred_from(&self, first: Option<TrackedId>) -> Option<TrackedId> {
-        self.queue_from(first).find(|&id| self.events.get(id).payload().is_none())
+        self.queue_from(first).find(|&id| self.events.get(id).is_deferred())
     }
 
     /// Puts an event behind `previous`, or at the start of the queue.

@@ -150,7 +150,7 @@ impl OutcomeQueue {
     ) {
         let tracked = scheduler.get(id);
         let (topic, offset, is_given_up) = (tracked.topic, tracked.offset, tracked.is_given_up());
-        let records = match tracked.payload() {
+        let records = match scheduler.payload(id) {
             Some(event) => single_event(topic, &event.as_new()).to_vec(),
             None if is_given_up => return scheduler.requeue(id),
             None => return self.give_up(id, (reason, message), scheduler),

@@ -100,6 +100,11 @@ impl Scheduler {
         self.events().get(id)
     }
 
+    /// `None` if the event is deferred.
+    pub(super) fn payload(&self, id: TrackedId) -> Option<&Event> {
+        self.events().payload(id)
+    }
+
     pub(super) fn find(&self, event: EventRef) -> Option<TrackedId> {
         self.index.find(event)
     }
@@ -174,7 +179,7 @@ impl Scheduler {
         self.index.insert((topic, offset), id);
         let key = self.get(id).key;
         let overtaken = self.table.key(key).first();
-        self.table.insert_redriven(id, event);
+        self.table.insert_redriven(id, &event);
         if let Some(overtaken) = overtaken.filter(|_| self.table.key(key).first() == Some(id))
             && self.get(overtaken).stage() == Stage::Waiting
         {
@@ -294,7 +299,7 @@ impl Scheduler {
     /// A handler has succeeded, which closes the circuit breaker of the event's type.
     pub(super) fn note_success(&mut self, id: TrackedId) {
         if !self.breakers.is_empty()
-            && let Some(event_type) = self.get(id).payload().and_then(|it| self.types.id(it.kind()))
+            && let Some(event_type) = self.payload(id).and_then(|it| self.types.id(it.kind()))
         {
             self.breakers.succeeded(event_type);
         }
@@ -304,7 +309,7 @@ impl Scheduler {
     pub(super) fn note_failure(&mut self, id: TrackedId, error: &str) -> bool {
         let tracked = self.table.events.get(id);
         let known = tracked.history().and_then(|history| history.event_type);
-        let read = || tracked.payload().map(|event| self.types.id_of_failed(event.kind()));
+        let read = || Some(self.types.id_of_failed(self.table.events.payload(id)?.kind()));
         // A new leader that has not read the event yet cannot tell whether there is an outage.
         let Some(event_type) = known.or_else(read) else { return false };
         let event = (event_type, (tracked.topic, tracked.offset));

@@ -22,6 +22,7 @@ use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::offset::Offset;
 
 use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::payload_store::{PayloadId, PayloadStore};
 
 /// An empty table gives its memory back if it has room for more entries than this.
 pub(super) const ENTRIES_KEPT: usize = 1 << 16;
@@ -102,7 +103,9 @@ pub(super) struct TrackedEvent {
     pub(super) position: Option<BatchPosition>,
     /// It was settled while it was in flight, and is removed when it returns.
     pub(super) is_settled: bool,
-    payload: Option<Box<Event>>,
+    payload: Option<PayloadId>,
+    /// The bytes that the payload counts for. A redriven event shares the memory of its dead letter.
+    n_bytes: u32,
     stage: Stage,
 }
 
@@ -116,8 +119,8 @@ impl TrackedEvent {
         self.stage
     }
 
-    pub(super) fn payload(&self) -> Option<&Event> {
-        self.payload.as_deref()
+    pub(super) const fn is_deferred(&self) -> bool {
+        self.payload.is_none()
     }
 
     pub(super) fn history(&self) -> Option<&EventHistory> {
@@ -145,9 +148,8 @@ impl TrackedEvent {
         self.history().is_some_and(|history| history.given_up().is_some())
     }
 
-    /// The bytes that the payload counts for. A redriven event shares the memory of its dead letter.
-    pub(super) fn n_bytes(&self) -> usize {
-        self.payload().filter(|_| self.redrive().is_none()).map_or(0, Event::encoded_bytes)
+    pub(super) const fn n_bytes(&self) -> usize {
+        self.n_bytes as usize
     }
 }
 
@@ -162,6 +164,7 @@ pub(super) struct Payloads {
 #[derive(Debug, Default)]
 pub(super) struct TrackedEvents {
     events: Slab<TrackedEvent>,
+    store: PayloadStore,
     counts: [usize; N_STAGES],
     /// Payloads of waiting events.
     cached: Payloads,
@@ -190,12 +193,13 @@ impl TrackedEvents {
             position: None,
             is_settled: false,
             payload: None,
+            n_bytes: 0,
             stage: Stage::Waiting,
         }))
     }
 
     pub(super) fn remove(&mut self, id: TrackedId) {
-        self.set_payload(id, None);
+        self.drop_payload(id);
         let stage = self.events.remove(id.idx()).stage;
         *self.count_mut(stage) -= 1;
         if self.events.is_empty() && ENTRIES_KEPT < self.events.capacity() {
@@ -238,13 +242,30 @@ impl TrackedEvents {
         self.payloads_mut(stage).add(n_bytes);
     }
 
-    pub(super) fn set_payload(&mut self, id: TrackedId, payload: Option<Event>) {
+    /// `None` if the event is deferred.
+    pub(super) fn payload(&self, id: TrackedId) -> Option<&Event> {
+        self.get(id).payload.as_ref().map(|payload| self.store.get(payload))
+    }
+
+    /// Gives a deferred event its payload.
+    pub(super) fn set_payload(&mut self, id: TrackedId, event: &Event) {
+        let (payload, n_bytes) = match self.get(id).redrive() {
+            Some(_) => (self.store.insert(event.clone()), 0),
+            None => (self.store.insert_copy(event), event.encoded_bytes()),
+        };
         let tracked = self.get_mut(id);
-        let (stage, bytes_before) = (tracked.stage, tracked.n_bytes());
-        tracked.payload = payload.map(Box::new);
-        let n_bytes = tracked.n_bytes();
-        self.payloads_mut(stage).remove(bytes_before);
+        debug_assert!(tracked.is_deferred(), "an event has one payload");
+        (tracked.payload, tracked.n_bytes) = (Some(payload), n_bytes as u32);
+        let stage = tracked.stage;
         self.payloads_mut(stage).add(n_bytes);
+    }
+
+    pub(super) fn drop_payload(&mut self, id: TrackedId) {
+        let tracked = self.get_mut(id);
+        let Some(payload) = tracked.payload.take() else { return };
+        let (stage, n_bytes) = (tracked.stage, mem::take(&mut tracked.n_bytes));
+        self.payloads_mut(stage).remove(n_bytes as usize);
+        self.store.remove(payload);
     }
 
     pub(super) fn len(&self) -> usize {

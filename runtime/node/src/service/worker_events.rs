@@ -59,7 +59,7 @@ impl WorkerParts {
 
     fn finish(&self, batches: &mut WorkerBatches, result: DeliveryResult, now: Duration) {
         if let Some(running) = batches.running() {
-            self.decode_failures.record(running.delivery.event.kind(), &result, &*self.clock);
+            self.decode_failures.record(&running.delivery.event, &result, &*self.clock);
         }
         let result = match batches.running() {
             Some(running) if self.source.is_some() => {

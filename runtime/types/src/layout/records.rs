@@ -268,6 +268,11 @@ impl Event {
         str::from_utf8(self.part(self.id_end, self.kind_end)).expect("validated by Event::read")
     }
 
+    /// Whether the event has this type. This is faster than a comparison with [`kind`](Self::kind).
+    pub fn is_kind(&self, kind: &str) -> bool {
+        self.part(self.id_end, self.kind_end) == kind.as_bytes()
+    }
+
     /// Empty if the event has no key.
     pub fn key(&self) -> &[u8] {
         self.part(self.kind_end, self.key_end)
@@ -291,6 +296,13 @@ impl Event {
     #[must_use]
     pub fn detached(&self) -> Self {
         Self { body: Bytes::copy_from_slice(&self.body), ..*self }
+    }
+
+    /// A copy in the free space of an empty buffer. It keeps the whole buffer in memory.
+    #[must_use]
+    pub fn copied_into(&self, buffer: &mut BytesMut) -> Self {
+        buffer.put_slice(&self.body);
+        Self { body: buffer.split().freeze(), ..*self }
     }
 
     /// Size in a records section.

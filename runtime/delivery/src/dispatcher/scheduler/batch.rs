@@ -54,6 +54,15 @@ impl Scheduler {
         self.budget.in_flight_bytes() <= self.events().delivered_bytes()
     }
 
+    /// Whether ready events wait for memory. Another group may free some at any time.
+    pub(in crate::dispatcher) fn waits_for_memory(&self) -> bool {
+        self.is_out_of_memory() && self.is_any_ready()
+    }
+
+    fn is_any_ready(&self) -> bool {
+        self.table.queues().has_ready(Queue::Ready(AttemptKind::First)..)
+    }
+
     /// A worker runs one call at a time, so the concurrency is the number of batches.
     pub(super) fn is_at_limit(&self) -> bool {
         let Limit { concurrency, per_second } = self.limit;
@@ -68,7 +77,7 @@ impl Scheduler {
         kind: AttemptKind,
     ) -> Option<&Event> {
         let key = self.next_key(member, kind)?;
-        self.get(self.table.key(key).first()?).payload()
+        self.payload(self.table.key(key).first()?)
     }
 
     /// Whether first attempts wait until there are enough of them for a full batch.
@@ -113,7 +122,7 @@ impl Scheduler {
             failing_for: Duration::from_millis(self.now_ms.saturating_sub(since_ms)),
             n_deaths: tracked.n_deaths(),
             given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),
-            event: tracked.payload().expect("a ready event has its payload").clone(),
+            event: self.payload(id).expect("a ready event has its payload").clone(),
         }
     }
 
@@ -123,9 +132,7 @@ impl Scheduler {
         &mut self,
         waits: W,
     ) -> impl Iterator<Item = u64> + use<W> {
-        let next = self.table.queues().iter(Queue::Ready(AttemptKind::First)..).next();
-        let is_any_ready =
-            matches!(next, Some((Queue::Ready(_) | Queue::ReadyAt(_) | Queue::ReadyFor(_), _)));
+        let is_any_ready = self.is_any_ready();
         let since_ms = is_any_ready.then(|| self.ready_since_ms.unwrap_or(self.now_ms));
         self.ready_since_ms = since_ms;
         let rate = self.limit.per_second.filter(|_| is_any_ready);
@@ -202,7 +209,7 @@ impl Scheduler {
 
     /// Whether the event has its payload, and the batch has room for it. The first event always fits.
     fn fits(&self, id: TrackedId, batch: &OpenBatch) -> bool {
-        let Some(event) = self.get(id).payload() else { return false };
+        let Some(event) = self.payload(id) else { return false };
         batch.ids.is_empty()
             || (batch.ids.len() < batch.n_events_max
                 && batch.n_bytes + event.encoded_bytes() <= batch.n_bytes_max
@@ -212,7 +219,7 @@ impl Scheduler {
     /// Whether an event would pass all gates as soon as the earlier events of its key have succeeded.
     fn may_follow(&self, id: TrackedId, member: MemberIdx, has_permit: bool) -> bool {
         let tracked = self.get(id);
-        let restriction = tracked.payload().and_then(|event| self.types.restriction(event.kind()));
+        let restriction = self.payload(id).and_then(|event| self.types.restriction(event));
         let tenant = self.table.key(tracked.key).tenant.filter(|_| self.is_limited(id));
         tracked.stage() == Stage::Waiting
             && !tracked.has_failed()
@@ -228,7 +235,7 @@ impl Scheduler {
                 self.tenants.take_token(tenant, self.mono_ms);
             }
         }
-        batch.n_bytes += self.get(id).payload().map_or(0, Event::encoded_bytes);
+        batch.n_bytes += self.payload(id).map_or(0, Event::encoded_bytes);
         batch.ids.push(id);
         self.set_stage(id, Stage::InFlight);
     }

@@ -136,12 +136,9 @@ impl Scheduler {
     /// Whether a free worker might find nothing to start, and there is memory to change that.
     fn is_starved(&self, kind: AttemptKind) -> bool {
         let queues = self.table.queues();
-        let is_any_ready = || {
-            let next = queues.iter(Queue::ReadyAt(0)..).next();
-            matches!(next, Some((Queue::ReadyAt(_) | Queue::ReadyFor(_), _)))
-        };
         let has_memory = self.events().cached().n_bytes < 2 * self.budget.cache_bytes();
-        queues.is_empty(Queue::Ready(kind)) && (has_memory || !is_any_ready())
+        queues.is_empty(Queue::Ready(kind))
+            && (has_memory || !queues.has_ready(Queue::ReadyAt(0)..))
     }
 
     /// Reads the oldest deferred event for each kind of attempt that could start.

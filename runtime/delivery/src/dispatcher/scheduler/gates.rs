@@ -52,7 +52,7 @@ impl Scheduler {
         let needs_type = tracked.history().is_some_and(|history| history.event_type.is_none());
         let needs_tenant =
             self.tenants.separator().is_some() && self.table.key(key).tenant.is_none();
-        if let Some(event) = tracked.payload().filter(|_| needs_type || needs_tenant).cloned() {
+        if let Some(event) = self.payload(id).filter(|_| needs_type || needs_tenant).cloned() {
             self.learn_from(id, &event);
         }
         if kind == AttemptKind::Retry
@@ -64,8 +64,8 @@ impl Scheduler {
             return Some(place);
         }
         let (tracked, found) = (self.get(id), self.table.key(key));
-        let Some(event) = tracked.payload() else { return at(Queue::Load(kind), order) };
-        let restriction = self.types.restriction(event.kind());
+        let Some(event) = self.payload(id) else { return at(Queue::Load(kind), order) };
+        let restriction = self.types.restriction(event);
         // If the member and the leader died together, the uncommitted events would be handled again.
         // Another member must not have handled later events of the key by then.
         if found.has_uncommitted() {
@@ -134,9 +134,8 @@ impl Scheduler {
     /// Whether the limits of the author apply to an event, as far as that is known without its
     /// payload.
     pub(super) fn is_limited(&self, id: TrackedId) -> bool {
-        let tracked = self.get(id);
-        !tracked.is_given_up()
-            && tracked.payload().is_none_or(|it| self.types.has_handler(it.kind()))
+        !self.get(id).is_given_up()
+            && self.payload(id).is_none_or(|it| self.types.has_handler(it.kind()))
     }
 
     /// Whether no other key is ahead of this one in a queue.
