@@ -19,26 +19,38 @@ trap clean EXIT
 
 n_running() { "$binary" ps --dir "$dir" -o json | grep -o '"pid":[0-9]' | wc -l; }
 
-# Three of 3,000 orders end the process of their handler. The processes are restarted, as by systemd.
-handlers_that_abort() {
-    local began=$SECONDS handled=0 dead=0 restarts=0 fewest=3 running
-    cluster up -n 3 --port 0 -- "$program" unattended-node --data "$work/orders"
-    servers=$(urls)
-    for n in $(seq 3000); do
+# Publishes the orders from $1 to $2, of which every thousandth ends the process of its handler. Restarts the
+# processes, as systemd would, until all orders are settled. Sets the variables of its caller.
+settle_orders() {
+    local n_fatal=$(($2 / 1000)) running
+    for n in $(seq "$1" "$2"); do
         local harm=none
         if [ $((n % 1000)) = 500 ]; then harm=abort; fi
         echo "{\"type\":\"order.placed.v1\",\"key\":\"$n\",\"data\":{\"number\":$n,\"harm\":\"$harm\"}}"
     done >"$work/orders.jsonl"
     client publish orders --file "$work/orders.jsonl" -o none
-    until [ "$handled $dead" = "2997 3" ] || [ $((SECONDS - began)) -gt 90 ]; do
+    fewest=3
+    until [ "$handled $dead $(n_running)" = "$(($2 - n_fatal)) $n_fatal 3" ] || [ $((SECONDS - began)) -gt 150 ]; do
         running=$(n_running)
         if [ "$running" -lt "$fewest" ]; then fewest=$running; fi
         if [ "$running" -lt 3 ] && cluster revive n1 n2 n3; then restarts=$((restarts + 3 - running)); fi
         handled=$(sort -u "$work/orders.journal" | wc -l)
         dead=$(client dead ls payment -o jsonl | grep -c '"reason":"process_died"' || true)
     done
-    local line="3 of 3000 orders end the process: $handled others handled, $dead dead letters, $restarts restarts, never fewer than $fewest nodes, $((SECONDS - began)) s"
-    if [ "$handled $dead $fewest" = "2997 3 2" ]; then ok abort "$line"; else bad abort "$line $(tail -n 3 "$work/err")"; fi
+    line="$handled others handled, $dead dead letters, $restarts restarts, never fewer than $fewest nodes, $((SECONDS - began)) s"
+}
+
+# One such order must never take down two nodes. Two of them can start on two nodes at once, and nothing may be lost.
+handlers_that_abort() {
+    local began=$SECONDS handled=0 dead=0 restarts=0 fewest line
+    cluster up -n 3 --port 0 -- "$program" unattended-node --data "$work/orders"
+    servers=$(urls)
+    settle_orders 1 1000
+    line="1 of 1000 orders ends the process: $line"
+    if [ "$handled $dead $fewest" = "999 1 2" ]; then ok abort "$line"; else bad abort "$line $(tail -n 3 "$work/err")"; fi
+    settle_orders 1001 3000
+    line="2 of the next 2000 orders end it: $line"
+    if [ "$handled $dead" = "2997 3" ]; then ok aborts "$line"; else bad aborts "$line $(tail -n 3 "$work/err")"; fi
     "$binary" down --wipe --dir "$dir" -o none 2>/dev/null
 }
 
