@@ -40,6 +40,8 @@ pub enum WaitReason {
     EarlierEvent,
     /// All workers that can handle the event are busy, or delivery to the group is paused.
     FreeWorker,
+    /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
+    FullBatch,
     /// The group has reached the limit that its author set.
     GroupLimit,
     /// The tenant of the key has reached the limit that the author set.

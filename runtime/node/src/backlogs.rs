@@ -101,6 +101,7 @@ pub(crate) fn wait_info(reason: &backlog::WaitReason) -> WaitInfo {
     let (reason, kind) = match reason {
         Found::EarlierEvent => (WaitReason::EarlierEvent, None),
         Found::FreeWorker => (WaitReason::FreeWorker, None),
+        Found::FullBatch => (WaitReason::FullBatch, None),
         Found::GroupLimit => (WaitReason::GroupLimit, None),
         Found::TenantLimit => (WaitReason::TenantLimit, None),
         Found::Retry => (WaitReason::Retry, None),

@@ -164,15 +164,16 @@ impl GroupProblems<'_> {
         let kinds: Vec<_> = breakers.iter().map(|breaker| printable(&breaker.kind)).collect();
         let detail = format!(
             "{} The circuit breaker of {} is open: retries wait and failures use no attempts, while \
-             new events still get their first attempt. The first success closes it. If only these \
-             events are bad, resume the group, so that their attempts count again.",
+             new events still get their first attempt. Fix the cause; the first success closes the \
+             breaker. If only these events are bad, `tidings group resume {name}` lets their \
+             attempts count again, so that they become dead letters.",
             self.pending(),
             kinds.join(", ")
         );
         Some(ProblemInfo {
             error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
             since: Some(first.since.clone()),
-            command: format!("tidings group resume {name}"),
+            command: format!("tidings group retrying {name}"),
             ..self.problem(4, "failing", title, detail)
         })
     }
@@ -185,7 +186,8 @@ impl GroupProblems<'_> {
             let detail = format!(
                 "A version of the service has handled this type, so {} in {}. Deploy a version \
                  that handles it, or one that drops it with `plan.ignore`. If the type is gone for \
-                 good, forget it: its events are then acknowledged unhandled.",
+                 good, forget it: its events are then acknowledged unhandled, or become dead letters \
+                 if the service handles another version of the type.",
                 count(waiting.events, "event waits", "events wait"),
                 count(waiting.keys, "key", "keys"),
             );
@@ -281,6 +283,8 @@ impl GroupProblems<'_> {
             Some(reason @ (WaitReason::GroupLimit | WaitReason::TenantLimit)) => {
                 self.limited(reason)
             }
+            // The author has asked for this delay.
+            Some(WaitReason::FullBatch) => return None,
             _ if 0 < workers && busy_workers == workers => behind(format!(
                 " All {workers} workers are busy. Add workers or nodes, or make the handler faster."
             )),

@@ -57,6 +57,11 @@ impl Version {
         event_type != EventType::Foreign && (event_type != EventType::Added || self == Self::New)
     }
 
+    /// Whether its idle workers get events of this type, whatever version the other processes run.
+    pub(crate) fn always_gets(self, event_type: EventType) -> bool {
+        event_type != EventType::Added || self == Self::New
+    }
+
     /// Whether it may get events of this type while the group remembers all declared types.
     pub(crate) fn may_get(self, event_type: EventType) -> bool {
         event_type != EventType::Added || self != Self::Old

@@ -50,7 +50,8 @@ fn describe(forgotten: &ForgetInfo) -> String {
     let (forgets, will) = if *dry_run { ("would forget", "would") } else { ("forgets", "will") };
     format!(
         "{group} {forgets} {kind}\nwaiting for this type: {} in {}, of {} in all\nevents of this \
-         type, also later ones, {will} be acknowledged unhandled; other events {will} be delivered",
+         type, also later ones, {will} be acknowledged unhandled; other events {will} be delivered\n\
+         if the service handles another version of the type, they {will} become dead letters instead",
         count_noun(*waiting_events, "event"),
         count_noun(*waiting_keys, "key"),
         count_noun(*lag, "unsettled event"),

@@ -3,6 +3,9 @@
 //! During a deploy, members run different versions of their service. A type that one version
 //! handles and that some member does not accept is *restricted*: its events go only to the members
 //! that accept it, or wait for such a member. All other events go to any member.
+//!
+//! A member accepts the types that it handles. It accepts a type that it ignores on purpose only
+//! while no member handles that type.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +58,10 @@ impl EventTypes {
         self.restricted.clear();
         self.restricted_names.clear();
         for name in self.declared.clone() {
-            let accepting = members.iter().filter(|(_, declaration)| declaration.accepts(&name));
+            let has_handler = self.has_handler(&name);
+            let accepting = members.iter().filter(|(_, declaration)| {
+                if has_handler { declaration.handles(&name) } else { declaration.accepts(&name) }
+            });
             let accepting: Vec<_> = accepting.map(|&(member, _)| member).collect();
             if accepting.len() == members.len() {
                 continue;
@@ -181,5 +187,7 @@ mod tests {
         types.update(&remembered, &[(0, &old), (1, &ignoring)]);
         assert_eq!(takers(&types, "c.v1"), [1]);
         assert!(!types.has_handler("c.v1"));
+        types.update(&remembered, &[(0, &handling(&["a.v1", "c.v1"])), (1, &ignoring)]);
+        assert_eq!(takers(&types, "c.v1"), [0], "a handler comes first");
     }
 }

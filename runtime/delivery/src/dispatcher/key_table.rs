@@ -285,6 +285,11 @@ impl KeyTable {
         }
     }
 
+    /// No event that was read so far has a higher order.
+    pub(super) const fn last_order(&self) -> u64 {
+        FIRST_READ_ORDER + self.n_ordered
+    }
+
     const fn next_order(&mut self, first: u64) -> Option<Order> {
         self.n_ordered += 1;
         Order::new(first + self.n_ordered)

@@ -62,8 +62,7 @@ pub(super) struct Scheduler {
     /// not known.
     n_unread_in_flight: usize,
     cache: cache::Cache,
-    /// Since when first attempts are ready, for batches that wait until they are full.
-    ready_since_ms: Option<u64>,
+    filling: batch::Filling,
     /// Keys that may still leave a closed gate in this step.
     n_moves_left: usize,
     /// Cluster time of this step.

@@ -42,6 +42,8 @@ pub enum WaitReason {
     EarlierEvent,
     /// All workers that can handle the event are busy, or delivery to the group is paused.
     FreeWorker,
+    /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
+    FullBatch,
     /// The group has reached the limit that its author set.
     GroupLimit,
     /// The tenant of the key has reached the limit that the author set.
@@ -124,6 +126,7 @@ impl WaitReason {
         match self {
             Self::EarlierEvent => "earlier_event",
             Self::FreeWorker => "free_worker",
+            Self::FullBatch => "full_batch",
             Self::GroupLimit => "group_limit",
             Self::TenantLimit => "tenant_limit",
             Self::Retry => "retry",
@@ -144,9 +147,10 @@ impl WaitInfo {
         let text = match reason {
             WaitReason::EarlierEvent => "an earlier event of the same key",
             WaitReason::FreeWorker => "a free worker",
+            WaitReason::FullBatch => "more events for their batch",
             WaitReason::GroupLimit => "the limit of the group",
             WaitReason::TenantLimit => "the limit of the tenant",
-            WaitReason::Retry => "the next attempt of a failed event",
+            WaitReason::Retry => "the next attempt of an event that failed or asked to wait",
             WaitReason::Operator => "an operator to retry a failed event",
             WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
             WaitReason::NoHandler => &format!("a node that handles {shown}"),

@@ -8,6 +8,7 @@ use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::{Command, DeclaredTypes};
 use tidings_types::name::GroupName;
 use tidings_types::seam::SplitMix;
+use tracing::warn;
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
@@ -65,9 +66,12 @@ pub(crate) async fn join_group(
     spec: ServiceSpec,
 ) -> Result<Option<GroupId>, CommandError> {
     let ServiceSpec { topics, start, everywhere, declaration, source, .. } = spec;
-    let kinds = declaration.handled.iter().flatten().cloned().collect();
+    let kinds: Vec<_> = declaration.handled.iter().flatten().cloned().collect();
     // If no other process can run the group, no other version of the service can handle an event.
     let is_only_member = everywhere || node.shared.carrier.is_none();
+    if is_only_member {
+        warn_of_forgotten_types(node, &name, &kinds).await?;
+    }
     let types =
         if is_only_member { DeclaredTypes::Replace(kinds) } else { DeclaredTypes::Add(kinds) };
     let create = Command::CreateGroup { name, topics, start, types };
@@ -81,4 +85,22 @@ pub(crate) async fn join_group(
     }
     node.commands.join_group(group, declaration).await?;
     Ok(Some(group))
+}
+
+/// The pending events of a type that the group forgets are acknowledged without a handler.
+async fn warn_of_forgotten_types(
+    node: &NodeHandle,
+    group: &GroupName,
+    handled: &[String],
+) -> Result<(), CommandError> {
+    let name = group.clone();
+    let known = node.inspect(move |core| core.state().group(&name)).await?;
+    for event_type in known.iter().flat_map(|it| &it.types).filter(|it| !handled.contains(it)) {
+        warn!(
+            %group,
+            event_type,
+            "the service no longer handles this type; its pending and later events are skipped"
+        );
+    }
+    Ok(())
 }

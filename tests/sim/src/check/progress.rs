@@ -103,7 +103,7 @@ impl Moment<'_> {
         let is_long = |since_us: u64| since_us + wait_us + PATIENCE_US < self.now_us;
         let is_idle = |(worker, version, is_idle): &&(WorkerName, Version, bool)| {
             let ended_us = self.model.worker_ended_us.get(worker).copied().unwrap_or_default();
-            *is_idle && version.may_get(event.event_type) && is_long(ended_us)
+            *is_idle && version.always_gets(event.event_type) && is_long(ended_us)
         };
         let Some((worker, ..)) = self.workers.iter().filter(|_| is_long(due_us)).find(is_idle)
         else {
@@ -123,7 +123,7 @@ impl Moment<'_> {
     fn check_turns(&self, event: &Unsettled, due_us: u64, stats: &mut Stats) -> Result<(), String> {
         let is_retry = !event.failures.is_empty();
         let is_for_all =
-            self.workers.iter().all(|(_, version, _)| version.may_get(event.event_type));
+            self.workers.iter().all(|(_, version, _)| version.always_gets(event.event_type));
         let has_turn = self.model.running.iter().any(|attempt| attempt.is_retry() == is_retry);
         if !is_for_all || has_turn || self.workload.tenant_limit != Limit::default() {
             return Ok(());

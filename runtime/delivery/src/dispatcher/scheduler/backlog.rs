@@ -51,6 +51,7 @@ impl Scheduler {
             Queue::Tenant(_) => WaitReason::TenantLimit,
             _ if self.is_at_limit() => WaitReason::GroupLimit,
             _ if self.is_out_of_memory() => WaitReason::Read,
+            _ if self.filling.is_waiting => WaitReason::FullBatch,
             // While other events are ready, a deferred event would not start sooner with its payload.
             Queue::Load(kind) if self.table.queues().is_empty(Queue::Ready(kind)) => {
                 WaitReason::Read

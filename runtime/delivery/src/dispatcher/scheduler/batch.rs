@@ -27,6 +27,18 @@ pub(in crate::dispatcher) enum BatchSize {
     Fixed(Batching),
 }
 
+/// The state of first attempts that wait until there are enough of them for a full batch.
+#[derive(Debug, Default)]
+pub(super) struct Filling {
+    /// Since when first attempts are ready.
+    since_ms: Option<u64>,
+    /// Events up to this order were read before a wait ended. If a limit or an earlier event of their
+    /// key has kept them out of that batch, they do not wait again.
+    waited_order: u64,
+    /// A free worker is waiting for a full batch.
+    pub(super) is_waiting: bool,
+}
+
 /// A batch that is being filled, and what still fits into it.
 struct OpenBatch {
     ids: Vec<TrackedId>,
@@ -81,13 +93,25 @@ impl Scheduler {
     }
 
     /// Whether first attempts wait until there are enough of them for a full batch.
-    pub(in crate::dispatcher) fn waits_to_fill(&self, member: MemberIdx, size: BatchSize) -> bool {
+    pub(in crate::dispatcher) fn waits_to_fill(
+        &mut self,
+        member: MemberIdx,
+        size: BatchSize,
+    ) -> bool {
         let BatchSize::Fixed(Batching { size, wait }) = size else { return false };
-        let n_events = |queue| self.table.queues().n_events(queue);
-        let n_ready: usize = self.queues_of(member, AttemptKind::First).map(n_events).sum();
+        let (queues, ready) = (self.table.queues(), || self.queues_of(member, AttemptKind::First));
+        let n_ready: usize = ready().map(|queue| queues.n_events(queue)).sum();
+        let mut firsts = ready().filter_map(|queue| queues.first(queue));
+        let has_waited = firsts.any(|(order, _)| order <= self.filling.waited_order);
+        drop(firsts);
         let is_cache_full = self.budget.cache_bytes() / 2 <= self.events().cached().n_bytes;
-        let due_ms = self.ready_since_ms.unwrap_or(self.now_ms).saturating_add(millis(wait));
-        n_ready < size && !is_cache_full && self.now_ms < due_ms
+        let may_wait = n_ready < size && !is_cache_full && !has_waited;
+        let due_ms = self.filling.since_ms.unwrap_or(self.now_ms).saturating_add(millis(wait));
+        if may_wait && due_ms <= self.now_ms {
+            self.filling.waited_order = self.table.last_order();
+        }
+        self.filling.is_waiting = may_wait && self.now_ms < due_ms;
+        self.filling.is_waiting
     }
 
     /// Takes the events of the next batch, and marks them as in flight.
@@ -103,7 +127,7 @@ impl Scheduler {
         {}
         self.count_delivered(batch.ids.len(), batch.n_bytes);
         if kind == AttemptKind::First {
-            self.ready_since_ms = None;
+            self.filling.since_ms = None;
         }
         batch.ids
     }
@@ -133,8 +157,9 @@ impl Scheduler {
         waits: W,
     ) -> impl Iterator<Item = u64> + use<W> {
         let is_any_ready = self.is_any_ready();
-        let since_ms = is_any_ready.then(|| self.ready_since_ms.unwrap_or(self.now_ms));
-        self.ready_since_ms = since_ms;
+        let since_ms = is_any_ready.then(|| self.filling.since_ms.unwrap_or(self.now_ms));
+        self.filling.since_ms = since_ms;
+        self.filling.is_waiting &= is_any_ready;
         let rate = self.limit.per_second.filter(|_| is_any_ready);
         let token_ms = rate.and_then(|rate| self.bucket.more_than_ms(0, rate));
         let token_ms = token_ms.map(|at_ms| self.cluster_ms(at_ms));

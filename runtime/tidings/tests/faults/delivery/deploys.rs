@@ -53,6 +53,19 @@ async fn a_rolling_deploy_with_kills_skips_nothing() {
     assert_eq!(cluster.node(1).dead_letters().await.len(), 0);
 }
 
+/// After a rollback to a version that ignores the type, the corrected version is deployed.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_handles_a_type_gets_it_before_nodes_that_ignore_it() {
+    version!(Ignores, |plan| plan.on::<Job>(|handler| handler).ignore(NewType::KIND));
+    let calls = Calls::default();
+    let mut cluster = calls.service::<Ignores>().start_cluster(3).await;
+    deploy::<New>(&mut cluster, 1, &calls).await;
+    sleep(1.secs()).await;
+    publish::<NewType>(cluster.node(2), keys("key", 100, 20, Ending::Done)).await;
+    cluster.wait_until_settled(GROUP).await;
+    assert_eq!(calls.n_done("key"), 100);
+}
+
 /// A cluster after a rollback. One key waits behind an event of the new type, and another key goes on.
 async fn rolled_back(calls: &Calls) -> TestCluster {
     let mut cluster = calls.service::<Plain>().start_cluster(3).await;

@@ -79,6 +79,20 @@ async fn a_batch_starts_when_it_is_full_or_has_waited() {
     assert_eq!(sizes, [1_000, 1_000, 300]);
 }
 
+/// The limit admits two keys at a time, so no batch can become full.
+#[tokio::test(start_paused = true)]
+async fn events_behind_a_limit_wait_only_once_for_a_full_batch() {
+    version!(Batched, |plan| plan
+        .on::<Batch<Job>>(|handler| handler)
+        .batch(50, 2.secs())
+        .limit_per_key_prefix(':', Limit::concurrency(2)));
+    let calls = Calls::default();
+    let node = calls.service::<Batched>().start().await;
+    publish::<Job>(&node, keys("acme:", 20, 0, Ending::Done)).await;
+    let took = calls.until_done("acme:", 20).await;
+    assert!((1_800.millis()..3.secs()).contains(&took), "{took:?}");
+}
+
 #[test]
 fn invalid_plans_name_the_setting_and_its_limit() {
     macro_rules! refused {
