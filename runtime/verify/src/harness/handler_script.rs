@@ -8,6 +8,9 @@ use crate::harness::key_class::KeyClass;
 
 /// Attempts per event.
 pub const ATTEMPTS_MAX: u32 = 5;
+/// Only one in so many events of the hot key can fail. With more back-offs, its backlog would grow
+/// throughout a run, and no process could hand over its partition of a broker in time.
+const HOT_EVENTS_PER_SCRIPTED: u64 = 8;
 /// Approximate number of dead letters of ordinary keys in a run, and their size. Failing keys have as
 /// many. The node lists at most a thousand at a time, and 4 MiB.
 const DEAD_LETTERS_AIM: u64 = 200;
@@ -59,6 +62,9 @@ impl HandlerScript {
             return ScriptedOutcome::Again;
         }
         let mut rng = self.of(event);
+        if key == KeyClass::Hot && rng.below(HOT_EVENTS_PER_SCRIPTED) != 0 {
+            return ScriptedOutcome::Done;
+        }
         if rng.below(self.dead_every) == 0 {
             // Half of them fail fatally at once, the other half until all attempts are used.
             let is_given_up = rng.below(2) == 0 && attempt > 1;

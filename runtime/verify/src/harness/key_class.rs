@@ -15,8 +15,10 @@ const SLOW_RATE_MAX: u64 = 25;
 /// How the services treat the events of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyClass {
-    /// Each event has its own fate. The hot key is of this class.
+    /// Each event has its own fate.
     Ordinary,
+    /// It has many events. Few of them fail, so that one handler keeps up.
+    Hot,
     /// The slow group takes long for every event.
     Slow,
     /// The failing group fails for every event.
@@ -29,6 +31,8 @@ impl KeyClass {
             Self::Slow
         } else if key.starts_with(FAILING_PREFIX.as_bytes()) {
             Self::Failing
+        } else if key == HOT_KEY.as_bytes() {
+            Self::Hot
         } else {
             Self::Ordinary
         }
@@ -63,7 +67,7 @@ mod tests {
             let keys: Vec<_> = (0..rate * 100).filter_map(|_| pick(&mut rng, rate, rate)).collect();
             let n_of =
                 |class| keys.iter().filter(|it| KeyClass::of(it.as_bytes()) == class).count();
-            let counts = [KeyClass::Ordinary, KeyClass::Slow, KeyClass::Failing].map(n_of);
+            let counts = [KeyClass::Hot, KeyClass::Slow, KeyClass::Failing].map(n_of);
             assert!(matches!(counts, [4_700..5_300, 2_000..2_700, 60..140]), "{counts:?}");
         }
     }
