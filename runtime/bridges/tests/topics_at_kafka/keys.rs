@@ -8,7 +8,7 @@ use super::*;
 
 const N_WORKERS: usize = 1_024;
 /// Unsettled events of one partition that a process reads.
-const WINDOW: usize = 50_000;
+pub(super) const WINDOW: usize = 50_000;
 
 /// The key `waits` never succeeds. Keys that begin with `slow` end only when all workers run one.
 #[derive(Clone)]

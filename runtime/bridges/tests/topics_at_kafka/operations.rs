@@ -11,6 +11,7 @@ use tidings_types::limits::EVENT_DEATHS_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
+use super::keys::WINDOW;
 use super::*;
 
 const DEAD_LETTER_BRIDGE: &str = "broker.orders.shop.dead";
@@ -46,6 +47,7 @@ impl<const REPLAYS: bool> Handle<Placed> for Payments<REPLAYS> {
             "kill" => process::exit(KILLED),
             id if id.starts_with("wait") => error.retry_in(60.mins())?,
             "fail once" if !std::mem::replace(&mut self.has_failed, true) => error.fatal()?,
+            "quiet" => {}
             _ => cx.emit(PaymentEnded { id }),
         }
         Ok(())
@@ -235,20 +237,21 @@ async fn operators_name_events_by_their_position_at_the_broker() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
-    let (running, mut calls) =
-        start_payments::<false>(config(&dir, &cluster.bootstrap_servers())).await;
+    let mut config = config(&dir, &cluster.bootstrap_servers());
+    config.broker.options.clear();
+    let (running, mut calls) = start_payments::<false>(config).await;
     let (node, publisher) = (running.handle(), running.publisher());
-    let events = vec![Placed { id: "a".to_owned() }; 1_000];
+    let events = vec![Placed { id: "quiet".to_owned() }; 1_000];
     publisher.publish(&events[0]).await.unwrap();
     next_call(&mut calls).await;
     node.pause(&group()).await.unwrap();
     let mut published = Vec::new();
-    for _ in 0..18 {
+    for _ in 0..(WINDOW + 8_000) / events.len() {
         published.extend(publisher.publish_all(&events).await.unwrap());
     }
-    let is_full = |it: &BridgeInfo| 10_000 <= it.copied && it.lag.is_some();
+    let is_full = |it: &BridgeInfo| WINDOW as u64 <= it.copied && it.lag.is_some();
     let bridge = wait_for_bridge(&running, "broker.orders.shop", is_full).await;
-    assert!(bridge.copied < 18_000, "{bridge:?}");
+    assert!(bridge.copied < published.len() as u64, "{bridge:?}");
 
     node.resume(&group()).await.unwrap();
     for event in published {
