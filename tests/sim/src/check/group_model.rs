@@ -69,6 +69,8 @@ pub(crate) enum Ending {
 pub(crate) struct Attempt {
     pub(crate) worker: WorkerName,
     pub(crate) place: Place,
+    /// The number of its event in the order of the log; 0 if the event is settled.
+    pub(crate) order: u64,
     pub(crate) key: u64,
     pub(crate) number: u32,
     pub(crate) n_bytes: usize,
@@ -123,9 +125,14 @@ impl GroupModel {
         self.unsettled.get(self.numbers.get(&place)?)
     }
 
+    /// See [`Attempt::order`].
+    pub(crate) fn order(&self, place: Place) -> u64 {
+        self.numbers.get(&place).copied().unwrap_or_default()
+    }
+
     /// The number of earlier events that have not succeeded.
     pub(crate) fn rank(&self, place: Place) -> usize {
-        let earlier = self.unsettled.range(..self.numbers.get(&place).copied().unwrap_or_default());
+        let earlier = self.unsettled.range(..self.order(place));
         earlier.filter(|(_, event)| !matches!(event.stage, Stage::Done { .. })).count()
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use tidings_delivery::declaration::Limit;
+use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
 
 use crate::check::breakers::lets_pass;
 use crate::check::group_model::{GroupModel, Stage, Unsettled, WorkerName};
@@ -38,14 +39,14 @@ impl Moment<'_> {
         // Another group takes half of the pool at most, and this group gets half of the rest.
         let n_tracked = self.workload.tracked_events / 4;
         let mut blocked_keys = BTreeSet::new();
-        for event in self.model.unsettled.values().take(n_tracked) {
+        for (&order, event) in self.model.unsettled.iter().take(n_tracked) {
             if matches!(event.stage, Stage::Done { .. }) || !blocked_keys.insert(event.key) {
                 continue;
             }
             let Some(due_us) = self.due_us(event) else { continue };
             stats.progress_checks += 1;
             self.check_idle_workers(event, due_us)?;
-            self.check_turns(event, due_us, stats)?;
+            self.check_turns((order, event), due_us, stats)?;
         }
         Ok(())
     }
@@ -120,7 +121,12 @@ impl Moment<'_> {
         Err(format!("I27: worker {worker:?} idles, and {event:?} could start since {due_us} µs"))
     }
 
-    fn check_turns(&self, event: &Unsettled, due_us: u64, stats: &mut Stats) -> Result<(), String> {
+    fn check_turns(
+        &self,
+        (order, event): (u64, &Unsettled),
+        due_us: u64,
+        stats: &mut Stats,
+    ) -> Result<(), String> {
         let is_retry = !event.failures.is_empty();
         let is_for_all =
             self.workers.iter().all(|(_, version, _)| version.always_gets(event.event_type));
@@ -133,6 +139,11 @@ impl Moment<'_> {
         stats.turn_checks += u64::from(!self.model.running.is_empty());
         let later =
             self.model.recent.iter().filter(|it| since_us + PATIENCE_US / 2 < it.started_us);
+        // A new leader reads only as far as its cache has room. It finds an event that failed under
+        // its predecessor when the earlier events of the log have left the cache.
+        let may_be_unread = self.workload.payload_bytes < PAYLOAD_BYTES_DEFAULT
+            && event.failures.last().is_some_and(|failure| failure.at_us < self.from_us);
+        let later = later.filter(|attempt| !may_be_unread || order < attempt.order);
         let n_overtaking = later.filter(|attempt| attempt.is_retry() != is_retry).count();
         if n_overtaking <= OVERTAKING_MAX {
             return Ok(());

@@ -159,9 +159,11 @@ impl Simulation {
 
     /// A handler starts on an event.
     pub(crate) fn attempt_started(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
+        let place = (delivery.topic.get(), delivery.offset.get());
         let attempt = Attempt {
             worker: (self.id(at).get(), key.1.get()),
-            place: (delivery.topic.get(), delivery.offset.get()),
+            place,
+            order: self.scheduling.groups.get(&key.0.get()).map_or(0, |model| model.order(place)),
             key: payload::decode(delivery.event.payload()).key,
             number: delivery.attempt,
             n_bytes: delivery.event.payload().len(),
