@@ -271,9 +271,16 @@ impl Simulation {
                 from_us,
                 now_us: *now_us,
             };
-            let result = moment.check(stats);
+            let result = moment.check(stats).map_err(|what| self.explain_wait(group, &what));
             self.report_violation(group.get(), result);
         }
+    }
+
+    /// Adds the leader's view of a group, and the settings that can make its events wait.
+    fn explain_wait(&self, group: GroupId, what: &str) -> String {
+        let running = self.nodes.iter().flat_map(|node| &node.running);
+        let backlogs: Vec<_> = running.filter_map(|it| it.process.backlog(group)).collect();
+        format!("{what}\nat the leader: {backlogs:?}\n{:?}", self.plan.workload)
     }
 
     fn workers_of(&self, group: GroupId) -> Vec<(WorkerName, Version, bool)> {
