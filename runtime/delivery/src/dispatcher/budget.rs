@@ -6,6 +6,8 @@
 
 use std::ops::{Add, Sub};
 
+/// An empty table gives its memory back if it has room for more entries than this.
+pub(super) const ENTRIES_KEPT: usize = 1 << 16;
 /// Each group may track this fraction of the pool, also if the pool is used up.
 const GUARANTEED_FRACTION: usize = 200;
 

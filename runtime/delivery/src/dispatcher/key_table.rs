@@ -22,13 +22,12 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::Offset;
 
+use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_queues::{KeyQueues, Place};
 use crate::dispatcher::tenants::TenantId;
-use crate::dispatcher::tracked_events::{
-    ENTRIES_KEPT, KeyId, Order, Stage, TrackedEvents, TrackedId,
-};
+use crate::dispatcher::tracked_events::{KeyId, Order, Stage, TrackedEvents, TrackedId};
 
 /// A key whose queue reaches this length is shown to operators.
 const LARGE_KEY_EVENTS: u32 = 16;

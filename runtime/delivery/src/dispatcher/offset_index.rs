@@ -9,7 +9,8 @@ use std::ops::Range;
 use tidings_types::id::TopicId;
 use tidings_types::offset::Offset;
 
-use crate::dispatcher::tracked_events::{ENTRIES_KEPT, TrackedId};
+use crate::dispatcher::budget::ENTRIES_KEPT;
+use crate::dispatcher::tracked_events::TrackedId;
 
 /// Ids of tracked events by topic and offset.
 #[derive(Debug, Default)]

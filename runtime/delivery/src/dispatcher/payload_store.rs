@@ -11,7 +11,7 @@ use slab::Slab;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::READ_AHEAD_EVENTS;
 
-use crate::dispatcher::tracked_events::ENTRIES_KEPT;
+use crate::dispatcher::budget::ENTRIES_KEPT;
 
 const CHUNK_BYTES: usize = 4 << 10;
 /// A larger event gets an allocation of its own.

@@ -21,11 +21,9 @@ use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::offset::Offset;
 
+use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::payload_store::{PayloadId, PayloadStore};
-
-/// An empty table gives its memory back if it has room for more entries than this.
-pub(super) const ENTRIES_KEPT: usize = 1 << 16;
 
 /// Identifies an event in [`TrackedEvents`] until it is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
