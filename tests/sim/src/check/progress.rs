@@ -115,10 +115,35 @@ impl Moment<'_> {
             self.unlimited_us(self.workload.tenant_limit, Some(tenant(event.key))),
             self.memory_free_us(event),
         ];
-        if !free_since.into_iter().all(|since_us| since_us.is_some_and(is_long)) {
+        if !free_since.into_iter().all(|since_us| since_us.is_some_and(is_long))
+            || self.is_turn_of_tenant_held(event)
+        {
             return Ok(());
         }
         Err(format!("I27: worker {worker:?} idles, and {event:?} could start since {due_us} µs"))
+    }
+
+    /// Whether another event of the same tenant may have its turn at the tenant's limit, and wait for a
+    /// worker of the version that handles it. If it gave up that turn, it could wait for ever.
+    fn is_turn_of_tenant_held(&self, event: &Unsettled) -> bool {
+        let holds_turn = |other: &Unsettled| {
+            other.key != event.key
+                && tenant(other.key) == tenant(event.key)
+                && matches!(other.stage, Stage::Due { at_us } if at_us <= self.now_us)
+                && !self.is_for_all(other)
+        };
+        self.workload.tenant_limit != Limit::default()
+            && self.model.unsettled.values().any(holds_turn)
+    }
+
+    fn is_for_all(&self, event: &Unsettled) -> bool {
+        self.workers.iter().all(|(_, version, _)| version.always_gets(event.event_type))
+    }
+
+    /// Whether events that are ready for one version may fill the cache, so that no retry is read.
+    fn is_cache_held(&self) -> bool {
+        self.workload.payload_bytes <= 16 * (self.largest_bytes + EVENT_OVERHEAD_BYTES)
+            && self.model.unsettled.values().any(|event| !self.is_for_all(event))
     }
 
     fn check_turns(
@@ -128,8 +153,7 @@ impl Moment<'_> {
         stats: &mut Stats,
     ) -> Result<(), String> {
         let is_retry = !event.failures.is_empty();
-        let is_for_all =
-            self.workers.iter().all(|(_, version, _)| version.always_gets(event.event_type));
+        let is_for_all = self.is_for_all(event);
         let has_turn = self.model.running.iter().any(|attempt| attempt.is_retry() == is_retry);
         if !is_for_all || has_turn || self.workload.tenant_limit != Limit::default() {
             return Ok(());
@@ -145,7 +169,7 @@ impl Moment<'_> {
             && event.failures.last().is_some_and(|failure| failure.at_us < self.from_us);
         let later = later.filter(|attempt| !may_be_unread || order < attempt.order);
         let n_overtaking = later.filter(|attempt| attempt.is_retry() != is_retry).count();
-        if n_overtaking <= OVERTAKING_MAX {
+        if n_overtaking <= OVERTAKING_MAX || (is_retry && self.is_cache_held()) {
             return Ok(());
         }
         Err(format!(

@@ -259,6 +259,10 @@ impl Simulation {
             self.disturb();
         }
         let Some(from_us) = self.quiet_from_us() else { return };
+        // The only replica may have been stopped, while other processes are still running.
+        if self.nodes.iter().all(|node| node.replica().is_none()) {
+            return self.disturb();
+        }
         for group in self.admin.groups().to_vec() {
             let workers = self.workers_of(group);
             let Self { scheduling, plan, stats, now_us, .. } = self;
