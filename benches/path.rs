@@ -53,7 +53,7 @@ static PAYLOADS: LazyLock<Vec<(String, Vec<u8>)>> = LazyLock::new(payloads);
 
 /// An event of typical size: about 125 bytes of JSON, 240 bytes in the log.
 #[derive(Event, Serialize, Deserialize, Clone)]
-#[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+#[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 struct SignedUp {
     user_id: String,
     name: String,
@@ -275,7 +275,7 @@ fn payloads() -> Vec<(String, Vec<u8>)> {
 fn event<'a>(id: &'a str, key: &'a str, payload: &'a [u8]) -> NewEvent<'a> {
     NewEvent {
         id,
-        kind: SignedUp::KIND,
+        kind: SignedUp::TYPE,
         key: key.as_bytes(),
         time_ms: NOW_MS,
         headers: b"",

@@ -190,7 +190,7 @@ pub(crate) async fn publish<E: Event>(
     client: &mut HttpClient,
     jobs: impl IntoIterator<Item = Job>,
 ) -> PublishOutcome {
-    let line = |job: Job| json!({ "type": E::KIND, "key": job.key, "data": job }).to_string();
+    let line = |job: Job| json!({ "type": E::TYPE, "key": job.key, "data": job }).to_string();
     let lines: Vec<_> = jobs.into_iter().map(line).collect();
     client.publish(&format!("/v1/topics/{}/events", E::TOPIC), true, lines.join("\n")).await
 }

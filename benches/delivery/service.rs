@@ -38,10 +38,10 @@ impl Job {
 }
 
 macro_rules! event_type {
-    ($(#[$doc:meta])* $name:ident, $topic:tt, $kind:tt) => {
+    ($(#[$doc:meta])* $name:ident, $handler:ident, $topic:tt, $kind:tt) => {
         $(#[$doc])*
         #[derive(Event, Serialize, Deserialize)]
-        #[event(topic = $topic, kind = $kind, key = key)]
+        #[event(topic = $topic, type = $kind, key = key)]
         pub(crate) struct $name {
             key: String,
             number: u64,
@@ -49,8 +49,8 @@ macro_rules! event_type {
             fails: bool,
         }
 
-        impl<const VERSION: u8> Handle<$name> for Worker<VERSION> {
-            async fn handle(&mut self, job: $name, _: &mut Cx) -> Handled {
+        impl<const VERSION: u8> Worker<VERSION> {
+            async fn $handler(&mut self, job: $name, _: &mut Cx) -> Handled {
                 self.work(&job.key, job.number, job.sleep_ms, job.fails).await
             }
         }
@@ -59,15 +59,15 @@ macro_rules! event_type {
 
 event_type!(
     /// Every version handles it.
-    Ordered, "orders", "order.placed.v1"
+    Ordered, ordered, "orders", "order.placed.v1"
 );
 event_type!(
     /// A type that version `new` adds to the same topic.
-    Refunded, "orders", "order.refunded.v1"
+    Refunded, refunded, "orders", "order.refunded.v1"
 );
 event_type!(
     /// A type on a topic that version `new` adds.
-    Shipped, "parcels", "parcel.shipped.v1"
+    Shipped, shipped, "parcels", "parcel.shipped.v1"
 );
 
 const OLD: u8 = 0;
@@ -81,9 +81,9 @@ impl<const VERSION: u8> Service for Worker<VERSION> {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=2.secs()).attempts(1_000);
-        let plan = plan.workers(8).on::<Ordered>(|handler| handler.retry(retry));
+        let plan = plan.workers(8).on(Self::ordered).retry(retry);
         match VERSION {
-            NEW => plan.on::<Refunded>(|handler| handler).on::<Shipped>(|handler| handler),
+            NEW => plan.on(Self::refunded).on(Self::shipped),
             LIMITED => plan.limit_per_key_prefix(':', Limit::per_second(TENANT_RATE)),
             _ => plan,
         }

@@ -22,7 +22,7 @@ const POISON_EACH: u64 = 1_000;
 const ATTEMPTS: u32 = 3;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "doses", kind = "dose.given.v1", key = key)]
+#[event(topic = "doses", type = "dose.given.v1", key = key)]
 struct DoseGiven {
     key: String,
     number: u64,
@@ -42,12 +42,12 @@ impl Service for Drinker {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.millis()..=50.millis()).attempts(ATTEMPTS);
-        plan.workers(4).on::<DoseGiven>(|handler| handler.retry(retry))
+        plan.workers(4).on(Self::dose_given).retry(retry)
     }
 }
 
-impl Handle<DoseGiven> for Drinker {
-    async fn handle(&mut self, dose: DoseGiven, _: &mut Cx) -> Handled {
+impl Drinker {
+    async fn dose_given(&mut self, dose: DoseGiven, _: &mut Cx) -> Handled {
         assert!(self.is_fixed || !is_poison(dose.number), "poison {}", dose.number);
         self.journal.add(format_args!("{} {}", dose.key, dose.number))?;
         Ok(())

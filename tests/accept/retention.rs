@@ -23,7 +23,7 @@ const IDLE_GROUP: Duration = Duration::from_secs(2);
 const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "scans", kind = "scan.stored.v1", key = number)]
+#[event(topic = "scans", type = "scan.stored.v1", key = number)]
 struct ScanStored {
     number: u64,
     image: String,
@@ -38,12 +38,12 @@ impl Service for Archive {
     const GROUP: &'static str = "archive";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4).on::<ScanStored>(|handler| handler)
+        plan.workers(4).on(Self::scan_stored)
     }
 }
 
-impl Handle<ScanStored> for Archive {
-    async fn handle(&mut self, scan: ScanStored, _: &mut Cx) -> Handled {
+impl Archive {
+    async fn scan_stored(&mut self, scan: ScanStored, _: &mut Cx) -> Handled {
         sleep(Duration::from_micros(500)).await;
         self.journal.add(scan.number)?;
         Ok(())
@@ -57,12 +57,12 @@ impl Service for Former {
     const GROUP: &'static str = "former";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<ScanStored>(|handler| handler)
+        plan.on(Self::scan_stored)
     }
 }
 
-impl Handle<ScanStored> for Former {
-    async fn handle(&mut self, _: ScanStored, _: &mut Cx) -> Handled {
+impl Former {
+    async fn scan_stored(&mut self, _: ScanStored, _: &mut Cx) -> Handled {
         Ok(())
     }
 }

@@ -20,7 +20,7 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 const N_KILLS: u64 = 5;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "reminders", kind = "reminder.due.v1", key = number)]
+#[event(topic = "reminders", type = "reminder.due.v1", key = number)]
 struct ReminderDue {
     number: u64,
 }
@@ -34,12 +34,12 @@ impl Service for Reminders {
     const GROUP: &'static str = "reminders";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4).on::<ReminderDue>(|handler| handler)
+        plan.workers(4).on(Self::reminder_due)
     }
 }
 
-impl Handle<ReminderDue> for Reminders {
-    async fn handle(&mut self, reminder: ReminderDue, cx: &mut Cx) -> Handled {
+impl Reminders {
+    async fn reminder_due(&mut self, reminder: ReminderDue, cx: &mut Cx) -> Handled {
         let late_ms = match cx.now().duration_since(cx.time()) {
             Ok(late) => late.as_millis().to_string(),
             Err(early) => format!("-{}", early.duration().as_millis()),

@@ -31,7 +31,7 @@ pub(crate) enum Harm {
 }
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "orders", kind = "order.placed.v1", key = number)]
+#[event(topic = "orders", type = "order.placed.v1", key = number)]
 struct OrderPlaced {
     number: u64,
     harm: Harm,
@@ -48,12 +48,12 @@ impl Service for Payment {
     const GROUP: &'static str = "payment";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4).on::<OrderPlaced>(|handler| handler)
+        plan.workers(4).on(Self::order_placed)
     }
 }
 
-impl Handle<OrderPlaced> for Payment {
-    async fn handle(&mut self, order: OrderPlaced, _: &mut Cx) -> Handled {
+impl Payment {
+    async fn order_placed(&mut self, order: OrderPlaced, _: &mut Cx) -> Handled {
         if order.harm != Harm::None {
             self.starts.add(order.number)?;
         }

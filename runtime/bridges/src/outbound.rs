@@ -13,7 +13,9 @@ use tidings_delivery::declaration::Declaration;
 use tidings_delivery::retry::RetryPolicy;
 use tidings_delivery::supervision::Strategy;
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::{Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents};
+use tidings_node::service::{
+    Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents, new_handler,
+};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::layout::records::Event;
@@ -52,13 +54,11 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         group,
         topics,
         start: GroupStart::Earliest,
-        everywhere: false,
+        is_broadcast: false,
         workers: W::WORKERS,
         tasks: Vec::new(),
         strategy: Strategy::OneForOne,
-        new_handler: Arc::new(move |_| {
-            Box::new(Sender::<W>::new(Arc::clone(&bridge), connection()))
-        }),
+        new_handler: new_handler(move || Sender::<W>::new(Arc::clone(&bridge), connection())),
         policy: Arc::new(move |_| policy),
         bridge: Some(status),
         // It takes every type in batches, however long the broker takes to confirm one.

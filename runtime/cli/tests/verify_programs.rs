@@ -13,27 +13,27 @@ use tidings::prelude::*;
 use tokio::time::sleep;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "parcels", kind = "parcel.booked.v1", key = parcel)]
+#[event(topic = "parcels", type = "parcel.booked.v1", key = parcel)]
 struct Booked {
     parcel: String,
     n: u64,
 }
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "parcels", kind = "parcel.weighed.v1", key = parcel)]
+#[event(topic = "parcels", type = "parcel.weighed.v1", key = parcel)]
 struct Weighed {
     parcel: String,
 }
 
 /// Goes to the topic that its service reads, as in a platform with one topic for all parcel events.
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "parcels", kind = "parcel.billed.v1", key = parcel)]
+#[event(topic = "parcels", type = "parcel.billed.v1", key = parcel)]
 struct Billed {
     parcel: String,
 }
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "refunds", kind = "refund.asked.v1", key = parcel)]
+#[event(topic = "refunds", type = "refund.asked.v1", key = parcel)]
 struct RefundAsked {
     parcel: String,
 }
@@ -49,12 +49,12 @@ impl Service for Billing {
     const GROUP: &'static str = "billing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(8).on::<Booked>(|handler| handler.retry(soon()))
+        plan.workers(8).on(Self::booked).retry(soon())
     }
 }
 
-impl Handle<Booked> for Billing {
-    async fn handle(&mut self, Booked { parcel, n }: Booked, cx: &mut Cx) -> Handled {
+impl Billing {
+    async fn booked(&mut self, Booked { parcel, n }: Booked, cx: &mut Cx) -> Handled {
         sleep(Duration::from_millis(100 + n * 37 % 200)).await;
         if n % 10 == 0 && cx.attempt() == 1 {
             return Err(Failure::retryable("the bank is busy"));
@@ -73,13 +73,13 @@ impl Service for Archive {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let timeout = Duration::from_millis(500);
-        let plan = plan.workers(1).on::<Batch<Booked>>(|it| it.retry(soon()).timeout(timeout));
-        plan.on::<Batch<Weighed>>(|handler| handler.retry(soon()))
+        let plan = plan.workers(1).on(Self::booked).retry(soon()).timeout(timeout);
+        plan.on(Self::weighed).retry(soon())
     }
 }
 
-impl Handle<Batch<Booked>> for Archive {
-    async fn handle(&mut self, batch: Batch<Booked>, cx: &mut BatchCx) -> Handled {
+impl Archive {
+    async fn booked(&mut self, batch: Batch<Booked>, cx: &mut BatchCx) -> Handled {
         sleep(Duration::from_millis(10)).await;
         for item in batch.iter().filter(|item| item.attempt() == 1) {
             match item.event.n % 50 {
@@ -91,10 +91,8 @@ impl Handle<Batch<Booked>> for Archive {
         }
         Ok(())
     }
-}
 
-impl Handle<Batch<Weighed>> for Archive {
-    async fn handle(&mut self, _: Batch<Weighed>, _: &mut BatchCx) -> Handled {
+    async fn weighed(&mut self, _: Batch<Weighed>, _: &mut BatchCx) -> Handled {
         Ok(())
     }
 }
@@ -105,12 +103,12 @@ impl Service for Refunds {
     const GROUP: &'static str = "refunds";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<RefundAsked>(|handler| handler)
+        plan.on(Self::refund_asked)
     }
 }
 
-impl Handle<RefundAsked> for Refunds {
-    async fn handle(&mut self, _: RefundAsked, _: &mut Cx) -> Handled {
+impl Refunds {
+    async fn refund_asked(&mut self, _: RefundAsked, _: &mut Cx) -> Handled {
         Ok(())
     }
 }
@@ -122,12 +120,12 @@ impl Service for Cache {
     const GROUP: &'static str = "cache";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.everywhere().replay_on_start().on::<Booked>(|handler| handler)
+        plan.broadcast().replay_on_start().on(Self::booked)
     }
 }
 
-impl Handle<Booked> for Cache {
-    async fn handle(&mut self, _: Booked, _: &mut Cx) -> Handled {
+impl Cache {
+    async fn booked(&mut self, _: Booked, _: &mut Cx) -> Handled {
         Ok(())
     }
 }

@@ -27,13 +27,13 @@ const REROUTED: &str = "parcel.rerouted.v1";
 const ODD_KEY: &str = "<b>odd\u{202e}:1";
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "parcels", kind = "parcel.booked.v1", key = parcel)]
+#[event(topic = "parcels", type = "parcel.booked.v1", key = parcel)]
 struct Booked {
     parcel: String,
 }
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "parcels", kind = "parcel.rerouted.v1", key = parcel)]
+#[event(topic = "parcels", type = "parcel.rerouted.v1", key = parcel)]
 struct Rerouted {
     parcel: String,
 }
@@ -45,23 +45,21 @@ impl Service for Dispatch {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.workers(200).limit_per_key_prefix(':', Limit::concurrency(20));
-        let plan = plan.on::<Booked>(|handler| handler.timeout(Duration::from_secs(3_600)));
-        if std::env::var_os(IS_NEW).is_some() { plan.on::<Rerouted>(|it| it) } else { plan }
+        let plan = plan.on(Self::booked).timeout(Duration::from_secs(3_600));
+        if std::env::var_os(IS_NEW).is_some() { plan.on(Self::rerouted) } else { plan }
     }
 }
 
-impl Handle<Booked> for Dispatch {
-    async fn handle(&mut self, Booked { parcel }: Booked, _: &mut Cx) -> Handled {
+impl Dispatch {
+    async fn booked(&mut self, Booked { parcel }: Booked, _: &mut Cx) -> Handled {
         match parcel.split(':').next() {
             Some("slow") => std::future::pending().await,
             Some("later") => Err(Failure::retryable_in(Duration::from_secs(600), "not yet")),
             _ => Ok(()),
         }
     }
-}
 
-impl Handle<Rerouted> for Dispatch {
-    async fn handle(&mut self, _: Rerouted, _: &mut Cx) -> Handled {
+    async fn rerouted(&mut self, _: Rerouted, _: &mut Cx) -> Handled {
         Ok(())
     }
 }

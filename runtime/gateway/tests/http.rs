@@ -285,9 +285,11 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
         group: GroupName::new("readers").unwrap(),
         topics: vec![TopicName::new("users").unwrap()],
         start: GroupStart::Earliest,
-        everywhere: false,
+        is_broadcast: false,
         workers: 2,
-        new_handler: Arc::new(move |_| Box::new(Obedient { released: released.clone() })),
+        new_handler: tidings_node::service::new_handler(move || Obedient {
+            released: released.clone(),
+        }),
         bridge: None,
         declaration: Declaration::default(),
         pausing_topics: Vec::new(),

@@ -64,7 +64,7 @@ pub struct GroupInfo {
     pub name: String,
     /// The service without its node: `users` for the group `users.n1`.
     pub service: String,
-    /// The node of a service that runs everywhere.
+    /// The node of a broadcast service.
     pub node: Option<String>,
     /// `starting`, `running`, `paused`, `draining`, `stopped` or `not_running`.
     pub state: String,

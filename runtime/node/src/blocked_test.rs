@@ -63,8 +63,11 @@ impl Cluster {
             let gate = Arc::clone(&cluster.gate);
             let shared = service_with(n_workers, move || Blocking(node, Arc::clone(&gate)));
             let local = service_with(1, || Blocking(0, Arc::default()));
-            let local =
-                ServiceSpec { group: GroupName::new("local").unwrap(), everywhere: true, ..local };
+            let local = ServiceSpec {
+                group: GroupName::new("local").unwrap(),
+                is_broadcast: true,
+                ..local
+            };
             let threads =
                 Builder::new_multi_thread().worker_threads(n_threads).enable_all().build();
             let threads = threads.unwrap();

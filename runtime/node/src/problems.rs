@@ -168,7 +168,7 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
     for group in groups {
         let backlog = group.backlog.as_ref().unwrap_or(&unknown);
         for problem in (GroupProblems { group, backlog, lag }).all() {
-            // The groups of a service that runs everywhere often have the same problem.
+            // The groups of a broadcast service often have the same problem.
             if problems.iter().all(|known| known.title != problem.title) {
                 problems.push(problem);
             }

@@ -21,5 +21,7 @@ pub(crate) mod supervisor_context;
 pub(crate) mod supervisor;
 
 pub use policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
-pub use spec::{Handler, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec};
+pub use spec::{
+    BoxFuture, Handler, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec, new_handler,
+};
 pub use worker_events::WorkerEvents;

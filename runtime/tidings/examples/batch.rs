@@ -9,7 +9,7 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "readings", kind = "reading.taken.v1", key = sensor)]
+#[event(topic = "readings", type = "reading.taken.v1", key = sensor)]
 struct ReadingTaken {
     sensor: u32,
     celsius: i32,
@@ -23,12 +23,12 @@ impl Service for Archive {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // A batch starts with 50 events, or when its oldest event has waited for 100 ms.
-        plan.workers(1).on::<Batch<ReadingTaken>>(|handler| handler).batch(50, 100.millis())
+        plan.workers(1).on(Self::reading_taken).batch(50, 100.millis())
     }
 }
 
-impl Handle<Batch<ReadingTaken>> for Archive {
-    async fn handle(&mut self, batch: Batch<ReadingTaken>, cx: &mut BatchCx) -> Handled {
+impl Archive {
+    async fn reading_taken(&mut self, batch: Batch<ReadingTaken>, cx: &mut BatchCx) -> Handled {
         for item in &batch {
             if item.event.celsius < -273 {
                 // Fails this event only. The handler's result applies to the others.

@@ -6,13 +6,13 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "orders", kind = "order.placed.v1", key = order_id)]
+#[event(topic = "orders", type = "order.placed.v1", key = order_id)]
 struct OrderPlaced {
     order_id: u64,
 }
 
 #[derive(Event, Serialize, Deserialize, Debug, PartialEq)]
-#[event(topic = "invoices", kind = "invoice.created.v1", key = order_id)]
+#[event(topic = "invoices", type = "invoice.created.v1", key = order_id)]
 struct InvoiceCreated {
     order_id: u64,
     attempt: u32,
@@ -24,12 +24,12 @@ impl Service for Invoices {
     const GROUP: &'static str = "invoices";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<OrderPlaced>(|handler| handler)
+        plan.on(Self::order_placed)
     }
 }
 
-impl Handle<OrderPlaced> for Invoices {
-    async fn handle(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
+impl Invoices {
+    async fn order_placed(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
         cx.emit(InvoiceCreated { order_id: order.order_id, attempt: cx.attempt() });
         if cx.attempt() == 1 {
             return Err(Failure::retryable("printer is offline")); // drops the emitted event

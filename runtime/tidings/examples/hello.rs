@@ -9,7 +9,7 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+#[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 struct UserSignedUp {
     user_id: u64,
     name: String,
@@ -21,12 +21,12 @@ impl Service for Hello {
     const GROUP: &'static str = "hello";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<UserSignedUp>(|handler| handler)
+        plan.on(Self::user_signed_up)
     }
 }
 
-impl Handle<UserSignedUp> for Hello {
-    async fn handle(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
+impl Hello {
+    async fn user_signed_up(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
         eprintln!("hello {} (event {})", user.name, cx.event_id());
         Ok(()) // acks the event
     }

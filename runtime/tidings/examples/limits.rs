@@ -10,7 +10,7 @@ use tidings::testkit::TestNode;
 use tokio::time::sleep;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "webhooks", kind = "webhook.due.v2", key = endpoint)]
+#[event(topic = "webhooks", type = "webhook.due.v2", key = endpoint)]
 struct WebhookDue {
     /// The tenant and its endpoint, such as `acme:17`.
     endpoint: String,
@@ -27,15 +27,16 @@ impl Service for Webhooks {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(256)
-            .on::<WebhookDue>(|handler| handler.wait_limit(6.hours())) // for `retry_in`
+            .on(Self::webhook_due)
+            .wait_limit(6.hours()) // for `retry_in`
             .ignore("webhook.due.v1") // an earlier version of the service handled it
             .limit(Limit::concurrency(200).per_second(500)) // across all processes
             .limit_per_key_prefix(':', Limit::per_second(10))
     }
 }
 
-impl Handle<WebhookDue> for Webhooks {
-    async fn handle(&mut self, due: WebhookDue, cx: &mut Cx) -> Handled {
+impl Webhooks {
+    async fn webhook_due(&mut self, due: WebhookDue, cx: &mut Cx) -> Handled {
         self.calls.lock().expect("no handler panics").push((due.endpoint, cx.now()));
         sleep(200.millis()).await; // the request
         Ok(())

@@ -6,14 +6,14 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "orders", kind = "order.placed.v1", key = order_id)]
+#[event(topic = "orders", type = "order.placed.v1", key = order_id)]
 struct OrderPlaced {
     order_id: u64,
     card: String,
 }
 
 #[derive(Event, Serialize, Deserialize, Debug, PartialEq)]
-#[event(topic = "reminders", kind = "order.reminder.v1", key = order_id)]
+#[event(topic = "reminders", type = "order.reminder.v1", key = order_id)]
 struct Reminder {
     order_id: u64,
     text: String,
@@ -25,19 +25,22 @@ impl Service for Payments {
     const GROUP: &'static str = "payments";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<OrderPlaced>(|handler| handler)
+        plan.on(Self::order_placed).on_dead_letter(Self::cancel)
     }
 }
 
-impl Handle<OrderPlaced> for Payments {
-    async fn handle(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
+impl Payments {
+    async fn order_placed(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
         order.card.parse::<u64>().fatal()?; // no retry can mend a bad number
         cx.emit_in(30.mins(), Reminder { order_id: order.order_id, text: "is it paid?".into() });
         Ok(())
     }
 
-    async fn on_dead_letter(&mut self, o: OrderPlaced, e: &FinalError, cx: &mut Cx) -> Handled {
-        cx.emit(Reminder { order_id: o.order_id, text: format!("cancelled: {}", e.message) });
+    async fn cancel(&mut self, order: OrderPlaced, error: &FinalError, cx: &mut Cx) -> Handled {
+        cx.emit(Reminder {
+            order_id: order.order_id,
+            text: format!("cancelled: {}", error.message),
+        });
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use tidings::redb::{ReadableTable, TableDefinition};
 use tidings::testkit::TestNode;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "orders", kind = "order.paid.v1", key = customer)]
+#[event(topic = "orders", type = "order.paid.v1", key = customer)]
 struct OrderPaid {
     customer: String,
     cents: u64,
@@ -22,12 +22,12 @@ impl Service for Revenue {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // Each process has its own file, so each one must receive every event.
-        plan.everywhere().workers(1).on::<Batch<OrderPaid>>(|handler| handler)
+        plan.broadcast().workers(1).on(Self::order_paid)
     }
 }
 
-impl Handle<Batch<OrderPaid>> for Revenue {
-    async fn handle(&mut self, batch: Batch<OrderPaid>, _: &mut BatchCx) -> Handled {
+impl Revenue {
+    async fn order_paid(&mut self, batch: Batch<OrderPaid>, _: &mut BatchCx) -> Handled {
         let write = self.0.apply(batch, |tables, new_orders| {
             let mut revenue = tables.open_table(REVENUE)?;
             for OrderPaid { customer, cents } in new_orders.into_iter().map(|item| item.event) {

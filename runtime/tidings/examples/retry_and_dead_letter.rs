@@ -10,7 +10,7 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "payments", kind = "payment.requested.v1", key = customer)]
+#[event(topic = "payments", type = "payment.requested.v1", key = customer)]
 struct PaymentRequested {
     customer: String,
     cents: String,
@@ -23,12 +23,12 @@ impl Service for Payments {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=30.secs()).attempts(5);
-        plan.on::<PaymentRequested>(|handler| handler.retry(retry).on_max_attempts(DeadLetter))
+        plan.on(Self::payment_requested).retry(retry).on_max_attempts(DeadLetter)
     }
 }
 
-impl Handle<PaymentRequested> for Payments {
-    async fn handle(&mut self, payment: PaymentRequested, cx: &mut Cx) -> Handled {
+impl Payments {
+    async fn payment_requested(&mut self, payment: PaymentRequested, cx: &mut Cx) -> Handled {
         let cents = payment.cents.parse::<u64>().fatal()?; // no retry can help
         charge(cents, cx.attempt())?; // may work later
         Ok(())

@@ -16,6 +16,7 @@ use crate::cx::time;
 use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::Failure;
+use crate::headers;
 use crate::publish::Publisher;
 
 /// Several events of one type, in order. Use it for sinks that commit once per batch.
@@ -87,6 +88,16 @@ impl<E> Item<E> {
     /// Key of the event; empty if it is unordered.
     pub fn key(&self) -> &[u8] {
         self.delivery.event.key()
+    }
+
+    /// The first value of a header, as [`Cx::header`](crate::cx::Cx::header).
+    pub fn header(&self, name: &str) -> Option<&str> {
+        headers::find(&self.delivery, name)
+    }
+
+    /// Names and values of all headers of the event, in the order in which they were set.
+    pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        headers::all(&self.delivery)
     }
 
     /// Topic of the event.
@@ -179,7 +190,7 @@ impl BatchCx {
         self.context.data_dir()
     }
 
-    /// Group of the service. If the service runs everywhere, it ends in the node's name.
+    /// Group of the service. For a broadcast service, it ends in the node's name.
     pub fn group(&self) -> &str {
         self.context.group()
     }

@@ -23,6 +23,8 @@ pub struct ServiceContext {
     data_dir: PathBuf,
     publisher: Publisher,
     probes: Probes,
+    /// The headers that the plan passes on to emitted events.
+    propagated: Arc<[&'static str]>,
 }
 
 /// What tests observe.
@@ -40,12 +42,21 @@ impl ServiceContext {
             group: context.group.clone(),
             node: context.node,
             data_dir: context.data_dir.clone(),
-            publisher: Publisher::new(context.publisher.clone(), service),
+            publisher: Publisher::new(context.handle.clone(), service),
             probes,
+            propagated: Arc::default(),
         }
     }
 
-    /// Group of the service. If the service runs everywhere, it ends in the node's name.
+    pub(crate) fn propagating(self, names: &[&'static str]) -> Self {
+        Self { propagated: names.into(), ..self }
+    }
+
+    pub(crate) fn propagated(&self) -> &[&'static str] {
+        &self.propagated
+    }
+
+    /// Group of the service. For a broadcast service, it ends in the node's name.
     pub fn group(&self) -> &str {
         self.group.as_str()
     }

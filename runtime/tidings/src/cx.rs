@@ -12,6 +12,7 @@ use tidings_types::seam::millis;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
+use crate::headers;
 use crate::publish::Publisher;
 
 /// Context of one delivery: event metadata, `emit` and the publisher.
@@ -31,13 +32,26 @@ impl Cx {
     }
 
     /// Type of the event, such as `user.signed_up.v1`.
-    pub fn kind(&self) -> &str {
+    pub fn event_type(&self) -> &str {
         self.delivery.event.kind()
     }
 
     /// Key of the event; empty if it is unordered.
     pub fn key(&self) -> &[u8] {
         self.delivery.event.key()
+    }
+
+    /// The first value of a header of the event. The case of `name` does not matter.
+    ///
+    /// An emitted event has the headers `causationid`, which is the id of the event whose handler
+    /// emitted it, and `source`, which is the group of that handler.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        headers::find(&self.delivery, name)
+    }
+
+    /// Names and values of all headers of the event, in the order in which they were set.
+    pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        headers::all(&self.delivery)
     }
 
     /// Topic of the event.
@@ -85,8 +99,14 @@ impl Cx {
     /// Publishes an event if, and only if, this handler call succeeds. It is committed together
     /// with the ack.
     ///
-    /// If the event is too large or cannot be encoded, for example because a float in it is NaN, the
-    /// handled event becomes a dead letter.
+    /// The event inherits the headers `traceparent`, `tracestate`, `correlationid` and the headers that
+    /// the plan [propagates](crate::plan::Plan::propagate), unless it
+    /// [has them itself](Event::with_header).
+    ///
+    /// The handled event becomes a dead letter in these cases:
+    /// - The events of one call exceed 1 MiB together, or the headers of one event exceed 16 KiB.
+    /// - The event cannot be encoded, for example because a float in it is NaN.
+    /// - The event sets the header `causationid` or `source`.
     pub fn emit<E: Event>(&mut self, event: E) {
         self.emitted.push(&event, None, &self.delivery, &self.context);
     }
@@ -97,7 +117,7 @@ impl Cx {
     /// ```
     /// # use tidings::prelude::*;
     /// # #[derive(Event, Serialize, Deserialize)]
-    /// # #[event(topic = "orders", kind = "order.unpaid.v1", key = order_id)]
+    /// # #[event(topic = "orders", type = "order.unpaid.v1", key = order_id)]
     /// # struct OrderUnpaid { order_id: Uuid }
     /// # fn example(cx: &mut Cx, order_id: Uuid) {
     /// cx.emit_in(30.mins(), OrderUnpaid { order_id });
@@ -118,7 +138,7 @@ impl Cx {
         self.context.data_dir()
     }
 
-    /// Group of the service. If the service runs everywhere, it ends in the node's name.
+    /// Group of the service. For a broadcast service, it ends in the node's name.
     pub fn group(&self) -> &str {
         self.context.group()
     }

@@ -8,7 +8,7 @@ use tidings_node::broker_topics::CopiedFrom;
 use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::key::key_hash;
-use tidings_types::layout::headers;
+use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::{SCHEDULED_EVENTS_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::name::TopicName;
@@ -17,13 +17,14 @@ use tidings_types::seam::{Rng, SplitMix};
 use crate::context::ServiceContext;
 use crate::event::{Event, EventId};
 use crate::failure::Failure;
+use crate::headers;
 use crate::publish::{EncodedEvent, Publisher};
 
 /// The id of an event together with its source. Programs choose their ids independently of each other, so an id
 /// alone does not identify an event. Ids have no spaces.
 pub(crate) fn unique_id(delivery: &Delivery) -> Cow<'_, str> {
-    let (id, headers) = (delivery.event.id(), headers::parse(delivery.event.headers()));
-    match headers.iter().flatten().find(|(name, _)| *name == headers::SOURCE) {
+    let id = delivery.event.id();
+    match headers::all(delivery).find(|(name, _)| *name == SOURCE) {
         Some((_, source)) => format!("{source} {id}").into(),
         None => id.into(),
     }
@@ -37,12 +38,10 @@ pub(crate) struct Emitted {
     /// The first event that could not be emitted. It fails the handler call, because emitted events
     /// are committed all or none.
     problem: Option<String>,
-    /// Headers of all events: they name the handled event and the group.
-    headers: Vec<u8>,
     /// Set if the handled event comes from a broker. Then another process may handle it again, and must
     /// emit events with the same ids. Gives one seed for each emitted event.
     id_seeds: Option<SplitMix>,
-    /// Whether the handler is `on_dead_letter`.
+    /// Whether the call is a reaction to a dead letter.
     is_for_dead_letter: bool,
 }
 
@@ -56,7 +55,7 @@ struct EmittedSection {
 }
 
 impl Emitted {
-    /// For a call of `on_dead_letter`.
+    /// For a reaction to a dead letter.
     pub(crate) fn for_dead_letter() -> Self {
         Self { is_for_dead_letter: true, ..Self::default() }
     }
@@ -70,9 +69,7 @@ impl Emitted {
         cause: &Delivery,
         context: &ServiceContext,
     ) {
-        if self.headers.is_empty() {
-            headers::put(&mut self.headers, headers::CAUSE, cause.event.id());
-            headers::put(&mut self.headers, headers::SOURCE, context.group());
+        if self.id_seeds.is_none() {
             let id_seeds = |_| {
                 let seed = key_hash(unique_id(cause).as_bytes(), "");
                 SplitMix::new(seed ^ key_hash(context.group().as_bytes(), ""))
@@ -82,7 +79,7 @@ impl Emitted {
         let id = match &mut self.id_seeds {
             Some(seeds) => {
                 // After a redrive, other events are emitted. They must not look like duplicates.
-                let variant = key_hash(E::KIND.as_bytes(), "") ^ u64::from(self.is_for_dead_letter);
+                let variant = key_hash(E::TYPE.as_bytes(), "") ^ u64::from(self.is_for_dead_letter);
                 let mut ids = IdMaker::new(SplitMix::new(seeds.next_u64() ^ variant));
                 let mut text = [0; ID_BYTES];
                 ids.make(cause.event.time_ms, &mut text);
@@ -94,19 +91,23 @@ impl Emitted {
             }
         };
         let time_ms = later_ms.unwrap_or_else(|| context.publisher().wall_ms());
-        if let Err(reason) = self.try_push(event, (id, time_ms), later_ms.is_some()) {
-            self.problem.get_or_insert_with(|| format!("emitting {}: {reason}", E::KIND));
+        let headers =
+            headers::of_emitted(event.headers(), cause, (context.group(), context.propagated()));
+        let push =
+            |headers: Vec<u8>| self.try_push(event, (id, time_ms, &headers), later_ms.is_some());
+        if let Err(reason) = headers.and_then(push) {
+            self.problem.get_or_insert_with(|| format!("emitting {}: {reason}", E::TYPE));
         }
     }
 
     fn try_push<E: Event>(
         &mut self,
         event: &E,
-        (id, time_ms): (EventId, u64),
+        (id, time_ms, headers): (EventId, u64, &[u8]),
         is_scheduled: bool,
     ) -> Result<(), String> {
         let encoded = EncodedEvent::of(event).map_err(|error| error.to_string())?;
-        let new = NewEvent { headers: &self.headers, ..encoded.event::<E>(&id, time_ms) };
+        let new = NewEvent { headers, ..encoded.event::<E>(&id, time_ms) };
         new.check().map_err(|error| error.to_string())?;
         let n_bytes = self.n_bytes() + new.encoded_bytes();
         if n_bytes > TRANSACTION_BYTES_MAX {

@@ -9,7 +9,7 @@ use crate::codec::{DecodeError, EncodeError};
 
 /// An event type that services publish and handle.
 ///
-/// Derive it: `#[derive(Event)]` with `#[event(topic = "…", kind = "…", key = field)]`. Topic and
+/// Derive it: `#[derive(Event)]` with `#[event(topic = "…", type = "…", key = field)]`. Topic and
 /// key belong to the type, because the order of events is fixed when they are published: a
 /// subscriber cannot repair a wrong key.
 ///
@@ -23,8 +23,8 @@ use crate::codec::{DecodeError, EncodeError};
 /// matters must have equal keys.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event",
-    label = "this type has no topic, kind and key",
-    note = "add `#[derive(Event)]` with `#[event(topic = \"…\", kind = \"….v1\", key = field)]`"
+    label = "this type has no topic, type name and key",
+    note = "add `#[derive(Event)]` with `#[event(topic = \"…\", type = \"….v1\", key = field)]`"
 )]
 pub trait Event: Sized + Send + Sync + 'static {
     /// Topic to which events of this type are published.
@@ -35,7 +35,7 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// ignores events of types that it does not handle in any version. Such an event goes to another
     /// process instead, or waits, if another version of the service handles its type: see
     /// [`Plan::ignore`](crate::plan::Plan::ignore).
-    const KIND: &'static str;
+    const TYPE: &'static str;
 
     /// Ordering key. Events with equal keys are handled in the order in which they were published.
     /// An event with an empty key is unordered.
@@ -52,6 +52,69 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// # Errors
     /// If the bytes are not content of this type. The event then becomes a dead letter.
     fn decode(payload: &[u8]) -> Result<Self, DecodeError>;
+
+    /// Adds a header, which is stored with the event when it is published or emitted.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "orders", type = "order.placed.v1", key = id)]
+    /// # struct OrderPlaced { id: u64 }
+    /// let event = OrderPlaced { id: 7 }.with_header("tenant", "acme").with_header("channel", "web");
+    /// assert_eq!(event.headers().len(), 2);
+    /// ```
+    ///
+    /// All headers of an event may take 16 KiB, which includes four bytes for each of them. Publishing
+    /// refuses an event with more.
+    fn with_header(self, name: impl Into<String>, value: impl Into<String>) -> WithHeaders<Self> {
+        let headers = self.headers().to_vec();
+        WithHeaders { event: self, headers }.with_header(name, value)
+    }
+
+    /// Names and values of the headers to publish with the event. A handler reads the headers of its
+    /// event with [`Cx::header`](crate::cx::Cx::header) instead.
+    fn headers(&self) -> &[(String, String)] {
+        &[]
+    }
+}
+
+/// An event and the headers to publish with it. See [`Event::with_header`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WithHeaders<E> {
+    event: E,
+    headers: Vec<(String, String)>,
+}
+
+impl<E> WithHeaders<E> {
+    /// Adds another header. It replaces a header with the same name, whatever its case.
+    #[must_use]
+    pub fn with_header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        let name = name.into();
+        self.headers.retain(|(other, _)| !other.eq_ignore_ascii_case(&name));
+        self.headers.push((name, value.into()));
+        self
+    }
+}
+
+impl<E: Event> Event for WithHeaders<E> {
+    const TOPIC: &'static str = E::TOPIC;
+    const TYPE: &'static str = E::TYPE;
+
+    fn key(&self) -> impl Display {
+        self.event.key()
+    }
+
+    fn encode(&self, target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        self.event.encode(target)
+    }
+
+    fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
+        Ok(Self { event: E::decode(payload)?, headers: Vec::new() })
+    }
+
+    fn headers(&self) -> &[(String, String)] {
+        &self.headers
+    }
 }
 
 /// Id of a published event: a UUIDv7 in text form.

@@ -10,7 +10,6 @@ use tidings_gateway::error_codes;
 use tidings_gateway::problem::Problem;
 use tidings_gateway::serve::{GatewayOptions, RunningGateway, serve};
 use tidings_node::handle::NodeHandle;
-use tidings_node::publish::RawPublisher;
 use tokio::sync::oneshot;
 
 use crate::error::Result;
@@ -37,7 +36,7 @@ impl Routes {
         self.makers.push(RoutesMaker { source, make: Box::new(routes) });
     }
 
-    fn make(self, node: &RawPublisher) -> Router {
+    fn make(self, node: &NodeHandle) -> Router {
         let make = |RoutesMaker { source, make }| make(Publisher::new(node.clone(), &source));
         self.makers.into_iter().map(make).fold(Router::new(), Router::merge)
     }
@@ -66,7 +65,7 @@ impl Http {
             routes_listen: config.http.routes_listen,
             drain_timeout: config.node.drain_timeout,
         };
-        let routes = routes.make(&handle.publisher());
+        let routes = routes.make(handle);
         let (stop, stopped) = oneshot::channel();
         // Dropping the sender also stops the gateway.
         let shutdown = async move { drop(stopped.await) };
@@ -132,7 +131,7 @@ mod tests {
     fn status_is_504_only_if_the_outcome_is_unknown() {
         let source = EncodeError::new("no");
         let cases = [
-            (PublishError::Encode { kind: "a.v1", source }, 422),
+            (PublishError::Encode { event_type: "a.v1", source }, 422),
             (PublishError::Topic { topic: "a".to_owned(), source: CommandError::Unknown }, 503),
             (NodeError::Busy.into(), 429),
             (NodeError::StorageFull.into(), 503),

@@ -12,11 +12,11 @@
 //!
 //! /// An event type, with its topic, wire name and ordering key.
 //! #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-//! #[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+//! #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 //! struct UserSignedUp { user_id: Uuid, email: String }
 //!
 //! #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-//! #[event(topic = "mail", kind = "mail.sent.v1", key = user_id)]
+//! #[event(topic = "mail", type = "mail.sent.v1", key = user_id)]
 //! struct MailSent { user_id: Uuid }
 //!
 //! struct Welcome { mailer: Mailer }
@@ -26,15 +26,15 @@
 //!
 //!     fn plan(plan: Plan<Self>) -> Plan<Self> {
 //!         plan.workers(8) // per process: 8 users in parallel, each user's events in order
-//!             .on::<UserSignedUp>(|h| h
-//!                 .timeout(10.secs())
-//!                 .retry(Retry::exponential(100.millis()..=30.secs()).attempts(20))
-//!                 .on_max_attempts(DeadLetter))
+//!             .on(Self::user_signed_up)
+//!             .timeout(10.secs())
+//!             .retry(Retry::exponential(100.millis()..=30.secs()).attempts(20))
+//!             .on_max_attempts(DeadLetter)
 //!     }
 //! }
 //!
-//! impl Handle<UserSignedUp> for Welcome {
-//!     async fn handle(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
+//! impl Welcome {
+//!     async fn user_signed_up(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
 //!         let to = user.email.parse::<Address>().fatal()?; // no retry can help: dead letter
 //!         self.mailer.send(&to, cx.event_id()).await?; // any other error: retry later
 //!         cx.emit(MailSent { user_id: user.user_id }); // committed with the ack, or not at all
@@ -58,14 +58,15 @@
 //! # }
 //! ```
 //!
-//! The folder `examples` has small complete services.
+//! `docs/guide.md` in the repository leads from here to tests and deploys. The folder `examples` has
+//! small complete services.
 //!
 //! # Delivery semantics
 //!
 //! - `Ok(())` acknowledges the event; there is no separate ack call.
 //! - `?` retries the event with back-off. `.fatal()?` makes it a dead letter: stored with payload
 //!   and reason, so that an operator can redrive it.
-//! - [`on_dead_letter`](handle::Handle::on_dead_letter) lets a service react to an event that it gives up.
+//! - [`on_dead_letter`](plan::Plan::on_dead_letter) lets a service react to an event that it gives up.
 //! - A panic is a failed attempt, and the worker restarts with a new service value.
 //! - Events are delivered *at least* once. As the idempotency key for side effects, use
 //!   [`Cx::event_id`](cx::Cx::event_id), which is the same at each attempt.
@@ -76,7 +77,7 @@
 //!   [`Limit`](limit::Limit) that you set.
 //! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per
 //!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
-//! - A service with [`everywhere`](plan::Plan::everywhere) in its plan receives every event in each
+//! - A service with [`broadcast`](plan::Plan::broadcast) in its plan receives every event in each
 //!   process, for read models.
 //!
 //! # Testing
@@ -106,9 +107,12 @@ pub mod units;
 
 pub mod publish;
 
+#[doc(hidden)]
 pub mod handler_journal;
 
 pub mod context;
+
+mod headers;
 
 mod emit;
 
@@ -116,13 +120,17 @@ pub mod cx;
 
 pub mod batch;
 
+pub mod hook;
+
 mod worker_context;
 
-pub mod handle;
+pub mod handler;
 
 mod run;
 
 pub mod limit;
+
+pub mod retry;
 
 pub mod plan;
 
@@ -149,6 +157,11 @@ pub mod testkit;
 
 pub mod prelude;
 
+/// The tests compile and run the code of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide.md")]
+struct Guide;
+
 #[cfg(feature = "http")]
 pub use axum;
 pub use error::{Error, Result};
@@ -157,4 +170,6 @@ pub use node::Node;
 #[cfg(feature = "projection")]
 pub use redb;
 pub use tidings_derive::Event;
+pub use tidings_types::offset::Offset;
+pub use tidings_types::retry::RetryClass;
 pub use {tidings_config as config, tidings_node::api};

@@ -17,16 +17,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
 
-use crate::handle::BatchFn;
 use crate::handler_journal::RunningBatch;
 use crate::plan::{HandlerMatch, Plan};
+use crate::run::BatchFn;
 use crate::worker_context::WorkerContext;
 
 /// A started event of a mixed batch.
-struct StartedEvent<S> {
+struct StartedEvent<'a, S> {
     delivery: Delivery,
     /// Index of the handler in the plan, and the handler itself; `None` if the event is ignored.
-    handler: Option<(usize, BatchFn<S>)>,
+    handler: Option<(usize, &'a BatchFn<S>)>,
     result: Option<DeliveryResult>,
 }
 
@@ -80,7 +80,11 @@ pub(crate) async fn run_mixed_batch<S: Send>(
 ///
 /// An event that has failed before is handled alone. If a whole batch failed, it is unknown which
 /// event caused it, and the others must not lose their attempts because of it.
-fn gather<S>(plan: &Plan<S>, events: &mut WorkerEvents, first: Delivery) -> Vec<StartedEvent<S>> {
+fn gather<'a, S>(
+    plan: &'a Plan<S>,
+    events: &mut WorkerEvents,
+    first: Delivery,
+) -> Vec<StartedEvent<'a, S>> {
     let may_have_more = is_first_attempt(&first);
     let mut started_events: Vec<_> = started(plan, first).into_iter().collect();
     let size = plan.batching.unwrap_or_default().size;
@@ -101,7 +105,7 @@ fn is_first_attempt(delivery: &Delivery) -> bool {
 }
 
 /// `None` if the event must be handled alone.
-fn started<S>(plan: &Plan<S>, delivery: Delivery) -> Option<StartedEvent<S>> {
+fn started<S>(plan: &Plan<S>, delivery: Delivery) -> Option<StartedEvent<'_, S>> {
     let handler = match plan.find(delivery.event.kind()) {
         HandlerMatch::Batch(idx, run) => Some((idx, run)),
         HandlerMatch::Unknown => None,
@@ -111,7 +115,7 @@ fn started<S>(plan: &Plan<S>, delivery: Delivery) -> Option<StartedEvent<S>> {
 }
 
 /// Batches in the order in which they must run: the handler and the indexes of its events.
-fn steps<S>(started_events: &[StartedEvent<S>]) -> Vec<(BatchFn<S>, Vec<usize>)> {
+fn steps<'a, S>(started_events: &[StartedEvent<'a, S>]) -> Vec<(&'a BatchFn<S>, Vec<usize>)> {
     let mut steps = BTreeMap::new();
     let mut last_step_by_key = BTreeMap::new();
     for (idx, started) in started_events.iter().enumerate() {

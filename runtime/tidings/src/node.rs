@@ -1,8 +1,8 @@
 //! Builder for a node, and the running node.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::fmt::{self, Display};
+use std::fmt;
+use std::future::ready;
 use std::io::{self, Write};
 #[cfg(feature = "http")]
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use tidings_node::service::ServiceSpec;
 
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
 use crate::error::{Error, Result};
-use crate::failure::Handled;
+use crate::failure::{Failure, Handled};
 use crate::handler_journal::HandlerJournal;
 #[cfg(feature = "http")]
 use crate::http::{Http, Routes};
@@ -35,15 +35,15 @@ use crate::signals::ShutdownSignal;
 /// ```no_run
 /// # use tidings::prelude::*;
 /// # #[derive(Event, Serialize, Deserialize)]
-/// # #[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+/// # #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 /// # struct UserSignedUp { user_id: Uuid }
 /// # struct Welcome;
 /// # impl Service for Welcome {
 /// #     const GROUP: &'static str = "welcome";
-/// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on::<UserSignedUp>(|handler| handler) }
+/// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::user_signed_up) }
 /// # }
-/// # impl Handle<UserSignedUp> for Welcome {
-/// #     async fn handle(&mut self, _: UserSignedUp, _: &mut Cx) -> Handled { Ok(()) }
+/// # impl Welcome {
+/// #     async fn user_signed_up(&mut self, _: UserSignedUp, _: &mut Cx) -> Handled { Ok(()) }
 /// # }
 /// #[tokio::main]
 /// async fn main() -> tidings::Result<()> {
@@ -69,7 +69,7 @@ impl Node {
     /// By default, data is stored in `./.tidings` and HTTP listens on `127.0.0.1:7270`.
     ///
     /// # Errors
-    /// If the configuration is invalid. The error lists all problems.
+    /// [`Error::Config`] if the configuration is invalid. It lists all problems.
     pub fn from_env() -> Result<Self> {
         let loaded = tidings_config::load(tidings_config::load::Options::default())?;
         Ok(Self::with(loaded.config))
@@ -107,18 +107,37 @@ impl Node {
     /// Adds a service. The closure creates a new value for each worker and after each restart.
     #[must_use]
     pub fn service<S: Service>(self, new_service: impl Fn() -> S + Send + Sync + 'static) -> Self {
-        self.service_with(move |_| Ok::<_, Infallible>(new_service()))
+        self.service_with(move |_| ready(Ok(new_service())))
     }
 
-    /// Adds a service whose constructor can fail or needs to know the process it runs in.
+    /// Adds a service whose constructor awaits something, can fail, or needs to know its process.
     ///
-    /// An error counts as a crash of the worker, which is restarted with back-off. After five
-    /// crashes within 30 s the service stops and the node keeps running.
+    /// ```no_run
+    /// # use tidings::prelude::*;
+    /// # struct Mail { smtp: Smtp }
+    /// # impl Service for Mail { const GROUP: &'static str = "mail"; fn plan(plan: Plan<Self>) -> Plan<Self> { plan } }
+    /// # struct Smtp;
+    /// # impl Smtp { async fn connect(_: &str) -> std::io::Result<Self> { Ok(Self) } }
+    /// # fn example(node: Node) -> Node {
+    /// node.service_with(|_| async { Ok(Mail { smtp: Smtp::connect("localhost:25").await? }) })
+    /// # }
+    /// ```
+    ///
+    /// The closure is called for each worker and after each restart. All workers start at the same
+    /// time, and a worker gets no event before its value exists.
+    ///
+    /// An error, a panic or a wait of more than 30 s is a crash of the worker, which is restarted with
+    /// back-off. After five restarts within 30 s the service stops, its events stay in the log, and the
+    /// node keeps running. So a constructor that should outlast an outage must retry by itself.
     #[must_use]
-    pub fn service_with<S: Service, E: Display>(
+    pub fn service_with<S, F>(
         mut self,
-        new_service: impl Fn(&ServiceContext) -> Result<S, E> + Send + Sync + 'static,
-    ) -> Self {
+        new_service: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: Service,
+        F: Future<Output = Result<S, Failure>> + Send + 'static,
+    {
         let probes = self.probes.as_ref().cloned().unwrap_or_default();
         self.services.push(spec(new_service, probes));
         self
@@ -157,6 +176,7 @@ impl Node {
     }
 
     /// Adds a service in the form that the node's actors use. For crates that extend tidings.
+    #[doc(hidden)]
     #[must_use]
     pub fn spec(mut self, spec: ServiceSpec) -> Self {
         self.services.push(Ok(spec));
@@ -165,17 +185,20 @@ impl Node {
 
     /// Takes the bridges out of the configuration, for the crate that runs them. The node does not
     /// start with bridges that nobody runs.
+    #[doc(hidden)]
     pub fn take_bridges(&mut self) -> BTreeMap<String, BridgeConfig> {
         std::mem::take(&mut self.config.bridges)
     }
 
     /// Takes the broker that stores topics out of the configuration, for the crate that connects to it.
+    #[doc(hidden)]
     pub fn take_broker(&mut self) -> Option<BrokerConfig> {
         let broker = std::mem::take(&mut self.config.broker);
         (!broker.url.is_empty()).then_some(broker)
     }
 
     /// Stores topics at a broker. When the node starts, `add` gets all of its services.
+    #[doc(hidden)]
     #[must_use]
     pub fn broker(
         mut self,
@@ -217,7 +240,7 @@ impl Node {
     /// no `[cluster]` settings.
     ///
     /// # Errors
-    /// If the node cannot start for another reason.
+    /// The errors of [`start`](Self::start), [`Error::LogLevel`] and [`Error::Signals`].
     pub async fn run(self) -> Result<()> {
         // Listens first, so that a signal during the start is not lost.
         let drain_timeout = self.config.node.drain_timeout;
@@ -252,7 +275,11 @@ impl Node {
     /// Starts the node. Its services run on the caller's runtime.
     ///
     /// # Errors
-    /// If a plan is invalid, or the data directory or the HTTP address cannot be used.
+    /// - [`Error::Plan`] if the plan of a service is invalid.
+    /// - [`Error::Start`] if the data directory or the settings of the cluster cannot be used.
+    /// - `Error::Http` if the HTTP address cannot be used.
+    /// - [`Error::Bridge`] or [`Error::Broker`] if the configuration names a broker that this program
+    ///   cannot use.
     pub async fn start(self) -> Result<Running> {
         self.probes?;
         if let Some(name) = self.config.bridges.keys().next().cloned() {
@@ -342,7 +369,7 @@ impl Running {
 
     /// Returns a publisher.
     pub fn publisher(&self) -> Publisher {
-        Publisher::new(self.node.handle.publisher(), "program")
+        Publisher::new(self.node.handle.clone(), "program")
     }
 
     /// Shuts the node down gracefully: refuses new requests, waits for running requests and

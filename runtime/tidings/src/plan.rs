@@ -1,26 +1,25 @@
 //! The plan of a service: its event types, workers and tasks, and how it handles failures.
 
 use std::fmt;
-use std::ops::RangeInclusive;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_delivery::declaration::{Batching, Declaration, TenantLimit};
-use tidings_delivery::retry::RetryPolicy;
-use tidings_node::service::{HandlerPolicy, TaskSpec};
-
+use tidings_node::service::{BoxFuture, HandlerPolicy, TaskSpec};
 use tidings_types::event::kind_without_version;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
-    ATTEMPTS_DEFAULT, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN, WAIT_LIMIT_DEFAULT,
+    HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN, WAIT_LIMIT_DEFAULT,
 };
 
 use crate::context::{Probes, ServiceContext};
 use crate::event::Event;
 use crate::failure::Handled;
-use crate::handle::{BatchFn, Handle, HandlerInput, Runner, SingleEventFn};
+use crate::handler::{Handler, Hook, Reaction};
+use crate::hook::HookFn;
 use crate::limit::Limit;
+use crate::retry::Retry;
+use crate::run::{BatchFn, EachFn, ReactionFn, Runnable, Runner, reaction_fn};
 
 pub use tidings_delivery::supervision::{Restart, Strategy};
 pub use tidings_node::service::OnMaxAttempts;
@@ -30,13 +29,19 @@ pub const WORKERS_DEFAULT: usize = 8;
 /// Longest time that [`Plan::batch`] may let events wait for more events.
 pub const BATCH_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
-/// What a service subscribes to, how many workers it runs, and what happens on failure. Every
-/// setting has a default.
+/// The handlers of a service, the number of its workers, and its rules for failures. Every setting
+/// has a default.
 pub struct Plan<S> {
     pub(crate) workers: usize,
-    pub(crate) everywhere: bool,
+    pub(crate) is_broadcast: bool,
     pub(crate) start: GroupStart,
     pub(crate) handlers: Vec<PlannedHandler<S>>,
+    /// Each with its event type.
+    pub(crate) reactions: Vec<(&'static str, Box<ReactionFn<S>>)>,
+    /// The first option of a handler that was set before any handler.
+    pub(crate) early_option: Option<&'static str>,
+    pub(crate) hooks: Vec<HookFn>,
+    pub(crate) propagated: Vec<&'static str>,
     pub(crate) ignored: Vec<&'static str>,
     pub(crate) limits: Vec<Limit>,
     /// Each with the character that ends a tenant's prefix.
@@ -55,11 +60,11 @@ pub(crate) struct PlannedHandler<S> {
 }
 
 /// How the plan handles an event type.
-pub(crate) enum HandlerMatch<S> {
+pub(crate) enum HandlerMatch<'a, S> {
     /// By a handler of single events.
-    Each(SingleEventFn<S>),
+    Each(&'a EachFn<S>),
     /// By a handler of batches, with this index in the plan.
-    Batch(usize, BatchFn<S>),
+    Batch(usize, &'a BatchFn<S>),
     /// Only this other version of the type has a handler.
     OtherVersion(&'static str),
     /// The type has no handler, or the plan ignores it.
@@ -70,9 +75,13 @@ impl<S> Plan<S> {
     pub(crate) const fn new() -> Self {
         Self {
             workers: WORKERS_DEFAULT,
-            everywhere: false,
+            is_broadcast: false,
             start: GroupStart::Earliest,
             handlers: Vec::new(),
+            reactions: Vec::new(),
+            early_option: None,
+            hooks: Vec::new(),
+            propagated: Vec::new(),
             ignored: Vec::new(),
             limits: Vec::new(),
             tenant_limits: Vec::new(),
@@ -93,24 +102,172 @@ impl<S> Plan<S> {
         self
     }
 
-    /// Handles events of type `E`, or batches of them as [`Batch<E>`](crate::batch::Batch).
+    /// Adds a handler: an async method whose argument gives the event type, and so the topic that the
+    /// service subscribes to. The options that follow, up to the next `on`, belong to this handler.
     ///
-    /// `on::<UserSignedUp>(|handler| handler)` is enough; see [`HandlerPlan`] for the defaults.
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "users", type = "user.signed_up.v1", key = id)]
+    /// # struct SignedUp { id: u64 }
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "pages", type = "page.viewed.v1", unordered)]
+    /// # struct Viewed;
+    /// struct Statistics;
+    ///
+    /// impl Service for Statistics {
+    ///     const GROUP: &'static str = "statistics";
+    ///
+    ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
+    ///         plan.on(Self::signed_up).timeout(10.secs()).on(Self::viewed)
+    ///     }
+    /// }
+    ///
+    /// impl Statistics {
+    ///     async fn signed_up(&mut self, user: SignedUp, cx: &mut Cx) -> Handled {
+    ///         println!("user {} (event {})", user.id, cx.event_id());
+    ///         Ok(())
+    ///     }
+    ///
+    ///     async fn viewed(&mut self, views: Batch<Viewed>, _: &mut BatchCx) -> Handled {
+    ///         println!("{} views", views.len());
+    ///         Ok(())
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// - **Result.** `Ok(())` acknowledges the event. `?` retries it, and `.fatal()?` makes it a dead
+    ///   letter; see [`failure`](crate::failure).
+    /// - **Order.** Events with equal keys are handled one after the other, but by any worker. The next
+    ///   one starts once this one has succeeded or is a dead letter.
+    /// - **Duplicates.** Events are delivered *at least* once. As the idempotency key for external
+    ///   effects, use [`Cx::event_id`](crate::cx::Cx::event_id), which is the same at each attempt.
+    /// - **Panics and timeouts** are a failed attempt. The worker then restarts with a new service
+    ///   value, because the old value may be half-changed.
+    /// - **Logs.** Every `tracing` line of the handler carries group, event id, key and attempt. That
+    ///   costs about a microsecond per call; the log directive `tidings::event=off` saves it.
+    ///
+    /// Two handlers for one type are a [`PlanError::Twice`](crate::service::PlanError::Twice).
     #[must_use]
-    pub fn on<E: HandlerInput>(mut self, plan: impl FnOnce(HandlerPlan) -> HandlerPlan) -> Self
+    pub fn on<I: Runnable>(mut self, handler: impl for<'a> Handler<'a, S, I>) -> Self
     where
-        S: Handle<E>,
+        S: Send + 'static,
     {
         self.handlers.push(PlannedHandler {
-            topic: <E::Event>::TOPIC,
-            kind: <E::Event>::KIND,
-            policy: plan(HandlerPlan::new()).policy,
-            runner: E::runner(),
+            topic: <I::Event>::TOPIC,
+            kind: <I::Event>::TYPE,
+            policy: default_policy(),
+            runner: I::runner(handler),
         });
         self
     }
 
-    /// Acknowledges events of this type without a handler. `kind` is the wire name with its version,
+    /// Timeout of each call of the preceding handler. Default: 30 s. When it expires, the call is
+    /// cancelled at an await point and the attempt has failed.
+    #[must_use]
+    pub fn timeout(self, timeout: Duration) -> Self {
+        self.set_option("timeout", |policy| policy.timeout = timeout)
+    }
+
+    /// Number of attempts of the preceding handler, and the delays between them.
+    ///
+    /// Default: 20 attempts. Each delay is random, between zero and a limit that doubles from 100 ms to
+    /// 30 s. Together the delays take about three minutes (176 s on average, 351 s at most). Failures
+    /// use no attempt while the circuit breaker of the type is open, and neither does
+    /// [`retry_in`](crate::failure::FailureExt::retry_in).
+    #[must_use]
+    pub fn retry(self, retry: Retry) -> Self {
+        self.set_option("retry", |policy| policy.retry = retry.policy)
+    }
+
+    /// How long the preceding handler may keep an event waiting with
+    /// [`retry_in`](crate::failure::FailureExt::retry_in), counted from the event's first failure.
+    /// Default: 24 hours.
+    ///
+    /// A delay is never shortened. But if the handler asks to wait again after this time, the event
+    /// becomes a dead letter with the reason `waited_too_long`, or its key is paused, as
+    /// [`on_max_attempts`](Self::on_max_attempts) says.
+    #[must_use]
+    pub fn wait_limit(self, wait_limit: Duration) -> Self {
+        self.set_option("wait_limit", |policy| policy.wait_limit = wait_limit)
+    }
+
+    /// The fate of an event after the last attempt of the preceding handler, and after its
+    /// [`wait_limit`](Self::wait_limit). Default: it becomes a dead letter.
+    #[must_use]
+    pub fn on_max_attempts(self, on_max_attempts: OnMaxAttempts) -> Self {
+        self.set_option("on_max_attempts", |policy| policy.on_max_attempts = on_max_attempts)
+    }
+
+    fn set_option(mut self, name: &'static str, set: impl FnOnce(&mut HandlerPolicy)) -> Self {
+        match self.handlers.last_mut() {
+            Some(planned) => set(&mut planned.policy),
+            None => self.early_option = self.early_option.or(Some(name)),
+        }
+        self
+    }
+
+    /// Adds a [reaction](Reaction) to events that could not be handled. It runs right before the event
+    /// becomes a dead letter, for example to emit an event that cancels the order. Its argument gives
+    /// the event type; it gets single events also if the handler of that type takes batches.
+    ///
+    /// Events that it emits are stored in one transaction with the dead letter. If it fails, the dead
+    /// letter is stored without them. After a crash it can run again.
+    ///
+    /// It runs after a fatal error, after the last attempt, after the wait limit of `retry_in`, and
+    /// after the third crash of a process that was handling the event. It does not run for an event
+    /// that cannot be decoded or that an operator gives up.
+    ///
+    /// A type without a handler is a
+    /// [`PlanError::ReactionWithoutHandler`](crate::service::PlanError::ReactionWithoutHandler).
+    #[must_use]
+    pub fn on_dead_letter<E: Event>(mut self, reaction: impl for<'a> Reaction<'a, S, E>) -> Self
+    where
+        S: Send + 'static,
+    {
+        self.reactions.push((E::TYPE, reaction_fn(reaction)));
+        self
+    }
+
+    /// Runs a hook around every call of a handler of this service, for metrics and error reporting.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// async fn measure(call: Call, next: Next<'_>) -> Handled {
+    ///     let began = std::time::Instant::now();
+    ///     let handled = next.run().await;
+    ///     println!("{} took {:?}: {handled:?}", call.event_type(), began.elapsed());
+    ///     handled
+    /// }
+    /// # fn plan<S: Service>(plan: Plan<S>) -> Plan<S> {
+    ///
+    /// plan.around(measure)
+    /// # }
+    /// ```
+    ///
+    /// The result of the hook is the result of the call, and its time counts towards the timeout. If the
+    /// handler panics or times out, the hook is dropped at `next.run().await`. The hook does not run
+    /// around reactions to dead letters. A second hook is a
+    /// [`PlanError::TwoHooks`](crate::service::PlanError::TwoHooks).
+    #[must_use]
+    pub fn around(mut self, hook: impl for<'a> Hook<'a>) -> Self {
+        self.hooks.push(Arc::new(move |call, next| Box::pin(hook.call(call, next))));
+        self
+    }
+
+    /// Passes a header of the handled event on to the events that its handler emits, such as `tenant`.
+    /// The case of the name does not matter.
+    ///
+    /// `traceparent` and `tracestate` of [W3C Trace Context](https://www.w3.org/TR/trace-context/) and
+    /// `correlationid` are always passed on. tidings sets `causationid` and `source` itself, so they are
+    /// a [`PlanError::ReservedHeader`](crate::service::PlanError::ReservedHeader).
+    #[must_use]
+    pub fn propagate(mut self, header: &'static str) -> Self {
+        self.propagated.push(header);
+        self
+    }
+
+    /// Acknowledges events of this type without a handler. `event_type` is the wire name with its version,
     /// such as `order.shipped.v1`.
     ///
     /// A group remembers each type that a version of its service has handled. An event of such a type
@@ -121,15 +278,15 @@ impl<S> Plan<S> {
     /// It does not subscribe to a topic. A type that also has a handler is a
     /// [`PlanError::HandledAndIgnored`](crate::service::PlanError::HandledAndIgnored).
     #[must_use]
-    pub fn ignore(mut self, kind: &'static str) -> Self {
-        self.ignored.push(kind);
+    pub fn ignore(mut self, event_type: &'static str) -> Self {
+        self.ignored.push(event_type);
         self
     }
 
     /// Limits the handlers of the whole group, across all its processes. Default: no limit.
     ///
     /// If there are several limits, or versions of the service with different limits, the strictest
-    /// one applies. With `[broker]` or [`everywhere`](Self::everywhere), it applies to each process.
+    /// one applies. With `[broker]` or [`broadcast`](Self::broadcast), it applies to each process.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -180,16 +337,16 @@ impl<S> Plan<S> {
     /// ```
     /// # use tidings::prelude::*;
     /// # #[derive(Event, serde::Serialize, serde::Deserialize)]
-    /// # #[event(topic = "users", kind = "user.signed_up.v1", key = id)]
+    /// # #[event(topic = "users", type = "user.signed_up.v1", key = id)]
     /// # struct SignedUp { id: String }
     /// # struct Welcome;
-    /// # impl Handle<SignedUp> for Welcome {
-    /// #     async fn handle(&mut self, _: SignedUp, _: &mut Cx) -> Handled { Ok(()) }
+    /// # impl Welcome {
+    /// #     async fn signed_up(&mut self, _: SignedUp, _: &mut Cx) -> Handled { Ok(()) }
     /// # }
     /// # impl Service for Welcome {
     /// #     const GROUP: &'static str = "welcome";
     /// fn plan(plan: Plan<Self>) -> Plan<Self> {
-    ///     plan.on::<SignedUp>(|handler| handler)
+    ///     plan.on(Self::signed_up)
     ///         .task("inbox", Restart::Permanent, |context| async move {
     ///             tokio::time::sleep(30.secs()).await;
     ///             let inbox = std::fs::read(context.data_dir().join("inbox"))?;
@@ -227,16 +384,16 @@ impl<S> Plan<S> {
     /// Gives each process its own subscription, so that it receives every event: for read models in
     /// files. By default, processes share one subscription and each event goes to one of them.
     #[must_use]
-    pub const fn everywhere(mut self) -> Self {
-        self.everywhere = true;
+    pub const fn broadcast(mut self) -> Self {
+        self.is_broadcast = true;
         self
     }
 
-    /// Like [`everywhere`](Self::everywhere), and starts again from the first retained event whenever
+    /// Like [`broadcast`](Self::broadcast), and starts again from the first retained event whenever
     /// the process starts: for caches in memory.
     #[must_use]
     pub const fn replay_on_start(mut self) -> Self {
-        self.everywhere = true;
+        self.is_broadcast = true;
         self.start = GroupStart::Replay;
         self
     }
@@ -266,11 +423,11 @@ impl<S> Plan<S> {
         }
     }
 
-    pub(crate) fn find(&self, kind: &str) -> HandlerMatch<S> {
+    pub(crate) fn find(&self, kind: &str) -> HandlerMatch<'_, S> {
         if let Some(idx) = self.handlers.iter().position(|planned| planned.kind == kind) {
-            return match self.handlers.get(idx).expect("just found").runner {
-                Runner::Each(run) => HandlerMatch::Each(run),
-                Runner::Batch(run) => HandlerMatch::Batch(idx, run),
+            return match &self.handlers.get(idx).expect("just found").runner {
+                Runner::Each(run) => HandlerMatch::Each(&**run),
+                Runner::Batch(run) => HandlerMatch::Batch(idx, &**run),
             };
         }
         if self.ignored.contains(&kind) {
@@ -285,6 +442,17 @@ impl<S> Plan<S> {
     }
 }
 
+/// The options of a handler unless the plan sets others.
+pub(crate) fn default_policy() -> HandlerPolicy {
+    HandlerPolicy {
+        retry: Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).policy,
+        timeout: HANDLER_TIMEOUT_DEFAULT,
+        wait_limit: WAIT_LIMIT_DEFAULT,
+        on_max_attempts: OnMaxAttempts::DeadLetter,
+        reacts: true,
+    }
+}
+
 pub(crate) fn task_spec<F>(
     name: &'static str,
     restart: Restart,
@@ -296,7 +464,7 @@ where
     let run = move |context: &tidings_node::service::ServiceEnv| {
         let running = run(ServiceContext::new(context, Probes::default()));
         let result = async { running.await.map_err(|failure| failure.to_string()) };
-        Box::pin(result) as Pin<Box<dyn Future<Output = _> + Send>>
+        Box::pin(result) as BoxFuture<'static, _>
     };
     TaskSpec { name, restart, run: Arc::new(run) }
 }
@@ -306,100 +474,8 @@ impl<S> fmt::Debug for Plan<S> {
         let kinds: Vec<_> = self.handlers.iter().map(|planned| planned.kind).collect();
         f.debug_struct("Plan")
             .field("workers", &self.workers)
-            .field("everywhere", &self.everywhere)
+            .field("is_broadcast", &self.is_broadcast)
             .field("kinds", &kinds)
             .finish_non_exhaustive()
-    }
-}
-
-/// How a service handles events of one type when its handler fails.
-///
-/// Defaults: a timeout of 30 s and 20 attempts. Each delay is random, between zero and a limit that
-/// doubles from 100 ms to 30 s. Together the delays take about three minutes (176 s on average, 351 s
-/// at most). Then the event becomes a dead letter. A retrying event blocks only events with the same
-/// key. Failures use no attempt while the circuit breaker of the type is open, and neither does
-/// [`retry_in`](crate::failure::FailureExt::retry_in).
-#[derive(Clone, Copy, Debug)]
-pub struct HandlerPlan {
-    policy: HandlerPolicy,
-}
-
-impl HandlerPlan {
-    pub(crate) fn new() -> Self {
-        let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).policy;
-        let (timeout, on_max_attempts) = (HANDLER_TIMEOUT_DEFAULT, OnMaxAttempts::DeadLetter);
-        let wait_limit = WAIT_LIMIT_DEFAULT;
-        Self { policy: HandlerPolicy { retry, timeout, wait_limit, on_max_attempts, reacts: true } }
-    }
-
-    /// Timeout of one handler call. When it expires, the call is cancelled and the attempt has
-    /// failed.
-    #[must_use]
-    pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.policy.timeout = timeout;
-        self
-    }
-
-    /// Number of attempts and the delays between them.
-    #[must_use]
-    pub const fn retry(mut self, retry: Retry) -> Self {
-        self.policy.retry = retry.policy;
-        self
-    }
-
-    /// How long the handler may keep an event waiting with
-    /// [`retry_in`](crate::failure::FailureExt::retry_in), counted from the event's first failure.
-    /// Default: 24 hours.
-    ///
-    /// A delay is never shortened. But if the handler asks to wait again after this time, the event
-    /// becomes a dead letter with the reason `waited_too_long`, or its key is paused, as
-    /// [`on_max_attempts`](Self::on_max_attempts) says.
-    #[must_use]
-    pub const fn wait_limit(mut self, wait_limit: Duration) -> Self {
-        self.policy.wait_limit = wait_limit;
-        self
-    }
-
-    /// What happens after the last attempt, and after the [`wait_limit`](Self::wait_limit).
-    #[must_use]
-    pub const fn on_max_attempts(mut self, on_max_attempts: OnMaxAttempts) -> Self {
-        self.policy.on_max_attempts = on_max_attempts;
-        self
-    }
-
-    pub(crate) const fn policy(self) -> HandlerPolicy {
-        self.policy
-    }
-}
-
-/// Retry with exponential back-off: `Retry::exponential(100.millis()..=30.secs()).attempts(20)`.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Retry {
-    policy: RetryPolicy,
-}
-
-impl Retry {
-    /// The limit of the delay doubles from the first to the last value. Each delay is random between
-    /// zero and its limit, so half of it on average (full jitter). Thus events that failed together
-    /// are not retried together.
-    ///
-    /// # Panics
-    /// If the range is empty.
-    #[must_use]
-    pub fn exponential(delays: RangeInclusive<Duration>) -> Self {
-        let (min, max) = delays.into_inner();
-        assert!(min <= max, "the first delay {min:?} exceeds the last one {max:?}");
-        Self { policy: RetryPolicy { min, max, attempts: ATTEMPTS_DEFAULT } }
-    }
-
-    /// Maximum number of attempts, including the first one. Default: 20.
-    ///
-    /// # Panics
-    /// If `n_attempts` is 0.
-    #[must_use]
-    pub const fn attempts(mut self, n_attempts: u32) -> Self {
-        assert!(0 < n_attempts, "an event has at least one attempt");
-        self.policy.attempts = n_attempts;
-        self
     }
 }

@@ -5,16 +5,18 @@ pub use tidings_derive::Event;
 pub use uuid::Uuid;
 
 pub use crate::batch::{Batch, BatchCx};
+pub use crate::context::ServiceContext;
 pub use crate::cx::Cx;
 pub use crate::event::Event;
 pub use crate::failure::{Failure, FailureExt, FinalError, Handled};
-pub use crate::handle::Handle;
+pub use crate::hook::{Call, Next};
 pub use crate::limit::Limit;
 pub use crate::node::Node;
 pub use crate::plan::OnMaxAttempts::{self, DeadLetter, PauseKey};
-pub use crate::plan::{Plan, Restart, Retry, Strategy};
+pub use crate::plan::{Plan, Restart, Strategy};
 #[cfg(feature = "projection")]
 pub use crate::projection::Projection;
 pub use crate::publish::{PublishError, Published, Publisher, RawEvent};
+pub use crate::retry::Retry;
 pub use crate::service::Service;
 pub use crate::units::Units;

@@ -9,7 +9,7 @@
 //! use tidings::redb::{ReadableTable, TableDefinition};
 //!
 //! # #[derive(Event, Serialize, Deserialize)]
-//! # #[event(topic = "orders", kind = "order.paid.v1", key = customer)]
+//! # #[event(topic = "orders", type = "order.paid.v1", key = customer)]
 //! # struct OrderPaid { customer: String, cents: u64 }
 //! const REVENUE: TableDefinition<&str, u64> = TableDefinition::new("revenue");
 //!
@@ -20,12 +20,12 @@
 //!
 //!     fn plan(plan: Plan<Self>) -> Plan<Self> {
 //!         // Each process has a file of its own, so each one must receive every event.
-//!         plan.everywhere().workers(1).on::<Batch<OrderPaid>>(|handler| handler)
+//!         plan.broadcast().workers(1).on(Self::order_paid)
 //!     }
 //! }
 //!
-//! impl Handle<Batch<OrderPaid>> for Revenue {
-//!     async fn handle(&mut self, batch: Batch<OrderPaid>, _: &mut BatchCx) -> Handled {
+//! impl Revenue {
+//!     async fn order_paid(&mut self, batch: Batch<OrderPaid>, _: &mut BatchCx) -> Handled {
 //!         let write = self.projection.apply(batch, |tables, orders| {
 //!             let mut revenue = tables.open_table(REVENUE)?;
 //!             for OrderPaid { customer, cents } in orders.into_iter().map(|item| item.event) {
@@ -42,10 +42,17 @@
 //!     let file = node.services_dir().join("revenue.redb");
 //!     let projection = Projection::at(file).table(REVENUE);
 //!     node.service_with(move |_| {
-//!         projection.open().map(|()| Revenue { projection: projection.clone() })
+//!         let projection = projection.clone();
+//!         async move {
+//!             projection.open()?;
+//!             Ok(Revenue { projection })
+//!         }
 //!     })
 //! }
 //! ```
+//!
+//! A projection is some milliseconds behind its topics. A route that has to read its own write waits
+//! with [`Publisher::wait_for`](crate::publish::Publisher::wait_for).
 //!
 //! To rebuild a projection, stop the node, delete the file, start the node, and move the group to
 //! the start of its topics: `tidings group seek GROUP --topic TOPIC --to start`.
@@ -101,6 +108,7 @@ const REBUILD: &str = "to rebuild it, delete the file and seek its group to the 
 
 /// Why a projection cannot be read or changed.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The file is damaged, or not a redb file.
     #[error("projection {} is damaged: {cause}; {REBUILD}", file.display())]

@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 use tidings_node::error::CommandError;
+use tidings_node::handle::NodeHandle;
 use tidings_node::publish;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
@@ -24,8 +25,10 @@ use crate::codec::EncodeError;
 use crate::event::{Event, EventId};
 
 mod error;
+mod wait;
 
 pub use error::PublishError;
+pub use wait::{Position, WaitError};
 
 /// Id and position of a stored event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -47,7 +50,7 @@ pub struct RawEvent<'a> {
     /// services recognize it.
     pub id: Option<&'a str>,
     /// Event type, such as `order.placed.v1`.
-    pub kind: &'a str,
+    pub event_type: &'a str,
     /// Events with the same key are handled in order.
     pub key: &'a str,
     /// Names and values.
@@ -64,7 +67,7 @@ pub struct RawEvent<'a> {
 /// ```no_run
 /// # use tidings::prelude::*;
 /// # #[derive(Event, Serialize, Deserialize)]
-/// # #[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+/// # #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 /// # struct UserSignedUp { user_id: Uuid }
 /// # async fn example(publisher: Publisher, event: UserSignedUp) -> Result<(), PublishError> {
 /// let published = publisher.publish(&event).await?; // synced to disk by a majority of nodes
@@ -75,6 +78,7 @@ pub struct RawEvent<'a> {
 #[derive(Clone, Debug)]
 pub struct Publisher {
     node: publish::RawPublisher,
+    handle: NodeHandle,
     /// A read-write lock, because each publish reads it and only the first event of a topic writes
     /// it.
     topics: Arc<RwLock<HashMap<&'static str, TopicId>>>,
@@ -83,8 +87,8 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    pub(crate) fn new(node: publish::RawPublisher, source: &str) -> Self {
-        Self { node, topics: Arc::default(), source: source.into() }
+    pub(crate) fn new(handle: NodeHandle, source: &str) -> Self {
+        Self { node: handle.publisher(), handle, topics: Arc::default(), source: source.into() }
     }
 
     /// Publishes an event and waits until it is stored.
@@ -92,6 +96,11 @@ impl Publisher {
     /// Dropping the future after its first poll does not cancel the publish.
     ///
     /// # Errors
+    /// - [`PublishError::Encode`] if the event cannot be encoded.
+    /// - [`PublishError::TopicName`] or [`PublishError::Topic`] if its topic cannot be created.
+    /// - [`PublishError::Node`] if it exceeds 1 MiB, its key 1 KiB or its headers 16 KiB, or if the
+    ///   cluster does not confirm it in time.
+    ///
     /// The event may still be stored if [`PublishError::retry`] returns `Unknown`.
     pub async fn publish<E: Event>(&self, event: &E) -> Result<Published, PublishError> {
         self.submit(event).await?.await
@@ -173,12 +182,12 @@ impl Publisher {
         Ok(ids.into_iter().zip(stored).map(published).collect())
     }
 
-    /// Publishes an event as another program has made it, to any topic. Returns its offset.
+    /// Publishes an event without a Rust type, such as one from another program, to any topic. Returns its offset.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
     /// # async fn example(publisher: Publisher, body: Vec<u8>) -> Result<(), PublishError> {
-    /// let event = RawEvent { kind: "order.placed.v1", key: "customer-7", payload: &body, ..RawEvent::default() };
+    /// let event = RawEvent { event_type: "order.placed.v1", key: "customer-7", payload: &body, ..RawEvent::default() };
     /// publisher.publish_raw("orders", &event).await?;
     /// # Ok(())
     /// # }
@@ -191,14 +200,14 @@ impl Publisher {
         topic: &str,
         event: &RawEvent<'_>,
     ) -> Result<Offset, PublishError> {
-        let name = topic_name(topic, event.kind)?;
+        let name = topic_name(topic, event.event_type)?;
         let headers = headers::encode(event.headers.iter().copied())
             .map_err(tidings_delivery::error::PublishError::from)?;
         let time_ms = self.node.wall_ms();
         let new_id = self.new_id(time_ms);
         let event = NewEvent {
             id: event.id.unwrap_or(new_id.as_str()),
-            kind: event.kind,
+            kind: event.event_type,
             key: event.key.as_bytes(),
             time_ms,
             headers: &headers,
@@ -229,7 +238,7 @@ impl Publisher {
         if let Some(topic) = self.known_topic(E::TOPIC) {
             return Ok(topic);
         }
-        self.create_topic(E::TOPIC, &topic_name(E::TOPIC, E::KIND)?).await
+        self.create_topic(E::TOPIC, &topic_name(E::TOPIC, E::TYPE)?).await
     }
 
     /// The topic with this valid name, which is created if it does not exist.
@@ -285,10 +294,10 @@ impl Publisher {
     }
 }
 
-fn topic_name(topic: &str, kind: &str) -> Result<TopicName, PublishError> {
+fn topic_name(topic: &str, event_type: &str) -> Result<TopicName, PublishError> {
     TopicName::new(topic).map_err(|source| {
-        let (kind, topic) = (kind.to_owned(), topic.to_owned());
-        PublishError::TopicName { kind, topic, source }
+        let (event_type, topic) = (event_type.to_owned(), topic.to_owned());
+        PublishError::TopicName { event_type, topic, source }
     })
 }
 
@@ -331,11 +340,12 @@ const fn published(id: EventId, topic: &'static str, stored: EventPosition) -> P
 #[derive(Default)]
 pub(crate) struct EncodedEvent {
     key: String,
+    headers: Vec<u8>,
     payload: Vec<u8>,
 }
 
 thread_local! {
-    static SPARE: Cell<EncodedEvent> = const { Cell::new(EncodedEvent { key: String::new(), payload: Vec::new() }) };
+    static SPARE: Cell<EncodedEvent> = const { Cell::new(EncodedEvent { key: String::new(), headers: Vec::new(), payload: Vec::new() }) };
 }
 
 /// Larger buffers are not kept for reuse.
@@ -352,21 +362,24 @@ impl EncodedEvent {
         encoded.key.clear();
         encoded.payload.clear();
         write!(encoded.key, "{}", event.key()).expect("writing to a String cannot fail");
-        let refused = |source| PublishError::Encode { kind: E::KIND, source };
+        let refused = |source| PublishError::Encode { event_type: E::TYPE, source };
         event.encode(&mut encoded.payload).map_err(refused)?;
         if IS_DECODING_CHECKED {
             E::decode(&encoded.payload).map_err(EncodeError::undecodable).map_err(refused)?;
         }
+        let pairs = event.headers().iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        encoded.headers =
+            headers::encode(pairs).map_err(tidings_delivery::error::PublishError::from)?;
         Ok(encoded)
     }
 
     pub(crate) fn event<'a, E: Event>(&'a self, id: &'a EventId, time_ms: u64) -> NewEvent<'a> {
         NewEvent {
             id: id.as_str(),
-            kind: E::KIND,
+            kind: E::TYPE,
             key: self.key.as_bytes(),
             time_ms,
-            headers: &[],
+            headers: &self.headers,
             payload: &self.payload,
         }
     }

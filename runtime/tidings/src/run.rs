@@ -1,50 +1,114 @@
 //! Runs handlers on delivered events and turns their results into outcomes.
 //!
-//! Per event it spawns no task, allocates nothing and copies no content. A span is created only if
-//! the log filter enables it with `tidings::event=debug`.
+//! Per event it spawns no task and copies no content.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::WorkerEvents;
-use tracing::{Instrument, Span, debug_span};
+use tidings_node::service::{BoxFuture, WorkerEvents};
+use tracing::Instrument;
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};
-use crate::context::ServiceContext;
 use crate::cx::Cx;
 use crate::emit::Emitted;
 use crate::event::Event;
-use crate::failure::{Failure, FailureAction, Handled};
-use crate::handle::{Handle, HandlerInput, Runner};
+use crate::failure::{Failure, FailureAction, FinalError, Handled};
+use crate::handler::{Handler, HandlerInput, Reaction};
 use crate::handler_journal::RunningBatch;
 use crate::worker_context::WorkerContext;
 
-impl<E: Event> HandlerInput for E {
-    type Event = E;
-    type Cx = Cx;
+/// A handler whose event type is erased. Its boxed future is the only allocation per run.
+pub enum Runner<S> {
+    Each(Box<EachFn<S>>),
+    Batch(Box<BatchFn<S>>),
+}
 
-    fn runner<S: Handle<E>>() -> Runner<S> {
-        Runner::Each(|service, worker_context, events, first| {
-            Box::pin(run_each(service, worker_context, events, first))
-        })
+/// Handles events, from the given one on. Returns the first event that it cannot handle, which is
+/// already started.
+pub(crate) type EachFn<S> = dyn for<'a> Fn(
+        &'a mut S,
+        &'a mut WorkerContext,
+        &'a mut WorkerEvents,
+        Delivery,
+    ) -> BoxFuture<'a, Option<Delivery>>
+    + Send
+    + Sync;
+
+/// Handles started events and returns a result for each, in the same order.
+pub(crate) type BatchFn<S> = dyn for<'a> Fn(
+        &'a mut S,
+        &'a mut WorkerContext,
+        &'a WorkerEvents,
+        &'a mut RunningBatch,
+        Vec<Delivery>,
+    ) -> BoxFuture<'a, Vec<DeliveryResult>>
+    + Send
+    + Sync;
+
+/// Reacts to an event that is given up.
+pub(crate) type ReactionFn<S> = dyn for<'a> Fn(
+        &'a mut S,
+        &'a mut WorkerContext,
+        &'a WorkerEvents,
+        (Delivery, Arc<FinalError>),
+    ) -> BoxFuture<'a, DeliveryResult>
+    + Send
+    + Sync;
+
+/// How workers run handlers with this input. Other crates can neither name nor implement it.
+#[diagnostic::on_unimplemented(message = "`{Self}` is neither an event nor a `Batch` of events")]
+pub trait Runnable: HandlerInput {
+    fn runner<S: Send + 'static>(handler: impl for<'a> Handler<'a, S, Self>) -> Runner<S>;
+}
+
+impl<E: Event> Runnable for E {
+    fn runner<S: Send + 'static>(handler: impl for<'a> Handler<'a, S, E>) -> Runner<S> {
+        Runner::Each(Box::new(move |service, worker_context, events, first| {
+            Box::pin(run_each((service, handler), worker_context, events, first))
+        }))
     }
 }
 
-impl<E: Event> HandlerInput for Batch<E> {
-    type Event = E;
-    type Cx = BatchCx;
-
-    fn runner<S: Handle<Self>>() -> Runner<S> {
-        Runner::Batch(|service, worker_context, worker_events, running, events| {
-            Box::pin(run_batch(service, worker_context, worker_events, running, events))
-        })
+impl<E: Event> Runnable for Batch<E> {
+    fn runner<S: Send + 'static>(handler: impl for<'a> Handler<'a, S, Self>) -> Runner<S> {
+        Runner::Batch(Box::new(move |service, worker_context, events, running, deliveries| {
+            Box::pin(run_batch((service, handler), worker_context, events, running, deliveries))
+        }))
     }
 }
 
-/// Handles single events, as long as they have the same type.
-async fn run_each<E: Event, S: Handle<E>>(
-    service: &mut S,
+/// Erases the event type of a reaction.
+pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
+    reaction: impl for<'a> Reaction<'a, S, E>,
+) -> Box<ReactionFn<S>> {
+    Box::new(move |service, worker_context, events, (delivery, error)| {
+        Box::pin(async move {
+            let event = match E::decode(delivery.event.payload()) {
+                Ok(event) => event,
+                Err(error) => return worker_context.undecodable(&delivery, &error),
+            };
+            let span = worker_context.span(&delivery, 1);
+            let mut cx = new_cx(worker_context, events, delivery, Emitted::for_dead_letter());
+            let reacted = reaction.call(service, event, &error, &mut cx).instrument(span).await;
+            worker_context.reaction(&cx.delivery, cx.emitted, reacted).await
+        })
+    })
+}
+
+fn new_cx(
+    worker_context: &mut WorkerContext,
+    events: &WorkerEvents,
+    delivery: Delivery,
+    emitted: Emitted,
+) -> Cx {
+    let topic = worker_context.topic(delivery.topic, events);
+    Cx { context: Arc::clone(&worker_context.context), topic, delivery, emitted }
+}
+
+/// Handles single events, as long as they have the same type and are not given up.
+async fn run_each<E: Event, S: Send>(
+    (service, handler): (&mut S, impl for<'a> Handler<'a, S, E>),
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     first: Delivery,
@@ -53,39 +117,27 @@ async fn run_each<E: Event, S: Handle<E>>(
     loop {
         let result = match E::decode(delivery.event.payload()) {
             Ok(event) => {
-                let (context, topic) = (
-                    Arc::clone(&worker_context.context),
-                    worker_context.topic(delivery.topic, events),
-                );
-                let last_error = delivery.given_up.take();
-                let mut cx = Cx { context, topic, delivery, emitted: Emitted::default() };
-                if let Some(error) = last_error {
-                    cx.emitted = Emitted::for_dead_letter();
-                    let reacted = service.on_dead_letter(event, &error, &mut cx).await;
-                    worker_context.reaction(&cx.delivery, cx.emitted, reacted).await
-                } else {
-                    cx.context.count_attempts(1);
-                    let running = worker_context.started(&cx.delivery, events);
-                    let span = span(&worker_context.context, &cx.delivery);
-                    let handled = service.handle(event, &mut cx).instrument(span).await;
-                    let result =
-                        result(worker_context, events, &cx.delivery, cx.emitted, handled).await;
-                    running.into_iter().for_each(|running| running.end(&result));
-                    result
-                }
+                let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
+                let running = worker_context.started(&cx.delivery, events);
+                let call = worker_context.prepare_call(&cx.delivery, 1);
+                let handled = call.run(handler.call(service, event, &mut cx)).await;
+                let result =
+                    result(worker_context, events, &cx.delivery, cx.emitted, handled).await;
+                running.into_iter().for_each(|running| running.end(&result));
+                result
             }
             Err(error) => worker_context.undecodable(&delivery, &error),
         };
         delivery = events.finish(result)?;
-        if !delivery.event.is_kind(E::KIND) {
+        if !delivery.event.is_kind(E::TYPE) || delivery.given_up.is_some() {
             return Some(delivery);
         }
     }
 }
 
 /// Handles a batch of events of the same type.
-async fn run_batch<E: Event, S: Handle<Batch<E>>>(
-    service: &mut S,
+async fn run_batch<E: Event, S: Send>(
+    (service, handler): (&mut S, impl for<'a> Handler<'a, S, Batch<E>>),
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     running: &mut RunningBatch,
@@ -95,10 +147,8 @@ async fn run_batch<E: Event, S: Handle<Batch<E>>>(
     let mut cx =
         BatchCx { context: Arc::clone(&worker_context.context), item_outcomes: Vec::new() };
     let mut undecodable_keys = BTreeSet::new();
-    let mut last_error = None;
     let mut results = Vec::with_capacity(deliveries.len());
-    for mut delivery in deliveries {
-        last_error = last_error.or(delivery.given_up.take());
+    for delivery in deliveries {
         // Events after an undecodable one with the same key are redelivered after it.
         if undecodable_keys.contains(&delivery.event.key_hash) {
             results.push(Some(DeliveryResult::NotStarted));
@@ -116,23 +166,15 @@ async fn run_batch<E: Event, S: Handle<Batch<E>>>(
             }
         }
     }
-    // An event that has failed before comes alone.
-    if let (Some(error), 1) = (last_error, batch.len()) {
-        cx.item_outcomes.iter_mut().for_each(|item| item.emitted = Emitted::for_dead_letter());
-        let reacted = service.on_dead_letter(batch, &error, &mut cx).await;
-        let ItemOutcome { delivery, emitted, .. } = cx.item_outcomes.swap_remove(0);
-        return vec![worker_context.reaction(&delivery, emitted, reacted).await];
-    }
     let mut handled_results = Vec::new();
-    if let Some(first) = cx.item_outcomes.first() {
-        let span = span(&worker_context.context, &first.delivery);
-        cx.context.count_attempts(batch.len());
-        for ItemOutcome { delivery, .. } in &cx.item_outcomes {
-            if let Some(handler) = worker_context.started(delivery, events) {
-                running.add(delivery, handler);
-            }
+    for ItemOutcome { delivery, .. } in &cx.item_outcomes {
+        if let Some(started) = worker_context.started(delivery, events) {
+            running.add(delivery, started);
         }
-        let handled = service.handle(batch, &mut cx).instrument(span).await;
+    }
+    if let Some(first) = cx.item_outcomes.first() {
+        let call = worker_context.prepare_call(&first.delivery, batch.len());
+        let handled = call.run(handler.call(service, batch, &mut cx)).await;
         handled_results = batch_results(worker_context, events, cx.item_outcomes, handled).await;
     }
     let mut handled_results = handled_results.into_iter();
@@ -189,15 +231,4 @@ async fn batch_results(
         results.push(result(worker_context, events, &delivery, emitted, handled).await);
     }
     results
-}
-
-fn span(context: &ServiceContext, delivery: &Delivery) -> Span {
-    debug_span!(
-        target: "tidings::event",
-        "event",
-        group = context.group(),
-        event_id = delivery.event.id(),
-        kind = delivery.event.kind(),
-        attempt = delivery.attempt,
-    )
 }

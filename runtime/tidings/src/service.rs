@@ -1,16 +1,14 @@
 //! The `Service` trait, and the checks of a service's plan.
 
-use std::fmt::Display;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
 use tidings_delivery::declaration::Batching;
-use tidings_delivery::worker_batches::DeliveryResult;
+use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{
-    Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec, TaskSpec,
-    WorkerEvents,
+    BoxFuture, Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec,
+    TaskSpec, WorkerEvents,
 };
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
@@ -20,15 +18,20 @@ use tidings_types::name::{BadName, GroupName, TopicName};
 use tidings_types::retry::RetryClass;
 
 use crate::context::{Probes, ServiceContext};
+use crate::failure::{Failure, FinalError};
+use crate::headers;
 use crate::mixed_batch::run_mixed_batch;
-use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, HandlerPlan, Plan};
+use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan, default_policy};
 use crate::worker_context::WorkerContext;
 
 /// A microservice: a consumer group with its subscriptions, workers and handlers.
 ///
-/// Each worker is an actor, and the value of the service is its state. So caches and connections
-/// need no locks. A restart creates a new value: do not keep anything in it that must not be lost.
-/// Each worker has its own value, so many workers should share one pool of connections.
+/// **`self` belongs to a worker, not to a key.** Each worker is an actor with its own value of the
+/// service, and the events of one key go to any worker of any process. So keep clients and
+/// connection pools in `self`, but never state about a key: the next event of that key would not find
+/// it. A restart of the worker also creates a new value. Keep such state in a database or a projection.
+///
+/// [`Plan::on`] has an example.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a service",
     note = "add `impl Service for {Self}` with its `GROUP` and its `plan`"
@@ -40,10 +43,20 @@ pub trait Service: Sized + Send + 'static {
 
     /// Configures event types, workers and failure handling.
     fn plan(plan: Plan<Self>) -> Plan<Self>;
+
+    /// Runs in each worker after its last event, when the node shuts down or the service is restarted:
+    /// for example, to close a connection. It is cancelled after 5 s.
+    ///
+    /// It does not run after a panic, a timeout or the end of the process, so nothing may depend on it
+    /// that must not be lost. By default it does nothing.
+    fn stop(&mut self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
 }
 
 /// A service's plan is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum PlanError {
     /// The name of the group is invalid.
     #[error("group {group:?}: {source}")]
@@ -64,18 +77,52 @@ pub enum PlanError {
         source: BadName,
     },
     /// The plan has no event type.
-    #[error("group {group}: plan has no event type; add `.on::<E>(|handler| handler)`")]
+    #[error("group {group}: plan has no event type; add a handler with `.on(Self::method)`")]
     NoEvents {
         /// Name of the group.
         group: &'static str,
     },
-    /// An event type has two handlers.
-    #[error("group {group}: plan names {kind} twice")]
+    /// An event type has two handlers, or two reactions to its dead letters.
+    #[error("group {group}: plan names {event_type} twice")]
     Twice {
         /// Name of the group.
         group: &'static str,
         /// The event type.
-        kind: &'static str,
+        event_type: &'static str,
+    },
+    /// An option of a handler comes before the first handler.
+    #[error(
+        "group {group}: `.{option}(…)` belongs to a handler; write it after `.on(Self::method)`"
+    )]
+    OptionWithoutHandler {
+        /// Name of the group.
+        group: &'static str,
+        /// Name of the option, such as `timeout`.
+        option: &'static str,
+    },
+    /// The plan reacts to dead letters of a type that it does not handle.
+    #[error(
+        "group {group}: plan reacts to dead letters of {event_type}, but has no handler for it"
+    )]
+    ReactionWithoutHandler {
+        /// Name of the group.
+        group: &'static str,
+        /// The event type.
+        event_type: &'static str,
+    },
+    /// The plan has more than one hook.
+    #[error("group {group}: plan has `.around(…)` twice; do the work of both hooks in one")]
+    TwoHooks {
+        /// Name of the group.
+        group: &'static str,
+    },
+    /// The plan propagates a header that tidings sets.
+    #[error("group {group}: the header {header} is set by tidings and cannot be propagated")]
+    ReservedHeader {
+        /// Name of the group.
+        group: &'static str,
+        /// Name of the header.
+        header: &'static str,
     },
     /// Two tasks have the same name.
     #[error("group {group}: plan names task {task:?} twice")]
@@ -102,20 +149,20 @@ pub enum PlanError {
         workers: usize,
     },
     /// An event type has a handler and is also ignored.
-    #[error("group {group}: plan handles and ignores {kind}; remove one of the two")]
+    #[error("group {group}: plan handles and ignores {event_type}; remove one of the two")]
     HandledAndIgnored {
         /// Name of the group.
         group: &'static str,
         /// The event type.
-        kind: &'static str,
+        event_type: &'static str,
     },
     /// No event can have the type that the plan ignores.
-    #[error("group {group}: ignored type {kind:?} must have 1 to {ID_BYTES_MAX} bytes")]
+    #[error("group {group}: ignored type {event_type:?} must have 1 to {ID_BYTES_MAX} bytes")]
     IgnoredType {
         /// Name of the group.
         group: &'static str,
         /// The invalid type.
-        kind: &'static str,
+        event_type: &'static str,
     },
     /// The plan handles and ignores too many event types.
     #[error("group {group}: {n_types} event types exceed the limit of {GROUP_TYPES_MAX}")]
@@ -162,7 +209,9 @@ pub enum PlanError {
         wait: Duration,
     },
     /// The plan sets the size of batches, but no handler takes them.
-    #[error("group {group}: plan has `.batch(…)` and no batch handler; add `.on::<Batch<E>>(…)`")]
+    #[error(
+        "group {group}: plan has `.batch(…)` and no batch handler; add one that takes `Batch<E>`"
+    )]
     NoBatchHandler {
         /// Name of the group.
         group: &'static str,
@@ -177,13 +226,13 @@ impl PlanError {
 }
 
 /// Checks a service's plan and erases its types for the node.
-pub(crate) fn spec<S, E>(
-    new_service: impl Fn(&ServiceContext) -> Result<S, E> + Send + Sync + 'static,
+pub(crate) fn spec<S, F>(
+    new_service: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
     probes: Probes,
 ) -> Result<ServiceSpec, PlanError>
 where
     S: Service,
-    E: Display,
+    F: Future<Output = Result<S, Failure>> + Send + 'static,
 {
     let plan = S::plan(Plan::new());
     let group = S::GROUP;
@@ -192,6 +241,7 @@ where
     if !(1..=GROUP_WORKERS_MAX).contains(&plan.workers) {
         return Err(PlanError::Workers { group, workers: plan.workers });
     }
+    check_handlers(&plan)?;
     check_tasks(&plan)?;
     check_types(&plan)?;
     check_limits(&plan)?;
@@ -208,7 +258,7 @@ where
         topics,
         declaration: plan.declaration(),
         start: plan.start,
-        everywhere: plan.everywhere,
+        is_broadcast: plan.is_broadcast,
         workers: plan.workers,
         tasks: plan.tasks.clone(),
         strategy: plan.strategy,
@@ -225,6 +275,28 @@ pub(crate) fn node_task(task: TaskSpec) -> Result<ServiceSpec, PlanError> {
     let group = task.name;
     let name = GroupName::new(group).map_err(|source| PlanError::Group { group, source })?;
     Ok(ServiceSpec::of_task(name, task))
+}
+
+fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+    let group = S::GROUP;
+    if let Some(option) = plan.early_option {
+        return Err(PlanError::OptionWithoutHandler { group, option });
+    }
+    if 1 < plan.hooks.len() {
+        return Err(PlanError::TwoHooks { group });
+    }
+    if let Some(header) = plan.propagated.iter().find(|header| headers::is_reserved(header)) {
+        return Err(PlanError::ReservedHeader { group, header });
+    }
+    for (idx, &(event_type, _)) in plan.reactions.iter().enumerate() {
+        if plan.reactions.iter().take(idx).any(|(earlier, _)| *earlier == event_type) {
+            return Err(PlanError::Twice { group, event_type });
+        }
+        if !plan.handlers.iter().any(|planned| planned.kind == event_type) {
+            return Err(PlanError::ReactionWithoutHandler { group, event_type });
+        }
+    }
+    Ok(())
 }
 
 fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
@@ -246,10 +318,10 @@ fn check_types<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     }
     for &kind in &plan.ignored {
         if !(1..=ID_BYTES_MAX).contains(&kind.len()) {
-            return Err(PlanError::IgnoredType { group, kind });
+            return Err(PlanError::IgnoredType { group, event_type: kind });
         }
         if plan.handlers.iter().any(|planned| planned.kind == kind) {
-            return Err(PlanError::HandledAndIgnored { group, kind });
+            return Err(PlanError::HandledAndIgnored { group, event_type: kind });
         }
     }
     Ok(())
@@ -289,7 +361,7 @@ fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
     let mut topics = Vec::new();
     for (idx, planned) in plan.handlers.iter().enumerate() {
         if plan.handlers.iter().take(idx).any(|earlier| earlier.kind == planned.kind) {
-            return Err(PlanError::Twice { group, kind: planned.kind });
+            return Err(PlanError::Twice { group, event_type: planned.kind });
         }
         let topic = planned.topic;
         let name = TopicName::new(topic);
@@ -311,30 +383,30 @@ fn lookup<S>(plan: &Plan<S>) -> PolicyLookup {
     let policies: Vec<(&str, HandlerPolicy)> =
         plan.handlers.iter().map(|planned| (planned.kind, planned.policy)).collect();
     // Without a handler, nothing can react to a dead letter.
-    let default = HandlerPolicy { reacts: false, ..HandlerPlan::new().policy() };
+    let default = HandlerPolicy { reacts: false, ..default_policy() };
     Arc::new(move |kind| {
         let found = policies.iter().find(|(planned, _)| *planned == kind);
         found.map_or(default, |(_, policy)| *policy)
     })
 }
 
-fn new_handler<S: Service, E: Display>(
+fn new_handler<S, F>(
     plan: Arc<Plan<S>>,
-    new_service: impl Fn(&ServiceContext) -> Result<S, E> + Send + Sync + 'static,
+    new_service: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
     probes: Probes,
-) -> NewHandler {
-    Arc::new(move |context| {
-        let context = ServiceContext::new(context, probes.clone());
-        let service = match new_service(&context) {
-            Ok(service) => service,
-            // The supervisor handles it like a crash: it restarts the worker, up to the restart
-            // limit.
-            Err(error) => panic!("service {} cannot be created: {error}", S::GROUP),
-        };
-        Box::new(ServiceHandler {
-            service,
-            plan: Arc::clone(&plan),
-            worker_context: WorkerContext::new(context),
+) -> NewHandler
+where
+    S: Service,
+    F: Future<Output = Result<S, Failure>> + Send + 'static,
+{
+    Arc::new(move |env| {
+        let context = ServiceContext::new(env, probes.clone()).propagating(&plan.propagated);
+        let (plan, service) = (Arc::clone(&plan), new_service(context.clone()));
+        Box::pin(async move {
+            let failed = |failure| format!("service {} cannot be created: {failure}", S::GROUP);
+            let service = service.await.map_err(failed)?;
+            let worker_context = WorkerContext::new(context, plan.hooks.first().cloned());
+            Ok(Box::new(ServiceHandler { service, plan, worker_context }) as Box<dyn Handler>)
         })
     })
 }
@@ -347,11 +419,12 @@ struct ServiceHandler<S> {
 }
 
 impl<S: Service> Handler for ServiceHandler<S> {
-    fn run<'a>(
-        &'a mut self,
-        events: &'a mut WorkerEvents,
-    ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+    fn run<'a>(&'a mut self, events: &'a mut WorkerEvents) -> BoxFuture<'a, ()> {
         Box::pin(self.run_all(events))
+    }
+
+    fn stop(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.service.stop())
     }
 }
 
@@ -359,7 +432,12 @@ impl<S: Service> ServiceHandler<S> {
     /// Handles all events: runs of one type, mixed batches, and events without a handler.
     async fn run_all(&mut self, events: &mut WorkerEvents) {
         let mut next = events.next();
-        while let Some(delivery) = next {
+        while let Some(mut delivery) = next {
+            if let Some(error) = delivery.given_up.take() {
+                let result = self.react(events, (delivery, error)).await;
+                next = events.finish(result);
+                continue;
+            }
             next = match self.plan.find(delivery.event.kind()) {
                 HandlerMatch::Each(run) => {
                     run(&mut self.service, &mut self.worker_context, events, delivery).await
@@ -378,6 +456,20 @@ impl<S: Service> ServiceHandler<S> {
                     events.finish(DeliveryResult::Ignored)
                 }
             };
+        }
+    }
+
+    /// Lets the service react to an event that is given up, if its plan has a reaction.
+    async fn react(
+        &mut self,
+        events: &WorkerEvents,
+        given_up: (Delivery, Arc<FinalError>),
+    ) -> DeliveryResult {
+        match self.plan.reactions.iter().find(|(kind, _)| given_up.0.event.is_kind(kind)) {
+            Some((_, run)) => {
+                run(&mut self.service, &mut self.worker_context, events, given_up).await
+            }
+            None => DeliveryResult::Reacted(Vec::new()),
         }
     }
 }

@@ -6,8 +6,8 @@
 
 mod cluster;
 
-use std::convert::Infallible;
-use std::fmt::{self, Display};
+use std::fmt;
+use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
 use crate::event::Event;
-use crate::failure::Handled;
+use crate::failure::{Failure, Handled};
 use crate::plan::{Restart, task_spec};
 use crate::publish::{Published, Publisher};
 use crate::service::{Service, node_task, spec};
@@ -47,17 +47,17 @@ const PAGE_EVENTS: usize = 1_000;
 /// # use tidings::prelude::*;
 /// # use tidings::testkit::TestNode;
 /// # #[derive(Event, Serialize, Deserialize)]
-/// # #[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+/// # #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 /// # struct UserSignedUp { user_id: Uuid }
 /// # struct Welcome { n_failures: u32 }
 /// # impl Service for Welcome {
 /// #     const GROUP: &'static str = "welcome";
 /// #     fn plan(plan: Plan<Self>) -> Plan<Self> {
-/// #         plan.workers(1).on::<UserSignedUp>(|handler| handler)
+/// #         plan.workers(1).on(Self::user_signed_up)
 /// #     }
 /// # }
-/// # impl Handle<UserSignedUp> for Welcome {
-/// #     async fn handle(&mut self, _: UserSignedUp, cx: &mut Cx) -> Handled {
+/// # impl Welcome {
+/// #     async fn user_signed_up(&mut self, _: UserSignedUp, cx: &mut Cx) -> Handled {
 /// #         if cx.attempt() <= self.n_failures { Err(Failure::retryable("no answer")) } else { Ok(()) }
 /// #     }
 /// # }
@@ -114,7 +114,7 @@ impl TestNodeBuilder {
     /// If the plan is invalid.
     #[must_use]
     pub fn service<S: Service>(self, new_service: impl Fn() -> S + Send + Sync + 'static) -> Self {
-        self.service_with(move |_| Ok::<_, Infallible>(new_service()))
+        self.service_with(move |_| ready(Ok(new_service())))
     }
 
     /// Adds a service, as [`Node::service_with`](crate::node::Node::service_with) does.
@@ -122,10 +122,14 @@ impl TestNodeBuilder {
     /// # Panics
     /// If the plan is invalid.
     #[must_use]
-    pub fn service_with<S: Service, E: Display>(
+    pub fn service_with<S, F>(
         mut self,
-        new_service: impl Fn(&ServiceContext) -> Result<S, E> + Send + Sync + 'static,
-    ) -> Self {
+        new_service: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: Service,
+        F: Future<Output = Result<S, Failure>> + Send + 'static,
+    {
         let n_attempts = Some(Arc::clone(&self.n_attempts));
         let probes = Probes { n_attempts, journal: None };
         let spec = spec(new_service, probes);
@@ -188,7 +192,7 @@ impl TestNodeBuilder {
         let wall_ms = stopped.map(|(at, wall_ms)| wall_ms + millis(at.elapsed()));
         let core = TestCore::start_at(wall_ms, node, network, disk, self.services, path).await;
         let core = core.unwrap_or_else(|error| panic!("node did not start: {error}"));
-        let publisher = Publisher::new(core.handle.publisher(), "test");
+        let publisher = Publisher::new(core.handle.clone(), "test");
         TestNode { core, publisher, n_attempts: self.n_attempts, data }
     }
 }
@@ -222,7 +226,7 @@ impl TestNode {
     /// If publishing fails.
     pub async fn publish<E: Event>(&self, event: E) -> Published {
         let published = self.publisher.publish(&event).await;
-        published.unwrap_or_else(|error| panic!("publishing {}: {error}", E::KIND))
+        published.unwrap_or_else(|error| panic!("publishing {}: {error}", E::TYPE))
     }
 
     /// Waits, in virtual time, until the group has settled all events: each is handled or a dead
@@ -281,7 +285,7 @@ impl TestNode {
             };
             let Some((last, _)) = page.last() else { return events };
             from = last.next();
-            let of_type = page.iter().filter(|(_, event)| event.kind() == E::KIND);
+            let of_type = page.iter().filter(|(_, event)| event.kind() == E::TYPE);
             let decoded = of_type.map(|(_, event)| E::decode(event.payload()));
             events.extend(decoded.map(|event| event.expect("stored events can be decoded")));
         }

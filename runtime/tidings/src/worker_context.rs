@@ -1,5 +1,6 @@
 //! State that a worker keeps between events, and the results of failed attempts.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,28 +12,50 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
-use tracing::{debug, info, warn};
+use tracing::{Instrument, Span, debug, error_span, info, warn};
 
 use crate::codec::DecodeError;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::handler_journal::RunningHandler;
+use crate::hook::{Call, HookFn, Next};
 
 /// State that a worker keeps beside the service's value.
-#[derive(Debug)]
 pub struct WorkerContext {
     pub(crate) context: Arc<ServiceContext>,
     /// A group subscribes to few topics, so a linear search is fastest.
     topics: Vec<(TopicId, Arc<str>)>,
     /// Number of this worker in the journal.
     worker: u64,
+    hook: Option<HookFn>,
 }
 
 impl WorkerContext {
-    pub(crate) fn new(context: ServiceContext) -> Self {
+    pub(crate) fn new(context: ServiceContext, hook: Option<HookFn>) -> Self {
         let worker = context.journal().map_or(0, |journal| journal.add_worker());
-        Self { context: Arc::new(context), topics: Vec::new(), worker }
+        Self { context: Arc::new(context), topics: Vec::new(), worker, hook }
+    }
+
+    /// Prepares the call of a handler with `n_events`, which begin with `first`.
+    pub(crate) fn prepare_call(&self, first: &Delivery, n_events: usize) -> PreparedCall<'_> {
+        self.context.count_attempts(n_events);
+        let call = || Call { context: Arc::clone(&self.context), first: first.clone(), n_events };
+        let hook = self.hook.as_ref().map(|hook| (hook, call()));
+        PreparedCall { span: self.span(first, n_events), hook }
+    }
+
+    /// The span of one call. It has the highest level, so that every log line of a handler is within it.
+    pub(crate) fn span(&self, first: &Delivery, n_events: usize) -> Span {
+        error_span!(
+            target: "tidings::event",
+            "event",
+            group = self.context.group(),
+            event_id = first.event.id(),
+            key = &*String::from_utf8_lossy(first.event.key()),
+            attempt = first.attempt,
+            n_events = (1 < n_events).then_some(n_events),
+        )
     }
 
     /// Notes in the journal, if there is one, that a handler starts.
@@ -181,6 +204,22 @@ impl WorkerContext {
         let is_last =
             !matches!(result, DeliveryResult::Retry { after, .. } if *after < Duration::MAX);
         if delivery.attempt == 1 || is_last { log!(warn) } else { log!(debug) }
+    }
+}
+
+/// The span and the hook of one call of a handler.
+pub(crate) struct PreparedCall<'a> {
+    span: Span,
+    hook: Option<(&'a HookFn, Call)>,
+}
+
+impl PreparedCall<'_> {
+    pub(crate) async fn run(self, handler: impl Future<Output = Handled> + Send) -> Handled {
+        let handler = pin!(handler);
+        match self.hook {
+            Some((hook, call)) => hook(call, Next(handler)).instrument(self.span).await,
+            None => handler.instrument(self.span).await,
+        }
     }
 }
 

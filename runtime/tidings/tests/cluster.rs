@@ -8,7 +8,7 @@ use tidings::prelude::*;
 use tidings::testkit::{TestCluster, TestNode};
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "orders", kind = "order.placed.v1", key = customer)]
+#[event(topic = "orders", type = "order.placed.v1", key = customer)]
 struct OrderPlaced {
     customer: u64,
     number: u64,
@@ -30,12 +30,12 @@ impl Service for Shipping {
     const GROUP: &'static str = "shipping";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(2).on::<OrderPlaced>(|handler| handler)
+        plan.workers(2).on(Self::order_placed)
     }
 }
 
-impl Handle<OrderPlaced> for Shipping {
-    async fn handle(&mut self, order: OrderPlaced, _: &mut Cx) -> Handled {
+impl Shipping {
+    async fn order_placed(&mut self, order: OrderPlaced, _: &mut Cx) -> Handled {
         tokio::time::sleep(Duration::from_millis(1)).await;
         self.0.lock().entry(order.customer).or_default().push(order.number);
         Ok(())

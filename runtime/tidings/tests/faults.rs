@@ -45,7 +45,7 @@ mod supervision;
 mod unattended;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq)]
-#[event(topic = "doses", kind = "dose.given.v1", key = who)]
+#[event(topic = "doses", type = "dose.given.v1", key = who)]
 struct Dose {
     who: String,
     number: u32,
@@ -105,12 +105,12 @@ impl Service for Drinker {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(10.secs()..=10.secs()).attempts(ATTEMPTS);
-        plan.workers(2).on::<Dose>(|handler| handler.retry(retry).wait_limit(35.secs()))
+        plan.workers(2).on(Self::dose).retry(retry).wait_limit(35.secs())
     }
 }
 
-impl Handle<Dose> for Drinker {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Drinker {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         match dose.number {
             13 => Err(Failure::retryable("thirteen")),
@@ -232,12 +232,12 @@ impl Service for Clumsy {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(100.millis()..=1.secs()).attempts(3);
-        plan.workers(4).on::<Dose>(|handler| handler.retry(retry))
+        plan.workers(4).on(Self::dose).retry(retry)
     }
 }
 
-impl Handle<Dose> for Clumsy {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Clumsy {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         match dose.number % 100 {
             13 => panic!("meant to happen"),
@@ -307,12 +307,12 @@ impl Service for Broken {
     const GROUP: &'static str = "broken";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on::<Dose>(|handler| handler)
+        plan.workers(1).on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Broken {
-    async fn handle(&mut self, _: Dose, _: &mut Cx) -> Handled {
+impl Broken {
+    async fn dose(&mut self, _: Dose, _: &mut Cx) -> Handled {
         panic!("meant to happen");
     }
 }
@@ -362,12 +362,12 @@ impl Service for Fixed {
     const GROUP: &'static str = "broken";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on::<Dose>(|handler| handler)
+        plan.workers(1).on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Fixed {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Fixed {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         Ok(())
     }

@@ -22,7 +22,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "greetings", kind = "greeting.sent.v1", key = to)]
+#[event(topic = "greetings", type = "greeting.sent.v1", key = to)]
 struct Greeting {
     to: String,
 }
@@ -35,12 +35,12 @@ impl Service for Listener {
     const GROUP: &'static str = "listener";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(2).on::<Greeting>(|handler| handler)
+        plan.workers(2).on(Self::greeting)
     }
 }
 
-impl Handle<Greeting> for Listener {
-    async fn handle(&mut self, greeting: Greeting, _: &mut Cx) -> Handled {
+impl Listener {
+    async fn greeting(&mut self, greeting: Greeting, _: &mut Cx) -> Handled {
         self.received.send(greeting.to)?;
         Ok(())
     }
@@ -147,7 +147,7 @@ async fn removed_topic_is_created_again() {
 
 /// An event of one of the publishers, with its running number.
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "numbers", kind = "number.published.v1", key = by)]
+#[event(topic = "numbers", type = "number.published.v1", key = by)]
 struct Number {
     by: u64,
     n: u64,
@@ -163,12 +163,12 @@ impl Service for Counter {
     const GROUP: &'static str = "counter";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4).on::<Number>(|handler| handler)
+        plan.workers(4).on(Self::number)
     }
 }
 
-impl Handle<Number> for Counter {
-    async fn handle(&mut self, number: Number, _: &mut Cx) -> Handled {
+impl Counter {
+    async fn number(&mut self, number: Number, _: &mut Cx) -> Handled {
         // Once the semaphore is closed, events need no permit.
         if let Ok(permit) = self.permits.acquire().await {
             permit.forget();
@@ -195,7 +195,7 @@ async fn events_without_a_type_reach_services() {
     let publisher = running.publisher();
     let headers = [("origin", "import")];
     let (id, kind, payload) = (Some("import-7"), "greeting.sent.v1", br#"{"to":"ann"}"#.as_slice());
-    let event = RawEvent { id, kind, key: "ann", headers: &headers, payload };
+    let event = RawEvent { id, event_type: kind, key: "ann", headers: &headers, payload };
     for offset in 0..2 {
         let stored = publisher.publish_raw("greetings", &event).await.expect("it is valid");
         assert_eq!(stored.get(), offset);
@@ -361,12 +361,12 @@ impl Service for Stubborn {
     const GROUP: &'static str = "stubborn";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(8).on::<Greeting>(|handler| handler)
+        plan.workers(8).on(Self::greeting)
     }
 }
 
-impl Handle<Greeting> for Stubborn {
-    async fn handle(&mut self, _: Greeting, _: &mut Cx) -> Handled {
+impl Stubborn {
+    async fn greeting(&mut self, _: Greeting, _: &mut Cx) -> Handled {
         self.gate.pass();
         Ok(())
     }
@@ -378,7 +378,7 @@ fn is_ready(addr: SocketAddr) -> bool {
 
 fn publish(addr: SocketAddr, n: usize) {
     let event =
-        format!("{{\"type\":\"{}\",\"key\":\"{n}\",\"data\":{{\"to\":\"{n}\"}}}}", Greeting::KIND);
+        format!("{{\"type\":\"{}\",\"key\":\"{n}\",\"data\":{{\"to\":\"{n}\"}}}}", Greeting::TYPE);
     let answer = ask(addr, "POST", "/v1/topics/greetings/events", ("application/json", &event));
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
 }
@@ -462,12 +462,12 @@ async fn invalid_plans_are_refused() {
         const GROUP: &'static str = "busy";
 
         fn plan(plan: Plan<Self>) -> Plan<Self> {
-            plan.on::<Greeting>(|handler| handler).on::<Greeting>(|handler| handler)
+            plan.on(Self::greeting).on(Self::greeting)
         }
     }
 
-    impl Handle<Greeting> for Busy {
-        async fn handle(&mut self, _: Greeting, _: &mut Cx) -> Handled {
+    impl Busy {
+        async fn greeting(&mut self, _: Greeting, _: &mut Cx) -> Handled {
             Ok(())
         }
     }

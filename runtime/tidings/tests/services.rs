@@ -9,14 +9,14 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq)]
-#[event(topic = "jobs", kind = "job.asked.v1", key = who)]
+#[event(topic = "jobs", type = "job.asked.v1", key = who)]
 struct Asked {
     who: String,
     what: String,
 }
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq)]
-#[event(topic = "done", kind = "job.done.v1", key = who)]
+#[event(topic = "done", type = "job.done.v1", key = who)]
 struct Done {
     who: String,
     attempt: u32,
@@ -24,19 +24,19 @@ struct Done {
 
 /// Another version of a handled type.
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "jobs", kind = "job.asked.v2", key = who)]
+#[event(topic = "jobs", type = "job.asked.v2", key = who)]
 struct AskedNewly {
     who: String,
 }
 
 /// A type without a handler.
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "jobs", kind = "job.forgotten.v1", unordered)]
+#[event(topic = "jobs", type = "job.forgotten.v1", unordered)]
 struct Forgotten;
 
 /// Has the wire name of [`Asked`] but other content.
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "jobs", kind = "job.asked.v1", unordered)]
+#[event(topic = "jobs", type = "job.asked.v1", unordered)]
 struct Garbled(u8);
 
 fn ask(who: &str, what: &str) -> Asked {
@@ -64,20 +64,19 @@ impl Service for Obedient {
     const GROUP: &'static str = "obedient";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4).on::<Asked>(|handler| {
-            handler
-                .timeout(10.secs())
-                .retry(Retry::exponential(100.millis()..=30.secs()).attempts(5))
-                .on_max_attempts(DeadLetter)
-        })
+        plan.workers(4)
+            .on(Self::asked)
+            .timeout(10.secs())
+            .retry(Retry::exponential(100.millis()..=30.secs()).attempts(5))
+            .on_max_attempts(DeadLetter)
     }
 }
 
-impl Handle<Asked> for Obedient {
-    async fn handle(&mut self, asked: Asked, cx: &mut Cx) -> Handled {
+impl Obedient {
+    async fn asked(&mut self, asked: Asked, cx: &mut Cx) -> Handled {
         see(&self.seen, format!("{} {} {}", asked.who, asked.what, cx.attempt()));
         assert_eq!(cx.key(), asked.who.as_bytes());
-        assert_eq!((cx.topic(), cx.kind(), cx.group()), ("jobs", "job.asked.v1", "obedient"));
+        assert_eq!((cx.topic(), cx.event_type(), cx.group()), ("jobs", "job.asked.v1", "obedient"));
         assert!(!cx.event_id().is_empty());
         cx.emit(Done { who: asked.who, attempt: cx.attempt() });
         match asked.what.as_str() {
@@ -120,14 +119,12 @@ impl Service for Failing {
     const GROUP: &'static str = "failing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<Asked>(|handler| {
-            handler.retry(Retry::exponential(1.millis()..=1.millis()).attempts(2))
-        })
+        plan.on(Self::asked).retry(Retry::exponential(1.millis()..=1.millis()).attempts(2))
     }
 }
 
-impl Handle<Asked> for Failing {
-    async fn handle(&mut self, _: Asked, _: &mut Cx) -> Handled {
+impl Failing {
+    async fn asked(&mut self, _: Asked, _: &mut Cx) -> Handled {
         Err(anyhow::anyhow!("no route to host").context("mail was not sent"))?
     }
 }
@@ -275,15 +272,16 @@ impl Service for Sink {
     const GROUP: &'static str = "sink";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.everywhere().workers(1).on::<Batch<Asked>>(|handler| {
-            // A short delay, so that events that failed together are retried together.
-            handler.retry(Retry::exponential(1.millis()..=1.millis()).attempts(3))
-        })
+        // A short delay, so that events that failed together are retried together.
+        plan.broadcast()
+            .workers(1)
+            .on(Self::asked)
+            .retry(Retry::exponential(1.millis()..=1.millis()).attempts(3))
     }
 }
 
-impl Handle<Batch<Asked>> for Sink {
-    async fn handle(&mut self, batch: Batch<Asked>, cx: &mut BatchCx) -> Handled {
+impl Sink {
+    async fn asked(&mut self, batch: Batch<Asked>, cx: &mut BatchCx) -> Handled {
         let whats: Vec<_> = batch.iter().map(|item| item.event.what.as_str()).collect();
         see(&self.seen, whats.join(","));
         // Lets the next events queue up, so that they form a batch.
@@ -368,7 +366,7 @@ async fn panic_in_a_batch_dead_letters_only_the_failing_event() {
 }
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "jobs", kind = "job.answered.v1", key = who)]
+#[event(topic = "jobs", type = "job.answered.v1", key = who)]
 struct Answered {
     who: String,
 }
@@ -383,9 +381,7 @@ impl Service for Ledger {
     const GROUP: &'static str = "ledger";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1)
-            .on::<Batch<Asked>>(|handler| handler)
-            .on::<Batch<Answered>>(|handler| handler)
+        plan.workers(1).on(Self::asked).on(Self::answered)
     }
 }
 
@@ -395,10 +391,8 @@ impl Ledger {
         self.seen.lock().expect(POISON).extend(lines);
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-}
 
-impl Handle<Batch<Asked>> for Ledger {
-    async fn handle(&mut self, batch: Batch<Asked>, cx: &mut BatchCx) -> Handled {
+    async fn asked(&mut self, batch: Batch<Asked>, cx: &mut BatchCx) -> Handled {
         for item in &batch {
             if item.event.what == "fail once" && item.attempt() == 1 {
                 cx.fail(item.idx(), Failure::retryable("not yet"));
@@ -407,10 +401,8 @@ impl Handle<Batch<Asked>> for Ledger {
         self.note(batch.iter().map(|item| format!("{} asked", item.event.who)).collect()).await;
         Ok(())
     }
-}
 
-impl Handle<Batch<Answered>> for Ledger {
-    async fn handle(&mut self, batch: Batch<Answered>, _: &mut BatchCx) -> Handled {
+    async fn answered(&mut self, batch: Batch<Answered>, _: &mut BatchCx) -> Handled {
         self.note(batch.iter().map(|item| format!("{} answered", item.event.who)).collect()).await;
         Ok(())
     }
@@ -483,12 +475,12 @@ impl Service for Late {
     const GROUP: &'static str = "late";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on::<Asked>(|handler| handler)
+        plan.workers(1).on(Self::asked)
     }
 }
 
-impl Handle<Asked> for Late {
-    async fn handle(&mut self, _: Asked, _: &mut Cx) -> Handled {
+impl Late {
+    async fn asked(&mut self, _: Asked, _: &mut Cx) -> Handled {
         Ok(())
     }
 }
@@ -502,7 +494,7 @@ async fn failed_constructor_of_a_service_is_retried() {
         assert!(cx.data_dir().ends_with("services"));
         let mut n_tries = tries.lock().unwrap();
         *n_tries += 1;
-        if *n_tries < 3 { Err("not yet") } else { Ok(Late) }
+        std::future::ready(if *n_tries < 3 { Err("not yet".into()) } else { Ok(Late) })
     });
     let node = node.start().await;
     node.publish(ask("ann", "x")).await;

@@ -13,7 +13,7 @@ use tidings_types::seam::{Rng, SplitMix};
 
 /// An event with one field of any type.
 #[derive(Event, Serialize, Deserialize, Debug, PartialEq)]
-#[event(topic = "readings", kind = "reading.taken.v1", unordered)]
+#[event(topic = "readings", type = "reading.taken.v1", unordered)]
 #[serde(bound = "")]
 struct Reading<T: Serialize + DeserializeOwned + Send + Sync + 'static> {
     value: T,
@@ -148,13 +148,13 @@ async fn every_way_to_publish_refuses() {
 }
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "requests", kind = "request.single.v1", unordered)]
+#[event(topic = "requests", type = "request.single.v1", unordered)]
 struct Single {
     is_delayed: bool,
 }
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "requests", kind = "request.batched.v1", unordered)]
+#[event(topic = "requests", type = "request.batched.v1", unordered)]
 struct Batched {
     is_delayed: bool,
 }
@@ -165,22 +165,20 @@ impl Service for Sensor {
     const GROUP: &'static str = "sensor";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<Single>(|handler| handler).on::<Batch<Batched>>(|handler| handler)
+        plan.on(Self::single).on(Self::batched)
     }
 }
 
-impl Handle<Single> for Sensor {
-    async fn handle(&mut self, request: Single, cx: &mut Cx) -> Handled {
+impl Sensor {
+    async fn single(&mut self, request: Single, cx: &mut Cx) -> Handled {
         match request.is_delayed {
             true => cx.emit_in(1.secs(), INFINITE),
             false => cx.emit(INFINITE),
         }
         Ok(())
     }
-}
 
-impl Handle<Batch<Batched>> for Sensor {
-    async fn handle(&mut self, batch: Batch<Batched>, cx: &mut BatchCx) -> Handled {
+    async fn batched(&mut self, batch: Batch<Batched>, cx: &mut BatchCx) -> Handled {
         for item in batch {
             match item.event.is_delayed {
                 true => cx.emit_in(item.idx(), 1.secs(), INFINITE),

@@ -240,6 +240,10 @@ pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 pub const WAIT_LIMIT_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
 /// Timeout of a handler for one event, unless the service configures another one.
 pub const HANDLER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+/// Time that a worker may take to construct its service. After that, the worker has crashed.
+pub const WORKER_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that the stop hook of a service may take in each worker. After that, it is cancelled.
+pub const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A circuit breaker opens when so many different events have failed since the last success.
 pub const BREAKER_EVENTS: usize = 5;
 /// Pause between two probes of an open circuit breaker.

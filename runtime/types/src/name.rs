@@ -40,7 +40,7 @@ fn check(name: &str) -> Result<(), BadName> {
     Ok(())
 }
 
-/// The service of a group, and its node if the service runs everywhere: `users.n2` is `users` on
+/// The service of a group, and its node if the service runs is_broadcast: `users.n2` is `users` on
 /// `n2`. Other groups have the name of their service.
 pub fn service_of(group: &str) -> (&str, Option<&str>) {
     let is_node = |name: &str| name.starts_with('n') && name.parse::<NodeId>().is_ok();

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct ProgramSummary {
     /// Each published type, once.
     pub types: Vec<TypeSummary>,
-    /// By name. The groups of a service that runs everywhere count as one.
+    /// By name. The groups of a broadcast service count as one.
     pub groups: BTreeMap<String, GroupSummary>,
     /// By the name of a group.
     pub allowed: BTreeMap<String, Allowance>,

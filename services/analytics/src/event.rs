@@ -7,7 +7,7 @@ use tidings::prelude::{Deserialize, Event, Serialize};
 
 /// A user signed up.
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+#[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 pub struct UserSignedUp {
     /// Id of the user.
     pub user_id: String,
@@ -17,7 +17,7 @@ pub struct UserSignedUp {
 
 /// A mail was sent.
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "mail", kind = "mail.sent.v1", key = user_id)]
+#[event(topic = "mail", type = "mail.sent.v1", key = user_id)]
 pub struct MailSent {
     /// Id of the user.
     pub user_id: String,

@@ -9,7 +9,7 @@
 //! - Events are delivered at least once, but a counter must count each event once. So the
 //!   projection stores the ids of counted events in the same transaction as the counts.
 //! - The service handles batches: one transaction and one sync for up to 64 events.
-//! - It runs everywhere: each process counts all events in its own file and answers queries from
+//! - It runs is_broadcast: each process counts all events in its own file and answers queries from
 //!   it.
 
 // Each module uses only those above it.
@@ -32,6 +32,12 @@ use crate::service::Analytics;
 pub fn add_to(node: Node) -> Node {
     let counts = Counts::at(node.services_dir().join("analytics.redb"));
     let shown = counts.clone();
-    node.service_with(move |_| counts.open().map(|()| Analytics::new(counts.clone())))
-        .routes(move |_| routes(shown))
+    node.service_with(move |_| {
+        let counts = counts.clone();
+        async move {
+            counts.open()?;
+            Ok(Analytics::new(counts))
+        }
+    })
+    .routes(move |_| routes(shown))
 }

@@ -22,23 +22,19 @@ impl Service for Analytics {
     const GROUP: &'static str = "analytics";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        // Everywhere, because each process has its own file. One worker, because redb allows one
+        // Broadcast, because each process has its own file. One worker, because redb allows one
         // writer at a time, and batches make it fast.
-        plan.everywhere()
-            .workers(1)
-            .on::<Batch<UserSignedUp>>(|handler| handler)
-            .on::<Batch<MailSent>>(|handler| handler)
+        plan.broadcast().workers(1).on(Self::user_signed_up).on(Self::mail_sent)
     }
 }
 
-impl Handle<Batch<UserSignedUp>> for Analytics {
-    async fn handle(&mut self, batch: Batch<UserSignedUp>, _: &mut BatchCx) -> Handled {
+impl Analytics {
+    /// Counts the sign-ups of a batch.
+    pub async fn user_signed_up(&mut self, batch: Batch<UserSignedUp>, _: &mut BatchCx) -> Handled {
         self.counts.add_sign_ups(batch).await
     }
-}
 
-impl Handle<Batch<MailSent>> for Analytics {
-    async fn handle(&mut self, batch: Batch<MailSent>, _: &mut BatchCx) -> Handled {
+    async fn mail_sent(&mut self, batch: Batch<MailSent>, _: &mut BatchCx) -> Handled {
         self.counts.add_mails(batch).await
     }
 }

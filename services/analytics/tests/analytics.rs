@@ -63,14 +63,14 @@ impl Service for CrashBeforeAck {
     const GROUP: &'static str = "analytics";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.everywhere().workers(1).on::<Batch<UserSignedUp>>(|handler| handler)
+        plan.broadcast().workers(1).on(Self::user_signed_up)
     }
 }
 
-impl Handle<Batch<UserSignedUp>> for CrashBeforeAck {
-    async fn handle(&mut self, batch: Batch<UserSignedUp>, cx: &mut BatchCx) -> Handled {
+impl CrashBeforeAck {
+    async fn user_signed_up(&mut self, batch: Batch<UserSignedUp>, cx: &mut BatchCx) -> Handled {
         let is_first = batch.iter().any(|item| item.attempt() == 1);
-        self.0.handle(batch, cx).await?;
+        self.0.user_signed_up(batch, cx).await?;
         if is_first { Err(Failure::retryable("crashed before the ack")) } else { Ok(()) }
     }
 }

@@ -23,17 +23,17 @@ impl<M: Mailer> Service for Notifications<M> {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // Eight users in parallel, because a handler mostly waits for the mailer.
-        plan.workers(8).on::<UserSignedUp>(|handler| {
-            handler
-                .timeout(10.secs())
-                .retry(Retry::exponential(100.millis()..=30.secs()).attempts(20))
-                .on_max_attempts(DeadLetter)
-        })
+        plan.workers(8)
+            .on(Self::user_signed_up)
+            .timeout(10.secs())
+            .retry(Retry::exponential(100.millis()..=30.secs()).attempts(20))
+            .on_max_attempts(DeadLetter)
     }
 }
 
-impl<M: Mailer> Handle<UserSignedUp> for Notifications<M> {
-    async fn handle(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
+impl<M: Mailer> Notifications<M> {
+    /// Sends the welcome email, and emits that it was sent.
+    pub async fn user_signed_up(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
         // An invalid address stays invalid: dead letter.
         let to = user.email.parse::<Address>().fatal()?;
         // Any other error: retry later.

@@ -119,13 +119,13 @@ impl Service for CrashBeforeAck {
     const GROUP: &'static str = "notifications";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<UserSignedUp>(|handler| handler)
+        plan.on(Self::user_signed_up)
     }
 }
 
-impl Handle<UserSignedUp> for CrashBeforeAck {
-    async fn handle(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
-        self.0.handle(user, cx).await?;
+impl CrashBeforeAck {
+    async fn user_signed_up(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
+        self.0.user_signed_up(user, cx).await?;
         if cx.attempt() == 1 { Err(Failure::retryable("crashed before the ack")) } else { Ok(()) }
     }
 }

@@ -7,7 +7,7 @@ use tidings::prelude::{Deserialize, Event, Serialize};
 /// Other services do not use this type. They declare the fields that they need, so that services
 /// share only the event's JSON and can be upgraded independently.
 #[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+#[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 pub struct UserSignedUp {
     /// Id of the new user. As the key it orders all events of one user.
     pub user_id: String,

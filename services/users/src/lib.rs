@@ -36,6 +36,12 @@ use crate::service::Users;
 pub fn add_to(node: Node) -> Node {
     let directory = Directory::at(node.services_dir().join("users.redb"));
     let shown = directory.clone();
-    node.service_with(move |_| directory.open().map(|()| Users::new(directory.clone())))
-        .routes(move |publisher| routes(publisher, shown))
+    node.service_with(move |_| {
+        let directory = directory.clone();
+        async move {
+            directory.open()?;
+            Ok(Users::new(directory))
+        }
+    })
+    .routes(move |publisher| routes(publisher, shown))
 }

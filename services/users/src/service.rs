@@ -22,14 +22,14 @@ impl Service for Users {
     const GROUP: &'static str = "users";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        // Everywhere, because each process has its own file. One worker, because redb allows one
+        // Broadcast, because each process has its own file. One worker, because redb allows one
         // writer at a time, and batches make it fast.
-        plan.everywhere().workers(1).on::<Batch<UserSignedUp>>(|handler| handler)
+        plan.broadcast().workers(1).on(Self::user_signed_up)
     }
 }
 
-impl Handle<Batch<UserSignedUp>> for Users {
-    async fn handle(&mut self, batch: Batch<UserSignedUp>, _: &mut BatchCx) -> Handled {
+impl Users {
+    async fn user_signed_up(&mut self, batch: Batch<UserSignedUp>, _: &mut BatchCx) -> Handled {
         self.directory.add(batch).await
     }
 }

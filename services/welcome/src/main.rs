@@ -4,7 +4,7 @@ use tidings::prelude::*;
 
 /// The event type defines its topic, its name on the wire and its ordering key.
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+#[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 struct UserSignedUp {
     user_id: Uuid,
     email: String,
@@ -17,12 +17,13 @@ impl Service for Welcome {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(8) // eight users in parallel, the events of each user in order
-            .on::<UserSignedUp>(|handler| handler.timeout(10.secs()))
+            .on(Self::signed_up) // the argument of the method gives the event type
+            .timeout(10.secs())
     }
 }
 
-impl Handle<UserSignedUp> for Welcome {
-    async fn handle(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
+impl Welcome {
+    async fn signed_up(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
         println!("welcome {} (event {})", user.email, cx.event_id());
         Ok(()) // acknowledges the event
     }

@@ -128,7 +128,7 @@ async fn hold(
         consumer: format!("{consumer}-{number}"),
         subjects: if n_partitions == 0 { String::new() } else { subjects_of(topic, number) },
         starts_at_end: feed.starts_at_end,
-        inactive_max: match (feed.is_everywhere, feed.replay.is_none()) {
+        inactive_max: match (feed.is_broadcast, feed.replay.is_none()) {
             (false, _) => Duration::ZERO,
             (true, true) => INACTIVE_MAX,
             // Only this process uses it.

@@ -62,7 +62,7 @@ pub(crate) struct Feed<P: PartitionReader + ?Sized> {
     /// Where the broker stores dead letters. It must exist before the first one, or nothing would be committed.
     pub(crate) dead_letters: String,
     group: GroupName,
-    pub(crate) is_everywhere: bool,
+    pub(crate) is_broadcast: bool,
     /// Ends the name of the consumer, if each start of the service begins with the oldest event.
     pub(crate) replay: Option<AtomicU32>,
     /// Topic in the log that its events are copied to.
@@ -101,7 +101,7 @@ impl<P: PartitionReader> Feed<P> {
             starts_at_end: spec.start == GroupStart::Now,
             dead_letters,
             group: spec.group.clone(),
-            is_everywhere: spec.everywhere,
+            is_broadcast: spec.is_broadcast,
             replay: (spec.start == GroupStart::Replay).then(|| AtomicU32::new(id)),
             copy,
             emitted,
@@ -216,7 +216,7 @@ impl<P: PartitionReader> Feed<P> {
 
     /// Finds out what the group has settled, and when the broker has what came of it.
     async fn follow_group(&self, env: &ServiceEnv) -> Failure {
-        let group = group_on(&self.group, self.is_everywhere, env.node);
+        let group = group_on(&self.group, self.is_broadcast, env.node);
         let mut subscriptions = vec![(group, self.copy.clone())];
         subscriptions.extend(self.emitted.iter().cloned());
         let mut full_since = None;
@@ -277,8 +277,8 @@ async fn find_progress(
 }
 
 /// The group of a service on this node.
-fn group_on(group: &GroupName, is_everywhere: bool, node: NodeId) -> GroupName {
-    match is_everywhere {
+fn group_on(group: &GroupName, is_broadcast: bool, node: NodeId) -> GroupName {
+    match is_broadcast {
         true => GroupName::new(format!("{group}.{node}")).expect("checked when the node starts"),
         false => group.clone(),
     }
@@ -300,12 +300,12 @@ impl<P: PartitionReader> Copier<P> {
         Ok(())
     }
 
-    /// Name of the consumer at the broker. Each process reads all events of a service that runs everywhere.
+    /// Name of the consumer at the broker. Each process reads all events of a broadcast service.
     pub(crate) fn consumer(&self) -> String {
-        let Feed { group, is_everywhere, replay, .. } = &*self.feed;
+        let Feed { group, is_broadcast, replay, .. } = &*self.feed;
         let replay = replay.as_ref().map(|id| format!("-{:08x}", id.load(Ordering::Relaxed)));
         let replay = replay.unwrap_or_default();
-        match is_everywhere {
+        match is_broadcast {
             true => format!("tidings-{group}-{}{replay}", self.env.handle.cluster_id()),
             false => format!("tidings-{group}"),
         }

@@ -21,12 +21,12 @@ impl Service for Crowd {
     const GROUP: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(N_WORKERS).on::<Placed>(|handler| handler)
+        plan.workers(N_WORKERS).on(Self::placed)
     }
 }
 
-impl Handle<Placed> for Crowd {
-    async fn handle(&mut self, Placed { id }: Placed, _: &mut Cx) -> Handled {
+impl Crowd {
+    async fn placed(&mut self, Placed { id }: Placed, _: &mut Cx) -> Handled {
         if id == "waits" {
             return Err(Failure::retryable_in(1.hours(), "not yet"));
         }

@@ -29,7 +29,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "orders", kind = "order.placed.v1", key = id)]
+#[event(topic = "orders", type = "order.placed.v1", key = id)]
 struct Placed {
     id: String,
 }
@@ -42,12 +42,12 @@ impl Service for Shop {
     const GROUP: &'static str = "shop";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.from_now().on::<Placed>(|handler| handler)
+        plan.from_now().on(Self::placed)
     }
 }
 
-impl Handle<Placed> for Shop {
-    async fn handle(&mut self, placed: Placed, _: &mut Cx) -> Handled {
+impl Shop {
+    async fn placed(&mut self, placed: Placed, _: &mut Cx) -> Handled {
         self.received.send(placed.id)?;
         Ok(())
     }

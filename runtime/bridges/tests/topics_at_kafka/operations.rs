@@ -18,7 +18,7 @@ const DEAD_LETTER_BRIDGE: &str = "broker.orders.shop.dead";
 const KILLED: i32 = 42;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "payments", kind = "payment.ended.v1", key = id)]
+#[event(topic = "payments", type = "payment.ended.v1", key = id)]
 struct PaymentEnded {
     id: String,
 }
@@ -35,12 +35,12 @@ impl<const REPLAYS: bool> Service for Payments<REPLAYS> {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = if REPLAYS { plan.replay_on_start() } else { plan };
-        plan.workers(1).on::<Placed>(|handler| handler)
+        plan.workers(1).on(Self::placed).on_dead_letter(Self::cancel)
     }
 }
 
-impl<const REPLAYS: bool> Handle<Placed> for Payments<REPLAYS> {
-    async fn handle(&mut self, Placed { id }: Placed, cx: &mut Cx) -> Handled {
+impl<const REPLAYS: bool> Payments<REPLAYS> {
+    async fn placed(&mut self, Placed { id }: Placed, cx: &mut Cx) -> Handled {
         self.calls.send(cx.event_id().to_owned())?;
         let error = Err::<(), _>(std::fmt::Error);
         match id.as_str() {
@@ -53,12 +53,7 @@ impl<const REPLAYS: bool> Handle<Placed> for Payments<REPLAYS> {
         Ok(())
     }
 
-    async fn on_dead_letter(
-        &mut self,
-        Placed { id }: Placed,
-        _: &FinalError,
-        cx: &mut Cx,
-    ) -> Handled {
+    async fn cancel(&mut self, Placed { id }: Placed, _: &FinalError, cx: &mut Cx) -> Handled {
         cx.emit(PaymentEnded { id });
         Ok(())
     }

@@ -16,7 +16,7 @@ static LEAKED: Mutex<Option<Vec<File>>> = Mutex::new(None);
 static IS_BLOCKED: RwLock<bool> = RwLock::new(false);
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "orders", kind = "order.v1", key = what)]
+#[event(topic = "orders", type = "order.v1", key = what)]
 struct Order {
     what: String,
 }
@@ -27,12 +27,12 @@ impl Service for Greedy {
     const GROUP: &'static str = "greedy";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).everywhere().on::<Order>(|handler| handler)
+        plan.workers(1).broadcast().on(Self::order)
     }
 }
 
-impl Handle<Order> for Greedy {
-    async fn handle(&mut self, order: Order, _: &mut Cx) -> Handled {
+impl Greedy {
+    async fn order(&mut self, order: Order, _: &mut Cx) -> Handled {
         match order.what.as_str() {
             "leak" => {
                 *LEAKED.lock().unwrap() = Some(Vec::new());

@@ -28,7 +28,7 @@ fn clients_read_their_writes_at_any_node() {
     }
 }
 
-/// The plain name of a service that runs everywhere must not mean another group at each node: the
+/// The plain name of a broadcast service must not mean another group at each node: the
 /// leader would pause its own.
 #[test]
 fn a_command_changes_the_group_that_it_names() {

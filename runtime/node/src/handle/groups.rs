@@ -81,7 +81,7 @@ impl NodeHandle {
         Ok(info)
     }
 
-    /// Finds a group by name. A service that runs everywhere has a group on each node; its plain
+    /// Finds a group by name. A broadcast service has a group on each node; its plain
     /// name finds that group only if there is one.
     pub(super) async fn find_group(&self, name: &GroupName) -> Result<GroupView, FindError> {
         let wanted = name.clone();

@@ -1,5 +1,6 @@
-//! How far groups are, for the copies of a broker's topics.
+//! How far groups are, for routes that wait and for the copies of a broker's topics.
 
+use tidings_state::EventState;
 use tidings_types::layout::acks::AckRange;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -30,6 +31,28 @@ impl Progress {
 }
 
 impl NodeHandle {
+    /// Whether the group of a service has settled an event, as far as this node knows. For a broadcast
+    /// service, that is the group of this node. `None` if the group does not read the topic.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn is_settled(
+        &self,
+        service: GroupName,
+        (topic, offset): (TopicName, Offset),
+    ) -> Result<Option<bool>, CallError> {
+        let own = GroupName::new(format!("{service}.{}", self.shared.identity.node)).ok();
+        self.inspect(move |core| {
+            let state = core.state();
+            let group = own.iter().chain([&service]).find_map(|name| state.group(name))?;
+            let topic = state.topic_id(&topic)?;
+            group.subscriptions.iter().find(|subscription| subscription.topic == topic)?;
+            let event_state = state.event_state(group.id, topic, offset);
+            Some(!matches!(event_state, EventState::Unknown | EventState::Waiting { .. }))
+        })
+        .await
+    }
+
     /// The progress of groups on topics, all at one moment; `None` if the group does not read the topic.
     ///
     /// # Errors

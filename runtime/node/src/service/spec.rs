@@ -1,6 +1,7 @@
 //! Type-erased description of a service: its topics, workers, tasks and handlers.
 
 use std::fmt;
+use std::future::ready;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,19 +28,28 @@ pub trait Handler: Send + 'static {
     ///
     /// If this returns, panics or is dropped while an event is unfinished, that event has failed an
     /// attempt. The future is dropped at an await point when an event exceeds its timeout.
-    fn run<'a>(
-        &'a mut self,
-        events: &'a mut WorkerEvents,
-    ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+    fn run<'a>(&'a mut self, events: &'a mut WorkerEvents) -> BoxFuture<'a, ()>;
+
+    /// Runs when the worker is asked to stop, after its last event. It does not run after a crash.
+    fn stop(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
-/// Creates the handler of a worker.
-pub type NewHandler = Arc<dyn Fn(&ServiceEnv) -> Box<dyn Handler> + Send + Sync>;
+/// A future whose type is erased.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Creates the handler of a worker. Its error text is shown to operators.
+pub type NewHandler =
+    Arc<dyn Fn(&ServiceEnv) -> BoxFuture<'static, Result<Box<dyn Handler>, String>> + Send + Sync>;
 
 /// Creates the future of a task. Its error text is shown to operators.
-pub type NewTask = Arc<
-    dyn Fn(&ServiceEnv) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync,
->;
+pub type NewTask = Arc<dyn Fn(&ServiceEnv) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// Makes a [`NewHandler`] of a constructor that neither waits nor fails.
+pub fn new_handler<H: Handler>(new: impl Fn() -> H + Send + Sync + 'static) -> NewHandler {
+    Arc::new(move |_| Box::pin(ready(Ok(Box::new(new()) as Box<dyn Handler>))))
+}
 
 /// A task that runs beside the workers and is supervised like them.
 #[derive(Clone)]
@@ -55,7 +65,7 @@ pub struct TaskSpec {
 /// What a service can use of the process it runs in.
 #[derive(Clone, Debug)]
 pub struct ServiceEnv {
-    /// The service's group. If the service runs everywhere, it ends in the node's name.
+    /// The service's group. For a broadcast service, it ends in the node's name.
     pub group: GroupName,
     pub node: NodeId,
     /// Directory for data that services derive from events.
@@ -77,7 +87,7 @@ pub struct ServiceSpec {
     /// Start position on topics without a subscription.
     pub start: GroupStart,
     /// Whether each process has its own group and receives every event.
-    pub everywhere: bool,
+    pub is_broadcast: bool,
     /// Number of workers in this process.
     pub workers: usize,
     /// Tasks, which start before the workers.
@@ -109,7 +119,7 @@ impl ServiceSpec {
             topics: Vec::new(),
             declaration: Declaration::default(),
             start: GroupStart::Earliest,
-            everywhere: false,
+            is_broadcast: false,
             workers: 0,
             tasks: vec![task],
             strategy: Strategy::OneForOne,
@@ -132,7 +142,7 @@ impl ServiceSpec {
     /// # Panics
     /// If the name is too long with the node's name appended. The node checks this when it starts.
     pub(crate) fn group_on(&self, node: NodeId) -> GroupName {
-        if !self.everywhere {
+        if !self.is_broadcast {
             return self.group.clone();
         }
         GroupName::new(format!("{}.{node}", self.group)).expect("checked when the node starts")

@@ -65,10 +65,10 @@ pub(crate) async fn join_group(
     name: GroupName,
     spec: ServiceSpec,
 ) -> Result<Option<GroupId>, CommandError> {
-    let ServiceSpec { topics, start, everywhere, declaration, source, .. } = spec;
+    let ServiceSpec { topics, start, is_broadcast, declaration, source, .. } = spec;
     let kinds: Vec<_> = declaration.handled.iter().flatten().cloned().collect();
     // If no other process can run the group, no other version of the service can handle an event.
-    let is_only_member = everywhere || node.shared.carrier.is_none();
+    let is_only_member = is_broadcast || node.shared.carrier.is_none();
     if is_only_member {
         warn_of_forgotten_types(node, &name, &kinds).await?;
     }

@@ -6,11 +6,16 @@
 //! - Loses when it dies: the handler. The events are in the inbox, outside the actor, and the
 //!   supervisor returns them to the dispatcher.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tidings_types::limits::RETURN_AFTER;
+use tidings_types::limits::{RETURN_AFTER, WORKER_START_TIMEOUT, WORKER_STOP_TIMEOUT};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tracing::warn;
 
+use crate::messages::ToPubSub;
 use crate::service::poll_tracker::PollTracker;
 use crate::service::spec::{Handler, NewHandler, ServiceEnv};
 use crate::service::worker_events::{WorkerEvents, WorkerParts};
@@ -20,10 +25,14 @@ pub(crate) struct WorkerActor {
     pub(crate) new_handler: NewHandler,
     pub(crate) context: ServiceEnv,
     pub(crate) parts: WorkerParts,
+    pub(crate) pubsub: ActorRef<ToPubSub>,
+    /// Ends the construction of the handler, because the worker has to stop.
+    pub(crate) cancel_start: Arc<Notify>,
 }
 
 pub(crate) struct State {
-    handler: Box<dyn Handler>,
+    /// `None` until it is constructed. The worker gets no events before that.
+    handler: Option<Box<dyn Handler>>,
     events: WorkerEvents,
 }
 
@@ -37,8 +46,41 @@ impl Actor for WorkerActor {
         _: ActorRef<InboxReady>,
         (): (),
     ) -> Result<State, ActorProcessingErr> {
-        let handler = (self.new_handler)(&self.context);
-        Ok(State { handler, events: WorkerEvents::new(self.parts.clone()) })
+        Ok(State { handler: None, events: WorkerEvents::new(self.parts.clone()) })
+    }
+
+    // The supervisor waits for `pre_start`, but not for this. So all workers start at the same time.
+    async fn post_start(
+        &self,
+        myself: ActorRef<InboxReady>,
+        state: &mut State,
+    ) -> Result<(), ActorProcessingErr> {
+        let constructed = tokio::select! {
+            biased;
+            constructed = timeout(WORKER_START_TIMEOUT, (self.new_handler)(&self.context)) => constructed,
+            () = self.cancel_start.notified() => return Ok(()),
+        };
+        state.handler = Some(constructed.map_err(|_| StartTimeout)??);
+        let WorkerParts { slot, worker, inbox, .. } = &self.parts;
+        inbox.worker_started(myself);
+        let (group, worker, inbox) = (slot.group, *worker, Arc::clone(inbox));
+        // If the PubSub actor has stopped, nothing is delivered any more.
+        let _ = self.pubsub.cast(ToPubSub::WorkerUp { group, worker, inbox });
+        Ok(())
+    }
+
+    async fn post_stop(
+        &self,
+        _: ActorRef<InboxReady>,
+        state: &mut State,
+    ) -> Result<(), ActorProcessingErr> {
+        if let Some(handler) = &mut state.handler
+            && timeout(WORKER_STOP_TIMEOUT, handler.stop()).await.is_err()
+        {
+            let (group, allowed) = (&self.context.group, WORKER_STOP_TIMEOUT);
+            warn!(%group, ?allowed, "the stop hook of the service took too long and was cancelled");
+        }
+        Ok(())
     }
 
     async fn handle(
@@ -47,7 +89,7 @@ impl Actor for WorkerActor {
         InboxReady: InboxReady,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        let State { handler, events } = state;
+        let State { handler: Some(handler), events } = state else { return Ok(()) };
         events.begin_batch();
         let _cleared = self.parts.slot.clear_on_drop();
         tokio::select! {
@@ -61,6 +103,10 @@ impl Actor for WorkerActor {
         }
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the constructor of the service exceeded its timeout of {WORKER_START_TIMEOUT:?}")]
+struct StartTimeout;
 
 /// The handler exceeded the timeout of its event.
 #[derive(Debug, thiserror::Error)]

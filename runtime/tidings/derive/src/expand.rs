@@ -11,7 +11,7 @@ use crate::options::Options;
 pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
     let name = &input.ident;
     let (generics, arguments, bounds) = input.generics.split_for_impl();
-    let Options { topic, kind, key } = options;
+    let Options { topic, event_type, key } = options;
     // The key's span, so that a missing `Display` is reported at the key.
     let key = match key {
         Some(path) => quote_spanned!(path.span()=> &self.#path),
@@ -23,7 +23,7 @@ pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
         #[automatically_derived]
         impl #generics ::tidings::Event for #name #arguments #bounds {
             const TOPIC: &'static str = #topic;
-            const KIND: &'static str = #kind;
+            const TYPE: &'static str = #event_type;
 
             fn key(&self) -> impl ::core::fmt::Display {
                 #key

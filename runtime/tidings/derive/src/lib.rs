@@ -14,13 +14,13 @@ use syn::{DeriveInput, parse_macro_input};
 ///
 /// ```text
 /// #[derive(Event, Serialize, Deserialize)]
-/// #[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+/// #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 /// struct UserSignedUp { user_id: Uuid, email: String }
 /// ```
 ///
 /// - `topic = "…"`: topic to which events of this type are published. Allowed are `a-z`, `0-9`,
 ///   `.`, `_` and `-`.
-/// - `kind = "…"`: wire name of the type. It ends in a version, such as `.v1`.
+/// - `type = "…"`: wire name of the type. It ends in a version, such as `.v1`.
 /// - `key = field` or `key = outer.inner`: events with equal keys are handled in order. The field
 ///   must implement `Display`. Write `unordered` instead if order does not matter.
 ///

@@ -7,9 +7,9 @@ use syn::punctuated::Punctuated;
 use syn::spanned::Spanned;
 use syn::{Data, DeriveInput, Error, Fields, LitStr, Member, Result, Token};
 
-const EXAMPLE: &str = "#[event(topic = \"users\", kind = \"user.signed_up.v1\", key = user_id)]";
+const EXAMPLE: &str = "#[event(topic = \"users\", type = \"user.signed_up.v1\", key = user_id)]";
 const NAME_BYTES_MAX: usize = 128;
-const KIND_BYTES_MAX: usize = 255;
+const TYPE_BYTES_MAX: usize = 255;
 
 /// Path from the event to its key field.
 pub(crate) type KeyPath = Punctuated<Member, Token![.]>;
@@ -17,7 +17,7 @@ pub(crate) type KeyPath = Punctuated<Member, Token![.]>;
 /// The options of one event type.
 pub(crate) struct Options {
     pub(crate) topic: LitStr,
-    pub(crate) kind: LitStr,
+    pub(crate) event_type: LitStr,
     /// `None`: unordered.
     pub(crate) key: Option<KeyPath>,
 }
@@ -38,7 +38,7 @@ impl Options {
 struct Draft {
     place: Option<Span>,
     topic: Option<LitStr>,
-    kind: Option<LitStr>,
+    event_type: Option<LitStr>,
     key: Option<KeyPath>,
     unordered: Option<Span>,
 }
@@ -48,8 +48,8 @@ impl Draft {
         if meta.path.is_ident("topic") {
             return once(meta, &mut self.topic, value(meta)?);
         }
-        if meta.path.is_ident("kind") {
-            return once(meta, &mut self.kind, value(meta)?);
+        if meta.path.is_ident("type") {
+            return once(meta, &mut self.event_type, value(meta)?);
         }
         if meta.path.is_ident("key") {
             let path = Punctuated::parse_separated_nonempty(meta.value()?);
@@ -67,7 +67,7 @@ impl Draft {
                  `Event` manually",
             ));
         }
-        Err(meta.error("unknown option; expected `topic`, `kind`, `key` or `unordered`"))
+        Err(meta.error("unknown option; expected `topic`, `type`, `key` or `unordered`"))
     }
 
     fn finish(self, input: &DeriveInput) -> Result<Options> {
@@ -82,9 +82,9 @@ impl Draft {
             None => problems.push(missing("`topic`")),
             Some(topic) => problems.extend(check_topic(topic).err()),
         }
-        match &self.kind {
-            None => problems.push(missing("`kind`")),
-            Some(kind) => problems.extend(check_kind(kind).err()),
+        match &self.event_type {
+            None => problems.push(missing("`type`")),
+            Some(event_type) => problems.extend(check_type(event_type).err()),
         }
         match (&self.key, self.unordered) {
             (None, None) => problems.push(Error::new(
@@ -102,9 +102,11 @@ impl Draft {
             all.combine(problem);
             all
         });
-        match (all, self.topic, self.kind) {
-            (None, Some(topic), Some(kind)) => Ok(Options { topic, kind, key: self.key }),
-            (all, ..) => Err(all.unwrap_or_else(|| missing("`topic` or `kind`"))),
+        match (all, self.topic, self.event_type) {
+            (None, Some(topic), Some(event_type)) => {
+                Ok(Options { topic, event_type, key: self.key })
+            }
+            (all, ..) => Err(all.unwrap_or_else(|| missing("`topic` or `type`"))),
         }
     }
 }
@@ -132,20 +134,20 @@ fn check_topic(topic: &LitStr) -> Result<()> {
     Err(Error::new(topic.span(), message))
 }
 
-fn check_kind(kind: &LitStr) -> Result<()> {
-    let name = kind.value();
+fn check_type(event_type: &LitStr) -> Result<()> {
+    let name = event_type.value();
     let version = name.rsplit_once(".v").filter(|(base, _)| !base.is_empty());
     let is_number =
         |digits: &str| !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_digit());
     if !version.is_some_and(|(_, digits)| is_number(digits)) {
         let message = format!("a type name must end in its version: \"{name}.v1\"");
-        return Err(Error::new(kind.span(), message));
+        return Err(Error::new(event_type.span(), message));
     }
-    if name.len() <= KIND_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if name.len() <= TYPE_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());
     }
     let message = "invalid type name: use 1 to 255 printable ASCII characters without spaces";
-    Err(Error::new(kind.span(), message))
+    Err(Error::new(event_type.span(), message))
 }
 
 fn check_key(key: &KeyPath, input: &DeriveInput) -> Result<()> {
@@ -180,7 +182,7 @@ mod tests {
     #[test]
     fn codec_is_refused_with_advice() {
         let input = syn::parse_quote! {
-            #[event(topic = "jobs", kind = "job.done.v1", unordered, codec = "bincode")]
+            #[event(topic = "jobs", type = "job.done.v1", unordered, codec = "bincode")]
             struct Done;
         };
         let error = Options::of(&input).err().map(|error| error.to_string()).unwrap_or_default();

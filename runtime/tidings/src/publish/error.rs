@@ -10,20 +10,21 @@ use crate::codec::EncodeError;
 
 /// Why publishing failed. [`PublishError::retry`] tells whether the event may have been stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum PublishError {
     /// The event cannot be encoded, or would not arrive as it was sent. It is not stored.
-    #[error("event of type {kind}: {source}")]
+    #[error("event of type {event_type}: {source}")]
     Encode {
         /// Type of the event.
-        kind: &'static str,
+        event_type: &'static str,
         /// Error of the codec.
         source: EncodeError,
     },
     /// The topic name of the event type is invalid.
-    #[error("topic {topic:?} of type {kind}: {source}")]
+    #[error("topic {topic:?} of type {event_type}: {source}")]
     TopicName {
         /// Type of the event.
-        kind: String,
+        event_type: String,
         /// The invalid name.
         topic: String,
         /// Why it is invalid.

@@ -16,15 +16,15 @@ use crate::testkit::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 /// # use tidings::prelude::*;
 /// # use tidings::testkit::TestNode;
 /// # #[derive(Event, Serialize, Deserialize)]
-/// # #[event(topic = "users", kind = "user.signed_up.v1", key = user_id)]
+/// # #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 /// # struct UserSignedUp { user_id: Uuid }
 /// # struct Welcome;
 /// # impl Service for Welcome {
 /// #     const GROUP: &'static str = "welcome";
-/// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on::<UserSignedUp>(|handler| handler) }
+/// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::user_signed_up) }
 /// # }
-/// # impl Handle<UserSignedUp> for Welcome {
-/// #     async fn handle(&mut self, _: UserSignedUp, _: &mut Cx) -> Handled { Ok(()) }
+/// # impl Welcome {
+/// #     async fn user_signed_up(&mut self, _: UserSignedUp, _: &mut Cx) -> Handled { Ok(()) }
 /// # }
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() {

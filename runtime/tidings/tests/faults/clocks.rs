@@ -22,12 +22,12 @@ impl Service for Patient {
     const GROUP: &'static str = "patients";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<Dose>(|handler| handler)
+        plan.on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Patient {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Patient {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.0.note(&dose, cx);
         if dose.number == 1 {
             cx.emit_in(DELAY, Dose { number: 2, ..dose });

@@ -20,12 +20,12 @@ impl Service for Strict {
     const GROUP: &'static str = "strict";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(2).on::<Dose>(|handler| handler)
+        plan.workers(2).on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Strict {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Strict {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         match dose.number {
             0..100 => Ok(()),

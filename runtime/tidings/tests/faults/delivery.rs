@@ -47,7 +47,7 @@ enum Ending {
 macro_rules! event {
     ($name:ident, $topic:literal, $kind:literal) => {
         #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-        #[event(topic = $topic, kind = $kind, key = key)]
+        #[event(topic = $topic, type = $kind, key = key)]
         struct $name {
             key: String,
             task: Task,
@@ -59,14 +59,9 @@ macro_rules! event {
             }
         }
 
-        impl<P: Version> Handle<$name> for Jobs<P> {
-            async fn handle(&mut self, event: $name, _: &mut Cx) -> Handled {
-                self.0.run(vec![event.task]).await
-            }
-
-            async fn on_dead_letter(&mut self, _: $name, last: &FinalError, _: &mut Cx) -> Handled {
-                self.0.state().reactions.push(last.reason.as_str());
-                Ok(())
+        impl From<$name> for Task {
+            fn from(event: $name) -> Self {
+                event.task
             }
         }
     };
@@ -77,8 +72,17 @@ event!(JobV2, "jobs", "job.due.v2");
 event!(NewType, "jobs", "job.checked.v1");
 event!(NewTopic, "audits", "audit.due.v1");
 
-impl<P: Version> Handle<Batch<Job>> for Jobs<P> {
-    async fn handle(&mut self, batch: Batch<Job>, _: &mut BatchCx) -> Handled {
+impl<P: Version> Jobs<P> {
+    async fn one<E: Into<Task>>(&mut self, event: E, _: &mut Cx) -> Handled {
+        self.0.run(vec![event.into()]).await
+    }
+
+    async fn react(&mut self, _: Job, last: &FinalError, _: &mut Cx) -> Handled {
+        self.0.state().reactions.push(last.reason.as_str());
+        Ok(())
+    }
+
+    async fn batch(&mut self, batch: Batch<Job>, _: &mut BatchCx) -> Handled {
         self.0.run(batch.into_iter().map(|item| item.event.task).collect()).await
     }
 }
@@ -112,7 +116,7 @@ macro_rules! version {
 }
 use version;
 
-version!(Plain, |plan| plan.on::<Job>(|handler| handler));
+version!(Plain, |plan| plan.on(Jobs::one::<Job>));
 
 /// One call of a handler.
 #[derive(Clone, Debug)]

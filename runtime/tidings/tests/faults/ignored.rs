@@ -7,7 +7,7 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "parcels", kind = "parcel.booked.v1", unordered)]
+#[event(topic = "parcels", type = "parcel.booked.v1", unordered)]
 enum Booked {
     Paid,
     Free,
@@ -15,7 +15,7 @@ enum Booked {
 }
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
-#[event(topic = "parcels", kind = "parcel.scanned.v1", unordered)]
+#[event(topic = "parcels", type = "parcel.scanned.v1", unordered)]
 struct Scanned;
 
 const HANDLER_TIME: Duration = Duration::from_millis(200);
@@ -26,12 +26,12 @@ impl Service for Billing {
     const GROUP: &'static str = "billing";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<Booked>(|handler| handler)
+        plan.on(Self::booked)
     }
 }
 
-impl Handle<Booked> for Billing {
-    async fn handle(&mut self, booked: Booked, _: &mut Cx) -> Handled {
+impl Billing {
+    async fn booked(&mut self, booked: Booked, _: &mut Cx) -> Handled {
         tokio::time::sleep(HANDLER_TIME).await;
         match booked {
             Booked::Paid => Ok(()),

@@ -24,12 +24,12 @@ impl Service for Careful {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.secs()..=1.secs()).attempts(3);
-        plan.workers(2).on::<Dose>(|handler| handler.retry(retry).on_max_attempts(PauseKey))
+        plan.workers(2).on(Self::dose).retry(retry).on_max_attempts(PauseKey)
     }
 }
 
-impl Handle<Dose> for Careful {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Careful {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         match dose.number {
             13 if !IS_FIXED.load(Ordering::Relaxed) => Err(Failure::retryable("thirteen")),
@@ -93,12 +93,12 @@ impl Service for Picky {
     const GROUP: &'static str = "picky";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(2).on::<Dose>(|handler| handler)
+        plan.workers(2).on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Picky {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Picky {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         match (dose.number, cx.attempt()) {
             (666, _) => Err(Failure::fatal("never")),
@@ -237,12 +237,12 @@ impl Service for Slow {
     const GROUP: &'static str = "slow";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on::<Dose>(|handler| handler.timeout(5.mins()))
+        plan.workers(1).on(Self::dose).timeout(5.mins())
     }
 }
 
-impl Handle<Dose> for Slow {
-    async fn handle(&mut self, dose: Dose, _: &mut Cx) -> Handled {
+impl Slow {
+    async fn dose(&mut self, dose: Dose, _: &mut Cx) -> Handled {
         sleep(u64::from(dose.number).secs()).await;
         Ok(())
     }
@@ -292,12 +292,12 @@ impl Service for Dependent {
     const GROUP: &'static str = "dependent";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4).on::<Dose>(|handler| handler)
+        plan.workers(4).on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Dependent {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Dependent {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         match IS_DOWN.load(Ordering::Relaxed) {
             true => Err(Failure::retryable("connection refused")),

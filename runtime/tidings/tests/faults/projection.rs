@@ -33,12 +33,12 @@ impl Service for Counter {
     const GROUP: &'static str = "counter";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.everywhere().workers(1).on::<Batch<Dose>>(|handler| handler.timeout(10.mins()))
+        plan.broadcast().workers(1).on(Self::dose).timeout(10.mins())
     }
 }
 
-impl Handle<Batch<Dose>> for Counter {
-    async fn handle(&mut self, batch: Batch<Dose>, _: &mut BatchCx) -> Handled {
+impl Counter {
+    async fn dose(&mut self, batch: Batch<Dose>, _: &mut BatchCx) -> Handled {
         let is_first = batch.iter().any(|item| item.attempt() == 1);
         let write = self.projection.apply(batch, |tables, doses| {
             let mut taken = tables.open_table(TAKEN)?;
@@ -93,7 +93,7 @@ async fn equal_ids_from_two_sources_both_change_a_projection() {
     for source in ["/ward", "/pharmacy", "/ward"] {
         let event = RawEvent {
             id: Some("1"),
-            kind: "dose.given.v1",
+            event_type: "dose.given.v1",
             key: "ada",
             headers: &[("source", source)],
             payload: br#"{"who":"ada","number":1}"#,
@@ -139,7 +139,10 @@ async fn damaged_projection_stops_its_service_and_keeps_its_events() {
     let new_counter = counter(dir.path(), AfterCommit::Ack);
     let node = TestNode::builder().service_with(move |_| {
         let counter = new_counter();
-        counter.projection.open().map(|()| counter)
+        async move {
+            counter.projection.open()?;
+            Ok(counter)
+        }
     });
     let node = node.start().await;
     node.publish(dose("ann", 1)).await;

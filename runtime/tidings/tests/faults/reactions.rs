@@ -7,7 +7,7 @@ use tidings::testkit::TestNode;
 use crate::{Dose, dose};
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq)]
-#[event(topic = "refunds", kind = "dose.refunded.v1", key = who)]
+#[event(topic = "refunds", type = "dose.refunded.v1", key = who)]
 struct Refunded {
     who: String,
     reason: String,
@@ -21,14 +21,15 @@ impl Service for Pharmacy {
     const GROUP: &'static str = "pharmacy";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<Dose>(|handler| {
-            handler.retry(Retry::exponential(1.secs()..=1.secs()).attempts(3)).timeout(5.secs())
-        })
+        plan.on(Self::dose)
+            .retry(Retry::exponential(1.secs()..=1.secs()).attempts(3))
+            .timeout(5.secs())
+            .on_dead_letter(Self::react)
     }
 }
 
-impl Handle<Dose> for Pharmacy {
-    async fn handle(&mut self, dose: Dose, _: &mut Cx) -> Handled {
+impl Pharmacy {
+    async fn dose(&mut self, dose: Dose, _: &mut Cx) -> Handled {
         match dose.number {
             11 => Err(Failure::fatal("too much")),
             12 => Err(Failure::retryable("no stock")),
@@ -38,7 +39,7 @@ impl Handle<Dose> for Pharmacy {
         }
     }
 
-    async fn on_dead_letter(&mut self, dose: Dose, error: &FinalError, cx: &mut Cx) -> Handled {
+    async fn react(&mut self, dose: Dose, error: &FinalError, cx: &mut Cx) -> Handled {
         assert_ne!(dose.number, 15, "a reaction that panics");
         let reason = error.reason.as_str().to_owned();
         cx.emit(Refunded { who: dose.who, reason, error: error.message.clone() });

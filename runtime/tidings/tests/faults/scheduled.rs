@@ -20,12 +20,12 @@ impl Service for Patient {
     const GROUP: &'static str = "patients";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<Dose>(|handler| handler)
+        plan.on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Patient {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Patient {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         if dose.number == 1 {
             cx.emit_in(10.mins(), Dose { number: 2, ..dose });

@@ -51,7 +51,7 @@ impl Service for Connected {
     const GROUP: &'static str = "connected";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(2).on::<Dose>(|handler| handler).strategy(Strategy::RestForOne).task(
+        plan.workers(2).on(Self::dose).strategy(Strategy::RestForOne).task(
             "connection",
             Restart::Permanent,
             |_| async {
@@ -63,8 +63,8 @@ impl Service for Connected {
     }
 }
 
-impl Handle<Dose> for Connected {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Connected {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         sleep(Duration::from_millis(10)).await;
         self.journal.note(&dose, cx);
         Ok(())
@@ -109,15 +109,16 @@ impl Service for Ending {
     const GROUP: &'static str = "ending";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1)
-            .on::<Dose>(|handler| handler)
-            .task("once", Restart::Transient, |_| async { Ok(()) })
-            .task("never", Restart::Temporary, |_| async { panic!("meant to happen") })
+        plan.workers(1).on(Self::dose).task("once", Restart::Transient, |_| async { Ok(()) }).task(
+            "never",
+            Restart::Temporary,
+            |_| async { panic!("meant to happen") },
+        )
     }
 }
 
-impl Handle<Dose> for Ending {
-    async fn handle(&mut self, _: Dose, _: &mut Cx) -> Handled {
+impl Ending {
+    async fn dose(&mut self, _: Dose, _: &mut Cx) -> Handled {
         Ok(())
     }
 }
@@ -146,13 +147,13 @@ impl Service for Hopeless {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1)
-            .on::<Dose>(|handler| handler)
+            .on(Self::dose)
             .task("poll", Restart::Permanent, |_| async { Err(Failure::retryable("no such host")) })
     }
 }
 
-impl Handle<Dose> for Hopeless {
-    async fn handle(&mut self, _: Dose, _: &mut Cx) -> Handled {
+impl Hopeless {
+    async fn dose(&mut self, _: Dose, _: &mut Cx) -> Handled {
         Ok(())
     }
 }
@@ -182,12 +183,12 @@ impl Service for Patient {
     const GROUP: &'static str = "patient";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).on::<Dose>(|handler| handler)
+        plan.workers(1).on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Patient {
-    async fn handle(&mut self, _: Dose, _: &mut Cx) -> Handled {
+impl Patient {
+    async fn dose(&mut self, _: Dose, _: &mut Cx) -> Handled {
         CONTINUE.notified().await;
         Ok(())
     }

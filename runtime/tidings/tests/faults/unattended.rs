@@ -22,12 +22,12 @@ impl Service for Stuck {
     const GROUP: &'static str = "stuck";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(2).on::<Dose>(|handler| handler.on_max_attempts(PauseKey))
+        plan.workers(2).on(Self::dose).on_max_attempts(PauseKey)
     }
 }
 
-impl Handle<Dose> for Stuck {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Stuck {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
         if dose.number == 13 { Err(Failure::retryable("not today")) } else { Ok(()) }
     }
@@ -76,12 +76,12 @@ impl Service for Cache {
     const GROUP: &'static str = "cache";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).replay_on_start().on::<Dose>(|handler| handler)
+        plan.workers(1).replay_on_start().on(Self::dose)
     }
 }
 
-impl Handle<Dose> for Cache {
-    async fn handle(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
+impl Cache {
+    async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         assert!(cx.now().duration_since(cx.time()).is_ok(), "an event cannot come from the future");
         self.numbers.lock().expect(LOCK).push(dose.number);
         Ok(())

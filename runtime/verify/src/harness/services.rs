@@ -8,9 +8,9 @@ use tidings::Event;
 use tidings::codec::{DecodeError, EncodeError};
 use tidings::cx::Cx;
 use tidings::failure::{Failure, Handled};
-use tidings::handle::Handle;
 use tidings::node::Node;
-use tidings::plan::{Plan, Retry};
+use tidings::plan::Plan;
+use tidings::retry::Retry;
 use tidings::service::Service;
 use tidings::units::Units;
 
@@ -33,7 +33,7 @@ struct Probe;
 
 impl Event for Probe {
     const TOPIC: &'static str = TOPIC;
-    const KIND: &'static str = KIND;
+    const TYPE: &'static str = KIND;
 
     fn key(&self) -> impl Display {
         ""
@@ -60,43 +60,42 @@ struct Flaky(HandlerScript);
 
 struct Slow(HandlerScript);
 
-fn plan<S: Handle<Probe>>(plan: Plan<S>, n_workers: usize) -> Plan<S> {
-    let retry = Retry::exponential(20.millis()..=200.millis()).attempts(ATTEMPTS_MAX);
-    plan.workers(n_workers).on::<Probe>(|handler| handler.retry(retry))
+fn retry() -> Retry {
+    Retry::exponential(20.millis()..=200.millis()).attempts(ATTEMPTS_MAX)
 }
 
 impl Service for Plain {
     const GROUP: &'static str = "verify-plain";
 
-    fn plan(plan_of: Plan<Self>) -> Plan<Self> {
-        plan(plan_of, 4)
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(4).on(Self::probe).retry(retry())
     }
 }
 
 impl Service for Flaky {
     const GROUP: &'static str = "verify-flaky";
 
-    fn plan(plan_of: Plan<Self>) -> Plan<Self> {
-        plan(plan_of, 4)
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(4).on(Self::probe).retry(retry())
     }
 }
 
 impl Service for Slow {
     const GROUP: &'static str = "verify-slow";
 
-    fn plan(plan_of: Plan<Self>) -> Plan<Self> {
-        plan(plan_of, N_SLOW_WORKERS.load(Ordering::Relaxed))
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(N_SLOW_WORKERS.load(Ordering::Relaxed)).on(Self::probe).retry(retry())
     }
 }
 
-impl Handle<Probe> for Plain {
-    async fn handle(&mut self, _: Probe, _: &mut Cx) -> Handled {
+impl Plain {
+    async fn probe(&mut self, _: Probe, _: &mut Cx) -> Handled {
         Ok(())
     }
 }
 
-impl Handle<Probe> for Flaky {
-    async fn handle(&mut self, _: Probe, cx: &mut Cx) -> Handled {
+impl Flaky {
+    async fn probe(&mut self, _: Probe, cx: &mut Cx) -> Handled {
         match self.0.flaky(number(cx), KeyClass::of(cx.key()), cx.attempt()) {
             ScriptedOutcome::Done => Ok(()),
             ScriptedOutcome::Again => Err(Failure::retryable("failed on purpose")),
@@ -108,8 +107,8 @@ impl Handle<Probe> for Flaky {
     }
 }
 
-impl Handle<Probe> for Slow {
-    async fn handle(&mut self, _: Probe, cx: &mut Cx) -> Handled {
+impl Slow {
+    async fn probe(&mut self, _: Probe, cx: &mut Cx) -> Handled {
         if let Some(time) = self.0.slow(number(cx), KeyClass::of(cx.key())) {
             tokio::time::sleep(time).await;
         }

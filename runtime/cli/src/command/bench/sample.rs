@@ -61,7 +61,7 @@ impl Sample {
 
 impl Event for Sample {
     const TOPIC: &'static str = "bench";
-    const KIND: &'static str = "bench.sample.v1";
+    const TYPE: &'static str = "bench.sample.v1";
 
     fn key(&self) -> impl Display {
         self.key

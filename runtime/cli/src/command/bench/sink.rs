@@ -145,13 +145,8 @@ impl<const N: usize> Sink<N> {
         self.ages.drain(..).for_each(|age| tally.ages.add(age));
         tally.handler_time += handler_time;
     }
-}
 
-impl<const N: usize> Handle<Sample> for Sink<N>
-where
-    Self: Service,
-{
-    async fn handle(&mut self, sample: Sample, cx: &mut Cx) -> Handled {
+    async fn sample(&mut self, sample: Sample, cx: &mut Cx) -> Handled {
         if Sample::is_failing_key(cx.key()) {
             sleep(self.handlers.failure_time()).await;
             self.tally.lock().n_failures += 1;
@@ -183,13 +178,13 @@ async fn sleep(time: Duration) -> Duration {
     began.elapsed()
 }
 
-fn plan<S: Handle<Sample>>(plan: Plan<S>) -> Plan<S> {
+fn plan<const N: usize>(plan: Plan<Sink<N>>) -> Plan<Sink<N>> {
     let handlers = HANDLERS.get().expect("`add` has set it");
     // Failing keys must fail for the whole run.
     let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
     let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
     let plan = plan.from_now().workers(handlers.workers as usize);
-    plan.on::<Sample>(|handler| handler.retry(retry).timeout(timeout))
+    plan.on(Sink::sample).retry(retry).timeout(timeout)
 }
 
 macro_rules! groups {

@@ -7,10 +7,10 @@ use tidings_types::layout::command::Command;
 use super::*;
 
 version!(New, |plan| plan
-    .on::<Job>(|handler| handler)
-    .on::<JobV2>(|handler| handler)
-    .on::<NewType>(|handler| handler)
-    .on::<NewTopic>(|handler| handler));
+    .on(Jobs::one::<Job>)
+    .on(Jobs::one::<JobV2>)
+    .on(Jobs::one::<NewType>)
+    .on(Jobs::one::<NewTopic>));
 
 /// Publishes four events for each of 20 keys: an old type, a new version, a new type and a new topic.
 async fn publish_round(node: &TestNode, round: u32) {
@@ -56,7 +56,7 @@ async fn a_rolling_deploy_with_kills_skips_nothing() {
 /// After a rollback to a version that ignores the type, the corrected version is deployed.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_handles_a_type_gets_it_before_nodes_that_ignore_it() {
-    version!(Ignores, |plan| plan.on::<Job>(|handler| handler).ignore(NewType::KIND));
+    version!(Ignores, |plan| plan.on(Jobs::one::<Job>).ignore(NewType::TYPE));
     let calls = Calls::default();
     let mut cluster = calls.service::<Ignores>().start_cluster(3).await;
     deploy::<New>(&mut cluster, 1, &calls).await;
@@ -81,7 +81,7 @@ async fn rolled_back(calls: &Calls) -> TestCluster {
 
 #[tokio::test(start_paused = true)]
 async fn after_a_rollback_a_plan_that_ignores_the_type_releases_its_keys() {
-    version!(Ignores, |plan| plan.on::<Job>(|handler| handler).ignore(NewType::KIND));
+    version!(Ignores, |plan| plan.on(Jobs::one::<Job>).ignore(NewType::TYPE));
     let calls = Calls::default();
     let mut cluster = rolled_back(&calls).await;
     deploy::<Ignores>(&mut cluster, 2, &calls).await;
@@ -94,7 +94,7 @@ async fn after_a_rollback_forgetting_the_type_releases_its_keys() {
     let calls = Calls::default();
     let cluster = rolled_back(&calls).await;
     let forget =
-        Command::ForgetType { group: GroupId::new(1), event_type: NewType::KIND.to_owned() };
+        Command::ForgetType { group: GroupId::new(1), event_type: NewType::TYPE.to_owned() };
     cluster.node(1).core().command(forget).await.expect("the group remembers the type");
     cluster.wait_until_settled(GROUP).await;
     assert_eq!(calls.state().done[1..], [("blocked".to_owned(), 1)]);
@@ -102,7 +102,7 @@ async fn after_a_rollback_forgetting_the_type_releases_its_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn an_ignored_version_is_no_dead_letter() {
-    version!(OnlyV2, |plan| plan.on::<JobV2>(|handler| handler).ignore(Job::KIND));
+    version!(OnlyV2, |plan| plan.on(Jobs::one::<JobV2>).ignore(Job::TYPE));
     let calls = Calls::default();
     let node = calls.service::<OnlyV2>().start().await;
     publish::<Job>(&node, one_key("key", 1, 0)).await;

@@ -44,7 +44,7 @@ async fn a_full_quota_of_dead_letters_blocks_only_failing_keys() {
 /// breaker opens may do so.
 #[tokio::test(start_paused = true)]
 async fn a_long_outage_makes_only_four_dead_letters() {
-    version!(Impatient, |plan| plan.on::<Job>(impatient));
+    version!(Impatient, |plan| impatient(plan.on(Jobs::one::<Job>)));
     let calls = Calls::default();
     let node = calls.service::<Impatient>().start().await;
     calls.state().is_down = true;
@@ -67,14 +67,15 @@ async fn a_lone_failing_event_becomes_a_dead_letter() {
     assert_eq!(calls.state().reactions, ["attempts_exhausted"]);
 }
 
-fn impatient(handler: tidings::plan::HandlerPlan) -> tidings::plan::HandlerPlan {
-    handler.retry(Retry::exponential(1.secs()..=1.secs()).attempts(2)).wait_limit(55.secs())
+fn impatient<P: Version>(plan: Plan<Jobs<P>>) -> Plan<Jobs<P>> {
+    let retry = Retry::exponential(1.secs()..=1.secs()).attempts(2);
+    plan.retry(retry).wait_limit(55.secs()).on_dead_letter(Jobs::react)
 }
 
 /// The wait limit counts from the first failure, also across a restart.
 #[tokio::test(start_paused = true)]
 async fn waiting_uses_no_attempt_until_the_wait_limit() {
-    version!(Waits, |plan| plan.on::<Job>(impatient));
+    version!(Waits, |plan| impatient(plan.on(Jobs::one::<Job>)));
     let calls = Calls::default();
     let node = calls.service::<Waits>().start().await;
     publish::<Job>(&node, keys("key", 1, 0, Ending::Wait(10_000))).await;
@@ -88,7 +89,7 @@ async fn waiting_uses_no_attempt_until_the_wait_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn the_wait_limit_pauses_a_key_and_no_delay_spins() {
-    version!(Pauses, |plan| plan.on::<Job>(|it| impatient(it).on_max_attempts(PauseKey)));
+    version!(Pauses, |plan| impatient(plan.on(Jobs::one::<Job>)).on_max_attempts(PauseKey));
     let calls = Calls::default();
     let node = calls.service::<Pauses>().start().await;
     publish::<Job>(&node, keys("key", 1, 0, Ending::Wait(0))).await;
@@ -101,7 +102,7 @@ async fn the_wait_limit_pauses_a_key_and_no_delay_spins() {
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_that_asks_to_wait_keeps_the_delay_and_uses_no_attempt() {
-    version!(Batched, |plan| plan.workers(1).on::<Batch<Job>>(impatient).batch(3, 1.secs()));
+    version!(Batched, |plan| impatient(plan.workers(1).on(Jobs::batch)).batch(3, 1.secs()));
     let calls = Calls::default();
     let node = calls.service::<Batched>().start().await;
     publish::<Job>(&node, keys("key", 3, 0, Ending::Wait(10_000))).await;

@@ -17,7 +17,7 @@ fn starts_in_five_seconds(calls: &[Call]) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn concurrency_holds_across_nodes_and_a_change_of_leader() {
-    version!(Limited, |plan| plan.on::<Job>(|handler| handler).limit(Limit::concurrency(5)));
+    version!(Limited, |plan| plan.on(Jobs::one::<Job>).limit(Limit::concurrency(5)));
     let calls = Calls::default();
     let mut cluster = calls.service::<Limited>().start_cluster(3).await;
     publish::<Job>(cluster.node(1), keys("key", 40, 1_500, Ending::Done)).await;
@@ -30,7 +30,7 @@ async fn concurrency_holds_across_nodes_and_a_change_of_leader() {
 #[tokio::test(start_paused = true)]
 async fn a_flooding_tenant_gets_its_rate_and_holds_up_no_other() {
     version!(Limited, |plan| plan
-        .on::<Job>(|handler| handler)
+        .on(Jobs::one::<Job>)
         .limit_per_key_prefix(':', Limit::per_second(20)));
     let calls = Calls::default();
     let mut cluster = calls.service::<Limited>().start_cluster(3).await;
@@ -49,7 +49,7 @@ async fn a_flooding_tenant_gets_its_rate_and_holds_up_no_other() {
 #[tokio::test(start_paused = true)]
 async fn the_strictest_limit_applies() {
     version!(Strict, |plan| plan
-        .on::<Job>(|handler| handler)
+        .on(Jobs::one::<Job>)
         .limit(Limit::concurrency(20).per_second(40))
         .limit_per_key_prefix(':', Limit::concurrency(2)));
     let calls = Calls::default();
@@ -67,7 +67,7 @@ async fn the_strictest_limit_applies() {
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_starts_when_it_is_full_or_has_waited() {
-    version!(Batched, |plan| plan.on::<Batch<Job>>(|handler| handler).batch(1_000, 2.secs()));
+    version!(Batched, |plan| plan.on(Jobs::batch).batch(1_000, 2.secs()));
     let calls = Calls::default();
     let node = calls.service::<Batched>().start().await;
     publish::<Job>(&node, keys("key", 2_300, 0, Ending::Done)).await;
@@ -83,7 +83,7 @@ async fn a_batch_starts_when_it_is_full_or_has_waited() {
 #[tokio::test(start_paused = true)]
 async fn events_behind_a_limit_wait_only_once_for_a_full_batch() {
     version!(Batched, |plan| plan
-        .on::<Batch<Job>>(|handler| handler)
+        .on(Jobs::batch)
         .batch(50, 2.secs())
         .limit_per_key_prefix(':', Limit::concurrency(2)));
     let calls = Calls::default();
@@ -104,7 +104,7 @@ fn invalid_plans_name_the_setting_and_its_limit() {
         }};
     }
     refused!(|it| Jobs::each(it).workers(4_097), "4097 workers; allowed are 1 to 4096");
-    refused!(|it| Jobs::each(it).ignore(Job::KIND), "handles and ignores job.due.v1");
+    refused!(|it| Jobs::each(it).ignore(Job::TYPE), "handles and ignores job.due.v1");
     refused!(|it| Jobs::each(it).ignore(""), "must have 1 to 255 bytes");
     refused!(|it| Jobs::each(it).limit(Limit::concurrency(0)), "limit has concurrency(0)");
     refused!(
@@ -121,10 +121,16 @@ fn invalid_plans_name_the_setting_and_its_limit() {
     refused!(|it| Jobs::each(it).batch(1_025, 1.secs()), "1025 events; allowed are 1 to 1024");
     refused!(|it| Jobs::each(it).batch(10, 2.hours()), "7200s exceeds the limit of 3600s");
     refused!(|it| Jobs::each(it).batch(10, 1.secs()), "no batch handler");
+    refused!(|it| Jobs::each(it.timeout(1.secs())), "`.timeout(…)` belongs to a handler");
+    refused!(|it| Jobs::each(it).propagate("Source"), "the header Source is set by tidings");
+    refused!(
+        |it| it.on(Jobs::one::<NewType>).on_dead_letter(Jobs::react),
+        "reacts to dead letters of job.due.v1, but has no handler"
+    );
 }
 
 impl<P: Version> Jobs<P> {
     fn each(plan: Plan<Self>) -> Plan<Self> {
-        plan.on::<Job>(|handler| handler)
+        plan.on(Jobs::one::<Job>)
     }
 }

@@ -41,7 +41,7 @@ async fn a_burst_on_one_key_holds_up_no_other_key() {
 /// The most workers that a process may have must all be busy, be summarised in the tree, and stop.
 #[tokio::test(start_paused = true)]
 async fn thousands_of_workers_are_kept_busy() {
-    version!(Many, |plan| plan.workers(4_096).on::<Job>(|handler| handler));
+    version!(Many, |plan| plan.workers(4_096).on(Jobs::one::<Job>));
     let calls = Calls::default();
     let node = calls.service::<Many>().start().await;
     publish::<Job>(&node, keys("key", 2 * 4_096, 2_000, Ending::Done)).await;
@@ -56,7 +56,7 @@ async fn thousands_of_workers_are_kept_busy() {
 /// Each key has an event in one topic and then one in another. A backlog must not swap them.
 #[tokio::test(start_paused = true)]
 async fn a_backlog_of_two_topics_keeps_the_order_per_key() {
-    version!(Both, |plan| plan.on::<Job>(|handler| handler).on::<NewTopic>(|handler| handler));
+    version!(Both, |plan| plan.on(Jobs::one::<Job>).on(Jobs::one::<NewTopic>));
     let node = TestNode::builder().start().await;
     publish::<Job>(&node, keys("filler", 1_000, 0, Ending::Done)).await;
     publish::<Job>(&node, keys("a", 250, 0, Ending::Done)).await;

@@ -1,0 +1,53 @@
+//! The headers of a delivered event, and the headers that an emitted event inherits from it.
+
+use tidings_delivery::worker_batches::Delivery;
+use tidings_types::layout::headers::{self, CAUSE, COPIED_FROM, SOURCE};
+
+/// Every emitted event inherits these: W3C Trace Context, and the CloudEvents extension "Correlation".
+const ALWAYS_PROPAGATED: [&str; 3] = ["traceparent", "tracestate", "correlationid"];
+/// tidings sets these on emitted events, so authors can neither set nor propagate them.
+const RESERVED: [&str; 3] = [CAUSE, SOURCE, COPIED_FROM];
+
+/// The headers that the publisher has set. Malformed headers count as none.
+pub(crate) fn all(delivery: &Delivery) -> impl Iterator<Item = (&str, &str)> {
+    let parsed = headers::parse(delivery.event.headers()).unwrap_or_default();
+    parsed.into_iter().filter(|(name, _)| *name != COPIED_FROM)
+}
+
+/// The first value of a header. The case of names does not matter, as in HTTP.
+pub(crate) fn find<'a>(delivery: &'a Delivery, name: &str) -> Option<&'a str> {
+    all(delivery).find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+pub(crate) fn is_reserved(name: &str) -> bool {
+    RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
+}
+
+/// Encodes the headers of an emitted event: its cause, its source, its `own` headers, and the
+/// propagated headers of its cause that it does not have itself.
+///
+/// # Errors
+/// If one of its own headers is reserved.
+pub(crate) fn of_emitted(
+    own: &[(String, String)],
+    cause: &Delivery,
+    (group, propagated): (&str, &[&str]),
+) -> Result<Vec<u8>, String> {
+    let mut encoded = Vec::new();
+    headers::put(&mut encoded, CAUSE, cause.event.id());
+    headers::put(&mut encoded, SOURCE, group);
+    for (name, value) in own {
+        if is_reserved(name) {
+            return Err(format!("the header {name} is set by tidings"));
+        }
+        headers::put(&mut encoded, name, value);
+    }
+    for (name, value) in all(cause) {
+        let is_it = |other: &str| other.eq_ignore_ascii_case(name);
+        let is_propagated = ALWAYS_PROPAGATED.iter().chain(propagated).any(|other| is_it(other));
+        if is_propagated && !own.iter().any(|(other, _)| is_it(other)) {
+            headers::put(&mut encoded, name, value);
+        }
+    }
+    Ok(encoded)
+}

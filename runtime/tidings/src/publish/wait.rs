@@ -1,0 +1,119 @@
+//! Waits until a service has handled a published event, so that a route can read its own writes.
+
+use std::time::Duration;
+
+use thiserror::Error;
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::Offset;
+use tokio::time::sleep;
+
+use super::{Published, Publisher};
+
+const POLL_MIN: Duration = Duration::from_millis(1);
+const POLL_MAX: Duration = Duration::from_millis(20);
+
+/// The place of an event in its topic. A client can carry it from one request to the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position<'a> {
+    /// Topic of the event.
+    pub topic: &'a str,
+    /// Offset of the event in its topic.
+    pub offset: Offset,
+}
+
+impl From<&Published> for Position<'static> {
+    fn from(published: &Published) -> Self {
+        Self { topic: published.topic, offset: published.offset }
+    }
+}
+
+/// Why [`Publisher::wait_for`] has ended without the event being handled. The event stays stored.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum WaitError {
+    /// The service is behind, or it is retrying the event.
+    #[error("{group} has not handled {topic}@{offset} within {timeout:?}")]
+    Timeout {
+        /// The group of the service.
+        group: String,
+        /// Topic of the event.
+        topic: String,
+        /// Offset of the event.
+        offset: Offset,
+        /// The time that the caller has allowed.
+        timeout: Duration,
+    },
+    /// No group of this name reads the topic from the log of this cluster.
+    #[error("no group {group} reads the topic {topic} from the log of this cluster")]
+    NotSubscribed {
+        /// The group of the service.
+        group: String,
+        /// Topic of the event.
+        topic: String,
+    },
+}
+
+impl Publisher {
+    /// Waits until the service with this [`GROUP`](crate::service::Service::GROUP) has settled an event:
+    /// it has handled or skipped the event, or made it a dead letter.
+    ///
+    /// For a [broadcast](crate::plan::Plan::broadcast) service, it waits for the service in this
+    /// process. So afterwards the projection of this process contains the event. On another node, call
+    /// it with the [`Position`] of the event.
+    ///
+    /// ```no_run
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "users", type = "user.renamed.v1", key = id)]
+    /// # struct UserRenamed { id: u64 }
+    /// # async fn example(publisher: Publisher) -> anyhow::Result<()> {
+    /// let published = publisher.publish(&UserRenamed { id: 7 }).await?;
+    /// publisher.wait_for("directory", &published, 2.secs()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// After `timeout`: [`WaitError::Timeout`] if the event is not settled, or
+    /// [`WaitError::NotSubscribed`] if the group does not read the topic or another broker stores it.
+    pub async fn wait_for(
+        &self,
+        group: &str,
+        event: impl Into<Position<'_>>,
+        timeout: Duration,
+    ) -> Result<(), WaitError> {
+        let Position { topic, offset } = event.into();
+        let not_subscribed =
+            || WaitError::NotSubscribed { group: group.into(), topic: topic.into() };
+        let (Ok(group_name), Ok(topic_name)) = (GroupName::new(group), TopicName::new(topic))
+        else {
+            return Err(not_subscribed());
+        };
+        // A service that has just started may not have subscribed yet, so that is no reason to give up.
+        let mut is_subscribed = true;
+        let settled = async {
+            let mut pause = POLL_MIN;
+            loop {
+                let event = (topic_name.clone(), offset);
+                match self.handle.is_settled(group_name.clone(), event).await {
+                    Ok(Some(true)) => return,
+                    Ok(is_settled) => is_subscribed = is_settled.is_some(),
+                    // The node is too busy to answer, or is stopping.
+                    Err(_) => {}
+                }
+                sleep(pause).await;
+                pause = POLL_MAX.min(2 * pause);
+            }
+        };
+        match tokio::time::timeout(timeout, settled).await {
+            Ok(()) => Ok(()),
+            Err(_) if is_subscribed => Err(WaitError::Timeout {
+                group: group.into(),
+                topic: topic.into(),
+                offset,
+                timeout,
+            }),
+            Err(_) => Err(not_subscribed()),
+        }
+    }
+}
