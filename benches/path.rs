@@ -247,7 +247,7 @@ fn delivery((n, event): (u64, &tidings_types::layout::records::Event)) -> Delive
         attempt: 1,
         n_uncounted: 0,
         failing_for: Duration::ZERO,
-        n_deaths: 0,
+        n_crashes: 0,
         given_up: None,
         event: event.clone(),
     }

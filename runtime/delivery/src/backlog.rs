@@ -57,7 +57,7 @@ pub enum WaitReason {
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
     /// A process died while it handled the event, which waits for its turn among such events.
-    Suspect,
+    PoisonEvent,
     /// The event is read from the log again, or waits for free memory to be read.
     Read,
 }

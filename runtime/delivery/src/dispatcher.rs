@@ -92,7 +92,7 @@ pub struct Dispatcher {
     proposals: PendingProposals,
     batch_ids: BatchIds,
     /// The group whose suspects have their turn.
-    suspects_of: Option<GroupId>,
+    poison_turn: Option<GroupId>,
     /// The memory that all groups share, and how much of it they use.
     pools: Budget,
     used: Budget,
@@ -134,7 +134,7 @@ impl Dispatcher {
             sessions: BTreeMap::new(),
             proposals: PendingProposals::new(first),
             batch_ids: BatchIds::new(first),
-            suspects_of: None,
+            poison_turn: None,
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
             wall_ms: 0,
@@ -256,7 +256,7 @@ impl Dispatcher {
         self.member_sessions.clear();
         self.sessions.clear();
         self.proposals.clear();
-        self.suspects_of = None;
+        self.poison_turn = None;
         self.used = Budget::default();
         self.dirty.clear();
         self.wakes.clear();
@@ -313,14 +313,14 @@ impl Dispatcher {
         if let Some(removed) = self.groups.remove(&group) {
             self.used = self.used - removed.scheduler.usage();
         }
-        if self.suspects_of.take_if(|of| *of == group).is_some() {
-            self.wake_suspects();
+        if self.poison_turn.take_if(|of| *of == group).is_some() {
+            self.wake_poison_events();
         }
     }
 
     /// Suspects of other groups may have waited for their turn.
-    fn wake_suspects(&mut self) {
-        let waiting = self.groups.iter().filter(|(_, it)| it.scheduler.has_waiting_suspects());
+    fn wake_poison_events(&mut self) {
+        let waiting = self.groups.iter().filter(|(_, it)| it.scheduler.has_waiting_poison_events());
         for group in waiting.map(|(&group, _)| group).collect::<Vec<_>>() {
             self.mark_dirty(group);
         }
@@ -350,7 +350,7 @@ impl Dispatcher {
             Effect::MembersChanged { group, .. }
             | Effect::Settled { group, .. }
             | Effect::Failed { group, .. }
-            | Effect::Suspected { group, .. }
+            | Effect::CrashCounted { group, .. }
             | Effect::OutcomeRefused { group, .. }
             | Effect::Redriven { group, .. }
             | Effect::RetryNow { group, .. }
@@ -385,7 +385,7 @@ impl Dispatcher {
         step_group: impl FnOnce(&mut GroupDispatcher, &mut StepContext<'_>) -> R,
     ) -> R {
         self.mark_dirty(group);
-        let Self { groups, proposals, batch_ids, sessions, suspects_of, .. } = self;
+        let Self { groups, proposals, batch_ids, sessions, poison_turn, .. } = self;
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
         let (budget, wall_ms) = (self.pools.share(others), self.wall_ms);
@@ -398,7 +398,7 @@ impl Dispatcher {
             batch_ids,
             sessions,
             budget,
-            suspects_of,
+            poison_turn,
             out,
         };
         let result = step_group(found, &mut step);
@@ -417,10 +417,10 @@ impl Dispatcher {
                 self.mark_dirty(group);
             }
         }
-        let had_suspects = self.suspects_of.is_some();
+        let had_poison_events = self.poison_turn.is_some();
         self.advance_dirty(now_ms, out);
-        if had_suspects && self.suspects_of.is_none() {
-            self.wake_suspects();
+        if had_poison_events && self.poison_turn.is_none() {
+            self.wake_poison_events();
             self.advance_dirty(now_ms, out);
         }
         self.request_wake(now_ms, out);

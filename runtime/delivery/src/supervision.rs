@@ -49,7 +49,7 @@ pub enum ExitReason {
     /// It crashed because of an event. The event is charged with a failed attempt.
     OverEvent,
     /// It crashed.
-    Died,
+    Crashed,
 }
 
 /// What the supervisor must do.
@@ -82,7 +82,7 @@ pub enum SupervisorAction {
 ///     assert!(supervision.starts(idx, ticket));
 /// }
 /// // The second child crashes: the third one must stop before both restart.
-/// supervision.ended(1, ExitReason::Died, Duration::ZERO, &mut actions);
+/// supervision.ended(1, ExitReason::Crashed, Duration::ZERO, &mut actions);
 /// assert_eq!(actions, [SupervisorAction::Stop(2)]);
 /// ```
 #[derive(Clone, Debug)]
@@ -189,7 +189,7 @@ impl Supervision {
         }
         let after = match exit_reason {
             ExitReason::OverEvent => Duration::ZERO,
-            ExitReason::Done | ExitReason::Died => match child.restarts.on_crash(now) {
+            ExitReason::Done | ExitReason::Crashed => match child.restarts.on_crash(now) {
                 RestartDecision::RestartAfter(after) => after,
                 RestartDecision::GiveUp => return self.give_up(idx, actions),
             },

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::id::GroupId;
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
 pub use crate::worker_batches::delivery::{Delivery, DeliveryResult, FinalError, Outcome};
@@ -141,16 +141,16 @@ impl WorkerBatches {
 
     /// The events of a batch that has just started, once. If the process dies before they end, it
     /// may be because of one of them.
-    pub fn take_started(&mut self, group: GroupId) -> Option<impl Iterator<Item = Suspect>> {
+    pub fn take_started(&mut self, group: GroupId) -> Option<impl Iterator<Item = PoisonEvent>> {
         if self.running.is_empty() || mem::replace(&mut self.is_taken, true) {
             return None;
         }
         let events = self.running.iter().map(|running| &running.delivery).chain(&self.rest);
-        Some(events.map(move |&Delivery { topic, offset, n_deaths, .. }| Suspect {
+        Some(events.map(move |&Delivery { topic, offset, n_crashes, .. }| PoisonEvent {
             group,
             topic,
             offset,
-            n_deaths,
+            n_crashes,
         }))
     }
 

@@ -22,8 +22,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Buf, BufMut};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::command::Suspect;
-use tidings_types::limits::{DELIVERY_EVENTS_MAX, SECTION_BYTES_MAX, SUSPECTS_MAX};
+use tidings_types::layout::command::PoisonEvent;
+use tidings_types::limits::{DELIVERY_EVENTS_MAX, POISON_EVENTS_MAX, SECTION_BYTES_MAX};
 use tidings_types::offset::Offset;
 use tracing::warn;
 
@@ -34,8 +34,8 @@ const EVENT_BYTES: usize = 20;
 static ZEROS: [u8; EVENT_BYTES * DELIVERY_EVENTS_MAX] = [0; _];
 
 const _: () = assert!(
-    2 * EVENT_BYTES * SUSPECTS_MAX <= SECTION_BYTES_MAX,
-    "the report of a death must fit into the log, or the node would never join its groups"
+    2 * EVENT_BYTES * POISON_EVENTS_MAX <= SECTION_BYTES_MAX,
+    "the report of a crash must fit into the log, or the node would never join its groups"
 );
 
 /// The running events of all workers of this process.
@@ -50,7 +50,7 @@ pub(crate) struct RunningFile {
 
 impl RunningFile {
     /// Opens the file. Returns the events that the last process handled when it died.
-    pub(crate) fn open(data: &Path) -> io::Result<(Self, Vec<Suspect>)> {
+    pub(crate) fn open(data: &Path) -> io::Result<(Self, Vec<PoisonEvent>)> {
         let options = File::options().create(true).truncate(false).read(true).write(true).clone();
         let file = options.open(data.join(NAME))?;
         let mut bytes = Vec::new();
@@ -144,13 +144,13 @@ impl Drop for ClearOnDrop<'_> {
 }
 
 /// Encodes the events of one batch.
-pub(crate) fn encode(events: impl Iterator<Item = Suspect>, note: &mut Vec<u8>) {
+pub(crate) fn encode(events: impl Iterator<Item = PoisonEvent>, note: &mut Vec<u8>) {
     note.clear();
-    for Suspect { group, topic, offset, n_deaths } in events {
+    for PoisonEvent { group, topic, offset, n_crashes } in events {
         note.put_u32_le(group.get());
         note.put_u32_le(topic.get());
         note.put_u64_le(offset.get());
-        note.put_u32_le(n_deaths);
+        note.put_u32_le(n_crashes);
     }
 }
 
@@ -158,21 +158,21 @@ pub(crate) fn encode(events: impl Iterator<Item = Suspect>, note: &mut Vec<u8>) 
 ///
 /// Of more events than the log accepts as suspects, it keeps those with the most deaths. If the culprit
 /// is left out, a later death finds it among fewer events.
-fn parse(bytes: &[u8]) -> Vec<Suspect> {
+fn parse(bytes: &[u8]) -> Vec<PoisonEvent> {
     let slots = bytes.strip_prefix(&MAGIC).unwrap_or_default();
     let events = slots.chunks_exact(EVENT_BYTES).map(parse_event);
-    let mut suspects: Vec<_> = events.filter(|event| event.group.get() != 0).collect();
-    suspects.sort_by_key(|suspect| Reverse(suspect.n_deaths));
-    suspects.truncate(SUSPECTS_MAX);
-    suspects
+    let mut poison_events: Vec<_> = events.filter(|event| event.group.get() != 0).collect();
+    poison_events.sort_by_key(|poison_event| Reverse(poison_event.n_crashes));
+    poison_events.truncate(POISON_EVENTS_MAX);
+    poison_events
 }
 
-fn parse_event(mut bytes: &[u8]) -> Suspect {
-    Suspect {
+fn parse_event(mut bytes: &[u8]) -> PoisonEvent {
+    PoisonEvent {
         group: GroupId::new(bytes.get_u32_le()),
         topic: TopicId::new(bytes.get_u32_le()),
         offset: Offset::new(bytes.get_u64_le()),
-        n_deaths: bytes.get_u32_le(),
+        n_crashes: bytes.get_u32_le(),
     }
 }
 
@@ -185,17 +185,17 @@ mod tests {
     /// What ran at the death of a process must be found, and nothing else: finished batches, cleared
     /// slots and damaged files are not suspected.
     #[test]
-    fn running_events_are_found_after_a_death() {
+    fn running_events_are_found_after_a_crash() {
         let folder = tempfile::tempdir().unwrap();
         let open = || RunningFile::open(folder.path()).unwrap();
-        let event = |offset| Suspect {
+        let event = |offset| PoisonEvent {
             group: GroupId::new(5),
             topic: TopicId::new(7),
             offset: Offset::new(offset),
-            n_deaths: 1,
+            n_crashes: 1,
         };
-        let (file, suspects) = open();
-        assert_eq!(suspects, []);
+        let (file, poison_events) = open();
+        assert_eq!(poison_events, []);
         let file = Arc::new(file);
         file.reset();
         let [first, second, third] = [(); 3].map(|()| file.slot(GroupId::new(5)));
@@ -229,8 +229,12 @@ mod tests {
         let file = Arc::new(RunningFile::open(folder.path()).unwrap().0);
         file.reset();
         let (group, topic, mut note) = (GroupId::new(5), TopicId::new(7), Vec::new());
-        let event =
-            |offset, n_deaths| Suspect { group, topic, offset: Offset::new(offset), n_deaths };
+        let event = |offset, n_crashes| PoisonEvent {
+            group,
+            topic,
+            offset: Offset::new(offset),
+            n_crashes,
+        };
         for worker in 0..4_096 {
             encode((0..4).map(|idx| event(4 * worker + idx, 0)), &mut note);
             file.slot(group).write(&note);
@@ -239,7 +243,10 @@ mod tests {
         file.slot(group).write(&note);
 
         assert!(folder.path().join(NAME).metadata().unwrap().len() < 400_000);
-        let suspects = RunningFile::open(folder.path()).unwrap().1;
-        assert_eq!((suspects.len(), suspects.first()), (SUSPECTS_MAX, Some(&event(99_999, 2))));
+        let poison_events = RunningFile::open(folder.path()).unwrap().1;
+        assert_eq!(
+            (poison_events.len(), poison_events.first()),
+            (POISON_EVENTS_MAX, Some(&event(99_999, 2)))
+        );
     }
 }

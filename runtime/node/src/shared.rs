@@ -15,7 +15,7 @@ use tidings_process::{Leader, Process};
 use tidings_state::Retention;
 use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 use tidings_types::seam::Clock;
@@ -100,9 +100,10 @@ pub(crate) struct Shared {
     /// Answers HTTP requests that other nodes send to the leader.
     pub(crate) http: OnceLock<HttpHandler>,
     /// Whether the log has the events that ran when the last process died.
-    pub(crate) is_death_reported: watch::Sender<bool>,
+    pub(crate) is_crash_reported: watch::Sender<bool>,
     /// The suspects among skipped copies, by their position at the broker.
-    pub(crate) broker_suspects: tokio::sync::Mutex<BTreeMap<(TopicId, EventPosition), Suspect>>,
+    pub(crate) broker_poison_events:
+        tokio::sync::Mutex<BTreeMap<(TopicId, EventPosition), PoisonEvent>>,
     pub(crate) retention: Retention,
     pub(crate) is_draining: AtomicBool,
     /// All events of its services are settled, and it has handed over.
@@ -142,8 +143,8 @@ impl Shared {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) async fn wait_for_death_report(&self) {
-        let mut reported = self.is_death_reported.subscribe();
+    pub(crate) async fn wait_for_crash_report(&self) {
+        let mut reported = self.is_crash_reported.subscribe();
         reported.wait_for(|is_reported| *is_reported).await.expect("the sender is still here");
     }
 

@@ -157,7 +157,7 @@ mod tests {
             attempt: 1,
             n_uncounted: 0,
             failing_for: Duration::ZERO,
-            n_deaths: 0,
+            n_crashes: 0,
             given_up: None,
             event,
         }

@@ -20,7 +20,7 @@ pub(crate) enum Requester<R> {
     /// This process, to leave a group.
     Leave(GroupId),
     /// This process, to report the death of the last one.
-    Death,
+    CrashReport,
     /// This process, to append scheduled events.
     Scheduler,
     /// Another process, which gave the command this token.
@@ -72,7 +72,7 @@ impl<R> Requests<R> {
             Requester::Caller(_)
             | Requester::Join(_)
             | Requester::Leave(_)
-            | Requester::Death
+            | Requester::CrashReport
             | Requester::Scheduler => true,
         });
     }

@@ -15,7 +15,7 @@ use tidings_types::effect::{
 };
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass};
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset};
 
@@ -32,7 +32,7 @@ pub(crate) type Groups = BTreeMap<GroupId, Arc<Group>>;
 pub(crate) type Removals = BTreeMap<NodeId, (Incarnation, u32)>;
 
 /// Unsettled events that were handled when a process died, and how many died so.
-pub(crate) type Suspects = BTreeMap<(TopicId, Offset), u32>;
+pub(crate) type PoisonEvents = BTreeMap<(TopicId, Offset), u32>;
 
 /// Gives mutable access to a group, which copies it if a clone shares it.
 pub(crate) fn group_mut(groups: &mut Groups, group: GroupId) -> Result<&mut Group, Refused> {
@@ -52,7 +52,7 @@ pub(crate) struct Group {
     pub(crate) dead_letters: DeadLetters,
     /// Paused by an operator.
     pub(crate) is_paused: bool,
-    pub(crate) suspects: Suspects,
+    pub(crate) poison_events: PoisonEvents,
     /// Cluster time since which it has no member. Only valid without members.
     pub(crate) idle_since_ms: u64,
 }
@@ -69,7 +69,7 @@ impl Group {
             epoch: GroupEpoch::FIRST,
             dead_letters: DeadLetters::default(),
             is_paused: false,
-            suspects: Suspects::new(),
+            poison_events: PoisonEvents::new(),
             idle_since_ms: now_ms,
         }
     }
@@ -177,7 +177,7 @@ impl Group {
     /// Settles events of an existing subscription.
     pub(crate) fn settle(&mut self, topic: TopicId, events: Range<Offset>, quota: &mut Quota) {
         self.dead_letters.settle(topic, events.clone(), quota);
-        self.clear_suspects(topic, events.clone(), quota);
+        self.clear_poison_events(topic, events.clone(), quota);
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
         subscription.settle(events, quota);
     }
@@ -212,26 +212,26 @@ impl Group {
 
     /// A process died while it handled an event. Returns the number of such deaths and the failures
     /// of the event; `None` if the death does not count or too many events are suspected.
-    pub(crate) fn suspect(
+    pub(crate) fn count_crash(
         &mut self,
-        suspect: &Suspect,
+        poison_event: &PoisonEvent,
         now_ms: u64,
         topics: &Topics,
         quota: &mut Quota,
     ) -> Option<(u32, FailureRecord)> {
-        let &Suspect { topic, offset, n_deaths: n_known, .. } = suspect;
+        let &PoisonEvent { topic, offset, n_crashes: n_known, .. } = poison_event;
         self.check_open(topic, offset, topics).ok()?;
         let failed = self.subscriptions.get(&topic).and_then(|it| it.failed(offset));
         let failures = failed.map(|failed| failed.failures);
         let failures =
             failures.or_else(|| self.dead_letters.failures(topic, offset)).unwrap_or_default();
-        if let Some(n_deaths) = self.suspects.get_mut(&(topic, offset)) {
-            if n_known < *n_deaths || is_planted(Bug::UncountedDeath) {
+        if let Some(n_crashes) = self.poison_events.get_mut(&(topic, offset)) {
+            if n_known < *n_crashes || is_planted(Bug::UncountedCrash) {
                 return None;
             }
             // It was delivered alone, so this death is its fault.
-            *n_deaths += 1;
-            let n_deaths = *n_deaths;
+            *n_crashes += 1;
+            let n_crashes = *n_crashes;
             let failed_attempt = FailedAttempt {
                 offset,
                 epoch: self.epoch,
@@ -241,22 +241,22 @@ impl Group {
                 retry_at_ms: given_up(failures.retry_at_ms).map_or(0, given_up_ms),
                 message: "the process died while it handled the event".to_owned(),
             };
-            return Some((n_deaths, self.record_failure(topic, &failed_attempt, now_ms, quota)));
+            return Some((n_crashes, self.record_failure(topic, &failed_attempt, now_ms, quota)));
         }
-        if !quota.reserve_suspect() {
+        if !quota.reserve_poison_event() {
             return None;
         }
-        self.suspects.insert((topic, offset), 1);
+        self.poison_events.insert((topic, offset), 1);
         Some((1, failures))
     }
 
-    fn clear_suspects(&mut self, topic: TopicId, events: Range<Offset>, quota: &mut Quota) {
-        if self.suspects.is_empty() || events.end <= events.start {
+    fn clear_poison_events(&mut self, topic: TopicId, events: Range<Offset>, quota: &mut Quota) {
+        if self.poison_events.is_empty() || events.end <= events.start {
             return;
         }
-        let n_before = self.suspects.len();
-        self.suspects.retain(|(of, offset), _| *of != topic || !events.contains(offset));
-        quota.release_suspects(n_before - self.suspects.len());
+        let n_before = self.poison_events.len();
+        self.poison_events.retain(|(of, offset), _| *of != topic || !events.contains(offset));
+        quota.release_poison_events(n_before - self.poison_events.len());
     }
 
     /// Retries an event without waiting for its back-off. `false`: it was not waiting.
@@ -312,7 +312,7 @@ impl Group {
         }
         subscription.seek(to, quota);
         self.dead_letters.forget_from(topic, to, quota);
-        self.clear_suspects(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
+        self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
         Ok(())
     }
@@ -331,7 +331,11 @@ impl Group {
             members: self.members(),
             removals: self.removal_counts(),
             redriven: self.dead_letters.redriven(),
-            suspects: self.suspects.iter().map(|(&(topic, at), &n)| (topic, at, n)).collect(),
+            poison_events: self
+                .poison_events
+                .iter()
+                .map(|(&(topic, at), &n)| (topic, at, n))
+                .collect(),
             is_paused: self.is_paused,
         }
     }
@@ -360,9 +364,9 @@ impl Group {
             topics
                 .get(topic)
                 .is_some_and(|found| subscription.is_sound(found.start..found.end, quota))
-        }) && self.suspects.iter().all(|(&(topic, offset), &n_deaths)| {
+        }) && self.poison_events.iter().all(|(&(topic, offset), &n_crashes)| {
             let is_open = self.check_open(topic, offset, topics).is_ok();
-            0 < n_deaths && is_open && quota.reserve_suspect()
+            0 < n_crashes && is_open && quota.reserve_poison_event()
         }) && self.dead_letters.is_sound(quota)
     }
 }

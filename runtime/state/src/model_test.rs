@@ -11,7 +11,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
 use tidings_types::layout::command::{
-    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, Suspect,
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent,
 };
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES};
@@ -126,7 +126,7 @@ enum Op {
         node: u32,
         incarnation: u64,
     },
-    ReportDeath {
+    ReportCrash {
         events: Vec<(u32, u32, u64, u32)>,
     },
     Checkpoint,
@@ -261,7 +261,7 @@ fn other() -> impl Strategy<Value = Op> {
                 Op::Join { group, node, incarnation, n_removals }
             }),
         2 => member.prop_map(|(group, node, incarnation)| Op::Leave { group, node, incarnation }),
-        4 => prop::collection::vec(events, 0..8).prop_map(|events| Op::ReportDeath { events }),
+        4 => prop::collection::vec(events, 0..8).prop_map(|events| Op::ReportCrash { events }),
         3 => Just(Op::Checkpoint),
         3 => (0_usize..6).prop_map(|n_back| Op::Purge { n_back }),
         3 => (0_usize..6, prop::collection::vec(group_number(), 0..3))
@@ -402,9 +402,9 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
     }
 }
 
-fn suspect((group, topic, offset, n_deaths): (u32, u32, u64, u32)) -> Suspect {
+fn poison_event((group, topic, offset, n_crashes): (u32, u32, u64, u32)) -> PoisonEvent {
     let (group, topic, offset) = (GroupId::new(group), TopicId::new(topic), Offset::new(offset));
-    Suspect { group, topic, offset, n_deaths }
+    PoisonEvent { group, topic, offset, n_crashes }
 }
 
 fn command(op: Op, model: &Model) -> Command {
@@ -463,8 +463,8 @@ fn command(op: Op, model: &Model) -> Command {
             node: NodeId::new(node),
             incarnation: Incarnation::new(incarnation),
         },
-        Op::ReportDeath { events } => {
-            Command::ReportDeath { events: events.into_iter().map(suspect).collect() }
+        Op::ReportCrash { events } => {
+            Command::ReportCrash { events: events.into_iter().map(poison_event).collect() }
         }
         Op::Checkpoint => Command::Checkpoint,
         Op::Purge { n_back } => Command::Purge { index: purge_point(n_back, model) },

@@ -10,7 +10,7 @@ use tidings_types::effect::{
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
-use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, Suspect};
+use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::transaction::Transaction;
@@ -67,7 +67,7 @@ struct Group {
     n_ever_redriven: u64,
     is_paused: bool,
     /// Number of deaths for each unsettled event that was handled when a process died.
-    suspects: BTreeMap<EventRef, u32>,
+    poison_events: BTreeMap<EventRef, u32>,
     /// The originals of edited dead letters.
     originals: BTreeMap<EventRef, Bytes>,
     /// All removals ever.
@@ -391,8 +391,8 @@ impl Model {
             }
             Command::CancelScheduled { ids } => self.cancel(&ids),
             Command::Redrive { group, dead_letters } => self.redrive(group, dead_letters),
-            Command::ReportDeath { events } => {
-                self.report_death(&events);
+            Command::ReportCrash { events } => {
+                self.report_crash(&events);
                 Ok(CommandReply::Done)
             }
             Command::RetryNow { group, events } => self.retry_now(group, events),
@@ -467,31 +467,31 @@ impl Model {
         Ok(CommandReply::Retried(n_retried))
     }
 
-    fn report_death(&mut self, events: &[Suspect]) {
+    fn report_crash(&mut self, events: &[PoisonEvent]) {
         let now_ms = self.ts_ms;
-        for &Suspect { group, topic, offset, n_deaths: n_known } in events {
+        for &PoisonEvent { group, topic, offset, n_crashes: n_known } in events {
             let event_ref = (topic, offset.get());
             let refusal = self.refusal(group, event_ref, GroupEpoch::ZERO);
             if refusal.is_some_and(|why| why != OutcomeRefused::StaleEpoch) {
                 continue;
             }
             let found = self.group(group).unwrap();
-            let n_deaths = 1 + found.suspects.get(&event_ref).copied().unwrap_or_default();
-            if n_known + 1 < n_deaths {
+            let n_crashes = 1 + found.poison_events.get(&event_ref).copied().unwrap_or_default();
+            if n_known + 1 < n_crashes {
                 continue;
             }
-            found.suspects.insert(event_ref, n_deaths);
+            found.poison_events.insert(event_ref, n_crashes);
             let mut failures = match found.redriven_idx(event_ref) {
                 Some(idx) => found.redriven[idx].failures,
                 None => found.failed.get(&event_ref).map(|failed| failed.0).unwrap_or_default(),
             };
-            if 1 < n_deaths {
+            if 1 < n_crashes {
                 let message = "the process died while it handled the event".to_owned();
                 let retry_at_ms =
                     given_up(failures.retry_at_ms).map_or(0, |_| failures.retry_at_ms);
                 failures = found.fail(event_ref, (true, retry_at_ms, message), now_ms);
             }
-            self.effects.push(Effect::Suspected { group, topic, offset, n_deaths, failures });
+            self.effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });
         }
     }
 
@@ -585,7 +585,7 @@ impl Model {
         }
         found.starts.insert(topic, to.get());
         found.settled.retain(|event_ref| event_ref.0 != topic);
-        found.suspects.retain(|event_ref, _| event_ref.0 != topic);
+        found.poison_events.retain(|event_ref, _| event_ref.0 != topic);
         found.failed.retain(|event_ref, _| event_ref.0 != topic);
         let is_before = |event_ref: EventRef| event_ref.0 != topic || event_ref.1 < to.get();
         found.dead.retain(|event_ref, _| is_before(*event_ref));
@@ -737,7 +737,7 @@ impl Model {
                 redriven: Vec::new(),
                 n_ever_redriven: 0,
                 is_paused: false,
-                suspects: BTreeMap::new(),
+                poison_events: BTreeMap::new(),
                 originals: BTreeMap::new(),
                 removals: Vec::new(),
                 members: BTreeMap::new(),
@@ -857,8 +857,8 @@ impl Model {
             members: group.members.clone().into_iter().collect(),
             removals: group.removal_counts(),
             redriven: group.redriven.clone(),
-            suspects: (group.suspects.iter())
-                .map(|(event_ref, &n_deaths)| (event_ref.0, Offset::new(event_ref.1), n_deaths))
+            poison_events: (group.poison_events.iter())
+                .map(|(event_ref, &n_crashes)| (event_ref.0, Offset::new(event_ref.1), n_crashes))
                 .collect(),
             is_paused: group.is_paused,
         }
@@ -994,7 +994,7 @@ impl Group {
     fn settle(&mut self, event_ref: EventRef) {
         self.settled.insert(event_ref);
         self.failed.remove(&event_ref);
-        self.suspects.remove(&event_ref);
+        self.poison_events.remove(&event_ref);
         if let Some(idx) = self.redriven_idx(event_ref) {
             self.redriven.remove(idx);
             self.originals.remove(&event_ref);

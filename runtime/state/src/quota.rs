@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tidings_types::limits::{
     DEAD_LETTER_BYTES_MAX, DEAD_LETTER_RESERVE_SHARES, DEAD_LETTER_SHARED_BYTES, MESSAGE_BYTES_MAX,
-    SUSPECTS_MAX,
+    POISON_EVENTS_MAX,
 };
 
 /// Bytes of error texts of failed attempts over all groups. Beyond it, attempts are stored without
@@ -23,7 +23,7 @@ pub(crate) const DEAD_LETTER_OVERHEAD_BYTES: usize = MESSAGE_BYTES_MAX + 128;
 pub(crate) struct Quota {
     dead_letter_bytes: usize,
     message_bytes: usize,
-    n_suspects: usize,
+    n_poison_events: usize,
 }
 
 impl Quota {
@@ -50,16 +50,16 @@ impl Quota {
     }
 
     /// Reserves quota for a suspect. `false`: none is left.
-    pub(crate) const fn reserve_suspect(&mut self) -> bool {
-        let has_room = self.n_suspects < SUSPECTS_MAX;
-        self.n_suspects += has_room as usize;
+    pub(crate) const fn reserve_poison_event(&mut self) -> bool {
+        let has_room = self.n_poison_events < POISON_EVENTS_MAX;
+        self.n_poison_events += has_room as usize;
         has_room
     }
 
     /// Releases the quota of suspects.
-    pub(crate) fn release_suspects(&mut self, n_suspects: usize) {
-        assert!(n_suspects <= self.n_suspects, "more released than reserved");
-        self.n_suspects -= n_suspects;
+    pub(crate) fn release_poison_events(&mut self, n_poison_events: usize) {
+        assert!(n_poison_events <= self.n_poison_events, "more released than reserved");
+        self.n_poison_events -= n_poison_events;
     }
 
     /// Reserves quota for an error text, or returns an empty text if not enough is left.

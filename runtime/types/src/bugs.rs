@@ -52,7 +52,7 @@ pub enum Bug {
     /// A process that was removed from a group rejoins as if it had not been.
     ForgottenRemovals,
     /// Only the first death of a process counts for the event that it handled.
-    UncountedDeath,
+    UncountedCrash,
     /// A purge deletes events that wait for their time.
     PurgeDeletesScheduled,
 }
@@ -81,7 +81,7 @@ impl Bug {
         Self::ReplyBeforeEffects,
         Self::LostReply,
         Self::ForgottenRemovals,
-        Self::UncountedDeath,
+        Self::UncountedCrash,
         Self::PurgeDeletesScheduled,
     ];
 
@@ -109,7 +109,7 @@ impl Bug {
             Self::ReplyBeforeEffects => "reply-before-effects",
             Self::LostReply => "lost-reply",
             Self::ForgottenRemovals => "forgotten-removals",
-            Self::UncountedDeath => "uncounted-death",
+            Self::UncountedCrash => "uncounted-death",
             Self::PurgeDeletesScheduled => "purge-deletes-scheduled",
         }
     }

@@ -105,12 +105,12 @@ pub enum Effect {
     /// An attempt failed; `failures` includes it.
     Failed { group: GroupId, topic: TopicId, offset: Offset, failures: FailureRecord },
     /// A process died while it handled the event, which is delivered alone from now on.
-    Suspected {
+    CrashCounted {
         group: GroupId,
         topic: TopicId,
         offset: Offset,
         /// How many processes have died so.
-        n_deaths: u32,
+        n_crashes: u32,
         failures: FailureRecord,
     },
     /// An outcome was refused and changed nothing.
@@ -196,7 +196,7 @@ pub struct GroupSnapshot {
     /// Redriven events that are not settled yet, oldest first.
     pub redriven: Vec<RedrivenEvent>,
     /// Events that were handled when a process died, and how many died so.
-    pub suspects: Vec<(TopicId, Offset, u32)>,
+    pub poison_events: Vec<(TopicId, Offset, u32)>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
 }

@@ -199,11 +199,11 @@ pub const DEAD_LETTER_BYTES_MAX: usize = 112 * MIB;
 /// first. A group without dead letters may add any that fits.
 pub const DEAD_LETTER_RESERVE_SHARES: usize = 32;
 /// After so many deaths of a process, the event that it handled becomes a dead letter.
-pub const EVENT_DEATHS_MAX: u32 = 3;
+pub const EVENT_CRASHES_MAX: u32 = 3;
 /// An event that is delivered alone does not hold back others of its kind for longer than this.
-pub const SUSPECT_ALONE_MAX: Duration = Duration::from_secs(60);
+pub const POISON_EVENT_ALONE_MAX: Duration = Duration::from_secs(60);
 /// Events of all groups that are delivered alone, because a process died while it handled them.
-pub const SUSPECTS_MAX: usize = 10_000;
+pub const POISON_EVENTS_MAX: usize = 10_000;
 /// Bytes of events that a leader holds for delivery, unless `delivery.bytes` sets another size.
 pub const PAYLOAD_BYTES_DEFAULT: usize = 64 * MIB;
 /// Topics in a cluster.

@@ -52,7 +52,7 @@ proptest! {
 /// A member that was removed and then crashed no longer held its event, so the duplicate was caused
 /// by the removal and not by the crash.
 #[test]
-fn removal_before_a_death_is_the_cause() {
+fn removal_before_a_crash_is_the_cause() {
     let verdict = check(&history(12_725_498_113_271_877_418, 27));
     assert!(verdict.is_valid(), "{verdict}");
 }

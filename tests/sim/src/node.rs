@@ -9,7 +9,7 @@ use tidings_process::batches::{BatchResult, OpenBatches};
 use tidings_process::{Input, Process, Task};
 use tidings_replica::Replica;
 use tidings_types::id::{GroupId, NodeId, TopicId};
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::sync::{BatchCell, ByteGate};
 
@@ -53,7 +53,7 @@ pub(crate) struct Node {
     /// Whether the node was removed permanently.
     pub(crate) is_gone: bool,
     /// What its last process handled when it died, until that is reported.
-    pub(crate) suspects: Vec<Suspect>,
+    pub(crate) poison_events: Vec<PoisonEvent>,
 }
 
 impl Node {
@@ -75,7 +75,7 @@ impl Node {
             wall_skew_ms: 0,
             slow: (0, 0),
             is_gone: false,
-            suspects: Vec::new(),
+            poison_events: Vec::new(),
         }
     }
 

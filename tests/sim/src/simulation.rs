@@ -87,7 +87,7 @@ pub(crate) struct Simulation {
     /// Events that the operator has given up. Their handlers may still succeed.
     pub(crate) forced: BTreeSet<(u32, u32, u64)>,
     /// How many processes the handler of each event has crashed.
-    pub(crate) deaths: BTreeMap<(GroupId, TopicId, Offset), u32>,
+    pub(crate) crashes: BTreeMap<(GroupId, TopicId, Offset), u32>,
     /// Newest epoch of each group, and its members at that epoch.
     memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
     n_emitted: u32,
@@ -153,7 +153,7 @@ impl Simulation {
             calls: Calls::default(),
             settled: BTreeSet::new(),
             forced: BTreeSet::new(),
-            deaths: BTreeMap::new(),
+            crashes: BTreeMap::new(),
             memberships: BTreeMap::new(),
             n_emitted: 0,
             scheduled: ScheduledEvents::default(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::id::{GroupId, WorkerId};
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 
 /// A worker, by its group and number.
 pub(crate) type WorkerKey = (GroupId, WorkerId);
@@ -26,7 +26,7 @@ pub(crate) struct Worker {
     /// The events of the running handler call, and how each of them will end.
     pub(crate) endings: Vec<(Delivery, HandlerEnding)>,
     /// The batch that has started, as noted for the next process.
-    pub(crate) started: Vec<Suspect>,
+    pub(crate) started: Vec<PoisonEvent>,
 }
 
 impl Worker {

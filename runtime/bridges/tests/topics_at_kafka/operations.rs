@@ -7,7 +7,7 @@ use std::process::{self, Command, Stdio};
 use tidings_node::broker_topics::CopiedFrom;
 use tidings_node::handle::{DeadLetterSelection, RetrySelection, SeekTo};
 use tidings_types::event::NewEvent;
-use tidings_types::limits::EVENT_DEATHS_MAX;
+use tidings_types::limits::EVENT_CRASHES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
@@ -115,7 +115,7 @@ async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
     let mut child = Command::new(env::current_exe().unwrap());
     child.arg("an_event_that_kills_the_process").stdout(Stdio::null());
     child.env("TEST_BROKERS", &brokers).env("TEST_DATA_DIR", dir.path());
-    for _ in 0..EVENT_DEATHS_MAX {
+    for _ in 0..EVENT_CRASHES_MAX {
         assert_eq!(child.status().unwrap().code(), Some(KILLED));
     }
     assert_eq!(child.status().unwrap().code(), Some(0));

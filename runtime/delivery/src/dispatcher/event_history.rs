@@ -2,7 +2,7 @@
 
 use tidings_types::effect::{FailureRecord, given_up};
 use tidings_types::layout::command::DeadReason;
-use tidings_types::limits::EVENT_DEATHS_MAX;
+use tidings_types::limits::EVENT_CRASHES_MAX;
 
 use crate::dispatcher::event_types::TypeId;
 use crate::worker_batches::FinalError;
@@ -24,7 +24,7 @@ pub(super) struct EventHistory {
     /// The failed attempts that are committed.
     pub(super) failures: FailureRecord,
     /// Processes that died while they handled the event. If there are any, it is a suspect.
-    pub(super) n_deaths: u32,
+    pub(super) n_crashes: u32,
     /// Number of the redrive, if the event was a dead letter before.
     pub(super) redrive: Option<u64>,
     /// Text of the last error, once the event is given up.
@@ -44,7 +44,7 @@ impl EventHistory {
 
     /// Whether an attempt has failed, or a process has died.
     pub(super) const fn has_failed(&self) -> bool {
-        0 < self.failures.attempts || 0 < self.n_deaths
+        0 < self.failures.attempts || 0 < self.n_crashes
     }
 
     /// An operator retries the event now.
@@ -55,7 +55,7 @@ impl EventHistory {
 
     /// Why the event is given up, if it is.
     pub(super) const fn given_up(&self) -> Option<DeadReason> {
-        if EVENT_DEATHS_MAX <= self.n_deaths {
+        if EVENT_CRASHES_MAX <= self.n_crashes {
             return Some(DeadReason::ProcessDied);
         }
         given_up(self.failures.retry_at_ms)
@@ -67,7 +67,7 @@ impl EventHistory {
         let reason = self.given_up()?;
         let message = match (reason, &self.last_error) {
             (DeadReason::ProcessDied, _) => {
-                format!("{} processes died while they handled the event", self.n_deaths)
+                format!("{} processes died while they handled the event", self.n_crashes)
             }
             (_, Some(error)) => error.to_string(),
             (_, None) => String::new(),

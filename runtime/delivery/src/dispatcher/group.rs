@@ -45,7 +45,7 @@ const FULL_CHECK_MS: u64 = 1_000;
 const MEMORY_CHECK_MS: u64 = 20;
 /// A member runs one suspect at a time for each of this many workers. So the suspects that a killed
 /// process leaves behind take about as long as this many events.
-const WORKERS_PER_SUSPECT: usize = 8;
+const WORKERS_PER_POISON_EVENT: usize = 8;
 
 /// All events of one group, from reading to settling.
 #[derive(Debug, Default)]
@@ -80,8 +80,8 @@ impl GroupDispatcher {
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
         self.types.clone_from(&snapshot.types);
-        for &(topic, offset, n_deaths) in &snapshot.suspects {
-            self.change_history((topic, offset), |history| history.n_deaths = n_deaths);
+        for &(topic, offset, n_crashes) in &snapshot.poison_events {
+            self.change_history((topic, offset), |history| history.n_crashes = n_crashes);
         }
         self.change_members(snapshot.epoch, &snapshot.members, &snapshot.removals, step);
     }
@@ -104,9 +104,9 @@ impl GroupDispatcher {
                     None => self.change_history((topic, offset), |it| it.failures = failures),
                 }
             }
-            &Effect::Suspected { topic, offset, n_deaths, failures, .. } => {
+            &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
                 self.change_history((topic, offset), |history| {
-                    (history.n_deaths, history.failures) = (n_deaths, failures);
+                    (history.n_crashes, history.failures) = (n_crashes, failures);
                 });
             }
             &Effect::OutcomeRefused { topic, offset, why, .. } => match why {
@@ -222,7 +222,7 @@ impl GroupDispatcher {
             if is_served {
                 self.scheduler.open_gates();
             }
-            self.give_suspects_their_turn(may_deliver, step);
+            self.give_poison_events_their_turn(may_deliver, step);
             let has_delivered = may_deliver && self.deliver(step);
             // A key that was found at a closed gate may have given up a turn that another one needs.
             if !(has_scanned || has_delivered || (is_served && self.scheduler.open_gates())) {
@@ -258,12 +258,12 @@ impl GroupDispatcher {
     }
 
     /// The suspects of only one group run at a time, so that the death of a process blames few.
-    fn give_suspects_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
-        let is_its_turn = step.suspects_of.is_none_or(|group| group == step.group);
-        let n_at_once = self.members.workers().max().unwrap_or_default() / WORKERS_PER_SUSPECT;
-        self.scheduler.open_suspect_gate(may_deliver && is_its_turn, n_at_once);
+    fn give_poison_events_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
+        let is_its_turn = step.poison_turn.is_none_or(|group| group == step.group);
+        let n_at_once = self.members.workers().max().unwrap_or_default() / WORKERS_PER_POISON_EVENT;
+        self.scheduler.open_poison_event_gate(may_deliver && is_its_turn, n_at_once);
         if is_its_turn {
-            *step.suspects_of = self.scheduler.runs_suspects().then_some(step.group);
+            *step.poison_turn = self.scheduler.runs_poison_events().then_some(step.group);
         }
     }
 

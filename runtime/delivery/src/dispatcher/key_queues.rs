@@ -35,7 +35,7 @@ pub(super) enum Queue {
     /// Its turn to become a dead letter.
     GivenUp,
     /// Its turn among the suspects.
-    Suspect,
+    PoisonEvent,
     /// The circuit breaker of its type.
     Breaker(TypeId),
     /// A member that accepts this restricted type, or a place in [`Queue::ReadyFor`].

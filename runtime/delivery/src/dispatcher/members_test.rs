@@ -6,9 +6,9 @@ use tidings_state::EventState;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
-use tidings_types::layout::command::{Command, DeadReason, Suspect};
+use tidings_types::layout::command::{Command, DeadReason, PoisonEvent};
 use tidings_types::limits::{
-    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, RESUME_BATCHES_MAX, SUSPECT_ALONE_MAX,
+    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, POISON_EVENT_ALONE_MAX, RESUME_BATCHES_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
@@ -139,19 +139,19 @@ fn paused_world(n_workers: u32) -> (World, GroupId, TopicId) {
 /// Events that were handled when a process died must be delivered one at a time, and in a batch of
 /// their own. Of one that three processes died of, nobody must die again.
 #[test]
-fn suspects_are_delivered_alone() {
+fn poison_events_are_delivered_alone() {
     let (mut world, group, topic) = paused_world(8);
     world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f"]);
-    for (offset, n_deaths) in [(1, 0), (2, 0), (3, 0), (3, 1), (3, 2)] {
-        let suspect = Suspect { group, topic, offset: Offset::new(offset), n_deaths };
-        world.command(Command::ReportDeath { events: vec![suspect] });
+    for (offset, n_crashes) in [(1, 0), (2, 0), (3, 0), (3, 1), (3, 2)] {
+        let poison_event = PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes };
+        world.command(Command::ReportCrash { events: vec![poison_event] });
     }
     let in_flight = |world: &World| -> Vec<u64> {
         (0..6).filter(|at| world.holder(group, topic, Offset::new(*at)).is_some()).collect()
     };
     world.command(Command::SetPaused { group, is_paused: false });
     assert_eq!(in_flight(&world), [0, 1, 4, 5]);
-    world.pass(SUSPECT_ALONE_MAX.as_millis() as u64);
+    world.pass(POISON_EVENT_ALONE_MAX.as_millis() as u64);
     assert_eq!(world.last_batch, [2]);
     assert_eq!(in_flight(&world), [0, 1, 2, 4, 5], "one that never ends holds nobody back");
     world.run(|_| false);
@@ -164,11 +164,12 @@ fn suspects_are_delivered_alone() {
 /// A suspect holds back later events of its key, so it must also be delivered while there is always
 /// something else to do.
 #[test]
-fn suspects_are_delivered_although_all_workers_are_busy() {
+fn poison_events_are_delivered_although_all_workers_are_busy() {
     let (mut world, group, topic) = paused_world(1);
     world.publish_keyed(topic, &["a", "b"]);
-    let suspect = |offset| Suspect { group, topic, offset: Offset::new(offset), n_deaths: 0 };
-    world.command(Command::ReportDeath { events: vec![suspect(0), suspect(1)] });
+    let poison_event =
+        |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event(0), poison_event(1)] });
     world.publish_keyed(topic, &["c", "d", "e"]);
     world.command(Command::SetPaused { group, is_paused: false });
     for n in 0..100 {
@@ -185,31 +186,32 @@ fn suspects_are_delivered_although_all_workers_are_busy() {
 /// An event that was given up must not be handled again, also if the report of a death is the first
 /// that a new leader learns of it.
 #[test]
-fn given_up_event_stays_given_up_after_a_death() {
+fn given_up_event_stays_given_up_after_a_crash() {
     let (mut world, group, topic) = paused_world(1);
     world.publish_keyed(topic, &["a", "a"]);
     world.follow();
     world.give_up_elsewhere(group, topic, 0, "a");
     world.lead();
-    let suspect = Suspect { group, topic, offset: Offset::ZERO, n_deaths: 0 };
-    world.command(Command::ReportDeath { events: vec![suspect] });
+    let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event] });
     world.command(Command::SetPaused { group, is_paused: false });
     world.run(|_| false);
     let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
     assert_eq!((event_state(0), event_state(1)), (EventState::Dead, EventState::Acked));
     assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::ZERO)));
     let dead_letter = world.state.dead_letters(group).next().unwrap();
-    assert_eq!(dead_letter.message, "too often", "the death is not why it was given up");
+    assert_eq!(dead_letter.message, "too often", "the crash is not why it was given up");
 }
 
 /// A new leader must know that an event that a member still handles is a suspect, and must deliver
 /// no other one beside it.
 #[test]
-fn suspects_stay_alone_after_a_change_of_leader() {
+fn poison_events_stay_alone_after_a_change_of_leader() {
     let (mut world, group, topic) = paused_world(8);
     world.publish_keyed(topic, &["a", "b"]);
-    let suspect = |offset| Suspect { group, topic, offset: Offset::new(offset), n_deaths: 0 };
-    world.command(Command::ReportDeath { events: vec![suspect(0), suspect(1)] });
+    let poison_event =
+        |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event(0), poison_event(1)] });
     world.command(Command::SetPaused { group, is_paused: false });
     let is_in_flight = |world: &World, at| world.holder(group, topic, Offset::new(at)).is_some();
     assert!(is_in_flight(&world, 0) && !is_in_flight(&world, 1));
@@ -225,7 +227,7 @@ fn suspects_stay_alone_after_a_change_of_leader() {
 /// A death is reported late, when another member already handles the event. Its success must count
 /// under the next leader too.
 #[test]
-fn death_that_is_reported_late_repeats_nothing() {
+fn crash_that_is_reported_late_repeats_nothing() {
     for is_handled in [false, true] {
         let mut world = World::with_nodes(7, 1, 1);
         world.fail_percent = 0;
@@ -235,9 +237,9 @@ fn death_that_is_reported_late_repeats_nothing() {
         world.publish_keyed(topic, &["k"]);
         world.transfer_all();
         // The second report counts as a failed attempt.
-        for n_deaths in [0, 1] {
-            let suspect = Suspect { group, topic, offset: Offset::ZERO, n_deaths };
-            world.command(Command::ReportDeath { events: vec![suspect] });
+        for n_crashes in [0, 1] {
+            let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes };
+            world.command(Command::ReportCrash { events: vec![poison_event] });
         }
         if is_handled {
             world.work_at(NODE, group, worker);

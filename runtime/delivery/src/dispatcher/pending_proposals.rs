@@ -48,7 +48,7 @@ pub(super) struct StepContext<'a> {
     /// The memory that the group may use.
     pub(super) budget: Budget,
     /// The group whose suspects have their turn.
-    pub(super) suspects_of: &'a mut Option<GroupId>,
+    pub(super) poison_turn: &'a mut Option<GroupId>,
     pub(super) out: &'a mut Vec<Output>,
 }
 

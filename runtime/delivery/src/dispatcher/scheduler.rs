@@ -57,7 +57,7 @@ pub(super) struct Scheduler {
     /// Events that are given up and have their turn to become a dead letter.
     given_up: BTreeSet<TrackedId>,
     /// Suspects that have their turn, and until when other suspects wait for each of them.
-    suspects: BTreeMap<TrackedId, u64>,
+    poison_events: BTreeMap<TrackedId, u64>,
     /// Events that members have reported as running and that are not read yet. Their tenants are
     /// not known.
     n_unread_in_flight: usize,
@@ -210,8 +210,8 @@ impl Scheduler {
         let key = self.get(id).key;
         self.table.key_mut(key).member = member;
         self.set_stage(id, Stage::InFlight);
-        if 0 < self.get(id).n_deaths() {
-            self.start_suspect(id);
+        if 0 < self.get(id).n_crashes() {
+            self.start_poison_event(id);
         }
         self.place(key);
     }

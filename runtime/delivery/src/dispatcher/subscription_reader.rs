@@ -308,7 +308,7 @@ mod tests {
             end: offset(30),
         };
         let mut subscription = SubscriptionReader::new(&snapshot);
-        subscription.history_ahead(offset(7)).unwrap().n_deaths = 1;
+        subscription.history_ahead(offset(7)).unwrap().n_crashes = 1;
         subscription.settle(offset(6)..offset(9));
         subscription.settle(offset(12)..offset(14));
         subscription.skip_settled();

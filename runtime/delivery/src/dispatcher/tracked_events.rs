@@ -136,8 +136,8 @@ impl TrackedEvent {
         self.history().map_or(0, |history| history.failures.attempts)
     }
 
-    pub(super) fn n_deaths(&self) -> u32 {
-        self.history().map_or(0, |history| history.n_deaths)
+    pub(super) fn n_crashes(&self) -> u32 {
+        self.history().map_or(0, |history| history.n_crashes)
     }
 
     pub(super) fn has_failed(&self) -> bool {

@@ -30,7 +30,7 @@ fn delivery(offset: u64) -> Delivery {
         attempt: 1,
         n_uncounted: 0,
         failing_for: Duration::ZERO,
-        n_deaths: 0,
+        n_crashes: 0,
         given_up: None,
         event,
     }

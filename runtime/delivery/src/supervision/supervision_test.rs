@@ -88,7 +88,7 @@ fn each_strategy_restarts_the_right_children() {
     for (strategy, restarted) in expected {
         let mut world = World::new(strategy, &PERMANENT);
         world.started.clear();
-        world.exit(1, ExitReason::Died);
+        world.exit(1, ExitReason::Crashed);
         world.pass_delays();
         let is_alone = strategy == Strategy::OneForOne;
         assert_eq!(
@@ -106,19 +106,19 @@ fn each_strategy_restarts_the_right_children() {
 /// must not restart if it is temporary. It must not restart with other children either.
 #[test]
 fn children_restart_according_to_their_kind() {
-    for (restart, after_done, after_death) in [
+    for (restart, after_done, after_crash) in [
         (Restart::Permanent, true, true),
         (Restart::Transient, false, true),
         (Restart::Temporary, false, false),
     ] {
         for (exit_reason, is_back) in
-            [(ExitReason::Done, after_done), (ExitReason::Died, after_death)]
+            [(ExitReason::Done, after_done), (ExitReason::Crashed, after_crash)]
         {
             let mut world = World::new(Strategy::OneForAll, &[restart, Restart::Permanent]);
             world.exit(0, exit_reason);
             world.settle();
             assert_eq!(world.up.contains(&0), is_back, "{restart:?}, {exit_reason:?}");
-            world.exit(1, ExitReason::Died);
+            world.exit(1, ExitReason::Crashed);
             world.settle();
             assert_eq!(
                 world.up.contains(&0),
@@ -152,7 +152,7 @@ fn crashes_caused_by_events_do_not_count() {
 fn used_up_restart_budget_stops_the_service() {
     let mut world = World::new(Strategy::OneForOne, &PERMANENT);
     for n_crashes in 0..RESTARTS_MAX {
-        world.supervision.ended(3, ExitReason::Died, world.now, &mut world.actions);
+        world.supervision.ended(3, ExitReason::Crashed, world.now, &mut world.actions);
         let after = RESTART_DELAY_MIN * 2_u32.pow(n_crashes);
         let [SupervisorAction::Start { idx: 3, after: delay, .. }] = world.actions[..] else {
             panic!("it restarts: {:?}", world.actions);
@@ -162,7 +162,7 @@ fn used_up_restart_budget_stops_the_service() {
         world.run_actions();
         world.pass_delays();
     }
-    world.exit(3, ExitReason::Died);
+    world.exit(3, ExitReason::Crashed);
     assert!(world.has_given_up && !world.supervision.is_over());
     assert_eq!(world.asked, BTreeSet::from([0, 1, 2]));
     world.settle();
@@ -175,13 +175,13 @@ fn used_up_restart_budget_stops_the_service() {
 fn crashes_during_a_joint_restart_join_it() {
     let mut world = World::new(Strategy::RestForOne, &PERMANENT);
     world.started.clear();
-    world.exit(2, ExitReason::Died);
+    world.exit(2, ExitReason::Crashed);
     assert_eq!(world.asked, BTreeSet::from([3]));
-    world.exit(1, ExitReason::Died);
+    world.exit(1, ExitReason::Crashed);
     assert_eq!(world.asked, BTreeSet::from([3]));
-    world.exit(3, ExitReason::Died);
+    world.exit(3, ExitReason::Crashed);
     assert!(world.due.len() == 3 && world.started.is_empty());
-    world.exit(0, ExitReason::Died);
+    world.exit(0, ExitReason::Crashed);
     world.settle();
     assert_eq!(world.started, [0, 1, 2, 3], "the starts that were due are dropped");
 }
@@ -211,11 +211,11 @@ proptest! {
             match (what, picked) {
                 (0, Some(idx)) => world.exit(idx, ExitReason::Done),
                 (1, Some(idx)) => world.exit(idx, ExitReason::OverEvent),
-                (2, Some(idx)) => world.exit(idx, ExitReason::Died),
+                (2, Some(idx)) => world.exit(idx, ExitReason::Crashed),
                 (3, _) => world.pass_delays(),
                 _ => {
                     if let Some(idx) = world.asked.first().copied() {
-                        world.exit(idx, ExitReason::Died);
+                        world.exit(idx, ExitReason::Crashed);
                     }
                 }
             }

@@ -26,7 +26,7 @@ pub struct Delivery {
     /// Time since the first failure; zero at the first attempt.
     pub failing_for: Duration,
     /// Processes that died while they handled it. If there are any, it is delivered alone.
-    pub n_deaths: u32,
+    pub n_crashes: u32,
     /// The event is given up. It is not to be handled again, but the service can react. The result
     /// must be [`DeliveryResult::Reacted`].
     pub given_up: Option<Arc<FinalError>>,

@@ -59,7 +59,8 @@ pub enum WaitReason {
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
     /// A process died while it handled the event, which waits for its turn among such events.
-    Suspect,
+    #[serde(rename = "suspect")]
+    PoisonEvent,
     /// The event is read from the log again, or waits for free memory to be read.
     Read,
 }
@@ -134,7 +135,7 @@ impl WaitReason {
             Self::CircuitBreaker => "circuit_breaker",
             Self::NoHandler => "no_handler",
             Self::DeadLetterQuota => "dead_letter_quota",
-            Self::Suspect => "suspect",
+            Self::PoisonEvent => "suspect",
             Self::Read => "read",
         }
     }
@@ -155,7 +156,7 @@ impl WaitInfo {
             WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
             WaitReason::NoHandler => &format!("a node that handles {shown}"),
             WaitReason::DeadLetterQuota => "room for a dead letter",
-            WaitReason::Suspect => "a turn to run alone, after a process died",
+            WaitReason::PoisonEvent => "a turn to run alone, after a process died",
             WaitReason::Read => "a read from the log",
         };
         Self { reason, kind: kind.map(str::to_owned), text: text.to_owned() }

@@ -10,7 +10,7 @@ use tidings_delivery::worker_batches::{Delivery, FinalError};
 use tidings_state::GroupView;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::command::{Command, DeadLetter, Suspect};
+use tidings_types::layout::command::{Command, DeadLetter, PoisonEvent};
 use tidings_types::layout::records::Event;
 use tidings_types::offset::{EventPosition, Offset};
 
@@ -86,7 +86,7 @@ impl NodeHandle {
 
     /// Settles what the last process has left in the copies of a group: it is copied again.
     pub(crate) async fn skip_copies(&self, group: GroupId) -> Result<(), CommandError> {
-        self.remember_suspects(group).await?;
+        self.remember_poison_events(group).await?;
         let query = move |core: &tidings_replica::Replica| {
             let state = core.state();
             let of_group = |view: GroupView| (view.id == group).then_some(view.subscriptions);
@@ -100,18 +100,22 @@ impl NodeHandle {
         Ok(())
     }
 
-    async fn remember_suspects(&self, group: GroupId) -> Result<(), CallError> {
-        self.shared.wait_for_death_report().await;
+    async fn remember_poison_events(&self, group: GroupId) -> Result<(), CallError> {
+        self.shared.wait_for_crash_report().await;
         let snapshots = self.inspect(|core| core.state().group_snapshots()).await?;
         let Some(snapshot) = snapshots.into_iter().find(|it| it.group == group) else {
             return Ok(());
         };
-        for (topic, offset, n_deaths) in snapshot.suspects {
+        for (topic, offset, n_crashes) in snapshot.poison_events {
             // If the copy cannot be read, counting starts again.
             let event = self.event_at(topic, offset).await.ok().flatten();
             if let Some(CopiedFrom { position, .. }) = event.as_ref().and_then(CopiedFrom::of) {
-                let suspect = Suspect { group, topic, offset, n_deaths };
-                self.shared.broker_suspects.lock().await.insert((topic, position), suspect);
+                let poison_event = PoisonEvent { group, topic, offset, n_crashes };
+                self.shared
+                    .broker_poison_events
+                    .lock()
+                    .await
+                    .insert((topic, position), poison_event);
             }
         }
         Ok(())
@@ -127,10 +131,11 @@ impl NodeHandle {
         copies: &[NewEvent<'_>],
         from: &[CopiedFrom],
     ) -> Result<Vec<EventPosition>, PublishError> {
-        let suspects = self.shared.broker_suspects.lock().await;
-        let suspect_of = |from: &CopiedFrom| suspects.get(&(topic, from.position)).copied();
-        let Some(Suspect { group, .. }) = from.iter().find_map(suspect_of) else {
-            drop(suspects);
+        let poison_events = self.shared.broker_poison_events.lock().await;
+        let poison_event_of =
+            |from: &CopiedFrom| poison_events.get(&(topic, from.position)).copied();
+        let Some(PoisonEvent { group, .. }) = from.iter().find_map(poison_event_of) else {
+            drop(poison_events);
             return self.publisher.publish_all(topic, copies).await;
         };
         // No copy may be delivered before its deaths are known. The lock keeps other partitions from
@@ -139,11 +144,15 @@ impl NodeHandle {
         let stored = self.publisher.publish_all(topic, copies).await?;
         let mut events = Vec::new();
         for (from, &EventPosition { offset, .. }) in from.iter().zip(&stored) {
-            let Some(old) = suspect_of(from) else { continue };
-            events.extend((0..old.n_deaths).map(|n_deaths| Suspect { offset, n_deaths, ..old }));
+            let Some(old) = poison_event_of(from) else { continue };
+            events.extend((0..old.n_crashes).map(|n_crashes| PoisonEvent {
+                offset,
+                n_crashes,
+                ..old
+            }));
         }
         // The copies are stored already, so the error must not say that they were refused.
-        self.run(Command::ReportDeath { events }).await.map_err(|_| PublishError::Unknown)?;
+        self.run(Command::ReportCrash { events }).await.map_err(|_| PublishError::Unknown)?;
         Ok(stored)
     }
 
@@ -167,7 +176,7 @@ impl NodeHandle {
             attempt,
             n_uncounted: 0,
             failing_for: std::time::Duration::ZERO,
-            n_deaths: 0,
+            n_crashes: 0,
             given_up,
             event,
         };

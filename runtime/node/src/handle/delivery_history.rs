@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidings_state::{EventState, StateMachine};
 use tidings_types::effect::NEVER_MS;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::records::Event;
 use tidings_types::name::{TopicName, service_of};
 use tidings_types::offset::Offset;
@@ -25,7 +25,7 @@ const CLOCK_SLACK_MS: u64 = 60_000;
 /// Time limit of the search in one copy of a broker's topic.
 const COPY_SEARCH_MAX: Duration = Duration::from_millis(500);
 /// Suspects that are logged after the death of a process.
-const SUSPECTS_LOGGED_MAX: usize = 100;
+const POISON_EVENTS_LOGGED_MAX: usize = 100;
 
 const NOTE: &str = "state and failed attempts come from the log; single attempts, and whether an \
     event was handled, skipped or ignored, come from the leader, which keeps the newest 100,000 \
@@ -151,10 +151,12 @@ impl NodeHandle {
 
     /// Logs the events that ran when the last process died, once the log has them. By then, the names
     /// of their groups and topics are known.
-    pub(crate) async fn log_suspects(&self, suspects: &[Suspect]) {
-        self.shared.wait_for_death_report().await;
-        let n_more = suspects.len().saturating_sub(SUSPECTS_LOGGED_MAX);
-        for &Suspect { group, topic, offset, .. } in suspects.iter().take(SUSPECTS_LOGGED_MAX) {
+    pub(crate) async fn log_poison_events(&self, poison_events: &[PoisonEvent]) {
+        self.shared.wait_for_crash_report().await;
+        let n_more = poison_events.len().saturating_sub(POISON_EVENTS_LOGGED_MAX);
+        for &PoisonEvent { group, topic, offset, .. } in
+            poison_events.iter().take(POISON_EVENTS_LOGGED_MAX)
+        {
             let event = self.event_at(topic, offset).await.ok().flatten();
             let position =
                 event.as_ref().map_or(offset.into(), |it| self.position_of(topic, offset, it));

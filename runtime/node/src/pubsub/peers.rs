@@ -51,7 +51,7 @@ impl PubSubActor {
                     self.shared.send(peer, &PeerMessage::ShuttingDown { is_drained });
                 }
                 self.step(myself, Input::LinkUp { peer, version }, state);
-                self.part_from_removed(state);
+                self.disconnect_removed_nodes(state);
             }
             LinkEvent::Down(peer) => {
                 state.peers.linked.remove(&peer);
@@ -61,7 +61,7 @@ impl PubSubActor {
                 state.peers.leaving.remove(&peer);
                 state.peers.requests.link_down(peer);
                 self.step(myself, Input::LinkDown(peer), state);
-                self.part_from_removed(state);
+                self.disconnect_removed_nodes(state);
             }
             LinkEvent::Message { from, body } => match decode(&body) {
                 Ok(message) => self.peer_message(myself, from, message, state),
@@ -152,7 +152,7 @@ impl PubSubActor {
     }
 
     /// Tells linked nodes that were removed from the cluster, and forgets the others.
-    pub(super) fn part_from_removed(&self, state: &mut State) {
+    pub(super) fn disconnect_removed_nodes(&self, state: &mut State) {
         let (Some(replica), Some(carrier)) = (state.process.replica(), &self.shared.carrier) else {
             return;
         };

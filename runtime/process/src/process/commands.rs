@@ -135,7 +135,7 @@ impl<R> Process<R> {
                     self.memberships.retry_to_leave(group, now.mono);
                 }
             },
-            Requester::Death => self.death_replied(now, &result, out),
+            Requester::CrashReport => self.crash_report_replied(now, &result, out),
             Requester::Scheduler => self.scheduled_appended(),
             Requester::PeerCommand(to, id) => {
                 out.push(Output::Send { to, message: Message::CommandReply { id, result } });
@@ -160,12 +160,12 @@ impl<R> Process<R> {
     }
 
     pub(super) fn join_due_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        self.report_death(now, out);
+        self.report_crash(now, out);
         // A new node first receives the log: its services need the topics.
         let is_new = self.replica().is_some_and(|replica| !replica.is_member());
         while !is_new
             && self.leader() != Leader::Unknown
-            && self.suspects.is_empty()
+            && self.poison_events.is_empty()
             && let Some((group, n_removals)) = self.memberships.next_due(now.mono)
         {
             let n_removals = if is_planted(Bug::ForgottenRemovals) { 0 } else { n_removals };
@@ -197,26 +197,31 @@ impl<R> Process<R> {
     }
 
     /// Reports what the last process of this node handled when it died, if that is due.
-    fn report_death(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        let is_due = !self.suspects.is_empty() && self.report_death_at <= now.mono;
+    fn report_crash(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        let is_due = !self.poison_events.is_empty() && self.report_crash_at <= now.mono;
         if !is_due || self.leader() == Leader::Unknown {
             return;
         }
-        self.report_death_at = now.mono + REPLY_TIMEOUT;
-        let command = Command::ReportDeath { events: self.suspects.clone() };
-        self.send_command(now, command, Requester::Death, out);
+        self.report_crash_at = now.mono + REPLY_TIMEOUT;
+        let command = Command::ReportCrash { events: self.poison_events.clone() };
+        self.send_command(now, command, Requester::CrashReport, out);
     }
 
-    fn death_replied(&mut self, now: StepTime, result: &CommandResult, out: &mut Vec<Output<R>>) {
+    fn crash_report_replied(
+        &mut self,
+        now: StepTime,
+        result: &CommandResult,
+        out: &mut Vec<Output<R>>,
+    ) {
         match result {
             Ok(_) | Err(CommandFailure::Refused(_)) => {
-                if !mem::take(&mut self.suspects).is_empty() {
-                    out.push(Output::DeathReported);
+                if !mem::take(&mut self.poison_events).is_empty() {
+                    out.push(Output::CrashReported);
                 }
                 self.join_due_groups(now, out);
             }
             Err(CommandFailure::NotProposed | CommandFailure::Unknown) => {
-                self.report_death_at = now.mono + RETRY_INTERVAL;
+                self.report_crash_at = now.mono + RETRY_INTERVAL;
             }
         }
     }

@@ -75,7 +75,7 @@ impl Node {
             incarnation,
             replica,
             timeout_factor,
-            suspects: Vec::new(),
+            poison_events: Vec::new(),
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
             batches: batches.clone(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, Suspect};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::records::Records;
 use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
@@ -53,8 +53,8 @@ pub(super) fn apply(
             let sections = last_sections(at, body, &emitted);
             outcomes::apply_reaction(state, (dead_letter, wall_ms), sections, effects)
         }
-        Command::ReportDeath { events } => {
-            report_death(state, &events, effects);
+        Command::ReportCrash { events } => {
+            report_crash(state, &events, effects);
             Ok(CommandReply::Done)
         }
         Command::Redrive { group, dead_letters } => {
@@ -271,13 +271,14 @@ fn leave(
     Ok(())
 }
 
-fn report_death(state: &mut StateMachine, events: &[Suspect], effects: &mut Vec<Effect>) {
+fn report_crash(state: &mut StateMachine, events: &[PoisonEvent], effects: &mut Vec<Effect>) {
     let StateMachine { groups, topics, quota, ts_ms, .. } = state;
-    for suspect in events {
-        let &Suspect { group, topic, offset, .. } = suspect;
+    for poison_event in events {
+        let &PoisonEvent { group, topic, offset, .. } = poison_event;
         let Ok(found) = group_mut(groups, group) else { continue };
-        if let Some((n_deaths, failures)) = found.suspect(suspect, *ts_ms, topics, quota) {
-            effects.push(Effect::Suspected { group, topic, offset, n_deaths, failures });
+        if let Some((n_crashes, failures)) = found.count_crash(poison_event, *ts_ms, topics, quota)
+        {
+            effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });
         }
     }
 }

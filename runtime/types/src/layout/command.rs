@@ -110,7 +110,7 @@ pub enum Command {
     },
     /// A process died while it handled these events, so one of them may have killed it. From now on
     /// each of them is delivered alone. One that was alone already has failed an attempt.
-    ReportDeath { events: Vec<Suspect> },
+    ReportCrash { events: Vec<PoisonEvent> },
     /// [`Command::Purge`], but some groups do not prevent it. They lose their unsettled events.
     PurgePast {
         index: LogIndex,
@@ -167,13 +167,13 @@ impl Default for DeclaredTypes {
 
 /// An event that a process handled when it died.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Suspect {
+pub struct PoisonEvent {
     pub group: GroupId,
     pub topic: TopicId,
     pub offset: Offset,
     /// Deaths that were known at its delivery. Only a report that knows all of them counts, so that
     /// each death counts once, and none of an event that was delivered together with others.
-    pub n_deaths: u32,
+    pub n_crashes: u32,
 }
 
 /// Initial position of a group on a topic.

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::strategy::Union;
 
 use super::acks::{AckRange, Acks, FailedAttempt, FailureClass};
-use super::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, Suspect};
+use super::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent};
 use super::entry::{EntryBuilder, EntryData, SectionKind};
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use super::headers;
@@ -109,9 +109,10 @@ fn dead_letter() -> impl Strategy<Value = DeadLetter> {
     )
 }
 
-fn suspect() -> impl Strategy<Value = Suspect> {
-    (group(), topic(), offset(), any::<u32>())
-        .prop_map(|(group, topic, offset, n_deaths)| Suspect { group, topic, offset, n_deaths })
+fn poison_event() -> impl Strategy<Value = PoisonEvent> {
+    (group(), topic(), offset(), any::<u32>()).prop_map(|(group, topic, offset, n_crashes)| {
+        PoisonEvent { group, topic, offset, n_crashes }
+    })
 }
 
 fn declared_types() -> impl Strategy<Value = DeclaredTypes> {
@@ -216,8 +217,8 @@ fn command() -> impl Strategy<Value = Command> {
                 Command::EditDeadLetter { group, topic, offset, records }
             })
             .boxed(),
-        prop::collection::vec(suspect(), 0..9)
-            .prop_map(|events| Command::ReportDeath { events })
+        prop::collection::vec(poison_event(), 0..9)
+            .prop_map(|events| Command::ReportCrash { events })
             .boxed(),
         purges().boxed(),
         publishing().boxed(),
@@ -242,7 +243,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::SetPaused { .. } => 11,
         Command::Seek { .. } => 12,
         Command::AddDeadLetter { .. } => 13,
-        Command::ReportDeath { .. } => 14,
+        Command::ReportCrash { .. } => 14,
         Command::PurgePast { .. } => 15,
         Command::SetDrops { .. } => 16,
         Command::RemoveGroup { .. } => 17,

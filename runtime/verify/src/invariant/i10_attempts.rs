@@ -105,11 +105,12 @@ fn wrong(
     handling: &Handling,
 ) -> Option<&'static str> {
     let attempt = handling.attempt;
-    let n_deaths = || facts.chain(handling.prev).filter(|earlier| is_death(earlier)).count() as u32;
+    let n_crashes =
+        || facts.chain(handling.prev).filter(|earlier| is_crash(earlier)).count() as u32;
     let n_counted = || {
         attempt.saturating_sub(uncounted.bounds(facts.about(handling), attempt, handling.line).1)
     };
-    let is_beyond = |max: u32| max < attempt && max.saturating_add(n_deaths()) < n_counted();
+    let is_beyond = |max: u32| max < attempt && max.saturating_add(n_crashes()) < n_counted();
     if facts.attempts_max().is_some_and(is_beyond) {
         return Some("that is more than there may be");
     }
@@ -148,7 +149,7 @@ fn wrong(
 }
 
 /// Whether its worker or process ended.
-const fn is_death(handling: &Handling) -> bool {
+const fn is_crash(handling: &Handling) -> bool {
     matches!(handling.interruption, Some((_, Interruption::Gone)))
 }
 
@@ -176,18 +177,18 @@ fn dead_letter(
     let place = facts.topics.get(subscription.topic).and_then(|topic| topic.offsets.idx(*offset));
     let Some(slot) = place.and_then(|place| subscription.event_facts.get(place)) else { return };
     let handlings = || facts.chain(slot.last);
-    let n_deaths = handlings().filter(|handling| is_death(handling)).count();
+    let n_crashes = handlings().filter(|handling| is_crash(handling)).count();
     let max = facts.attempts_max();
     let (n_fewest, n_most) = uncounted.bounds((*group, *topic, *offset), *attempts, at);
     let (counted_min, counted_max) =
         (attempts.saturating_sub(n_most), attempts.saturating_sub(n_fewest));
     let why = if slot.dead_letter != Some(at) {
         "it is listed twice".to_owned()
-    } else if max.is_some_and(|max| max.saturating_add(n_deaths as u32) < counted_min) {
+    } else if max.is_some_and(|max| max.saturating_add(n_crashes as u32) < counted_min) {
         "its attempts are more than there may be".to_owned()
-    } else if !is_fatal && max.is_some_and(|max| counted_max < max) && n_deaths < CONVICTED_BY {
+    } else if !is_fatal && max.is_some_and(|max| counted_max < max) && n_crashes < CONVICTED_BY {
         "its attempts are not used up, and nothing says that it can never work".to_owned()
-    } else if n_deaths == 0
+    } else if n_crashes == 0
         && slot.last.is_some()
         && handlings().all(|handling| handling.attempt != *attempts)
     {

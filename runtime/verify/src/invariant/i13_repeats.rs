@@ -74,7 +74,7 @@ fn in_flight(facts: &Facts<'_>) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
     Failed,
-    Died,
+    Crashed,
     Removed,
 }
 
@@ -91,7 +91,7 @@ fn cause(facts: &Facts<'_>, handling: &Handling, before: &Handling) -> Result<Ca
         (Some((_, HandlerOutcome::Again | HandlerOutcome::Dead | HandlerOutcome::Lost)), _) => {
             Ok(Cause::Failed)
         }
-        (_, Some(Interruption::Gone)) => Ok(Cause::Died),
+        (_, Some(Interruption::Gone)) => Ok(Cause::Crashed),
         (_, Some(Interruption::Removed)) => Ok(Cause::Removed),
         (Some((_, HandlerOutcome::Done)), None) if facts.may_be_removed(before, handling) => {
             Ok(Cause::Removed)

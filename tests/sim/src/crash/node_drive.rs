@@ -60,7 +60,7 @@ impl<'a> Node<'a> {
             incarnation: identity.incarnation,
             replica: Some((Box::new(replica), opened)),
             timeout_factor: None,
-            suspects: Vec::new(),
+            poison_events: Vec::new(),
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
             batches: std::sync::Arc::default(),
@@ -226,7 +226,7 @@ impl<'a> Node<'a> {
             Output::CloseLink { reason, .. } => return Err(Stop::wrong(reason.to_string())),
             Output::Send { .. }
             | Output::Published(_)
-            | Output::DeathReported
+            | Output::CrashReported
             | Output::WorkerReady { .. }
             | Output::Note(_) => {}
         }

@@ -10,7 +10,7 @@ use tidings_process::batches::OpenBatches;
 use tidings_process::{Parts, Process};
 use tidings_replica::{Output, RecoveredLog, Replica, ReplicaOptions};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::TICK;
 use tidings_types::sync::ByteGate;
 use tidings_verify::history::HistoryEvent;
@@ -58,7 +58,7 @@ impl Simulation {
             incarnation,
             replica,
             timeout_factor: (self.nodes.len() > 1 || self.plan.grows()).then_some(1),
-            suspects: self.node(at).suspects.clone(),
+            poison_events: self.node(at).poison_events.clone(),
             payload_bytes: self.plan.workload.payload_bytes,
             tracked_events: self.plan.workload.tracked_events,
             batches: Arc::clone(&batches),
@@ -160,9 +160,11 @@ impl Simulation {
         self.end_process(at, 2 * SECOND);
         if self.rng.percent(50) {
             // The notes were never synced, so these deaths do not count.
-            for Suspect { group, topic, offset, .. } in mem::take(&mut self.node_mut(at).suspects) {
-                if let Some(n_deaths) = self.deaths.get_mut(&(group, topic, offset)) {
-                    *n_deaths = n_deaths.saturating_sub(1);
+            for PoisonEvent { group, topic, offset, .. } in
+                mem::take(&mut self.node_mut(at).poison_events)
+            {
+                if let Some(n_crashes) = self.crashes.get_mut(&(group, topic, offset)) {
+                    *n_crashes = n_crashes.saturating_sub(1);
                 }
             }
         }
@@ -188,7 +190,7 @@ impl Simulation {
         self.trace.line(self.now_us, || format!("{id} ends"));
         let in_flight = self.in_flight(&running);
         let busy = running.workers.values().filter(|worker| worker.batches.running().is_some());
-        let suspects: Vec<_> = busy.flat_map(|worker| worker.started.clone()).collect();
+        let poison_events: Vec<_> = busy.flat_map(|worker| worker.started.clone()).collect();
         if let Some(store) = running.store {
             self.interrupt_writes(at, store);
         }
@@ -201,7 +203,7 @@ impl Simulation {
         node.start += 1;
         node.deferred.clear();
         node.paused_until = 0;
-        node.suspects.extend(suspects);
+        node.poison_events.extend(poison_events);
     }
 
     /// Executes a random part of the writes that were running when the process ended.

@@ -118,10 +118,10 @@ impl Simulation {
                 Output::Reply { reply: Caller::Publisher(event), result } => {
                     self.event_scheduled(event, &result);
                 }
-                Output::DeathReported => {
-                    let suspects = std::mem::take(&mut self.node_mut(at).suspects);
+                Output::CrashReported => {
+                    let poison_events = std::mem::take(&mut self.node_mut(at).poison_events);
                     let id = self.id(at);
-                    self.trace.line(self.now_us, || format!("{id} has reported {suspects:?}"));
+                    self.trace.line(self.now_us, || format!("{id} has reported {poison_events:?}"));
                 }
                 Output::WorkerReady { group, worker } => self.worker_ready(at, (group, worker)),
                 Output::Deliver { group, worker, batch, deliveries } => {

@@ -62,8 +62,8 @@ impl Simulation {
                 Effect::Failed { group, topic, offset, failures } => {
                     self.failure_applied(group.get(), (topic.get(), offset.get()), *failures);
                 }
-                Effect::Suspected { group, topic, offset, .. } => {
-                    self.event_suspected(group.get(), (topic.get(), offset.get()));
+                Effect::CrashCounted { group, topic, offset, .. } => {
+                    self.crash_counted(group.get(), (topic.get(), offset.get()));
                 }
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::GroupChanged(snapshot) => {

@@ -34,7 +34,7 @@ pub(crate) struct Scheduling {
     /// Group, event and number of the failures that are committed, and how many did not count.
     failures: BTreeMap<(u32, Place), (u32, u32)>,
     /// Group and place of the unsettled events on which a process has died.
-    suspects: BTreeSet<(u32, Place)>,
+    poison_events: BTreeSet<(u32, Place)>,
     /// For each group and topic, the highest offset from which the disk was read since the last
     /// disturbance.
     read_from: BTreeMap<(u32, u32), u64>,
@@ -131,7 +131,7 @@ impl Simulation {
     }
 
     fn event_settled(&mut self, group: u32, place: Place, is_dead: bool) {
-        if self.scheduling.suspects.remove(&(group, place)) {
+        if self.scheduling.poison_events.remove(&(group, place)) {
             self.disturb();
         }
         let (from_us, now_us) = (self.quiet_from_us(), self.now_us);
@@ -209,9 +209,9 @@ impl Simulation {
     }
 
     /// A replica has applied the report that a process died on an event.
-    pub(crate) fn event_suspected(&mut self, group: u32, place: Place) {
+    pub(crate) fn crash_counted(&mut self, group: u32, place: Place) {
         if self.scheduling.groups.get(&group).is_some_and(|model| model.get(place).is_some()) {
-            self.scheduling.suspects.insert((group, place));
+            self.scheduling.poison_events.insert((group, place));
         }
     }
 
@@ -253,7 +253,7 @@ impl Simulation {
 
     /// Checks that no event waits without a reason.
     pub(crate) fn check_progress(&mut self) {
-        if !self.admin.is_idle() || !self.scheduling.suspects.is_empty() {
+        if !self.admin.is_idle() || !self.scheduling.poison_events.is_empty() {
             self.disturb();
         }
         let Some(from_us) = self.quiet_from_us() else { return };

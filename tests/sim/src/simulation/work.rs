@@ -11,7 +11,7 @@ use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::limits::EVENT_DEATHS_MAX;
+use tidings_types::limits::EVENT_CRASHES_MAX;
 use tidings_types::offset::Offset;
 use tidings_verify::history::{HandlerOutcome, HistoryEvent};
 
@@ -299,12 +299,12 @@ impl Simulation {
     fn process_crashed(&mut self, at: usize, group: GroupId, culprit: &Delivery) {
         self.trace.line(self.now_us, || format!("a handler crashes node {at}"));
         self.stats.kills += 1;
-        let n_deaths = self.deaths.entry((group, culprit.topic, culprit.offset)).or_default();
-        *n_deaths += 1;
-        let (n_deaths, n_max) = (*n_deaths, EVENT_DEATHS_MAX * self.nodes.len() as u32);
-        if n_max < n_deaths {
+        let n_crashes = self.crashes.entry((group, culprit.topic, culprit.offset)).or_default();
+        *n_crashes += 1;
+        let (n_crashes, n_max) = (*n_crashes, EVENT_CRASHES_MAX * self.nodes.len() as u32);
+        if n_max < n_crashes {
             let event = payload::decode(culprit.event.payload()).event;
-            self.fail(format!("event {event} of {group} has killed {n_deaths} processes"));
+            self.fail(format!("event {event} of {group} has killed {n_crashes} processes"));
         }
         self.kill(at);
         let down_us = 50 * MS + self.rng.below(1_000 * MS);

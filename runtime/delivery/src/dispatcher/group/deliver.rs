@@ -1,7 +1,7 @@
 //! Delivers ready events: each batch goes to the least busy member.
 
 use tidings_types::bugs::{Bug, is_planted};
-use tidings_types::limits::EVENT_DEATHS_MAX;
+use tidings_types::limits::EVENT_CRASHES_MAX;
 
 use super::GroupDispatcher;
 use crate::dispatcher::event_history::EventHistory;
@@ -64,7 +64,7 @@ impl GroupDispatcher {
         let Self { scheduler, outcome_queue, members, .. } = self;
         let Some(&first) = ids.first() else { return };
         // Even the reaction of its service has killed a process. A suspect is alone in its batch.
-        if EVENT_DEATHS_MAX < scheduler.get(first).n_deaths()
+        if EVENT_CRASHES_MAX < scheduler.get(first).n_crashes()
             && let Some(error) = scheduler.get(first).history().and_then(EventHistory::final_error)
         {
             let why = (error.reason, error.message.as_str());

@@ -43,7 +43,7 @@ impl Scheduler {
             Queue::BackOff => WaitReason::Retry,
             Queue::Paused => WaitReason::Operator,
             Queue::GivenUp if is_quota_full => WaitReason::DeadLetterQuota,
-            Queue::Suspect => WaitReason::Suspect,
+            Queue::PoisonEvent => WaitReason::PoisonEvent,
             Queue::Breaker(it) => WaitReason::CircuitBreaker { event_type: name(it) },
             Queue::Handler(it) if !self.types.is_accepted(it) => {
                 WaitReason::NoHandler { event_type: name(it) }

@@ -144,7 +144,7 @@ impl Scheduler {
             attempt: failures.attempts.saturating_add(1),
             n_uncounted: failures.n_uncounted,
             failing_for: Duration::from_millis(self.now_ms.saturating_sub(since_ms)),
-            n_deaths: tracked.n_deaths(),
+            n_crashes: tracked.n_crashes(),
             given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),
             event: self.payload(id).expect("a ready event has its payload").clone(),
         }
@@ -211,8 +211,8 @@ impl Scheduler {
     /// Adds the next events of a ready key to the batch. Returns whether other keys may follow.
     fn take_events(&mut self, (member, key): (MemberIdx, KeyId), batch: &mut OpenBatch) -> bool {
         let first = self.table.key(key).first().expect("a ready key has an event");
-        let is_suspect = 0 < self.get(first).n_deaths();
-        if !self.fits(first, batch) || (is_suspect && !batch.ids.is_empty()) {
+        let is_poison_event = 0 < self.get(first).n_crashes();
+        if !self.fits(first, batch) || (is_poison_event && !batch.ids.is_empty()) {
             return false;
         }
         let has_permit = self.table.key(key).has_permit;
@@ -229,7 +229,7 @@ impl Scheduler {
             self.take_event(id, batch);
             next = self.get(id).next;
         }
-        !is_suspect
+        !is_poison_event
     }
 
     /// Whether the event has its payload, and the batch has room for it. The first event always fits.

@@ -1,7 +1,7 @@
 //! Gates: what the next event of a key waits for, and when its key may pass.
 
 use tidings_types::effect::NEVER_MS;
-use tidings_types::limits::{GIVEN_UP_EVENTS_MAX, SUSPECT_ALONE_MAX};
+use tidings_types::limits::{GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX};
 use tidings_types::seam::millis;
 
 use super::Scheduler;
@@ -17,7 +17,7 @@ pub(super) const MOVES_PER_STEP: usize = 4_096;
 /// their payloads, so that a slow canary cannot fill the memory that other members need.
 const READY_FOR_TYPE_MAX: usize = 256;
 /// The rank of a suspect is its number of deaths, followed by its order.
-const DEATHS_SHIFT: u32 = 56;
+const CRASHES_SHIFT: u32 = 56;
 
 const fn at(queue: Queue, rank: u64) -> Option<Place> {
     Some(Place { queue, rank })
@@ -36,7 +36,7 @@ impl Scheduler {
             self.evict_if_crowded(key);
             match (queue, self.table.key(key).first()) {
                 (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
-                (Queue::Suspect, _) | (_, None) => {}
+                (Queue::PoisonEvent, _) | (_, None) => {}
                 // It may wait for days, and must not keep other events from their turn.
                 (_, Some(first)) => self.end_turns(first),
             }
@@ -77,7 +77,7 @@ impl Scheduler {
             (Some(it), _) if self.has_room_for(it, order) => at(Queue::ReadyFor(it), order),
             (Some(it), _) => at(Queue::Handler(it), order),
             // Other suspects wait for this one, so it goes first.
-            (None, Some(history)) if 0 < history.n_deaths => at(Queue::Ready(kind), 0),
+            (None, Some(history)) if 0 < history.n_crashes => at(Queue::Ready(kind), 0),
             (None, Some(history)) => at(Queue::Ready(kind), history.failures.retry_at_ms),
             (None, None) => at(Queue::Ready(kind), order),
         }
@@ -87,7 +87,7 @@ impl Scheduler {
     fn failure_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
         let tracked = self.table.events.get(id);
         let history = tracked.history()?;
-        let &EventHistory { failures, n_deaths, event_type, last_failure, .. } = history;
+        let &EventHistory { failures, n_crashes, event_type, last_failure, .. } = history;
         if history.given_up().is_some() {
             // A redriven event has its part of the quota of dead letters already.
             let has_turn = history.redrive.is_some() || self.given_up.contains(&id);
@@ -109,8 +109,9 @@ impl Scheduler {
             return at(Queue::Breaker(event_type), failure.0);
         }
         // An event that few processes have died of is probably innocent, so it goes first.
-        let rank = u64::from(n_deaths.min(u8::MAX.into())) << DEATHS_SHIFT | order;
-        at(Queue::Suspect, rank).filter(|_| 0 < n_deaths && !self.suspects.contains_key(&id))
+        let rank = u64::from(n_crashes.min(u8::MAX.into())) << CRASHES_SHIFT | order;
+        at(Queue::PoisonEvent, rank)
+            .filter(|_| 0 < n_crashes && !self.poison_events.contains_key(&id))
     }
 
     fn tenant_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
@@ -155,7 +156,7 @@ impl Scheduler {
         let tracked = self.table.events.get(id);
         let Some(history) = tracked.history() else { return };
         self.given_up.remove(&id);
-        self.suspects.remove(&id);
+        self.poison_events.remove(&id);
         if let Some(event_type) = history.event_type {
             self.breakers.end_probe(event_type, (tracked.topic, tracked.offset), self.now_ms);
         }
@@ -191,7 +192,7 @@ impl Scheduler {
 
     /// The queues of circuit breakers and of restricted types.
     fn type_queues(&self) -> Vec<Queue> {
-        let queues = self.table.queues().iter(Queue::Suspect..).map(|(queue, _)| queue);
+        let queues = self.table.queues().iter(Queue::PoisonEvent..).map(|(queue, _)| queue);
         queues.take_while(|queue| !matches!(queue, Queue::Tenant(_))).collect()
     }
 
@@ -240,39 +241,44 @@ impl Scheduler {
     ///
     /// A process that is killed makes suspects of all events that it runs. So up to `n_at_once` events
     /// with one death have their turn together. From its second death on, an event runs alone.
-    pub(in crate::dispatcher) fn open_suspect_gate(&mut self, may_start: bool, n_at_once: usize) {
+    pub(in crate::dispatcher) fn open_poison_event_gate(
+        &mut self,
+        may_start: bool,
+        n_at_once: usize,
+    ) {
         let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.now_ms;
-        let overdue: Vec<_> = self.suspects.iter().filter(is_overdue).map(|(&id, _)| id).collect();
+        let overdue: Vec<_> =
+            self.poison_events.iter().filter(is_overdue).map(|(&id, _)| id).collect();
         for id in overdue {
-            self.suspects.remove(&id);
+            self.poison_events.remove(&id);
             self.place(self.get(id).key);
         }
         while may_start
-            && let Some((_, key)) = self.table.queues().first(Queue::Suspect)
+            && let Some((_, key)) = self.table.queues().first(Queue::PoisonEvent)
             && let Some(id) = self.table.key(key).first()
         {
-            let is_first_death = |id: &TrackedId| self.get(*id).n_deaths() == 1;
-            let has_company = self.suspects.len() < n_at_once
-                && self.suspects.keys().chain([&id]).all(is_first_death);
-            if !self.suspects.is_empty() && !has_company {
+            let is_first_crash = |id: &TrackedId| self.get(*id).n_crashes() == 1;
+            let has_company = self.poison_events.len() < n_at_once
+                && self.poison_events.keys().chain([&id]).all(is_first_crash);
+            if !self.poison_events.is_empty() && !has_company {
                 return;
             }
-            self.start_suspect(id);
+            self.start_poison_event(id);
             self.place(key);
         }
     }
 
-    pub(super) fn start_suspect(&mut self, id: TrackedId) {
-        self.suspects.insert(id, self.now_ms + millis(SUSPECT_ALONE_MAX));
+    pub(super) fn start_poison_event(&mut self, id: TrackedId) {
+        self.poison_events.insert(id, self.now_ms + millis(POISON_EVENT_ALONE_MAX));
     }
 
     /// Whether a suspect of this group has its turn.
-    pub(in crate::dispatcher) fn runs_suspects(&self) -> bool {
-        !self.suspects.is_empty()
+    pub(in crate::dispatcher) fn runs_poison_events(&self) -> bool {
+        !self.poison_events.is_empty()
     }
 
-    pub(in crate::dispatcher) fn has_waiting_suspects(&self) -> bool {
-        !self.table.queues().is_empty(Queue::Suspect)
+    pub(in crate::dispatcher) fn has_waiting_poison_events(&self) -> bool {
+        !self.table.queues().is_empty(Queue::PoisonEvent)
     }
 
     /// The times at which a gate opens by itself.
@@ -285,7 +291,7 @@ impl Scheduler {
             (self.n_moves_left == 0).then_some(self.now_ms + 1),
             self.table.queues().first(Queue::BackOff).map(|(at_ms, _)| at_ms),
             self.tenants.next_timer_ms().map(|at_ms| self.cluster_ms(at_ms)),
-            self.suspects.values().copied().min(),
+            self.poison_events.values().copied().min(),
         ];
         times.into_iter().flatten().chain(self.type_queues().into_iter().filter_map(probe_ms))
     }
