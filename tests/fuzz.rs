@@ -1,4 +1,4 @@
-//! The fuzz targets within `cargo test`: on their seeds, on those changed a little, on any bytes.
+//! The fuzz targets within `cargo test`: on their seeds, on mutated seeds, and on any bytes.
 //!
 //! The targets themselves are the ones of `tests/fuzz`, which run for longer under libFuzzer. Here
 //! each runs for a moment, so that a target never rots and a promise that breaks plainly is seen.
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop, proptest};
 
-/// What a fuzzer does to an input, in one step.
+/// One change that a fuzzer makes to an input.
 #[derive(Clone, Debug)]
 enum Change {
     Set(prop::sample::Index, u8),

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What a release must show at full length: one line a check, 30 minutes on a machine that does nothing
-# else. The scripts in tests/accept are shorter, and CI runs them.
+# The checks that a release must pass at full length: one line a check, 30 minutes on a machine that does nothing else.
+# The scripts in tests/accept are shorter, and CI runs them.
 #
 #   tests/release.sh BINARY [CHECK…]     CHECK is the name of a function below; all by default
 #

@@ -1,7 +1,7 @@
 //! Checks the project's own rules, which no compiler checks, by scanning the source text.
 //!
-//! Each test reports all violations of its rule at once. A crate may depend only on those before it
-//! in [`LAYERS`], and modules inside a crate form no cycle.
+//! Each test reports all violations of its rule at once. A crate may depend only on the crates
+//! before it in [`LAYERS`], and modules inside a crate form no cycle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -180,7 +180,7 @@ fn files_are_short() {
     tell(&summary, &wrong);
 }
 
-/// The map must show the house as it is: what it names exists, and it names every crate.
+/// ARCHITECTURE.md must match the code: every path that it names exists, and it names every crate.
 #[test]
 fn architecture_names_what_exists() {
     let text = read("ARCHITECTURE.md");
@@ -204,7 +204,7 @@ fn architecture_names_what_exists() {
     tell(&format!("architecture: {} paths", paths.len()), &wrong);
 }
 
-/// Some words mark what must not be shipped or must not stand in this place.
+/// Some words mark code that must not be shipped or must not stand in this place.
 #[test]
 fn banned_words_stay_out() {
     let mut wrong = Vec::new();
@@ -245,7 +245,7 @@ fn retired_names_stay_out() {
     tell(&format!("retired names: {} looked for", RETIRED.len()), &wrong);
 }
 
-/// The words of a text in lower case, those inside identifiers too: `DeadLetter` has two.
+/// The words of a text in lower case, including the words inside identifiers: `DeadLetter` has two.
 fn words(text: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut was_lower = false;
@@ -338,7 +338,7 @@ struct Source {
     path: String,
     /// Folder of its crate, from the root; empty for the suite's own tests.
     krate: String,
-    /// `layout::records`; empty for the root of a crate and for what is no module of it.
+    /// `layout::records`; empty for the root of a crate and for a file that is no module of it.
     module: String,
     text: String,
     is_test: bool,
@@ -536,8 +536,8 @@ fn add_edge(graph: &mut Graph, source: &str, target: &str) {
     }
 }
 
-/// What lies on cycles, if anything: what is left when modules that use nothing, or that nothing
-/// uses, are taken out again and again.
+/// The modules that lie on cycles, if any. They are left when modules that use nothing, or that
+/// nothing uses, are taken out again and again.
 fn cycle(graph: &Graph) -> Option<String> {
     let mut left = graph.clone();
     loop {

@@ -23,7 +23,7 @@ use std::process::ExitCode;
 
 use tidings_verify::harness::http_client::NoAnswer as Failed;
 
-/// What a workload has measured.
+/// The measurements of a workload.
 struct Figure {
     seen: String,
     target: String,

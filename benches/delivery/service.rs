@@ -1,4 +1,4 @@
-//! The service in the nodes: each event says what its handler does, and handlers keep a journal.
+//! The service in the nodes: each event describes how to handle it, and handlers keep a journal.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -24,7 +24,7 @@ const JOURNAL: &str = "journal";
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub(crate) key: String,
-    /// Tells the jobs of a key apart.
+    /// Distinguishes the jobs of a key.
     pub(crate) number: u64,
     pub(crate) sleep_ms: u64,
     pub(crate) fails: bool,

@@ -169,7 +169,7 @@ pub(crate) fn validate(name: &str, bridge: &BridgeConfig) -> Vec<(&'static str, 
     wrong
 }
 
-/// Checks the name of a stream, topic, subject, queue or exchange, or says what it should be.
+/// Checks the name of a stream, topic, subject, queue or exchange, or describes a valid name.
 fn check_remote_name(scheme: &str, is_read: bool, name: &str) -> Result<(), &'static str> {
     let is_short = name.len() <= REMOTE_NAME_BYTES_MAX && !name.contains('\0');
     let is_graphic = name.bytes().all(|byte| byte.is_ascii_graphic());

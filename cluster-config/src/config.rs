@@ -19,7 +19,7 @@ pub const fn http_port(cluster_port: u16) -> u16 {
     if cluster_port > 1 { cluster_port - 1 } else { 1 }
 }
 
-/// All settings. `Default` is what `reference.toml` shows.
+/// All settings. `Default` has the values that `reference.toml` shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
     pub node: NodeConfig,
@@ -182,7 +182,7 @@ pub struct BridgeConfig {
     pub r#type: String,
     /// Name of the consumer at the broker; empty: made from the name of the bridge.
     pub group: String,
-    /// Whether what is missing at the broker is created.
+    /// Whether missing streams, topics or queues are created at the broker.
     pub create: bool,
     /// Whether NATS stores a batch of events completely or not at all.
     pub atomic: bool,
@@ -212,8 +212,8 @@ impl Config {
         self.node.id.to_string()
     }
 
-    /// URLs for client commands, without a trailing slash: those of `client.server`, or this node
-    /// and then the others of its cluster.
+    /// URLs for client commands, without a trailing slash: the URLs in `client.server`, or this
+    /// node and then the other nodes of its cluster.
     pub fn server_urls(&self) -> Vec<String> {
         if !self.client.server.is_empty() {
             let urls = self.client.server.split(',');

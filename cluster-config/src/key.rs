@@ -1,4 +1,4 @@
-//! The list of all settings but those of bridges: name, meaning, how each is parsed and printed.
+//! The list of all settings except bridge settings: name, meaning, parsing and printing.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

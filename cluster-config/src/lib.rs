@@ -10,7 +10,7 @@
 //!
 //! This is the only crate that reads environment variables.
 
-// In dependency order: each module uses only those above it.
+// In dependency order: each module uses only the modules above it.
 pub mod quantity;
 
 pub mod nodes;

@@ -130,7 +130,8 @@ pub fn load_from(
             apply(&mut loaded, setting, &mut problems);
         }
     }
-    // Unreadable values keep their defaults, and validating those with the rest would mislead.
+    // Unreadable values keep their defaults, and validating these defaults with the other values
+    // would mislead.
     if problems.is_empty() {
         resolve(&mut loaded);
         let mut wrong = validate(&loaded.config);
@@ -166,7 +167,7 @@ fn validate_bridges(config: &Config) -> Vec<(String, String)> {
     config.bridges.iter().flat_map(of_bridge).collect()
 }
 
-/// Fills in what depends on the node, so that all nodes of a cluster can share a file.
+/// Fills in the settings that depend on the node, so that all nodes of a cluster can share a file.
 fn resolve(loaded: &mut Loaded) {
     let name = loaded.config.node_name();
     let config = &mut loaded.config;

@@ -63,7 +63,7 @@ pub fn parse_time_ms(text: &str) -> Result<u64, String> {
     let expected = || wrong("is not a time such as 2026-01-02T03:04:05Z");
     let text = text.trim();
     let zoned = text.split_once('[').filter(|_| text.ends_with(']'));
-    // Not parsed as a `Timestamp`, whose range ends a day before that of RFC 3339.
+    // Not parsed as a `Timestamp`, whose range ends a day before the range of RFC 3339.
     let pieces = Pieces::parse(zoned.map_or(text, |(time, _)| time)).map_err(|_| expected())?;
     let time = pieces.date().to_datetime(pieces.time().ok_or_else(expected)?);
     let offset = pieces.to_numeric_offset();

@@ -20,7 +20,7 @@ pub(crate) const BROKER_OPTIONS: &str = "broker.options";
 pub(crate) enum Setting {
     Node(&'static Key),
     Bridge(String, &'static Key<BridgeConfig>),
-    /// Of the bridge's table of options.
+    /// An entry in the bridge's table of options.
     Option(String, String),
     BrokerOption(String),
 }

@@ -75,8 +75,8 @@ pub(crate) fn from_variables(variables: &[(OsString, OsString)]) -> Settings {
     found
 }
 
-/// Kubernetes gives each pod variables about other services. For a service named tidings those are
-/// `TIDINGS_PORT` and `TIDINGS_SERVICE_…`, which are not settings.
+/// Kubernetes gives each pod variables about other services. For a service named tidings these
+/// variables are `TIDINGS_PORT` and `TIDINGS_SERVICE_…`, which are not settings.
 fn is_ours(name: &str, is_kubernetes: bool) -> bool {
     let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { return false };
     let is_about_service = rest.starts_with("PORT") || rest.starts_with("SERVICE_");
@@ -128,7 +128,7 @@ fn is_table(name: &str) -> bool {
         || KEYS.iter().any(|key| key.name.split('.').next() == Some(name))
 }
 
-/// All settings, or those of a bridge if this is one.
+/// The names of all settings, or of a bridge's settings if `name` belongs to a bridge.
 fn names_like(name: &str) -> Vec<String> {
     let bridge = name
         .rsplit_once('.')

@@ -32,7 +32,7 @@ configure() { # the bridges to run
     case $* in *in*) printf '[bridge.in]\nurl = "%s"\nread = "%s"\ntopic = "orders"\n%s\n' "$to" "$in" "$access" >>"$work/node.toml" ;; esac
     case $* in *out*) printf '[bridge.out]\nurl = "%s"\nwrite = "%s"\ntopic = "orders"\ncreate = true\n%s\n' "$to" "$out" "$access" >>"$work/node.toml" ;; esac
 }
-# Events in the topic, and those of them that the broker has confirmed.
+# Events in the topic, and the number of these events that the broker has confirmed.
 n_in() { number_of end topic show orders; }
 n_out() { number_of ack_floor group show bridge.out; }
 has_read_all() { [ "$(n_in)" -ge "$n_messages" ]; }
@@ -88,7 +88,7 @@ finish() { # name, what happened, duplicates allowed in the topic, and at the ta
     fi
     end_all
 }
-finish_with() { :; } # What else to ask the node for, before it ends.
+finish_with() { :; } # Further requests to the node, before it ends.
 # Duplicates can fill the topic before the last messages are read.
 is_caught_up() { lag_is 0 || [ $((SECONDS - changed)) -gt 15 ]; }
 end_all() {

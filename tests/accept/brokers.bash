@@ -5,10 +5,10 @@
 # rabbitmq-server; RABBITMQ names another program. KAFKA names a program to run instead of Nisshi. It gets a
 # port and a data directory, and must not fork.
 
-# Below those that the system gives to clients: one of them could take it while the broker is down.
+# The port is below the ports that the system gives to clients: one of them could take it while the broker is down.
 port=$(shuf -i 20000-32000 -n 1)
 url="" server_pid="" epmd_pid=""
-# For a broker that only lets in who has a password, and knows its certificate.
+# For a broker that only lets in clients that have a password and know its certificate.
 server_config="" secure_url="" secure_pid=""
 # RabbitMQ can lose a quorum queue for good when it is killed: seen with 3.10 (rabbitmq-server#12635), and
 # with 4.2.5 when it is killed again while it starts. So this broker is shut down instead.

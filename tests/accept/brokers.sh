@@ -3,7 +3,7 @@
 #
 #   tests/accept/brokers.sh nats|kafka|rabbitmq [--url URL] [CHECK…]     CHECK is the name of a function below
 #
-# With --url, it uses a broker that runs already, and leaves out what needs to stop it. It creates streams,
+# With --url, it uses a broker that runs already, and leaves out the checks that need to stop it. It creates streams,
 # topics or queues whose names begin with tidings-test.
 #
 # BINARY is the program to test, by default target/release/tidings. Build it with `--features brokers` first.
@@ -29,7 +29,7 @@ fi
 duplicates_per_fault=10000
 # Where the messages are read from and written to; other names for each check.
 n_checks=0 in="" out=""
-# Settings of the bridges for a broker that asks who they are.
+# Settings of the bridges for a broker that requires authentication.
 access=""
 node_pid=""
 load=$(cargo build --quiet "${profile[@]}" -p tidings-bridges --features "${FEATURES:-brokers}" --example broker_load --message-format=json |
@@ -69,7 +69,7 @@ broker_is_away() {
     begin in out
     wait_for_progress n_in
     end_with "$signal" "$server_pid"
-    # The events that wait for the broker must not be blamed for these deaths.
+    # The events that wait for the broker must not be blamed for these crashes.
     for _ in 1 2 3 4; do
         sleep 2
         restart_node
@@ -198,7 +198,7 @@ three_nodes() {
     expect takeover "after the death of a node, the next one reads within $slowest ms" "$slowest < $limit"
     "$binary" down --wipe --dir "$dir" -o none 2>/dev/null
 }
-silence() { # until new events come; those under way at the death arrive within 300 ms
+silence() { # until new events come; events under way at the crash arrive within 300 ms
     local began before
     began=$(now_ms)
     sleep 0.3
@@ -232,7 +232,7 @@ topics_at_broker() {
     verify_broker "processes are suspended" --pause-every "$pause_every"
     verify_broker "processes come and go" --join-every "$join_every"
     expect "handover" "graceful starts and stops repeat $duplicates events" "$duplicates == 0"
-    # Nobody takes over what it has lost. With NATS, this is the same as above.
+    # No other process takes over the partitions that it has lost. With NATS, this is the same as above.
     if [ "$broker" = kafka ]; then verify_broker "the only process is suspended" --processes 1 --kill-every 0s --pause-every "$pause_every"; fi
     # It exists already, and has no partitions.
     if [ "$broker" = nats ]; then

@@ -2,7 +2,7 @@
 # Acceptance of a cluster that changes while it works: one line a check, in three minutes on a debug
 # build.
 #
-#   tests/accept/changing.sh [BINARY]        what CI runs
+#   tests/accept/changing.sh [BINARY]        as in CI
 #
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Acceptance of three nodes: one line a check, in two minutes on a debug build.
 #
-#   tests/accept/cluster.sh [BINARY]         what CI runs; it uses the `welcome` beside BINARY, if there is one
+#   tests/accept/cluster.sh [BINARY]         as in CI; it uses the `welcome` beside BINARY, if there is one
 #
 # Timeouts are relaxed, because three nodes and their load share the cores of one machine.
 # shellcheck source=tests/accept/common.bash

@@ -47,7 +47,7 @@ accept_program() {
         sed -n 's/.*"executable":"\([^"]*\/accept-[^"]*\)".*/\1/p' | tail -n 1
 }
 
-# What `demo -o json` printed: every user got one mail and was counted once.
+# Checks the output of `demo -o json`: every user got one mail and was counted once.
 judge_demo() { # exit status, line, what to show of a failure
     local signed mails counted dead
     signed=$(field signed_up "$2") mails=$(field mails "$2")

@@ -2,7 +2,7 @@
 # Acceptance of three nodes whose disks stall or fill up, and whose handlers end the process: one line a
 # check.
 #
-#   tests/accept/damage.sh [BINARY]          what CI runs
+#   tests/accept/damage.sh [BINARY]          as in CI
 #
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"
@@ -54,7 +54,8 @@ handlers_that_abort() {
     "$binary" down --wipe --dir "$dir" -o none 2>/dev/null
 }
 
-# One fdatasync of the leader takes 10 s. The others have what it could not write, and one of them leads.
+# One fdatasync of the leader takes 10 s. The other nodes have the entries that the leader could not write, and one of
+# them leads.
 a_leader_whose_disk_stalls() {
     local old new pid began stored=0 slowest=0 took
     cluster up -n 3 --port 0

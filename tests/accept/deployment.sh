@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Acceptance of the files for systemd, Compose and Kubernetes: one line a check, in some seconds.
 #
-#   tests/accept/deployment.sh [BINARY]      what CI runs
+#   tests/accept/deployment.sh [BINARY]      as in CI
 #
 # A check whose tool is missing is skipped: `apt-get install systemd`, and
 # `pip install check-jsonschema kubernetes-validate`. The tools need no network.

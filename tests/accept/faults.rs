@@ -53,8 +53,8 @@ pub(crate) async fn ends(binary: PathBuf, call: &str, again: Option<&str>) -> Re
     let duration = ended.duration_since(failed).unwrap_or_default();
     let is_acked = |request: &&Request| request.outcome == Outcome::Acknowledged;
     let acked = requests.iter().filter(is_acked);
-    // Publishes in the batch of the failed call or after it: those with a response later than the
-    // response of an earlier batch could take, and those sent after the call started.
+    // Publishes in the batch of the failed call or after it: publishes with a response later than
+    // the response of an earlier batch could take, and publishes sent after the call started.
     let acked_since = acked
         .clone()
         .filter(|request| began < request.sent || began + ON_ITS_WAY < request.answered)
@@ -144,7 +144,8 @@ pub(crate) async fn full(binary: PathBuf, disk: Option<PathBuf>) -> Result<Item,
     }
     node.start()?;
     node.ready().await?;
-    // Read models must keep up: the file of one that is behind could not grow on a full disk.
+    // Read models must keep up: the file of a read model that is behind could not grow on a full
+    // disk.
     let load = SignUps::start(node.port, RATE / 4);
     let ballast = data.with_file_name("ballast");
     // With a prepared segment, acks, transactions and dead letters continue; without one they wait.
@@ -238,8 +239,8 @@ async fn within<T>(wait: Duration, mut look: impl FnMut() -> Option<T>) -> Optio
     }
 }
 
-/// Fills the disk, except for what services may need for their own files, also if they are behind. A
-/// segment needs more than that.
+/// Fills the disk, except for the space that services may need for their own files, also if they
+/// are behind. A segment needs more than that.
 fn fill(ballast: &Path) -> Result<(), Failed> {
     const LEFT: u64 = 64 << 20;
     const STEP: usize = 1 << 20;

@@ -2,7 +2,7 @@
 # Acceptance of three nodes after operators' mistakes and damaged disks: one line a check. No node may
 # serve a history that contradicts its cluster.
 #
-#   tests/accept/history.sh [BINARY]          what CI runs
+#   tests/accept/history.sh [BINARY]          as in CI
 #
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"

@@ -1,4 +1,4 @@
-//! A load of sign-ups that records every response, and the check of what became of them.
+//! A load of sign-ups that records every response, and the check of their outcomes.
 //!
 //! Each sign-up has its own address, so that its mail can be found in the outbox. `201` means
 //! acknowledged; without a response the outcome is unknown, and the sign-up may be stored or not.

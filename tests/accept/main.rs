@@ -1,7 +1,7 @@
 //! Acceptance tests of one node: real processes, real signals, only HTTP; one line per item.
 //!
 //! ```text
-//!   accept quick                     what cargo test runs: small loads
+//!   accept quick                     as in cargo test: small loads
 //!   accept kill  --kills 10 --rate 2000
 //!   accept poison
 //!   accept ready [--gib 2]

@@ -127,7 +127,7 @@ source_has_limits() {
     end_all
 }
 
-# Streams that repeat or lose what they get, and events that a stream or a server never takes.
+# Streams that repeat or lose their messages, and events that a stream or a server never takes.
 target_has_limits() {
     local server_config=$work/limits.conf large
     cat >"$server_config" <<-END

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Acceptance of one node: one line an item, in under two minutes on a debug build.
 #
-#   tests/accept/node.sh [BINARY]            what CI runs
+#   tests/accept/node.sh [BINARY]            as in CI
 #   FULL=1 tests/accept/node.sh BINARY       the whole loads, for a release build (some minutes)
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"
@@ -61,12 +61,12 @@ bad_input() { # each kind of bad input gets its own answer, and stores nothing
     fi
 }
 
-check() { # what the demo left behind is sound
+check() { # the data that the demo left behind is sound
     local line
     if line=$("$binary" log check "$work/demo" -o json 2>/dev/null | tail -n 1); then ok log-check "$(cut -c 1-160 <<<"$line")"; else bad log-check "$line"; fi
 }
 
-bench() { # that each runs and says what it did; speed is not judged here
+bench() { # each benchmark runs and reports its work; speed is not judged here
     local line kind
     for kind in "disk --for 1s" "publish --events 20000" "e2e --events 10000 --groups 2" "latency --rate 500 --for 2s"; do
         # shellcheck disable=SC2086

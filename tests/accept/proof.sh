@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The proof that fits into three minutes: one line a check, on the binary as it is.
 #
-#   tests/accept/proof.sh [BINARY]           what CI runs
+#   tests/accept/proof.sh [BINARY]           as in CI
 #
 # A bad disk is played by strace, which is installed if it is not here; checks that cannot run here
 # are skipped by name. The whole proof is in README.md: a million seeds, every planted bug.

@@ -1,7 +1,8 @@
 # shellcheck shell=bash
 # The checks of brokers.sh that only apply to RabbitMQ. To be sourced.
 
-# RabbitMQ's client ends the connection if a text is not UTF-8. The queue drops what returned 20 times, and only that.
+# RabbitMQ's client ends the connection if a text is not UTF-8. The queue drops a message that returned 20 times, and
+# only that message.
 message_is_unreadable() {
     if [ "$broker" != rabbitmq ]; then return; fi
     rm -rf "$work/broker" "$work/data"
@@ -18,7 +19,7 @@ message_is_unreadable() {
     finish "unreadable message" "the first message has a text that is not UTF-8" "$duplicates_per_fault"
 }
 
-# RabbitMQ returns messages that no queue is bound for, and rejects those for a full queue. Neither kind is stored.
+# RabbitMQ returns messages that no queue is bound for, and rejects messages for a full queue. Neither kind is stored.
 target_is_full() {
     if [ "$broker" != rabbitmq ]; then return; fi
     local n_messages=20000 copied has_error
@@ -52,7 +53,7 @@ queue_is_slow() {
     finish "slow queue" "the queue does not answer for 12 s" "$duplicates_per_fault"
 }
 
-# A queue is bound in the middle of a batch. Later events of a key must not overtake those that were returned.
+# A queue is bound in the middle of a batch. Later events of a key must not overtake the events that were returned.
 binding_comes_and_goes() {
     if [ "$broker" != rabbitmq ]; then return; fi
     local n_messages=20000 has_error

@@ -1,4 +1,4 @@
-//! Retention: the size limit of the log, with a slow group and one that no node runs.
+//! Retention: the size limit of the log, with a slow group and a group that no node runs.
 
 use std::collections::BTreeSet;
 use std::path::Path;

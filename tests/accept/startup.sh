@@ -2,7 +2,7 @@
 # Acceptance of nodes that are started wrongly: with the data or the id of another node, or with a wrong
 # list of nodes. Each must say what is wrong, and the running nodes must not suffer. One line a check.
 #
-#   tests/accept/startup.sh [BINARY]         what CI runs
+#   tests/accept/startup.sh [BINARY]         as in CI
 #
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"

@@ -18,7 +18,7 @@ use crate::{Failed, Item};
 /// How long the node under test waits for running handlers when it stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the handler of an order does.
+/// The behaviour of the handler of an order.
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Harm {

@@ -2,7 +2,7 @@
 # Acceptance of versions: one line a check. Until 0.1.0, files and messages change without migrations,
 # so a node must refuse an older data directory, and link only to peers with a version in common.
 #
-#   tests/accept/upgrade.sh [BINARY]          what CI runs
+#   tests/accept/upgrade.sh [BINARY]          as in CI
 #
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"

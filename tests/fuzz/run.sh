@@ -4,7 +4,7 @@
 #
 #   tests/fuzz/run.sh SECONDS [TARGET…]
 #
-# What it learns is kept in $FUZZ_WORK (or below the target folder), so that the next run goes on.
+# The inputs that it finds are kept in $FUZZ_WORK (or below the target folder), so that the next run goes on.
 set -euo pipefail
 cd "$(dirname "$0")"
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Plants each bug and reports what finds it: simulator, crash enumeration or `tidings verify`.
+# Plants each bug and reports which tool finds it: simulator, crash enumeration or `tidings verify`.
 #
 #   tests/sim/bugs.sh [SECONDS [BUG…]]    SECONDS is the length of each run of `tidings verify`
 #
-# Builds with the feature `bugs` into its own target folder. Takes 45 minutes on two cores.
-# Prints a Markdown table. Exit code 0 if each bug was found by at least one of them, except for the one
-# that only the property test of `runtime/state` finds.
+# Builds with the feature `bugs` into its own target folder. Takes 45 minutes on two cores. Prints a Markdown table.
+# Exit code 0 if each bug was found by at least one of them, except for the bug that only the property test of
+# `runtime/state` finds.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 

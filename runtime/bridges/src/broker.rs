@@ -37,7 +37,7 @@ pub(crate) struct Bridge {
     /// The highest sequence that this process has read. It outlives a position that the broker forgets.
     #[cfg_attr(not(feature = "nats"), allow(dead_code, reason = "only NATS has one sequence"))]
     pub(crate) last_read: Arc<AtomicU64>,
-    /// What operators see.
+    /// The status that operators see.
     pub(crate) status: Arc<BridgeStatus>,
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
 }
 
-/// Why a broker did not do what it was asked for.
+/// Why a request to a broker failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum BrokerError {
     /// It cannot be reached or does not answer. That does not count as a failed attempt.
@@ -169,8 +169,8 @@ impl BrokerError {
     }
 }
 
-/// Reads messages in order, beginning with the first one that is not acknowledged. Of all readers of a
-/// bridge, one at a time gets messages.
+/// Reads messages in order, beginning with the first message that is not acknowledged. Only one
+/// reader of a bridge at a time gets messages.
 pub(crate) trait Reader: Sized + Send {
     const HEADERS: HeaderStyle;
     /// How long no other reader gets the messages of this one, if it neither reads nor acknowledges.

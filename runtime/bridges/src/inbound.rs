@@ -153,7 +153,7 @@ impl Batch {
         batch
     }
 
-    /// Stores what is not stored yet, in order and in as few requests as possible.
+    /// Stores the messages that are not stored yet, in order and in as few requests as possible.
     async fn store(
         &mut self,
         bridge: &Bridge,

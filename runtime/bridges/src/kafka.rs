@@ -1,4 +1,4 @@
-//! Kafka, and brokers that speak its protocol: settings, and what readers and writers share.
+//! Kafka and compatible brokers: settings, and the code that readers and writers share.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
@@ -44,7 +44,7 @@ const BATCH_MESSAGES: usize = 2_000;
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Settings that keep events in order and lose none. Those of the user come last.
+/// Settings that keep events in order and lose none. The user's settings come last.
 const COMMON: [(&str, &str); 2] =
     [("client.id", "tidings"), ("topic.metadata.refresh.interval.ms", "30000")];
 const CONSUMER: [(&str, &str); 11] = [
@@ -74,7 +74,7 @@ const PRODUCER: [(&str, &str); 8] = [
     // It never gives up by itself.
     ("message.timeout.ms", "0"),
     ("linger.ms", "2"),
-    // More than the largest event. The broker decides what is too large.
+    // More than the largest event. The broker decides which messages are too large.
     ("message.max.bytes", "2000000"),
     // A topic that the brokers still do not know after this time counts as missing.
     ("topic.metadata.propagation.max.ms", "5000"),

@@ -38,7 +38,7 @@ impl HeaderStyle {
         start.eq_ignore_ascii_case(self.prefix).then(|| rest.to_ascii_lowercase())
     }
 
-    /// Escapes what a header cannot have, as CloudEvents does over HTTP.
+    /// Escapes the characters that a header cannot contain, as CloudEvents does over HTTP.
     fn encode(&self, text: &str) -> String {
         if self.is_ascii { escape(text, |byte| byte != b'"') } else { text.to_owned() }
     }
@@ -90,7 +90,7 @@ impl Message {
     }
 }
 
-/// What an event gets from a message. [`NewEvent`] borrows all of it.
+/// The fields that an event gets from a message. [`NewEvent`] borrows all of them.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Received {
     /// As in [`Message::position`].
@@ -232,7 +232,8 @@ const ID_ENCODING: &str = "idencoding";
 const TYPE_ENCODING: &str = "typeencoding";
 const PERCENT: &str = "percent";
 
-/// Whether a header of an event can be an attribute. Those that an event has anyway keep their meaning.
+/// Whether a header of an event can be an attribute. The attributes that every event has keep their
+/// meaning.
 fn is_attribute(name: &str) -> bool {
     let is_own = ["specversion", "id", "type", "time", "partitionkey"].contains(&name);
     !is_own
@@ -350,8 +351,8 @@ mod tests {
         }
     }
 
-    /// The header tells a process whether it still owns the event's partition. With that of another process,
-    /// the event would be handled after the partition has moved.
+    /// The header tells a process whether it still owns the event's partition. With the header of
+    /// another process, the event would be handled after the partition has moved.
     #[test]
     fn the_header_of_a_local_copy_is_neither_sent_nor_received() {
         let mut own = Vec::new();

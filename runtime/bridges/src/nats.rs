@@ -1,7 +1,7 @@
 //! NATS JetStream.
 //!
-//! All nodes share one durable consumer, and the server gives its messages only to the one
-//! that it has pinned. Messages sent to the previous reader are sent again only after a reset: consumer
+//! All nodes share one durable consumer, and the server gives its messages only to the reader that
+//! it has pinned. Messages sent to the previous reader are sent again only after a reset: consumer
 //! sequences then start at 1. Messages that were on their way before are ignored, and a gap in the
 //! sequences means that the client has dropped some.
 
@@ -62,7 +62,8 @@ const MARKER: &str = "Nats-Marker-Reason";
 const PRIORITY_GROUP: &str = "tidings";
 /// A reader that sends no request for this time loses its pin.
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a reader checks who is pinned. The server does not announce that the pinned one has died.
+/// How often a reader checks which reader is pinned. The server does not announce that the pinned
+/// reader has crashed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest time of a request, which also renews the pin.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -292,7 +293,8 @@ impl NatsReader {
             // Schedules can be allowed at any time.
             settings::check_source(&self.stream.info().await.map_err(unreachable)?.config)?;
         }
-        // A process that was suspended must not store what another one has read in the meantime.
+        // A process that was suspended must not store the messages that another process has read in
+        // the meantime.
         let is_late = |until: Instant| until < Instant::now() + self.hold_time() / 2;
         if self.pinned_until.is_none_or(is_late) {
             self.check_pin().await?;
@@ -427,8 +429,9 @@ impl NatsReader {
         }
         let is_responsible = is_pinned || pinned.is_none();
         self.status.set_lag(is_responsible.then_some(info.num_pending));
-        // The pinned reader has died after it had received everything: nothing new would pin another. If
-        // something new comes, the server pins one by itself, and a reset would repeat what that one has.
+        // The pinned reader has crashed after it had received all messages, so no new message would
+        // pin another reader. If a new message comes, the server pins a reader by itself, and a
+        // reset would repeat the messages that this reader has.
         let is_orphaned = pinned.is_none() && 0 < info.num_ack_pending;
         if mem::replace(&mut self.was_orphaned, is_orphaned) && is_orphaned {
             self.delivered = self.delivered.max(info.delivered.stream_sequence);

@@ -1,9 +1,9 @@
 //! From a topic to a broker: a consumer group whose handler sends events and waits for confirmation.
 //!
-//! Retries, dead letters, lag, pause and seek are those of every group. Only an unreachable broker
-//! does not count as a failed attempt: the event returns as not started, and is delivered again. A broker
-//! that refuses everything, as with a full stream, slows the bridge down, because the circuit breaker holds
-//! back only retries.
+//! Retries, dead letters, lag, pause and seek work as in every other group. Only an unreachable
+//! broker does not count as a failed attempt: the event returns as not started, and is delivered
+//! again. A broker that refuses everything, as with a full stream, slows the bridge down, because
+//! the circuit breaker holds back only retries.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ const REFUSED_BATCHES_MAX: u32 = 4;
 /// The group that copies events.
 pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     let policy = HandlerPolicy {
-        // What the target does not accept now is no fault of the event. Later events of its key wait.
+        // If the target does not accept an event now, that is not the event's fault. Later events
+        // of its key wait.
         retry: RetryPolicy { attempts: u32::MAX, ..RetryPolicy::default() },
         timeout: TIMEOUT,
         wait_limit: Duration::MAX,
@@ -226,8 +227,8 @@ impl<W: Writer> Sender<W> {
         let began = Instant::now();
         let in_flight = std::mem::replace(&mut self.in_flight, InFlight::OnePerKey);
         let mut sent = self.attempt(&messages, in_flight).await;
-        // The search for a refused event begins at once, because another worker may get the events next. But no
-        // event may overtake one that waits for its retry.
+        // The search for a refused event begins at once, because another worker may get the events
+        // next. But no event may overtake an event that waits for its retry.
         let has_retry = sent.iter().any(|sent| matches!(sent, Err(BrokerError::Retryable(_))));
         if (in_flight, self.in_flight) == (InFlight::OnePerKey, InFlight::One)
             && !has_retry

@@ -1,4 +1,4 @@
-//! What each broker guarantees. The table in `docs/bridges.md` and the acceptance checks follow from it.
+//! The guarantees of each broker, from which `docs/bridges.md` and the acceptance checks follow.
 
 /// The guarantees in which brokers differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -110,7 +110,7 @@ async fn open(bridge: &Bridge, url: &str) -> Result<(Connection, Channel), Strin
     let mut uri: AMQPUri = url.parse()?;
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
     if uri.vhost.is_empty() {
-        // Of `amqp://host/`, where other clients use the default one, too.
+        // The URL is like `amqp://host/`. Other clients use the default virtual host for it, too.
         "/".clone_into(&mut uri.vhost);
     }
     if !user.is_empty() {
@@ -193,8 +193,8 @@ async fn has_own_queue(connection: &Connection, name: &ShortString) -> Result<bo
     }
 }
 
-/// An exchange with a queue that gets all messages. An existing exchange only changes if a bridge has created the
-/// queue: that bridge may have died before it could bind it.
+/// An exchange with a queue that gets all messages. An existing exchange only changes if a bridge
+/// has created the queue: that bridge may have crashed before it could bind it.
 async fn create_exchange(connection: &Connection, name: &ShortString) -> Result<(), Error> {
     let (topic, none) = (ExchangeKind::Topic, FieldTable::default);
     let options = ExchangeDeclareOptions { passive: true, ..Default::default() };
@@ -237,7 +237,8 @@ impl Reader for RabbitReader {
             if *create {
                 create_queue(&connection, &queue).await?;
             }
-            // A message that cannot be read then returns alone. A queue drops what returns too often.
+            // A message that cannot be read then returns alone. A queue drops a message that
+            // returns too often.
             let comes_alone = bridge.needs_small_batches.load(Ordering::Relaxed);
             let n_unacked = if comes_alone { 1 } else { UNACKED_MAX };
             channel.basic_qos(n_unacked, BasicQosOptions::default()).await?;
@@ -329,8 +330,9 @@ impl RabbitReader {
 }
 
 impl Drop for RabbitReader {
-    /// Ends the connection before the subscription. The other way round, the next reader would get later messages
-    /// first: the broker returns what this one has not acknowledged when the connection ends.
+    /// Ends the connection before the subscription. The other way round, the next reader would get
+    /// later messages first: the broker returns the messages that this reader has not acknowledged
+    /// when the connection ends.
     fn drop(&mut self) {
         let (connection, messages) = self.subscription.take().expect("it is dropped once");
         // If this process ends before the task, so does the connection.

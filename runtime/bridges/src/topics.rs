@@ -61,8 +61,8 @@ pub(crate) fn connect<W: Writer, P: PartitionReader>(node: Node, config: BrokerC
     node.broker(broker, add)
 }
 
-/// Lets a service read copies of its topics at the broker. Returns what makes these copies, and what sends
-/// its dead letters there.
+/// Lets a service read copies of its topics at the broker. Returns the services that make these
+/// copies, and the services that send its dead letters there.
 fn add_feeds<W: Writer, P: PartitionReader>(
     config: &BrokerConfig,
     names: &BTreeMap<TopicName, String>,
@@ -120,7 +120,7 @@ fn bridge_name(topic: &str) -> String {
     format!("{PREFIX}.{topic}")
 }
 
-/// The group that sends what handlers emit to a topic.
+/// The group that sends the events that handlers emit to a topic.
 fn bridge_of(topic: &str) -> GroupName {
     let group = tidings_node::bridge_status::bridge_group(&bridge_name(topic));
     GroupName::new(group).expect("a topic has room for this")

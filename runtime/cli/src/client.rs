@@ -1,7 +1,7 @@
 //! HTTP client for a node: every request has a timeout, and every response is checked.
 //!
-//! If several nodes are configured, the next one is asked when one does not answer. Only a request
-//! that was certainly not carried out is sent again, or one that changes nothing.
+//! If several nodes are configured, the next node is asked when a node does not answer. Only a
+//! request that was certainly not carried out is sent again, or a request that changes nothing.
 
 use std::error::Error;
 use std::fmt::Write;
@@ -40,11 +40,11 @@ pub(crate) struct NodeClient {
     authorization: Option<String>,
     wait_max: Duration,
     client: Client<HttpConnector, Full<Bytes>>,
-    /// Tells that another node was asked.
+    /// Where the client reports that it has asked another node.
     output: Option<Output>,
 }
 
-/// What is sent to one node after the other.
+/// A request, which is sent to one node after the other.
 struct Call<'a> {
     method: Method,
     path: &'a str,
@@ -72,7 +72,7 @@ impl NodeClient {
         }
     }
 
-    /// Tells here when another node is asked than before.
+    /// Makes the client report to `output` when it switches to another node.
     pub(crate) fn with_output(self, output: Output) -> Self {
         Self { output: Some(output), ..self }
     }
@@ -119,7 +119,7 @@ impl NodeClient {
         self.decode(&response)
     }
 
-    /// Deletes something, and returns what it was.
+    /// Deletes a resource, and returns its description.
     pub(crate) async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
         let response = self.send(Method::DELETE, path, JSON, None).await?;
         self.decode(&response)
@@ -159,7 +159,8 @@ impl NodeClient {
                     failed.push(error);
                 }
                 Err(CliError::Unreachable { reason, .. }) => {
-                    // What a node has answered says more than that others are down.
+                    // A refusal from one node is more informative than the fact that other nodes
+                    // are down.
                     let is_answer = |error: &CliError| matches!(error, CliError::Refused(_));
                     if let Some(answer) = failed.into_iter().find(is_answer) {
                         return Err(answer);

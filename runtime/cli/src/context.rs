@@ -1,4 +1,4 @@
-//! What every command gets: global flags, output and configuration.
+//! The context that every command gets: global flags, output and configuration.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -169,9 +169,9 @@ impl Context {
     }
 }
 
-/// Settings of the nodes of `tidings up`, if there are any. A node whose settings are missing or wrong
-/// is left out, because the others can answer. If all are, the command must not go to whatever node
-/// has the default port.
+/// Settings of the nodes of `tidings up`, if there are any. A node whose settings are missing or
+/// wrong is left out, because the other nodes can answer. If all nodes are left out, the command
+/// must not go to an unrelated node that has the default port.
 fn cluster_nodes(dir: &Path) -> Result<Option<Vec<Config>>, CliError> {
     let Some(cluster) = Cluster::open(dir)? else { return Ok(None) };
     let prepared = cluster.nodes().into_iter().filter(|node| node.settings_file().exists());

@@ -11,7 +11,7 @@
 //! No process watches the nodes. A node runs if it holds the lock of its data directory, which also
 //! has its process id; so a signal never reaches another process.
 
-// In dependency order: each module uses only those above it.
+// In dependency order: each module uses only the modules above it.
 pub(crate) mod certificates;
 
 pub(crate) mod ports;

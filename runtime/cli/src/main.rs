@@ -3,7 +3,7 @@
 //! Results go to standard output, messages to standard error. Exit codes: 0 done, 1 failed, 2
 //! usage, 3 not healthy, 4 timeout or outcome unknown, 78 bad configuration or data directory.
 
-// In dependency order: each module uses only those above it.
+// In dependency order: each module uses only the modules above it.
 mod error;
 
 mod output;

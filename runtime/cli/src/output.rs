@@ -90,7 +90,7 @@ impl Output {
         if self.format == Format::None { Ok(()) } else { line(text.trim_end()) }
     }
 
-    /// Prints a message for people: what happened, where to look, what to type next.
+    /// Prints a message for people: a result, a place to look, or the next command.
     pub(crate) fn hint(&self, talk: &str) {
         if self.is_for_people() {
             // A closed standard error does not affect the result.
@@ -139,7 +139,7 @@ pub(crate) fn count_noun(number: u64, thing: &str) -> String {
     format!("{} {thing}{plural}", count(number))
 }
 
-/// What a removal did, or would do.
+/// The words for a removal that was done, or for a dry run.
 pub(crate) const fn removed(dry_run: bool) -> &'static str {
     if dry_run { "would be removed" } else { "removed" }
 }
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(json(&[payload]), r#"[{  "a": "b\nc" }]"#);
     }
 
-    /// Each flag is added once, and that of the command that runs the node wins.
+    /// Each flag is added once, and the flag of the command that runs the node wins.
     #[test]
     fn suggested_commands_reach_the_same_node() {
         let output = Output::new(Format::Table, false);

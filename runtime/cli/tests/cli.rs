@@ -221,8 +221,8 @@ fn events_go_in_and_come_out() {
     assert!(stdout(&checked).contains(r#""diagnosis":"sound""#), "{}", stdout(&checked));
 }
 
-/// What `tail` prints must give the same events when it is published, whatever their payloads are,
-/// and so must the events in an export of dead letters.
+/// The output of `tail` must give the same events when it is published, whatever their payloads
+/// are, and so must the events in an export of dead letters.
 #[test]
 fn printed_events_can_be_published_again() {
     let dir = tempfile::tempdir().expect("the system has room for temporary files");

@@ -127,7 +127,7 @@ fn pictures_of_pages(browser: &mut Browser, demo: &Demo, state: &str) {
     }
 }
 
-/// Those in `docs/images`, with some events in the list and a failure in the charts.
+/// The pictures in `docs/images`, with some events in the list and a failure in the charts.
 fn pictures_of_the_readme(browser: &mut Browser, demo: &Demo) {
     if std::env::var_os("SCREENSHOTS").is_none() {
         return;
@@ -249,7 +249,7 @@ fn dialogs_do_what_they_say(browser: &mut Browser, demo: &Demo) {
     passed!("commands are carried out by clicks, and search results open");
 }
 
-/// The page changes every second, and must leave alone what a person is typing.
+/// The page changes every second, and must leave alone the text that a person is typing.
 fn typed_text_survives_updates(browser: &mut Browser, demo: &Demo) {
     browser.open(&demo.page("/topics/users"), WIDE);
     browser.fill("input[type=search]", "user-1");
@@ -370,7 +370,7 @@ fn a_dead_node_is_named_by_the_others() {
         browser.wait_for_text("Not safe to stop: only 1 of 3 nodes would remain");
         browser.wait_for_text("n3 is unreachable");
         picture(&mut browser, "node-down-cluster");
-        // A new node takes over the vote of the one that is down.
+        // A new node takes over the vote of the node that is down.
         run(dir.path(), &["node", "add"]);
         run(dir.path(), &["revive", "n4"]);
         browser.wait_for_text("learner");

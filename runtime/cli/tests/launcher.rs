@@ -74,7 +74,7 @@ fn nodes_are_killed_and_revived() {
     assert!(cluster.run(&["topic", "create", "t", "--server", url]).status.success());
     assert!(publish(url).status.success());
 
-    // What runs already is left alone.
+    // A node that runs already is left alone.
     assert_eq!(cluster.rows(&["up"])[0]["pid"], up[0]["pid"]);
 
     assert_eq!(cluster.rows(&["pause", "n1"])[0]["done"], "paused");

@@ -1,4 +1,4 @@
-//! `tidings verify` passes healthy programs of users, and says what is wrong with the others.
+//! `tidings verify` passes healthy programs of users, and says what is wrong with faulty programs.
 //!
 //! The programs are the ignored functions of this file.
 

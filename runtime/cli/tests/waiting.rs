@@ -1,4 +1,4 @@
-//! Commands, metrics and the dashboard of three real nodes say what waits, and end a rollback.
+//! Commands, metrics and the dashboard of three real nodes show waiting events, and end a rollback.
 //!
 //! The nodes run the ignored function of this file. Without Chromium the dashboard is left out.
 //! With `SCREENSHOTS=DIR` the test saves pictures of it.

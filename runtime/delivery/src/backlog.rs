@@ -1,4 +1,4 @@
-//! Backlog: which events of a group wait at the leader, and for what. For operators.
+//! Backlog: which events of a group wait at the leader, and why. For operators.
 
 use serde::{Deserialize, Serialize};
 use tidings_types::id::{NodeId, TopicId};
@@ -56,7 +56,8 @@ pub enum WaitReason {
     NoHandler { event_type: String },
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
-    /// A process died while it handled the event, which waits for its turn among such events.
+    /// The event is a possible poison event: a process crashed while it handled the event. It waits
+    /// for its turn among such events.
     PoisonEvent,
     /// The event is read from the log again, or waits for free memory to be read.
     Read,

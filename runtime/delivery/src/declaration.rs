@@ -1,4 +1,4 @@
-//! Declaration: what a member tells the leader about the service that it runs.
+//! Declaration: a member's description, for the leader, of the service that it runs.
 //!
 //! Members of one group can run different versions of their service, so each member has its own
 //! declaration. The leader keeps declarations in memory only: members repeat them in each session.

@@ -13,8 +13,8 @@
 //! ```
 //!
 //! The dispatcher has no durable state and keeps nothing from one term to the next. A new leader
-//! starts with a [`GroupSnapshot`] of each group, and members report what they hold when they
-//! resume.
+//! starts with a [`GroupSnapshot`] of each group, and members report the events that they hold when
+//! they resume.
 //!
 //! Guarantees, if the driver keeps the rules of [`Input`]:
 //! - Every event of a subscription is delivered until an outcome settles it. An outcome is kept
@@ -91,7 +91,7 @@ pub struct Dispatcher {
     sessions: Sessions,
     proposals: PendingProposals,
     batch_ids: BatchIds,
-    /// The group whose suspects have their turn.
+    /// The group whose possible poison events have their turn.
     poison_turn: Option<GroupId>,
     /// The memory that all groups share, and how much of it they use.
     pools: Budget,
@@ -172,7 +172,7 @@ impl Dispatcher {
         self.mono_ms = Some(millis(mono));
     }
 
-    /// Takes an input at the given cluster time, and appends what to do.
+    /// Takes an input at the given cluster time, and appends the resulting outputs.
     pub fn step(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
         let now_ms = millis(now);
         match input {
@@ -183,7 +183,7 @@ impl Dispatcher {
                     self.apply_effect(effect, now_ms, out);
                 }
             }
-            // The next snapshot contains what was applied under another leader.
+            // The next snapshot contains the entries that were applied under another leader.
             Input::Effects(_) => {}
             Input::MemberMessage { member, session, message } => {
                 self.on_member_message((member, session), message, now_ms, out);
@@ -233,7 +233,7 @@ impl Dispatcher {
         })
     }
 
-    /// Which events of a group wait, and for what; `None` if the group is unknown.
+    /// Which events of a group wait, and why; `None` if the group is unknown.
     pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
         self.groups.get(&group).map(GroupDispatcher::backlog)
     }
@@ -292,8 +292,8 @@ impl Dispatcher {
         });
     }
 
-    /// A seek has moved the group. All its state is dropped, and members report what they
-    /// hold, as to a new leader.
+    /// A seek has moved the group. All its state is dropped, and members report the events that
+    /// they hold, as to a new leader.
     fn restart_group(&mut self, snapshot: &GroupSnapshot, now_ms: u64, out: &mut Vec<Output>) {
         self.remove_group(snapshot.group);
         self.proposals.remove_group(snapshot.group);
@@ -318,7 +318,7 @@ impl Dispatcher {
         }
     }
 
-    /// Suspects of other groups may have waited for their turn.
+    /// Possible poison events of other groups may have waited for their turn.
     fn wake_poison_events(&mut self) {
         let waiting = self.groups.iter().filter(|(_, it)| it.scheduler.has_waiting_poison_events());
         for group in waiting.map(|(&group, _)| group).collect::<Vec<_>>() {

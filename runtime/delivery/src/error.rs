@@ -56,7 +56,7 @@ pub enum PublishError {
 }
 
 impl PublishError {
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::BadEvent(error) => error.retry(),

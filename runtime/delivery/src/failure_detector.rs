@@ -24,7 +24,7 @@ use tidings_types::limits::{CHECK_DELAYED_AFTER, MEMBER_TIMEOUT, PING_INTERVAL};
 
 use crate::message::SessionId;
 
-/// What happened.
+/// An input of the failure detector.
 #[derive(Clone, Debug)]
 pub enum Input<'a> {
     /// This node leads. With the same groups and at the same time as for the dispatcher.
@@ -47,7 +47,7 @@ pub enum Input<'a> {
     Wake,
 }
 
-/// What to do.
+/// An action that the failure detector requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Send [`ToMember::Pong`](crate::message::ToMember::Pong) to the member, after all earlier
@@ -99,7 +99,7 @@ impl FailureDetector {
         }
     }
 
-    /// Takes an input at the given monotonic time, and appends what to do.
+    /// Takes an input at the given monotonic time, and appends the resulting outputs.
     pub fn step(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
         match input {
             Input::Lead(snapshots) => {
@@ -253,7 +253,7 @@ mod tests {
             !self.step(Input::Pinged { member, session, sent, has_leader_lease }).is_empty()
         }
 
-        /// Looks each 100 ms while the member pings, and gives what is asked for.
+        /// Steps the detector every 100 ms while the member pings, and returns its outputs.
         fn pass(&mut self, millis: u64, member: NodeId, has_leader_lease: bool) -> Vec<Output> {
             let mut out = Vec::new();
             for _ in 0..millis / 100 {

@@ -1,9 +1,10 @@
 //! The pure cores of delivery: producer, dispatcher, group member and worker batches.
 //!
 //! Each core is a struct without I/O, tasks or a clock. Its `step` takes an input and the time, and
-//! returns what to do. `tidings-process` connects the cores; a node and the simulator drive them.
+//! returns the actions to carry out. `tidings-process` connects the cores; a node and the simulator
+//! drive them.
 
-// In reading order; each module uses only those above it.
+// In reading order; each module uses only the modules above it.
 pub mod error;
 
 pub mod retry;

@@ -7,8 +7,9 @@
 //! ```
 //!
 //! It keeps the events that its workers hold, and each outcome until the leader confirms it. This
-//! state survives sessions, links and leaders: without a leader the workers finish what they hold,
-//! and the next leader gets the outcomes. It is lost with the process, and so are the workers.
+//! state survives sessions, links and leaders: without a leader the workers finish the events that
+//! they hold, and the next leader gets the outcomes. The state is lost with the process, and so are
+//! the workers.
 //!
 //! The lease: a worker starts an event only before [`Member::lease_end`]. The leader removes a
 //! silent member only when that lease has long expired.
@@ -41,7 +42,7 @@ use crate::member::worker_pool::WorkerPool;
 use crate::message::{MemberService, Resume, SessionId, ToLeader, ToMember};
 use crate::worker_batches::{BatchId, BatchReport, Delivery, Recall};
 
-/// What happened.
+/// An input of the group member.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The process is connected to a leader. Opens a new session, also if the same node leads again
@@ -67,7 +68,7 @@ pub enum Input {
     },
     /// A service is stopping. Its unstarted events return, but reports of its workers are still accepted.
     ServiceDraining { group: GroupId },
-    /// The process is stopping. All its services drain, also those that start later.
+    /// The process is stopping. All its services drain, including services that start later.
     Drain,
     /// A worker is ready for batches. A restarted worker counts as a new one. Comes after
     /// [`Input::ServiceUp`].
@@ -81,7 +82,7 @@ pub enum Input {
     Wake,
 }
 
-/// What to do, in this order.
+/// An action that the member requests. Actions must be carried out in order.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send a message to the leader. Drop it if the connection is closed.
@@ -206,7 +207,7 @@ impl Member {
         batches.filter(|(_, held)| held.is_running()).map(|(&batch, _)| batch).collect()
     }
 
-    /// Takes an input at the given monotonic time, and appends what to do.
+    /// Takes an input at the given monotonic time, and appends the resulting outputs.
     ///
     /// # Panics
     /// If a worker reports on more events than were delivered to it.
@@ -252,7 +253,7 @@ impl Member {
         }
     }
 
-    /// The service takes no more events, and gives up those that it has not started.
+    /// The service takes no more events, and gives up the events that it has not started.
     fn drain(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output>) {
         self.groups.entry(group).or_default().drains_since = Some(now);
         self.send(ToLeader::ServiceDraining { group }, out);

@@ -226,7 +226,7 @@ impl ToMember {
         deliveries.iter().map(|it| it.event.encoded_bytes() + DELIVERY_OVERHEAD_BYTES).sum()
     }
 
-    /// Checks what workers rely on: the size of a batch.
+    /// Checks the property that workers rely on: the size of a batch.
     ///
     /// # Errors
     /// The batch is empty or too long.
@@ -243,8 +243,9 @@ impl ToMember {
 }
 
 impl ResumeEvent {
-    /// Whether this delivery is still valid once `attempts` failed attempts are recorded. The latest one
-    /// can be the death of another process, reported late. A failure must not be counted twice.
+    /// Whether this delivery is still valid once `attempts` failed attempts are recorded. The
+    /// latest attempt can be the crash of another process, reported late. A failure must not be
+    /// counted twice.
     pub(crate) fn counts_after(&self, attempts: u32) -> bool {
         let next = attempts.saturating_add(1);
         match &self.result {

@@ -128,7 +128,7 @@ impl<R: Rng> Producer<R> {
         self.can_propose(now) && self.in_flight.len() < n_in_flight_max && self.has_free_number()
     }
 
-    /// Takes an input, and appends what to do.
+    /// Takes an input, and appends the resulting outputs.
     ///
     /// # Panics
     /// If a batch is empty, or is sent although [`Producer::can_send`] does not allow it.
@@ -178,7 +178,7 @@ impl<R: Rng> Producer<R> {
         let mut numbers = self.in_flight.iter().map(|batch| batch.number);
         let idx = numbers.position(|number| number == Some(sequence));
         let Some(idx) = idx.filter(|_| producer == self.producer) else {
-            return; // A repeated reply, or that of another producer.
+            return; // A repeated reply, or a reply to another producer.
         };
         let expected = match &result {
             Err(Refused::SequenceGap { expected, .. }) => Some(*expected),
@@ -210,8 +210,8 @@ impl<R: Rng> Producer<R> {
         notify(&batch, result, outputs);
     }
 
-    /// The batch at `idx` reached the log before the one with the `expected` number. So earlier
-    /// batches that were proposed before it are lost. Those that were proposed later are still on
+    /// The batch at `idx` reached the log before the batch with the `expected` number. So earlier
+    /// batches that were proposed before it are lost. Batches that were proposed later are still on
     /// their way, and resending them for each gap would multiply them.
     fn on_gap(&mut self, idx: usize, expected: Sequence) {
         let Some(gap) = self.in_flight.get(idx).and_then(|batch| batch.proposal) else { return };
@@ -300,7 +300,7 @@ impl<R: Rng> Producer<R> {
         }
     }
 
-    /// Fails batches after their deadline. Those that may be in the log are still resent until
+    /// Fails batches after their deadline. Batches that may be in the log are still resent until
     /// there is a reply.
     fn fail_overdue(&mut self, now: Duration, outputs: &mut Vec<Output>) {
         self.in_flight.retain(|batch| {

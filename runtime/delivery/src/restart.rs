@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tidings_types::limits::{RESTART_DELAY_MIN, RESTART_WINDOW, RESTARTS_MAX};
 
-/// What to do after a crash.
+/// The decision about a restart after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartDecision {
     /// Restart the child after this delay.

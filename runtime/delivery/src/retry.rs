@@ -26,7 +26,7 @@ impl Default for RetryPolicy {
     }
 }
 
-/// What happens after a failed attempt.
+/// The decision about a retry after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryDecision {
     /// The event is retried.

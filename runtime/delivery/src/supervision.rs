@@ -6,9 +6,9 @@
 //!   rest for one    a   b†  c†  d†     b and all after it restart, in order
 //! ```
 //!
-//! The decision is pure: time is passed in. Children that must restart with another one are stopped
-//! first, and none of them starts before all have exited. So two incarnations of a child never
-//! overlap.
+//! The decision is pure: time is passed in. Children that must restart with another child are
+//! stopped first, and none of them starts before all have exited. So two incarnations of a child
+//! never overlap.
 //!
 //! A crash with an event to blame costs that event an attempt, and no restart. Any other crash
 //! counts against the child's own [`RestartBudget`]. When that is used up, the whole service stops.
@@ -25,7 +25,7 @@ pub enum Strategy {
     OneForOne,
     /// All others.
     OneForAll,
-    /// Those that were started after it.
+    /// The children that were started after the child that exited.
     RestForOne,
 }
 
@@ -52,7 +52,7 @@ pub enum ExitReason {
     Crashed,
 }
 
-/// What the supervisor must do.
+/// An action that the supervisor must carry out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SupervisorAction {
     /// Ask this child to stop, and report its exit.
@@ -197,7 +197,8 @@ impl Supervision {
         self.restart(idx, after, actions);
     }
 
-    /// Restarts all children, also those that have stopped for good, and resets their restart limits.
+    /// Restarts all children, including children that have stopped for good, and resets their
+    /// restart limits.
     pub fn restart_all(&mut self, actions: &mut Vec<SupervisorAction>) {
         self.has_given_up = false;
         for child in &mut self.children {

@@ -133,14 +133,14 @@ impl WorkerBatches {
         let can_start =
             |next: &&Delivery| !self.is_closed && !self.failed_keys.contains(&next.event.key_hash);
         let Some(running) = self.running.front() else { return self.rest.iter().find(can_start) };
-        // One that was given up is started alone, because it needs another kind of result.
+        // An event that was given up is started alone, because it needs another kind of result.
         let is_given_up = |delivery: &Delivery| delivery.given_up.is_some();
         let next = self.rest.front().filter(can_start);
         next.filter(|next| !is_given_up(next) && !is_given_up(&running.delivery))
     }
 
-    /// The events of a batch that has just started, once. If the process dies before they end, it
-    /// may be because of one of them.
+    /// Returns the events of a batch that has just started, but only once. If the process crashes
+    /// before they end, one of them may be the cause.
     pub fn take_started(&mut self, group: GroupId) -> Option<impl Iterator<Item = PoisonEvent>> {
         if self.running.is_empty() || mem::replace(&mut self.is_taken, true) {
             return None;

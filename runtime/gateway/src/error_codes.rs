@@ -1,4 +1,4 @@
-//! All errors of the HTTP API: stable code, status, title and what to do.
+//! All errors of the HTTP API: stable code, status, title and advice.
 //!
 //! Scripts rely on the codes: rows are added, and existing ones never change their meaning. A
 //! running node explains each code under `/v1/problems/{code}`.
@@ -17,7 +17,7 @@ pub struct ErrorCode {
     /// Whether and how a client should retry.
     #[serde(serialize_with = "word")]
     pub retry: RetryClass,
-    /// What the caller can do.
+    /// Advice for the caller.
     pub help: &'static str,
 }
 

@@ -36,7 +36,8 @@ pub(crate) struct EventRequest<'a> {
 }
 
 impl EventRequest<'_> {
-    /// Converts to the log's form; `id` and `now_ms` are the defaults for what the client left out.
+    /// Converts to the log's form; `id` and `now_ms` are the defaults for the fields that the
+    /// client left out.
     pub(crate) fn as_new<'b>(&'b self, id: &'b str, now_ms: u64) -> NewEvent<'b> {
         NewEvent {
             id: self.id.as_ref().map_or(id, |id| &id.0),
@@ -214,7 +215,7 @@ mod tests {
         result.unwrap_err().code().code
     }
 
-    /// What no consumer can decode is refused, and nothing else: brackets in strings do not count.
+    /// Only data that no consumer can decode is refused: brackets in strings do not count.
     #[test]
     fn data_that_cannot_be_decoded_is_refused() {
         let nested = |n: usize| format!("{}{}", r#"{"a]\\":["#.repeat(n / 2), "]}".repeat(n / 2));

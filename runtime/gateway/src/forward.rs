@@ -22,14 +22,14 @@ use crate::error_codes;
 use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_BYTES_MAX};
 use crate::problem::Problem;
 
-/// Who answers the requests of a route.
+/// The node that answers the requests of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AnsweredBy {
     /// The node that gets them.
     AnyNode,
     /// The node that gets them, once it has applied everything that was committed before.
     UpToDateNode,
-    /// The leader, which alone knows what is being delivered.
+    /// The leader, which alone knows which events are being delivered.
     Leader,
 }
 
@@ -183,7 +183,7 @@ fn split<H: serde::de::DeserializeOwned>(mut bytes: Bytes) -> Option<(H, Bytes)>
 mod tests {
     use super::*;
 
-    /// What the leader answers must reach the client unchanged; other bytes are no request.
+    /// The leader's response must reach the client unchanged; other bytes are no request.
     #[tokio::test]
     async fn requests_and_responses_cross_the_link() {
         use axum::routing::post;

@@ -2,12 +2,12 @@
 //!
 //! The status of a publish is a promise: 201 means durably stored; other statuses mean not stored,
 //! except 504 and 500, after which the events may be stored. All errors are problems (RFC 9457)
-//! with a stable code, including those of missing routes and of panics.
+//! with a stable code, including the errors for missing routes and for panics.
 //!
 //! There are no actors here, only tasks on the node's core runtime, so a handler that blocks its
 //! thread cannot delay a probe or a publish. Users' routes run on the application's runtime.
 
-// In dependency order: each module uses only those above it.
+// In dependency order: each module uses only the modules above it.
 pub mod limits;
 
 pub mod error_codes;

@@ -1,4 +1,4 @@
-//! All limits of the HTTP API, checked against those of the runtime.
+//! All limits of the HTTP API, checked against the limits of the runtime.
 
 use std::time::Duration;
 

@@ -43,7 +43,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for QueryPa
     }
 }
 
-/// Whether a request only shows what it would change.
+/// Whether a request only shows the changes that it would make.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct DryRun {

@@ -35,7 +35,7 @@ pub(crate) fn payload<'a>(
     let bytes = STANDARD
         .decode(encoded)
         .map_err(|error| wrong_shape(&format!("data_base64 is not base64: {error}")))?;
-    // Somebody who edits `data` of an event that has both must not get the old bytes.
+    // A user who edits `data` of an event that also has `data_base64` must not get the old bytes.
     if data.is_some_and(|data| data != "null" && !tokens(data.as_bytes()).eq(tokens(&bytes))) {
         return Err(wrong_shape("data and data_base64 differ: leave out one of them"));
     }

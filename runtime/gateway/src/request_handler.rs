@@ -32,7 +32,7 @@ const USERS: &str = "user";
 /// Paths that are answered even if the node has no room for more clients: they say why.
 const MONITORING: [&str; 5] = ["/livez", "/readyz", "/startupz", "/metrics", "/v1/status"];
 
-/// Who can reach the port that a request came to.
+/// The clients that can reach the port that a request came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
     /// Programs and people with access to the node's own API.

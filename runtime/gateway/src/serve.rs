@@ -2,7 +2,8 @@
 //!
 //! This is our own loop over hyper, because `axum::serve` sets no timeouts: a client that never
 //! completes a request head would hold its connection for ever. When the process runs out of file
-//! descriptors, the loop uses spare ones, and without those it waits instead of spinning.
+//! descriptors, the loop uses spare descriptors, and without any of these it waits instead of
+//! spinning.
 
 use std::convert::Infallible;
 use std::fmt;

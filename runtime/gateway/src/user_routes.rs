@@ -134,8 +134,8 @@ async fn pump(
     }
 }
 
-/// Converts a service's plain errors to problems: axum's own for missing routes and bad extractors,
-/// and those in plain text. Errors with another content type are left as they are.
+/// Converts a service's plain errors to problems: axum's own errors for missing routes and bad
+/// extractors, and errors in plain text. Errors with another content type are left as they are.
 async fn as_problem(response: Response) -> Response {
     let status = response.status();
     let is_error = status.is_client_error() || status.is_server_error();

@@ -41,7 +41,7 @@ fn end_of(served: &Served, topic: &str) -> u64 {
     served.get(&format!("/v1/topics/{topic}")).json()["end"].as_u64().unwrap()
 }
 
-/// What is published is read back as it was, page by page, in both formats.
+/// Published events are read back unchanged, page by page, in both formats.
 #[test]
 fn events_come_back() {
     let served = served();
@@ -88,8 +88,8 @@ fn events_come_back() {
     assert_eq!(beyond["events"], json!([]));
 }
 
-/// Bad input is refused with a code that names it, and nothing of it is stored: we try what people
-/// send by mistake, and what others send on purpose.
+/// Bad input is refused with a code that names it, and nothing of it is stored: we try input that
+/// people send by mistake, and input that attackers send on purpose.
 #[test]
 fn bad_input_stores_nothing() {
     let served = served();
@@ -147,8 +147,8 @@ fn bad_input_stores_nothing() {
     assert!(served.get(EVENTS).body.len() > 1 << 20);
 }
 
-/// A body that is too large is refused before it is read, and the client gets to see why even if
-/// it goes on sending; one that ends early was never published.
+/// A body that is too large is refused before it is read, and the client gets to see why even if it
+/// goes on sending; a body that ends early was never published.
 #[test]
 fn bodies_are_bounded() {
     let served = served();
@@ -190,7 +190,8 @@ fn bodies_are_bounded() {
     }
 }
 
-/// Each route answers, errors are problems everywhere, and probes tell what they are for.
+/// Each route answers, errors are problems everywhere, and each probe reports the state that it is
+/// meant for.
 #[test]
 fn routes_answer() {
     let served = served();
@@ -362,8 +363,8 @@ fn metrics_when(served: &Served, name: &str, is_there: impl Fn(f64) -> bool) -> 
     panic!("{name} does not get there:\n{}", served.get("/metrics").text());
 }
 
-/// Dashboards find each number under its exact name, and a scrape shows what is true now: we let
-/// events succeed, panic, be given up and wait, and nobody asks for anything but the metrics.
+/// Dashboards find each number under its exact name, and a scrape shows the current values: we let
+/// events succeed, panic, be given up and wait, and request nothing but the metrics.
 #[test]
 fn metrics_have_their_names_and_are_current() {
     const LAG: &str = r#"tidings_group_lag_events{group="readers"}"#;
@@ -607,7 +608,7 @@ fn blocked_services_block_only_themselves() {
     }
 }
 
-/// Ending answers what runs, closes what is idle, and takes nothing new.
+/// A shutdown answers running requests, closes idle connections, and accepts no new ones.
 #[test]
 fn ending_cuts_nothing_off() {
     let (begun, has_begun) = channel();
@@ -685,9 +686,9 @@ fn unused_groups_and_topics_are_removed() {
     assert_eq!(end_of(&served, "users"), 0);
 }
 
-/// F45: what a purge took must be answered with 410 and the offset to go on from, and must never be
-/// skipped in silence; who does not say where to begin is given what is left. We purge behind a
-/// checkpoint, as retention does.
+/// F45: a read of purged events must be answered with 410 and the offset to go on from, and must
+/// never be skipped in silence; a reader that names no offset gets the remaining events. We purge
+/// behind a checkpoint, as retention does.
 #[test]
 fn f45_purged_events_are_gone_and_said_to_be() {
     let served = Served::start_in_memory();

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_types::id::NodeId;
 
-/// What a node is told about another one. For each link, `Up` comes before its first message and
-/// `Down` after its last. There is one link per peer at a time.
+/// A notification to a node about its link to another node. For each link, `Up` comes before its
+/// first message and `Down` after its last. There is one link per peer at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkEvent {
     /// Messages can be sent.
@@ -73,7 +73,7 @@ pub struct LinkInfo {
     pub is_up: bool,
     /// How long there has been no link.
     pub down_for: Option<Duration>,
-    /// Of the newest ping that was answered.
+    /// The round-trip time of the newest ping that was answered.
     pub round_trip: Option<Duration>,
     /// Sent and not yet confirmed by the peer.
     pub bytes_in_flight: u64,

@@ -1,4 +1,4 @@
-//! Certificates: who belongs to a cluster, and which node it is.
+//! Certificates: whether a peer belongs to a cluster, and which node it is.
 //!
 //! Each node has a directory with the three files that cert-manager would mount:
 //!
@@ -50,8 +50,8 @@ pub enum CertsError {
     Exists(PathBuf),
 }
 
-/// Creates a certificate authority, valid for ten years: `ca.crt` and `ca.key`. `cluster` is the id of
-/// a cluster that exists already: that of a lone node, which gets its certificate only now.
+/// Creates a certificate authority, valid for ten years: `ca.crt` and `ca.key`. `cluster` is the id
+/// of a cluster that exists already, because a lone node gets its certificate only now.
 ///
 /// # Errors
 /// If the directory already has an authority, or cannot be written.

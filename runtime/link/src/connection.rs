@@ -25,7 +25,7 @@ pub(crate) type Stream = TlsStream<BufReader<TcpStream>>;
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
     pub(crate) hang_up: ShutdownOnDrop,
-    /// What this node says, or will say as soon as it accepts the connection.
+    /// The hello that this node has sent, or will send as soon as it accepts the connection.
     pub(crate) own: Hello,
     pub(crate) peer: Hello,
     /// When messages must flow.
@@ -38,7 +38,8 @@ pub(crate) fn prepare(stream: TcpStream) -> io::Result<BufReader<TcpStream>> {
     Ok(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
 }
 
-/// Closes the connection when it is dropped, both ways at once and whoever else has it.
+/// Closes the connection when it is dropped, in both directions at once, even if another task still
+/// holds the socket.
 ///
 /// If ractor_cluster stops a session while it writes to a peer that does not read, its writer stays
 /// blocked, and the peer notices nothing. Only this ends both.

@@ -33,7 +33,7 @@ pub(crate) struct Credentials {
 struct State {
     /// From the last reading that succeeded.
     tls: Arc<Tls>,
-    /// Of the last reading.
+    /// The error of the last reading.
     error: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Layout of what the PubSub actor of one node sends to that of another.
+//! Layout of the frames that the PubSub actors of two nodes exchange.
 //!
 //! ```text
 //! body | token u64 | kind u8

@@ -1,4 +1,4 @@
-//! What two nodes tell each other before they are linked, and which peers they refuse.
+//! The hello that two nodes exchange before they are linked, and which peers they refuse.
 //!
 //! The node that dials says hello first. The other one answers with its own hello if it accepts the
 //! connection, else with the reason. Numbers are little-endian:
@@ -6,7 +6,7 @@
 //! ```text
 //! message: length u16 | kind u8 | hello or text
 //! hello:   oldest version u16 | newest version u16 | cluster [16] | node u32 | incarnation u64 |
-//!          process u64 | relaxed u8 | token u64 | actor u64 | addresses | whatever later versions add
+//!          process u64 | relaxed u8 | token u64 | actor u64 | addresses | fields of later versions
 //! addresses (from version 2 on): n u8 | n times: node u32 | length u8 | host:port
 //! ```
 
@@ -36,7 +36,7 @@ pub(crate) struct Hello {
     pub(crate) token: u64,
     /// Number of the PubSub actor within its process.
     pub(crate) actor: u64,
-    /// Of all nodes that the sender knows. Those of version 1 tell none.
+    /// The addresses of all nodes that the sender knows. Senders of version 1 send no addresses.
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Identity {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
-    /// Random. Tells two processes apart that run on copies of one data directory.
+    /// A random number that distinguishes two processes which run on copies of one data directory.
     pub(crate) process: u64,
     pub(crate) is_relaxed: bool,
 }
@@ -96,8 +96,9 @@ impl Identity {
         if self.is_relaxed { 3 } else { 1 }
     }
 
-    /// Whether this process may replace the newest one that was seen of its node. Each start has a
-    /// higher incarnation, so an equal one of another process comes from a copied directory.
+    /// Whether this process may replace the newest process that was seen of its node. Each start
+    /// has a higher incarnation, so an equal incarnation in another process comes from a copied
+    /// directory.
     pub(crate) fn supersedes(&self, newest: &Self) -> bool {
         newest.incarnation < self.incarnation
             || newest.incarnation == self.incarnation && newest.process == self.process
@@ -118,7 +119,7 @@ impl Hello {
         bytes.extend_from_slice(&self.token.to_le_bytes());
         bytes.extend_from_slice(&self.actor.to_le_bytes());
         let mut addresses = vec![0];
-        // That of the sender first, because nobody else tells it.
+        // The sender's own address comes first, because no other node announces it.
         let own = self.addresses.get_key_value(node);
         let others = self.addresses.iter().filter(|(other, _)| *other != node);
         for (node, address) in own.into_iter().chain(others) {

@@ -16,7 +16,7 @@
 //! it. Then the steps are repeated. Messages keep their order; at the end of a link, the last ones
 //! may be lost.
 
-// In reading order; each module uses only those above it.
+// In reading order; each module uses only the modules above it.
 pub mod certs;
 
 mod carrier;

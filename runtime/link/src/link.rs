@@ -1,9 +1,10 @@
-//! One link as this side sees it: what can be sent, when to ping, and when the link is over.
+//! One link as this side sees it: which messages can be sent, when to ping, and when it is over.
 //!
 //! It has no clock and does no I/O. Frames leave through an [`Outlet`].
 //!
-//! A node can receive messages before its peer knows that, and ractor_cluster loses what is sent
-//! too early. So each side sends `Up` as soon as it can receive. A link is up once both have.
+//! A node can receive messages before its peer knows that, and ractor_cluster loses messages that
+//! are sent too early. So each side sends `Up` as soon as it can receive. A link is up once both
+//! sides have sent it.
 
 use std::time::Duration;
 
@@ -44,7 +45,7 @@ pub(crate) struct Link {
     has_sent: bool,
 }
 
-/// What a received frame means for the node above.
+/// The meaning of a received frame for the node above.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Received {
     Up,
@@ -258,7 +259,7 @@ mod tests {
             pair
         }
 
-        /// Delivers what this end has sent.
+        /// Delivers the frames that this end has sent.
         fn deliver(&mut self, end: usize) -> Vec<Received> {
             let frames = std::mem::take(&mut *self.sent[end].lock().unwrap());
             let target = &mut self.links[1 - end];
@@ -267,8 +268,8 @@ mod tests {
         }
     }
 
-    /// ractor_cluster loses what is sent before both sides are ready. Whichever end is first, both
-    /// hear that the link is up before they hear a message, and exactly once.
+    /// ractor_cluster loses messages that are sent before both sides are ready. Whichever end is
+    /// first, both hear that the link is up before they hear a message, and exactly once.
     #[test]
     fn a_link_is_up_when_both_ends_can_receive() {
         let mut pair = Pair::new();
@@ -284,7 +285,7 @@ mod tests {
         assert_eq!(pair.deliver(0), [Received::Message(Bytes::from_static(b"reply"))]);
     }
 
-    /// A peer that does not take what it is sent costs a limited amount of memory. After the first
+    /// A peer that does not read its messages costs a limited amount of memory. After the first
     /// lost message nothing more may be sent, or the peer would see a gap.
     #[test]
     fn a_link_ends_when_too_much_is_unconfirmed() {

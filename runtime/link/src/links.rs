@@ -32,7 +32,7 @@ const BACKLOG: u32 = 128;
 /// Connects this process to the other nodes. There can be only one in a process.
 pub struct Links {
     own: Identity,
-    /// Of this node.
+    /// The address of this node.
     address: String,
     credentials: Arc<Credentials>,
     peers: Arc<Peers>,
@@ -175,7 +175,7 @@ impl Carrier for Links {
 /// Delay after the addresses of the peers could not be saved.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Keeps a link to each peer, also to those that this node hears of later.
+/// Keeps a link to each peer, including peers that this node hears of later.
 async fn keep_links(network: Arc<Network>) {
     let mut tasks = JoinSet::new();
     loop {

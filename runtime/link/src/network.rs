@@ -1,4 +1,4 @@
-//! What all links of a node share.
+//! The state that all links of a node share.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a node must know before it connects to others, and the errors that stop its start.
+//! The options that a node needs to connect to other nodes, and the errors that stop its start.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,7 @@ use crate::certs::CertsError;
 pub struct LinkOptions {
     /// The name in this node's certificate.
     pub node: NodeId,
-    /// Of two processes that claim to be the same node, peers accept the one that started later.
+    /// If two processes claim to be the same node, peers accept the process that started later.
     pub incarnation: Incarnation,
     /// Nodes of other clusters are refused.
     pub cluster: ClusterId,
@@ -22,7 +22,7 @@ pub struct LinkOptions {
     pub address: String,
     /// Addresses of other nodes. One is enough: it knows the rest.
     pub peers: BTreeMap<NodeId, String>,
-    /// File that keeps what other nodes tell of addresses.
+    /// File that keeps the addresses that other nodes have announced.
     pub peers_file: Option<PathBuf>,
     /// Directory with `ca.crt`, `tls.crt` and `tls.key`.
     pub certs: PathBuf,

@@ -1,4 +1,4 @@
-//! One other node: the link to it, the newest process seen of it, and what went wrong last.
+//! One other node: the link to it, the newest process seen of it, and its last error.
 //!
 //! The PubSub actor sends and receives here; the task that makes the links ([`crate::keeper`]) opens
 //! and ends them. All of it is under one lock that is never held for long.
@@ -18,7 +18,7 @@ use crate::hello::{Identity, Refusal};
 use crate::link::{Link, Outlet, Received};
 use crate::problem::Problem;
 
-/// Tells the PubSub actor what happened to a link. It must not call back.
+/// Tells the PubSub actor about an event of a link. It must not call back.
 pub(crate) type Report = Box<dyn Fn(LinkEvent) + Send + Sync>;
 
 /// An unreachable peer is reported after this time: nodes that start together need a moment.
@@ -157,7 +157,8 @@ impl Peer {
         }
     }
 
-    /// Removes the link. What the peer has sent and the PubSub actor has not received is lost.
+    /// Removes the link. Messages that the peer has sent and the PubSub actor has not received are
+    /// lost.
     pub(crate) fn finish(&self, report: &Report) {
         let mut state = self.lock();
         let Some(link) = state.link.take() else { return };
@@ -220,8 +221,8 @@ mod tests {
 
     use super::*;
 
-    /// While a process is being connected, an older one that also runs must not take its place. The two
-    /// would end each other's links.
+    /// While a process is being connected, an older process that also runs must not take its place.
+    /// The two would end each other's links.
     #[test]
     fn an_older_process_waits_while_the_newest_one_connects() {
         let process = |incarnation| Identity {

@@ -1,7 +1,7 @@
 //! The other nodes that this one knows, with their addresses.
 //!
-//! At first they are those of the settings. Nodes tell each other all addresses when they connect, so
-//! a new node needs to know only one other, and the others need not know it.
+//! At first the peers are the nodes in the settings. Nodes tell each other all addresses when they
+//! connect, so a new node needs to know only one other node, and the other nodes need not know it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -60,7 +60,7 @@ fn read_addresses(path: &Path) -> Option<String> {
 }
 
 impl Peers {
-    /// Knows the nodes of the settings and those in the file, which others have told of.
+    /// Knows the nodes of the settings and the nodes in the file, which other nodes have announced.
     pub(crate) fn new(own: (NodeId, String), settings: Addresses, file: Option<PathBuf>) -> Self {
         let text = file.as_deref().and_then(read_addresses);
         let peers = Self {
@@ -80,7 +80,7 @@ impl Peers {
         peers
     }
 
-    /// All known addresses, with that of this node.
+    /// All known addresses, including the address of this node.
     pub(crate) fn addresses(&self) -> Addresses {
         let peers = self.all().into_iter().map(|peer| (peer.id(), peer.address()));
         peers.chain([self.own.clone()]).collect()
@@ -188,8 +188,8 @@ mod tests {
         pairs.iter().map(|&(id, address)| (NodeId::new(id), address.to_owned())).collect()
     }
 
-    /// A node may say where it is, but not where others are if that is known. What was learnt must be
-    /// known at the next start.
+    /// A node may say where it is, but not where other nodes are if their addresses are known. The
+    /// learnt addresses must be known at the next start.
     #[tokio::test]
     async fn addresses_are_learnt_and_kept() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! ractor_cluster, reduced to what a link needs: a session over our own connection.
+//! ractor_cluster, reduced to the part that a link needs: a session over our own connection.
 //!
 //! All of its peculiarities end here:
 //!
@@ -31,7 +31,7 @@ use crate::connection::ClusterStream;
 use crate::frame::TRAILER_BYTES;
 use crate::link::Outlet;
 
-/// What ractor_cluster adds to a frame, at most.
+/// The bytes that ractor_cluster adds to a frame, at most.
 const ENVELOPE_BYTES_MAX: usize = 1_024;
 /// How long a session may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);

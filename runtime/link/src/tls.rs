@@ -27,7 +27,7 @@ use crate::tls::client_verifier::ClientVerifier;
 
 mod client_verifier;
 
-/// What one reading of the files gives.
+/// The result of one reading of the certificate files.
 pub(crate) struct Tls {
     client: Arc<ClientConfig>,
     identity: Arc<SingleCertAndKey>,
@@ -40,7 +40,7 @@ pub(crate) struct Tls {
 pub(crate) struct Expiry {
     /// The earliest time in this node's chain.
     pub(crate) own_ms: u64,
-    /// Of the authority that has issued the chain.
+    /// The expiry of the authority that has issued the chain.
     pub(crate) authority_ms: u64,
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn server_name(node: NodeId) -> ServerName<'static> {
     ServerName::try_from(node.to_string()).expect("n2 is a valid name")
 }
 
-/// Whether the certificate has this node's name. Does not check who issued it.
+/// Whether the certificate has this node's name. Does not check which authority issued it.
 pub(crate) fn is_named(certificate: &CertificateDer<'_>, node: NodeId) -> bool {
     ParsedCertificate::try_from(certificate)
         .and_then(|parsed| {
@@ -121,7 +121,7 @@ pub(crate) fn is_named(certificate: &CertificateDer<'_>, node: NodeId) -> bool {
         .is_ok()
 }
 
-/// What is wrong, in words that say what to do about it.
+/// Describes the error in words that say how to repair it.
 pub(crate) fn explain(error: &io::Error) -> String {
     let source = error.get_ref().and_then(|source| source.downcast_ref::<Error>());
     match source {

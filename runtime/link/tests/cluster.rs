@@ -19,7 +19,7 @@ mod hazards;
 #[path = "cluster/attacks.rs"]
 mod attacks;
 
-/// Not a test: what the processes of the others run. Alone it does nothing.
+/// Not a test: the node processes of the other tests run this function. Alone it does nothing.
 #[test]
 fn node_process() {
     if let Some(settings) = node::Settings::from_args() {

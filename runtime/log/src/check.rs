@@ -42,7 +42,7 @@ pub struct SegmentReport {
     pub bad: Option<Position>,
 }
 
-/// What a start would do with the directory.
+/// How a start would treat the directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Diagnosis {
     /// Create a new log.

@@ -109,8 +109,8 @@ impl Reader {
         self.shared.failed_reads.repaired.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Repeats the reads that have failed, blocking on the disk, and saves those that still fail.
-    /// The first call after a start also repeats the saved ones.
+    /// Repeats the reads that have failed, blocking on the disk, and saves the reads that still
+    /// fail. The first call after a start also repeats the saved reads.
     ///
     /// # Errors
     /// If the failed reads cannot be loaded or saved. The next call tries again.

@@ -101,8 +101,8 @@ impl FailedReads {
         }
     }
 
-    /// Repeats all failed reads, forgets those that succeed, and saves the others. The first call
-    /// also repeats the reads that an earlier process has saved.
+    /// Repeats all failed reads, forgets the reads that succeed, and saves the others. The first
+    /// call also repeats the reads that an earlier process has saved.
     pub(crate) fn recheck(
         &self,
         disk: &dyn Disk,

@@ -50,7 +50,8 @@ pub trait Disk: Send + Sync {
     fn remove(&self, path: &str) -> io::Result<()>;
 
     /// Makes the file names in a directory durable; `""` is the data directory itself. It needs no
-    /// new file descriptor for that one, nor for one that [`Disk::make_dir`] was called for.
+    /// new file descriptor for the data directory, nor for a directory that [`Disk::make_dir`] was
+    /// called for.
     fn sync_dir(&self, path: &str) -> io::Result<()>;
 
     /// Creates a directory and its parents durably, if missing.

@@ -11,7 +11,8 @@ use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::offset::{LogIndex, Offset, Position};
 use tidings_types::retry::RetryClass;
 
-/// A node that goes back to an older copy forgets what it has acknowledged and for whom it has voted.
+/// A node that goes back to an older copy forgets which entries it has acknowledged and for which
+/// node it has voted.
 const REPLACE: &str = "replace this node with one that has a new id. Go back to a backup of the \
                        directory only if this is a lone node";
 
@@ -138,7 +139,7 @@ pub enum WriteError {
 }
 
 impl WriteError {
-    /// Always [`RetryClass::Unknown`]: only a restart can tell what reached the disk.
+    /// Always [`RetryClass::Unknown`]: only a restart can tell which bytes reached the disk.
     pub const fn retry(&self) -> RetryClass {
         RetryClass::Unknown
     }

@@ -90,7 +90,7 @@ impl EventIndex {
         *known = events.end.max(*known);
     }
 
-    /// Adds new events. Those of a segment with an index file are already known.
+    /// Adds new events. The events of a segment with an index file are already known.
     pub(crate) fn accept(&mut self, offset_range: &OffsetRange, section: SectionLocation) {
         let segment = self.segment_at(section.position).expect("accepted events are in a segment");
         if let Some(sections) = self.open.get_mut(&segment.number) {

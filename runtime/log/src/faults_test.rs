@@ -45,7 +45,8 @@ fn f22_no_batch_is_acknowledged_after_a_failed_sync() {
             drop(opened);
             disk.heal();
             disk.end_process();
-            // The page cache still contains the batch. Whatever the start finds must survive.
+            // The page cache still contains the batch. Every entry that the start finds must
+            // survive.
             let found = replayed(start(&disk).unwrap()).len() as u64;
             assert!((acked..=acked + 1).contains(&found), "{found} of {acked}");
             disk.crash();

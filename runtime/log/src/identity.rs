@@ -1,4 +1,4 @@
-//! The IDENTITY file: the owner of a data directory, and what its log cannot say about itself.
+//! The IDENTITY file: the owner of a data directory, and the facts that its log cannot hold.
 //!
 //! ```text
 //!    0 magic u32      4 crc32c u32 over the rest     8 format u32    12 node u32

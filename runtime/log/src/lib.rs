@@ -11,7 +11,7 @@
 //! - [`log`] does no I/O, [`writer`] knows nothing of events, and [`reader`] never scans frames.
 //! - Only [`thread`] waits, and each of its waits has a timeout or ends with a message.
 
-// In reading order; each module uses only those above it.
+// In reading order; each module uses only the modules above it.
 pub mod error;
 
 pub mod disk;

@@ -419,7 +419,7 @@ fn batch_needs_one_sync() {
     assert_eq!(disk.n_syncs(), before + 1);
 }
 
-/// An entry must not get the position of the one that it replaced before that was persisted.
+/// An entry must not get the position of the entry that it replaced before it was persisted.
 #[test]
 fn late_confirmation_of_a_replaced_entry_is_ignored() {
     let disk = MemoryDisk::new();

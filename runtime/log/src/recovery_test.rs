@@ -189,7 +189,7 @@ fn stale_frames_after_a_gap_never_reappear() {
 }
 
 /// Damage to a durable frame must be refused, because the mark of a later frame proves that it was
-/// durable. Covers every frame except those of the last batch.
+/// durable. Covers every frame except the frames of the last batch.
 #[test]
 fn f26_damage_before_a_later_durable_mark_is_refused() {
     let disk = MemoryDisk::new();
@@ -412,8 +412,8 @@ fn f05_checkpoint_that_a_start_found_survives_a_power_failure() {
     assert!(n_seen >= 2, "seen {n_seen} times");
 }
 
-/// Writing a checkpoint must keep the partial snapshot of a newer entry, and remove that of an
-/// older one.
+/// Writing a checkpoint must keep the partial snapshot of a newer entry, and remove the partial
+/// snapshot of an older entry.
 #[test]
 fn checkpoint_keeps_the_partial_snapshot_of_a_newer_entry() {
     let disk = MemoryDisk::new();
@@ -428,7 +428,7 @@ fn checkpoint_keeps_the_partial_snapshot_of_a_newer_entry() {
     assert_eq!([3, 9].map(|number| disk.bytes(&half(number)).is_some()), [false, true]);
 }
 
-/// An installed snapshot must replace all earlier entries, even those with a higher index.
+/// An installed snapshot must replace all earlier entries, even entries with a higher index.
 #[test]
 fn reset_replaces_all_earlier_entries() {
     let disk = MemoryDisk::new();

@@ -106,7 +106,7 @@ pub(crate) fn events(number: u64, topics: &[(u32, usize)]) -> Entry {
 pub(crate) struct Model {
     pub(crate) ids: BTreeMap<TopicId, Vec<String>>,
     pub(crate) applied: LogIndex,
-    /// Entry and start of each section by its first event, except for those before a checkpoint.
+    /// Entry and start of each section by its first event, except for sections before a checkpoint.
     places: BTreeMap<(TopicId, Offset), (LogIndex, u32)>,
 }
 

@@ -217,7 +217,7 @@ fn brief_lock_does_not_prevent_a_start() {
     });
 }
 
-/// A node whose log thread has died must not keep running as if its disk were merely slow.
+/// A node whose log thread has crashed must not keep running as if its disk were merely slow.
 #[test]
 fn a_panic_of_the_writer_is_fatal() {
     let OpenedLog { mut log, writer, .. } = start(&MemoryDisk::new()).unwrap();

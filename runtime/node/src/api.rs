@@ -1,4 +1,4 @@
-//! What a node reports over HTTP, in the command line and in Rust.
+//! The types that a node reports over HTTP, in the command line and in Rust.
 //!
 //! Scripts rely on these structs: fields are added and never renamed.
 
@@ -43,7 +43,7 @@ pub struct TopicInfo {
     /// Address of the broker that stores it. Then it has no offsets here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
-    /// What retention does with events that a group has not settled: `keep` or `drop`.
+    /// How retention treats events that a group has not settled: `keep` or `drop`.
     #[serde(default)]
     pub overrun: String,
     /// Groups that subscribe to it.
@@ -97,7 +97,8 @@ pub struct GroupInfo {
     pub handler_ms: Option<HandlerMsInfo>,
     /// Failed events with another attempt to come.
     pub retrying: u64,
-    /// Of `retrying`: paused until an operator retries them. Their keys are blocked.
+    /// The events among `retrying` that are paused until an operator retries them. Their keys are
+    /// blocked.
     pub paused_events: u64,
     pub dead_letters: u64,
     /// The bytes of the quota that its dead letters and redriven events hold.
@@ -107,7 +108,7 @@ pub struct GroupInfo {
     /// Redriven events that are not settled yet.
     pub redriven: u64,
     pub subscriptions: Vec<SubscriptionInfo>,
-    /// Which keys and tenants wait, and for what. `None` while the leader cannot be asked.
+    /// Which keys and tenants wait, and why. `None` while the leader cannot be asked.
     pub backlog: Option<BacklogInfo>,
     /// The event types that a version of its service has handled. Their events wait while no running
     /// node handles or ignores them.
@@ -135,7 +136,7 @@ pub struct ForgetInfo {
     pub waiting_keys: u64,
     /// The waiting events of these keys. Only the events of this type are acknowledged unhandled.
     pub waiting_events: u64,
-    /// All unsettled events of the group, including those that the leader has not read.
+    /// All unsettled events of the group, including events that the leader has not read.
     pub lag: u64,
     /// Only counted; nothing was changed.
     pub dry_run: bool,
@@ -149,16 +150,17 @@ pub struct NodeWorkersInfo {
     /// node is not up, the state of the node.
     pub state: String,
     pub workers: u32,
-    /// Of `workers`: those that are not stopped or about to restart.
+    /// The number of `workers` that are not stopped or about to restart.
     pub running: u32,
-    /// Of `running`: those that have an event, as the leader counts them.
+    /// The number of `running` workers that have an event, as the leader counts them.
     #[serde(default)]
     pub busy: u32,
     /// The handler that has blocked its thread longest, if the service is `blocked` there or the
     /// handler has exceeded its timeout.
     #[serde(default)]
     pub blocked_by: Option<BlockedHandlerInfo>,
-    /// The event types of which the service there has decoded none of the last five events or more.
+    /// The event types for which the service on that node has failed to decode the last five or
+    /// more events.
     #[serde(default)]
     pub undecodable: Vec<UndecodableInfo>,
 }
@@ -208,7 +210,7 @@ pub struct SubscriptionInfo {
     pub retrying: u64,
 }
 
-/// Result of a seek: a group's new position on a topic and what it changes.
+/// Result of a seek: a group's new position on a topic and the effects of the move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeekInfo {
     pub topic: String,
@@ -233,7 +235,7 @@ pub const fn is_zero(partition: &u32) -> bool {
 
 /// Formats a wall or cluster time as RFC 3339.
 pub fn time_text(ms: u64) -> String {
-    // Not a `Timestamp`, whose range ends a day before that of RFC 3339.
+    // Not a `Timestamp`, whose range ends a day before the range of RFC 3339.
     let time = date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(std::time::Duration::from_millis(ms));
     format!("{time:.3}Z")
 }

@@ -1,4 +1,4 @@
-//! The newest backlog of each group, which the leader keeps for all who ask.
+//! The newest backlog of each group, which the leader keeps for all callers.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -51,21 +51,22 @@ struct Report {
 }
 
 impl BridgeStatus {
-    /// Takes what is known before it runs: name, direction, places and notes.
+    /// Takes the facts that are known before the bridge runs: name, direction, places and notes.
     pub fn new(info: BridgeInfo) -> Self {
         let info = BridgeInfo { state: "idle".to_owned(), ..info };
         let report = Mutex::new(Report { info, ..Report::default() });
         Self { report, is_paused: watch::Sender::new(false) }
     }
 
-    /// The broker answers. What it said about events to copy may be old.
+    /// The broker answers. The number of events to copy that it reported earlier may be out of
+    /// date.
     pub fn connected(&self, wall_ms: u64) {
         let mut report = self.lock();
         report.info.lag = None;
         report.succeed(wall_ms);
     }
 
-    /// The broker cannot be reached, or does not do what it should.
+    /// The broker cannot be reached, or fails a request.
     pub fn failed(&self, reason: &str, wall_ms: u64) {
         let mut report = self.lock();
         if report.info.state != "failing" || report.info.last_error.as_deref() != Some(reason) {
@@ -127,7 +128,8 @@ impl BridgeStatus {
         self.lock().info.refused += 1;
     }
 
-    /// What the broker says about messages to copy. `None` if another node copies them.
+    /// Sets the number of messages to copy, as the broker reports it. `None` if another node copies
+    /// them.
     pub fn set_lag(&self, n_messages: Option<u64>) {
         self.lock().info.lag = n_messages;
     }
@@ -200,7 +202,7 @@ impl Report {
 mod tests {
     use super::*;
 
-    /// A steady bridge shows its rate, and one that has stopped shows none.
+    /// A steady bridge shows its rate, and a bridge that has stopped shows none.
     #[test]
     fn the_rate_is_that_of_the_last_seconds() {
         let status = BridgeStatus::new(BridgeInfo::default());

@@ -30,11 +30,11 @@ use tokio::time::timeout;
 pub struct BrokerTopics {
     /// Addresses of the broker.
     pub url: String,
-    /// Take what is published to each topic.
+    /// For each topic, the channel that takes the batches which are published to it.
     pub publishers: BTreeMap<TopicName, mpsc::UnboundedSender<BrokerBatch>>,
 }
 
-/// What the publisher of a batch gets: a position for each event, in order.
+/// The result that the publisher of a batch gets: a position for each event, in order.
 pub type Published = Result<Vec<EventPosition>, PublishError>;
 
 /// The events of one publish.
@@ -152,7 +152,7 @@ pub trait EventSource: Send + Sync {
     /// The event becomes a dead letter.
     fn dead_lettered(&self, event: CopiedFrom);
 
-    /// Finishes what was started and leaves the rest to other processes.
+    /// Finishes the events that have started and leaves the rest to other processes.
     fn hand_over(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 

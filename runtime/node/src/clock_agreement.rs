@@ -38,7 +38,7 @@ pub(crate) enum Evidence {
     Majority,
 }
 
-/// What a node answers when it is asked for the time. Times are in milliseconds since 1970.
+/// A node's reply when it is asked for the time. Times are in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClockReading {
     /// The clock of its machine.
@@ -152,7 +152,7 @@ impl ClockAgreement {
         // Both clocks are rounded down to whole milliseconds.
         let mut low = difference_ms(system_ms, millis(now)).saturating_sub(1);
         let mut high = difference_ms(system_ms, millis(asked)).saturating_add(1);
-        // A slow answer says little. It must not replace a better one that it agrees with.
+        // A slow answer says little. It must not replace a more precise answer that it agrees with.
         if let Some(known) = self.peers.get(&peer).filter(|it| it.low <= high && low <= it.high) {
             (low, high) = (low.max(known.low), high.min(known.high));
         }
@@ -317,7 +317,8 @@ mod tests {
         assert_eq!(world.run(1), [0, 0, 0]);
     }
 
-    /// Each of two nodes has had a majority for another time, and neither can know who is right.
+    /// Each of two nodes has had a majority for another time, and neither can know which node is
+    /// right.
     #[test]
     fn two_nodes_that_use_different_times_report_it() {
         let mut world = World::new(&[0, 0]);

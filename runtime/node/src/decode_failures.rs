@@ -17,8 +17,8 @@ const EVENTS_MIN: u64 = 5;
 /// Publishers choose the versions of types, so their number needs a limit.
 const TYPES_MAX: usize = 32;
 
-/// For each event type, the undecodable events since the last one that was decoded. All workers of a
-/// service share it.
+/// For each event type, the undecodable events since the last event that was decoded. All workers
+/// of a service share it.
 #[derive(Debug, Default)]
 pub(crate) struct DecodeFailures {
     /// Whether `types` has an entry, so that a healthy service takes no lock for each event.
@@ -44,7 +44,7 @@ impl DecodeFailures {
         }
     }
 
-    /// The types with enough undecodable events in a row to suspect the service.
+    /// The types with enough undecodable events in a row that the fault is probably in the service.
     pub(crate) fn list(&self) -> Vec<UndecodableInfo> {
         let types = self.types.read().unwrap_or_else(PoisonError::into_inner);
         types.values().filter(|failures| EVENTS_MIN <= failures.events).cloned().collect()

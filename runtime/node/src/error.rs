@@ -1,4 +1,4 @@
-//! Errors of a node's API, except those of publishing.
+//! Errors of a node's API, except the errors of publishing.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The problems of one group: why its events wait, and what to type next.
+//! The problems of one group: why its events wait, and which command helps.
 
 use crate::api::{BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, WaitReason};
 use crate::text::{count, printable, quoted, shell_quote};
@@ -12,7 +12,7 @@ const BEHIND_MS: u64 = 10_000;
 /// Keys or tenants that a problem names.
 const NAMES_MAX: usize = 3;
 
-/// A group, and what its problems need to know about the rest of the system.
+/// A group, and the facts about the rest of the system that its problems depend on.
 pub(crate) struct GroupProblems<'a> {
     pub(crate) group: &'a GroupInfo,
     pub(crate) backlog: &'a BacklogInfo,
@@ -111,7 +111,7 @@ impl GroupProblems<'_> {
         problem
     }
 
-    /// What is wrong on one node while others handle the events.
+    /// The problem of one node while other nodes handle the events.
     fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
         let (GroupInfo { name, service, state, members, .. }, node) = (self.group, &place.node);
         if place.state == "stopped" && state != "stopped" {

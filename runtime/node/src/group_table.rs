@@ -20,7 +20,7 @@ pub(crate) struct GroupTable {
     attempts: Mutex<BTreeMap<GroupId, AttemptSummary>>,
 }
 
-/// Why delivery to a group is paused. Several causes can hold at once; those that need an operator
+/// Why delivery to a group is paused. Several causes can hold at once; causes that need an operator
 /// come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PauseCause {
@@ -48,10 +48,10 @@ pub(crate) fn operator_pause(group: &str) -> String {
     format!("paused by an operator; resume with `tidings group resume {group}`")
 }
 
-/// What the newest attempts say about the handler of a group.
+/// A summary of the newest attempts of a group's handler.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AttemptSummary {
-    /// Of successful attempts.
+    /// The durations of successful attempts.
     pub(crate) durations: RecentDurations,
     /// Successful attempts.
     handled: RecentRate,
@@ -127,7 +127,7 @@ impl GroupTable {
         names.get(&group).map_or_else(|| group.to_string(), ToString::to_string)
     }
 
-    /// Adds a cause to those for which the group is paused.
+    /// Adds a cause for which the group is paused.
     pub(crate) fn add_pause(&self, group: GroupId, cause: PauseCause, pause: Pause) {
         let mut pauses = self.pauses.write().unwrap_or_else(PoisonError::into_inner);
         pauses.entry(group).or_default().insert(cause, pause);
@@ -145,7 +145,7 @@ impl GroupTable {
         pauses.entry(group).or_default().retain(|cause, _| *cause == PauseCause::Operator);
     }
 
-    /// Forgets what only the leader knows, because this process no longer leads.
+    /// Forgets the state that only the leader has, because this process no longer leads.
     pub(crate) fn leadership_lost(&self) {
         let mut pauses = self.pauses.write().unwrap_or_else(PoisonError::into_inner);
         for causes in pauses.values_mut() {

@@ -1,4 +1,4 @@
-//! The last hour: how much was published and handled, and what was left.
+//! The last hour: how many events were published and handled, and how many were left.
 //!
 //! It is computed from samples of the replicated state. Only the leader knows how many events were
 //! handled, because the log does not tell them from ignored ones.
@@ -22,7 +22,7 @@ const SAMPLES_PER_DETAIL: usize = 6;
 /// Least time between two samples for current rates.
 const RATE_STEP: Duration = Duration::from_millis(500);
 
-/// How far all topics and groups are at one time.
+/// The positions of all topics and groups at one time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Sample {
     /// Monotonic time.
@@ -68,7 +68,7 @@ impl Sample {
     }
 }
 
-/// Events per second between two times. 0 for what no longer exists.
+/// Events per second between two times. It is 0 for a topic or group that no longer exists.
 fn rate(now: Duration, n_now: u64, then: Duration, n_then: u64) -> f64 {
     let seconds = now.saturating_sub(then).as_secs_f64();
     let n_events = n_now.saturating_sub(n_then);
@@ -77,9 +77,9 @@ fn rate(now: Duration, n_now: u64, then: Duration, n_then: u64) -> f64 {
 
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    /// Of the last hour, oldest first.
+    /// The samples of the last hour, oldest first.
     hour: VecDeque<Arc<Sample>>,
-    /// Of the last seconds, oldest first.
+    /// The samples of the last seconds, oldest first.
     recent: VecDeque<Arc<Sample>>,
 }
 

@@ -7,7 +7,7 @@ use tidings_types::offset::LogIndex;
 use crate::api::ProblemInfo;
 use crate::problems::problem;
 
-/// What the replica knows about the history of its log.
+/// The replica's findings about the history of its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HistoryFindings {
     /// See [`Replica::awaited`].

@@ -89,7 +89,8 @@ impl Incidents {
     }
 }
 
-/// The incidents of several nodes, the newest first. What several nodes have noticed is listed once.
+/// The incidents of several nodes, the newest first. An incident that several nodes have noticed is
+/// listed once.
 pub(crate) fn merge(mut all: Vec<IncidentInfo>) -> Vec<IncidentInfo> {
     all.sort_by(|a, b| b.time.cmp(&a.time));
     let mut merged: Vec<IncidentInfo> = Vec::new();
@@ -108,7 +109,7 @@ pub(crate) fn merge(mut all: Vec<IncidentInfo>) -> Vec<IncidentInfo> {
     merged
 }
 
-/// Whether each node reports only what happened to its own workers.
+/// Whether each node reports only the incidents of its own workers.
 fn is_of_one_node(kind: &str) -> bool {
     use IncidentKind::{Crash, ServiceRestarted, ServiceStopped};
     [Crash, ServiceRestarted, ServiceStopped].iter().any(|it| it.as_str() == kind)

@@ -1,4 +1,4 @@
-//! What the leader's view of the members means: which nodes can be stopped, and which do not keep up.
+//! Verdicts from the leader's view: which nodes can be stopped, and which do not keep up.
 //!
 //! The links of the node that is asked do not count. It may reach a node that the leader does not
 //! reach, and only nodes that answer the leader store events.
@@ -205,8 +205,8 @@ mod tests {
     use super::*;
     use crate::api::NodeInfo;
 
-    /// The verdicts on a healthy cluster that n1 leads, after a change to the last node and to what
-    /// the leader knows about it.
+    /// The verdicts on a healthy cluster that n1 leads, after a change to the last node and to the
+    /// leader's status of that node.
     fn verdicts(n_nodes: u32, change: fn(&mut NodeInfo, &mut MemberStatus)) -> Vec<(bool, String)> {
         let ids = || (1..=n_nodes).map(NodeId::new);
         let node = NodeInfo { state: "up".into(), member: "voter".into(), ..NodeInfo::default() };

@@ -24,7 +24,7 @@ const EXPIRY_WARNING_DAYS: u64 = 30;
 /// How long after a start the files that it has repaired are reported.
 const REPAIRED_FOR: Duration = Duration::from_millis(DAY_MS);
 
-/// What is wrong with this node now. It is called for every view, so it only reads memory.
+/// The current problems of this node. It is called for every view, so it only reads memory.
 pub(crate) fn local_problems(shared: &Shared) -> Vec<ProblemInfo> {
     let mut problems = Vec::new();
     problems.extend(disk_full(shared));

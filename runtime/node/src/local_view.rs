@@ -1,4 +1,4 @@
-//! What a node reports about itself.
+//! A node's report about itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;

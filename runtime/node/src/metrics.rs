@@ -87,9 +87,9 @@ pub struct Metrics {
     pub(crate) log_bytes: Gauge,
     pub(crate) scheduled_events: Gauge,
     in_flight: Family<StageLabel, Gauge>,
-    /// Of `in_flight`: admitted and not committed yet.
+    /// The part of `in_flight` that is admitted and not committed yet.
     pub(crate) publish_bytes: Gauge,
-    /// Of `in_flight`: sent to the log writer and not durable yet.
+    /// The part of `in_flight` that is sent to the log writer and not durable yet.
     pub(crate) write_bytes: Gauge,
     pub(crate) group_lag: Family<GroupLabel, Gauge>,
     pub(crate) group_oldest_seconds: Family<GroupLabel, Gauge<f64, AtomicU64>>,
@@ -117,7 +117,7 @@ pub struct Metrics {
     pub(crate) certificate_expiry: Family<CertificateLabel, Gauge>,
     pub(crate) elections_won: Counter,
     shard_leader: Family<ShardLabel, Gauge>,
-    /// Of `shard_leader`: there is one shard.
+    /// The only gauge of `shard_leader`, because there is one shard.
     pub(crate) is_leader: Gauge,
     http_requests: Family<RequestLabel, Counter>,
 }

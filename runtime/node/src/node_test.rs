@@ -42,7 +42,7 @@ impl Journal {
     }
 }
 
-/// A handler that does what the event's payload says.
+/// A handler that behaves as the event's payload says.
 struct Scripted(Journal);
 
 impl Handler for Scripted {
@@ -279,7 +279,7 @@ async fn wait_for_problem(node: &TestCore, title: Option<&str>) -> OverviewInfo 
 }
 
 /// A service whose task keeps failing stops for good. It must be named with the command that starts
-/// it again, and handle what was published meanwhile.
+/// it again, and handle the events that were published meanwhile.
 #[tokio::test(start_paused = true)]
 async fn a_stopped_service_is_named_and_can_be_restarted() {
     let journal = Journal::default();
@@ -349,7 +349,7 @@ async fn a_paused_bridge_stays_paused() {
     assert_eq!(state(&node).await, "idle");
 }
 
-/// An event that a handler emitted names its cause, and the cause names what it led to.
+/// An event that a handler emitted names its cause, and the cause names the events that it led to.
 #[tokio::test(start_paused = true)]
 async fn causes_and_consequences_are_found() {
     let node = start_on(Arc::default(), &Journal::default(), 1).await;

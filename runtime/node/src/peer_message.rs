@@ -39,7 +39,7 @@ pub(crate) enum PeerMessage {
     Halted { reason: String },
 }
 
-/// What one node asks another one.
+/// A request from one node to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
     /// The last committed log entry. Only the leader knows it, and tells it only to a node whose
@@ -49,7 +49,7 @@ pub(crate) enum PeerRequest {
     Http(Bytes),
     /// How the node and its services are doing.
     View,
-    /// What has happened on it lately.
+    /// The recent incidents of the node.
     Incidents,
     /// Restarts the service with this name, if the node runs it. The reply is `true` or `false`.
     RestartService(String),

@@ -1,4 +1,4 @@
-//! What a node knows of the others, and the callers that wait for them.
+//! A node's knowledge of the other nodes, and the callers that wait for these nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

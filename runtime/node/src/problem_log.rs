@@ -20,7 +20,7 @@ const WARN_SEVERITY_MIN: u8 = 2;
 #[derive(Debug, Default)]
 pub(crate) struct ProblemLog {
     open: BTreeMap<ProblemLabel, OpenProblem>,
-    /// The uptime of the last update, and that of the first one after a long gap.
+    /// The uptime of the last update, and the uptime of the first update after a long gap.
     updated: Duration,
     resumed: Duration,
 }
@@ -71,7 +71,7 @@ impl ProblemLog {
     }
 }
 
-/// What stays the same while a problem lasts. Its title may count events.
+/// The part of a problem that stays the same while the problem lasts. Its title may count events.
 fn label(problem: &ProblemInfo) -> ProblemLabel {
     let subject = problem.service.as_deref().or(problem.node.as_deref()).unwrap_or("cluster");
     ProblemLabel { kind: problem.kind.clone(), subject: subject.to_owned() }

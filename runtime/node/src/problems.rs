@@ -1,8 +1,8 @@
-//! What needs attention: one table for the dashboard, `/v1/status` and `tidings status`.
+//! Problems that need attention: one table for the dashboard, `/v1/status` and `tidings status`.
 //!
-//! One cause is one problem: events that wait for a node that is down belong to that node's problem.
-//! What a node finds in itself comes from [`crate::local_problems`], and why the events of a group wait
-//! from [`crate::group_problems`].
+//! One cause is one problem: events that wait for a node that is down belong to that node's
+//! problem. The problems that a node finds in itself come from [`crate::local_problems`], and the
+//! reasons why the events of a group wait come from [`crate::group_problems`].
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

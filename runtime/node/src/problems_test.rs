@@ -71,7 +71,7 @@ fn a_healthy_system_has_no_problems() {
     assert_eq!(titles(&nodes(ALL_UP)[..1], &[]), []);
 }
 
-/// Nobody is left who could take the work, and only a restart ends a drain.
+/// No node is left that could take the work, and only a restart ends a drain.
 #[test]
 fn drained_nodes_handle_nothing() {
     let mut all = nodes(["up", "down", "up"]);

@@ -1,12 +1,12 @@
-//! Running file: which events each worker has started, to be found after the process has died.
+//! Running file: which events each worker has started, to be found after the process has crashed.
 //!
 //! Before a batch starts, its events are written to the slot of the worker. The file is never
-//! synced: the page cache survives the death of the process. After a power failure it may be empty,
-//! and then no event is suspected.
+//! synced: the page cache survives the crash of the process. After a power failure it may be empty,
+//! and then no event counts as a possible poison event.
 //!
 //! ```text
 //!   header   magic u64
-//!   slot     (group u32 · topic u32 · offset u64 · deaths u32) × capacity      group 0: no event
+//!   slot     (group u32 · topic u32 · offset u64 · crashes u32) × capacity      group 0: no event
 //! ```
 //!
 //! A worker gets its slot with its first batch, and a larger one when a batch does not fit. So the
@@ -49,7 +49,7 @@ pub(crate) struct RunningFile {
 }
 
 impl RunningFile {
-    /// Opens the file. Returns the events that the last process handled when it died.
+    /// Opens the file. Returns the events that the last process was handling when it crashed.
     pub(crate) fn open(data: &Path) -> io::Result<(Self, Vec<PoisonEvent>)> {
         let options = File::options().create(true).truncate(false).read(true).write(true).clone();
         let file = options.open(data.join(NAME))?;
@@ -58,7 +58,7 @@ impl RunningFile {
         Ok((Self { file: Some(file), ..Self::default() }, parse(&bytes)))
     }
 
-    /// Forgets the events of the last process. Those of this one follow.
+    /// Forgets the events of the last process. The events of this process follow.
     pub(crate) fn reset(&self) {
         let Some(file) = &self.file else { return };
         let written = file.set_len(0).and_then(|()| file.write_all_at(&MAGIC, 0));
@@ -126,8 +126,8 @@ impl RunningSlot {
         self.file.clear(&mut extent, note.len());
     }
 
-    /// Clears the slot when the returned value is dropped: the handler has returned, has panicked or
-    /// was cancelled, so none of its events has killed the process.
+    /// Clears the slot when the returned value is dropped: the handler has returned, has panicked
+    /// or was cancelled, so none of its events has crashed the process.
     pub(crate) const fn clear_on_drop(&self) -> ClearOnDrop<'_> {
         ClearOnDrop(self)
     }
@@ -156,8 +156,8 @@ pub(crate) fn encode(events: impl Iterator<Item = PoisonEvent>, note: &mut Vec<u
 
 /// The events in all slots; none if the bytes are not such a file.
 ///
-/// Of more events than the log accepts as suspects, it keeps those with the most deaths. If the culprit
-/// is left out, a later death finds it among fewer events.
+/// If there are more possible poison events than the log accepts, it keeps the events with the most
+/// crashes. If the real poison event is left out, a later crash finds it among fewer events.
 fn parse(bytes: &[u8]) -> Vec<PoisonEvent> {
     let slots = bytes.strip_prefix(&MAGIC).unwrap_or_default();
     let events = slots.chunks_exact(EVENT_BYTES).map(parse_event);
@@ -182,8 +182,8 @@ mod tests {
 
     use super::*;
 
-    /// What ran at the death of a process must be found, and nothing else: finished batches, cleared
-    /// slots and damaged files are not suspected.
+    /// The events that were running when a process crashed must be found, and nothing else:
+    /// finished batches, cleared slots and damaged files yield no possible poison events.
     #[test]
     fn running_events_are_found_after_a_crash() {
         let folder = tempfile::tempdir().unwrap();
@@ -221,8 +221,8 @@ mod tests {
         }
     }
 
-    /// Thousands of workers must neither make the file large, nor the report of a death too large for
-    /// the log. An event that was suspected before must stay in the report.
+    /// Thousands of workers must neither make the file large, nor the report of a crash too large
+    /// for the log. An event that was running in an earlier crash must stay in the report.
     #[test]
     fn many_workers_make_a_small_file_and_a_bounded_report() {
         let folder = tempfile::tempdir().unwrap();

@@ -68,10 +68,10 @@ pub(crate) struct Shared {
     pub(crate) topics: TopicTable,
     pub(crate) groups: GroupTable,
     pub(crate) backlogs: Backlogs,
-    /// Of the services in this process.
+    /// The decode failures of the services in this process.
     pub(crate) decode_failures: BTreeMap<GroupName, Arc<DecodeFailures>>,
     pub(crate) registry: Arc<ServiceRegistry>,
-    /// Those of this process.
+    /// The status of each bridge of this process.
     pub(crate) bridges: BTreeMap<GroupName, Arc<BridgeStatus>>,
     /// Topics that are not stored in the log.
     pub(crate) broker: Option<BrokerTopics>,
@@ -87,7 +87,7 @@ pub(crate) struct Shared {
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) history: Mutex<History>,
-    /// Of recent syncs of the log.
+    /// The durations of recent syncs of the log.
     pub(crate) syncs: Mutex<RecentDurations>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cluster_time: ClusterTime,
@@ -99,16 +99,16 @@ pub(crate) struct Shared {
     pub(crate) leader: Mutex<Leader>,
     /// Answers HTTP requests that other nodes send to the leader.
     pub(crate) http: OnceLock<HttpHandler>,
-    /// Whether the log has the events that ran when the last process died.
+    /// Whether the log has the events that ran when the last process crashed.
     pub(crate) is_crash_reported: watch::Sender<bool>,
-    /// The suspects among skipped copies, by their position at the broker.
+    /// The possible poison events among skipped copies, by their position at the broker.
     pub(crate) broker_poison_events:
         tokio::sync::Mutex<BTreeMap<(TopicId, EventPosition), PoisonEvent>>,
     pub(crate) retention: Retention,
     pub(crate) is_draining: AtomicBool,
     /// All events of its services are settled, and it has handed over.
     pub(crate) is_drained: AtomicBool,
-    /// What the last check for blocked handlers has found.
+    /// The result of the last check for blocked handlers.
     pub(crate) blockage: Mutex<Blockage>,
 }
 

@@ -33,7 +33,7 @@ impl Shortages {
         self.lock().keys().copied().collect()
     }
 
-    /// Checks until the task is cancelled. `runtimes` are those whose blocking pools are watched.
+    /// Checks until the task is cancelled. The blocking pools of `runtimes` are watched.
     pub(crate) async fn monitor(self: Arc<Self>, runtimes: [Handle; 3]) {
         let mut pools = runtimes.map(|runtime| BlockingPool { runtime, waiting: None });
         let mut counts = Resource::ALL.map(|resource| (resource, resource.n_shortages()));

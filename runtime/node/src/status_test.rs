@@ -1,4 +1,4 @@
-//! Tests that what a node knows to be wrong is a problem in the status, a metric and a log line.
+//! Tests that each fault that a node knows of is a problem in the status, a metric and a log line.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ const SEGMENT: &str = "log/0000000000000000.seg";
 const PAYLOAD: &[u8] = b"the payload that gets damaged";
 
 thread_local! {
-    /// What this test has logged. All of its nodes run on its thread.
+    /// The lines that this test has logged. All of its nodes run on its thread.
     static LOG: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 

@@ -1,7 +1,7 @@
 //! Makes the data of users safe to show in terminals, log lines and suggested commands.
 
-/// Escapes control characters, and those that change the direction of text, as Rust does: `\n`,
-/// `\u{1b}`. A terminal would obey them. All other characters stay as they are.
+/// Escapes control characters, and characters that change the direction of text, as Rust does:
+/// `\n`, `\u{1b}`. A terminal would obey them. All other characters stay as they are.
 pub fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {

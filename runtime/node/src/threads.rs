@@ -49,7 +49,8 @@ impl NodeThreads {
         Ok(Self { pubsub, _stop_pubsub: stop_pubsub, core: Some(core) })
     }
 
-    /// Looks for shortages until the threads stop. The caller's runtime is that of the services.
+    /// Looks for shortages until the threads stop. The caller's runtime is the runtime of the
+    /// services.
     pub(crate) fn monitor(&self, shortages: Arc<Shortages>) {
         let runtimes = [self.core().clone(), self.pubsub.clone(), Handle::current()];
         self.core().spawn(shortages.monitor(runtimes));

@@ -60,7 +60,7 @@ impl TopicTable {
         self.publishers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
-    /// Notes who publishes to a topic. Cheap if it is known.
+    /// Records a publisher of a topic. This is cheap if the publisher is already known.
     pub(crate) fn add_publisher(&self, topic: TopicId, publisher: &str) {
         let known = self.publishers.read().unwrap_or_else(PoisonError::into_inner);
         if known.get(&topic).is_some_and(|publishers| publishers.contains(publisher)) {

@@ -19,7 +19,8 @@ use crate::batches::BatchResult;
 use crate::message::{CommandResult, Message};
 use crate::task::{Task, TaskResult};
 
-/// What happened. `R` is what the driver needs to reply to a caller, for example a reply port.
+/// An input of the process. `R` is the value that the driver needs to reply to a caller, for
+/// example a reply port.
 #[derive(Debug)]
 pub enum Input<R> {
     /// The time of [`Process::wake_at`](crate::Process::wake_at) has come. Early or late is
@@ -87,7 +88,7 @@ pub enum Input<R> {
     Stop,
 }
 
-/// What to do, in this order.
+/// An action that the process requests. Actions must be carried out in order.
 #[derive(Debug)]
 pub enum Output<R> {
     /// Hand this job to the log thread. Its result returns as [`Input::Written`].
@@ -100,8 +101,8 @@ pub enum Output<R> {
     Reply { reply: R, result: CommandResult },
     /// The log has [`Parts::poison_events`](crate::Parts::poison_events). The driver can forget them.
     CrashReported,
-    /// From now on, deliveries to this worker are for its latest start. Those for an earlier start
-    /// must not reach it. Comes once for each [`member::Input::WorkerUp`].
+    /// From now on, deliveries to this worker are for its latest start. Deliveries for an earlier
+    /// start must not reach it. Comes once for each [`member::Input::WorkerUp`].
     WorkerReady { group: GroupId, worker: WorkerId },
     /// Deliver events to a worker.
     Deliver {
@@ -148,7 +149,7 @@ pub enum Note {
     },
     /// Log entries were applied. Comes before the replies to their commands.
     Applied(Arc<Vec<Effect>>),
-    /// The state was replaced by that of a snapshot.
+    /// The state was replaced by the state of a snapshot.
     SnapshotInstalled,
     /// From the dispatcher.
     Delivery(Notice),

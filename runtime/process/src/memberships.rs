@@ -75,8 +75,8 @@ impl<R> GroupMemberships<R> {
         Self(BTreeMap::new())
     }
 
-    /// Joins a group and stays in it. Returns a reply that can be sent at once: this one
-    /// if the process has joined already, or an earlier one that this one replaces.
+    /// Joins a group and stays in it. Returns a reply that can be sent at once: the given `reply`
+    /// if the process has joined already, or an earlier reply that the given `reply` replaces.
     pub(crate) fn add(
         &mut self,
         group: GroupId,

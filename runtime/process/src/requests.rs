@@ -10,7 +10,7 @@ use tidings_types::limits::CALL_TIMEOUT;
 /// Maximum number of commands that wait for a leader. Further ones are refused at once.
 const WAITING_MAX: usize = 1_024;
 
-/// Who gets the reply to a request.
+/// The receiver of the reply to a request.
 #[derive(Debug)]
 pub(crate) enum Requester<R> {
     /// A caller in this process.
@@ -19,7 +19,7 @@ pub(crate) enum Requester<R> {
     Join(GroupId),
     /// This process, to leave a group.
     Leave(GroupId),
-    /// This process, to report the death of the last one.
+    /// This process, to report the crash of the last process.
     CrashReport,
     /// This process, to append scheduled events.
     Scheduler,

@@ -20,7 +20,7 @@ pub(crate) struct Scheduler {
     pub(crate) paused_until: Duration,
 }
 
-/// The events whose time has come, then those that must be written again.
+/// The events whose time has come, then the events that must be written again.
 pub(crate) fn next_events(replica: &Replica, wall_ms: u64) -> Vec<(Offset, TopicId)> {
     let has_space = replica.reader().space() == DiskSpace::Available;
     let is_due = |(_, event): &(Offset, &ScheduledEvent)| has_space && event.at_ms <= wall_ms;

@@ -170,8 +170,8 @@ impl CheckpointSchedule {
         if is_planted(Bug::PurgeBeforeSnapshotSync) {
             return self.requested_purge.take();
         }
-        // The new checkpoint may allow a later purge, and its write may delete the one that this
-        // purge would need.
+        // The new checkpoint may allow a later purge, and its write may delete the checkpoint that
+        // this purge would need.
         if self.writing.is_some() {
             return None;
         }

@@ -25,7 +25,7 @@ const SLEW_PARTS: u64 = 10;
 pub(crate) struct ClusterClock {
     time: u64,
     mono: Duration,
-    /// How far the target was ahead of `time` when the anchor was set.
+    /// The amount by which the target was ahead of `time` when the anchor was set.
     gap: i64,
     /// The newest time in the log, and when it was first seen. Without one, the clock takes over
     /// the first time that comes.

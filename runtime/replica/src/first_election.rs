@@ -2,7 +2,7 @@
 //!
 //! A replica with an empty log would vote for any candidate, whatever was committed. In a new
 //! cluster all logs are empty. So the first leader needs the votes of all voters, and from then on
-//! each of them has a vote on its disk. A voter without one was wiped.
+//! each of them has a vote on its disk. A voter without a vote was wiped.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! How the followers are doing, as their leader sees it: who answers, how fast, and who keeps up.
+//! The leader's view of its followers: which of them answer, how fast, and which keep up.
 //!
 //! A number of entries says little about being behind, so time is used, as in Kafka: a follower has
 //! caught up if it has everything that was committed a moment ago.
@@ -21,7 +21,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A round trip counts as too long if every one within this time was.
 const SLOW_AFTER: Duration = Duration::from_secs(3);
 
-/// What the leader knows about one member of the cluster, which can be the leader itself.
+/// The leader's view of one member of the cluster, which can be the leader itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     pub node: NodeId,
@@ -92,7 +92,7 @@ struct Follower {
     is_stuck: bool,
 }
 
-/// How far a follower was at the start of a [`PROGRESS_INTERVAL`].
+/// The position of a follower at the start of a [`PROGRESS_INTERVAL`].
 #[derive(Clone, Copy, Debug)]
 struct Interval {
     start: Duration,

@@ -5,8 +5,8 @@
 //! The follower halts as soon as it or its leader sees the fork: the cluster continues with the
 //! history of the majority that elected the leader.
 //!
-//! A lone voter is the exception, because nobody has elected it. If another node is a voter too, the
-//! lone voter is a copy from before the cluster grew, and it is the one that halts.
+//! A lone voter is the exception, because no other node has elected it. If another node is a voter
+//! too, the lone voter is a copy from before the cluster grew, and the lone voter halts.
 
 use raft::eraftpb::{Message, MessageType};
 use tidings_types::offset::LogIndex;
@@ -16,7 +16,7 @@ use crate::interface::Damage;
 use crate::message_check::{LocalState, MessageRejection};
 use crate::wire::{self, Lineage};
 
-/// Compares what a message says about the log of its sender with the log of this replica.
+/// Compares a message's description of its sender's log with the log of this replica.
 pub(crate) fn check(
     local_state: &LocalState,
     history: &History,
@@ -90,7 +90,7 @@ fn check_leader(
     }
 }
 
-/// Checks that the entries continue the chain, and equal those that the log already has.
+/// Checks that the entries continue the chain, and equal the entries that the log already has.
 fn check_chain(history: &History, append: &Message) -> Result<(), MessageRejection> {
     // raft-rs ignores an append that begins before the committed entries end.
     let Some(mut checksum) = history.checksum(append.index) else { return Ok(()) };

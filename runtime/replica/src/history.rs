@@ -147,7 +147,7 @@ impl History {
         self.last() < index || self.differs(index, timeline)
     }
 
-    /// What a message says about this log, which is committed up to `committed`.
+    /// The description, for a message, of this log, which is committed up to `committed`.
     pub(crate) fn lineage(&self, committed: u64, message: &Message) -> Lineage {
         Lineage {
             committed,

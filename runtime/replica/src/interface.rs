@@ -26,7 +26,7 @@ pub struct StepTime {
     pub wall_ms: u64,
 }
 
-/// What happened.
+/// An input of the replica.
 #[derive(Debug)]
 pub enum Input {
     /// One tick has passed. Ticks in quick succession count as one.
@@ -98,7 +98,7 @@ pub struct Proposal {
     pub may_wait: bool,
 }
 
-/// What to do, in this order.
+/// An action that the replica requests. Actions must be carried out in order.
 #[derive(Debug)]
 pub enum Output {
     /// Give this job to the log's writer. Its result returns as [`Input::Persisted`].
@@ -166,8 +166,8 @@ pub enum Output {
     /// Write this snapshot with [`tidings_log::checkpoint::write_installed`] on another thread.
     /// Reply with [`Input::SnapshotWritten`] or [`Input::SnapshotFailed`]. One snapshot at a time.
     WriteSnapshot { checkpoint: Checkpoint },
-    /// The state was replaced by that of a snapshot. Readers of effects must start again from this
-    /// state. The log entry of the snapshot is not durable yet.
+    /// The state was replaced by the state of a snapshot. Readers of effects must start again from
+    /// this state. The log entry of the snapshot is not durable yet.
     SnapshotInstalled,
     /// The replica has found damage in its log and has halted.
     Damaged(Damage),
@@ -194,7 +194,7 @@ pub enum ProposeRefused {
 }
 
 impl ProposeRefused {
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotLeader => RetryClass::AfterRefresh,
@@ -204,8 +204,8 @@ impl ProposeRefused {
     }
 }
 
-/// Proof that the log of this replica contradicts its cluster. It must not vote any more: replace the
-/// node with one that has a new id.
+/// Proof that the log of this replica contradicts its cluster. It must not vote any more: replace
+/// the node with a node that has a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Damage {
     /// The leader has seen more of this replica's log than there is.
@@ -247,7 +247,7 @@ impl Damage {
         matches!(self, Self::TailLost { .. } | Self::Forked { .. } | Self::Wiped { .. })
     }
 
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         RetryClass::Never
     }

@@ -17,7 +17,7 @@ use crate::membership::is_majority;
 /// An offer without a reply is lost after this time: links close earlier if they are silent.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the replies to heartbeats of one term prove.
+/// The lease that the replies to the heartbeats of one term prove.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderLease {
     term: u64,
@@ -99,7 +99,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// The time when the heartbeat was sent must count, not that of its reply. Both halves of a
+    /// The time when the heartbeat was sent must count, not the time of its reply. Both halves of a
     /// joint membership must have a majority.
     #[test]
     fn lease_needs_recent_replies_of_a_majority() {

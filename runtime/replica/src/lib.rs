@@ -4,7 +4,7 @@
 //! The driver of a [`Replica`] writes, sends and provides the time; the simulator drives several in
 //! one thread. No type of raft-rs is visible outside of this crate.
 
-// In reading order; each module uses only those above it.
+// In reading order; each module uses only the modules above it.
 mod options;
 
 mod membership;

@@ -10,8 +10,8 @@
 //! A change has the members before it, because a new node does not know them: it starts with an empty
 //! log, which it receives from the beginning.
 //!
-//! raft-rs needs protobuf when a change is proposed, and decodes it only then. What is replicated
-//! is the layout above. An empty change is the entry with which raft-rs leaves a joint
+//! raft-rs needs protobuf when a change is proposed, and decodes it only then. The layout above is
+//! the form that is replicated. An empty change is the entry with which raft-rs leaves a joint
 //! configuration.
 
 use std::collections::BTreeSet;
@@ -314,7 +314,7 @@ mod tests {
     }
 
     /// A replay must lead to the same memberships as in a running replica: a learner, then a joint
-    /// change and its end. It must refuse what raft-rs refuses.
+    /// change and its end. It must refuse the changes that raft-rs refuses.
     #[test]
     fn changes_are_replayed() {
         let conf = of_voters(&[1, 2, 3].map(NodeId::new));

@@ -40,7 +40,7 @@ pub enum RemovalRefused {
 }
 
 impl RemovalRefused {
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotMember(_) | Self::EvenVoters { .. } => RetryClass::Never,
@@ -49,7 +49,7 @@ impl RemovalRefused {
     }
 }
 
-/// What the leader knows of the nodes.
+/// The leader's view of the nodes.
 pub(crate) struct Nodes<'a> {
     pub(crate) conf: &'a ConfState,
     /// Former members. Their ids are never used again.

@@ -70,8 +70,8 @@ pub(crate) fn check(local_state: &LocalState, message: &Message) -> Result<(), M
         Err(MessageRejection::Damage(Damage::TailLost { leader, known }))
     };
     match message.get_msg_type() {
-        // What this replica has acknowledged in this term, and what is committed, cannot have left
-        // its log.
+        // Entries that this replica has acknowledged in this term, and entries that are committed,
+        // cannot have left its log.
         MessageType::MsgHeartbeat
             if is_current && local_state.last_index < message.commit.max(message.index) =>
         {

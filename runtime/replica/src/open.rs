@@ -23,7 +23,7 @@ use crate::membership::{self, MembershipChange};
 use crate::storage::{self, ConsensusState, RaftStorage};
 use crate::wire;
 
-/// What [`tidings_log::open()`] has returned, without the writer.
+/// The result of [`tidings_log::open()`], without the writer.
 pub struct RecoveredLog {
     pub log: Log,
     pub checkpoint: Option<Checkpoint>,
@@ -70,7 +70,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::Read(error) => error.retry(),
@@ -85,7 +85,7 @@ impl OpenError {
 
 const UNKNOWN_KIND: Malformed = Malformed { what: "entry", why: "unknown kind" };
 
-/// Checks an entry, also one that is not committed yet. A replica that could not apply it later must
+/// Checks an entry, even if it is not committed yet. A replica that could not apply it later must
 /// not start now.
 fn check(entry: &Entry) -> Result<(), Malformed> {
     match wire::entry_type(entry.kind) {

@@ -31,7 +31,7 @@ const SECTIONS_MAX: usize = 8_192;
 /// crowd them out.
 const OTHERS_BYTES_MAX: usize = 4 * ENTRY_BYTES_MAX;
 
-/// Who gets the result of a section.
+/// The receiver of the result of a section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplyTo {
     /// A batch. Its result is an effect.
@@ -190,7 +190,8 @@ impl ProposalQueue {
         self.in_flight.push_back(InFlightEntry { index, term, n_bytes, recipients });
     }
 
-    /// An entry was applied. Returns who gets the results of its sections, if it was proposed here.
+    /// An entry was applied. Returns the receivers of the results of its sections, if it was
+    /// proposed here.
     pub(crate) fn applied(&mut self, index: LogIndex, term: Term) -> Vec<ReplyTo> {
         match self.in_flight.front() {
             Some(front) if front.index == index => {}

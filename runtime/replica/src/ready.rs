@@ -10,7 +10,8 @@
 //! Invariants:
 //! - The log in memory has the entries of a Ready before the Ready is reported to raft-rs as
 //!   taken.
-//! - Readies are reported as durable strictly in order. One that writes nothing waits for those
+//! - Readies are reported as durable strictly in order. A Ready that writes nothing waits for the
+//!   Readies
 //!   before it.
 //! - A replica with entries that are not durable does not campaign: raft-rs relies on that when it
 //!   wins.
@@ -75,7 +76,7 @@ pub(crate) struct Consensus {
     last_heartbeat: Option<(u64, u64, Duration)>,
     /// The last committed entry that each follower has acknowledged to this node.
     acked: BTreeMap<u64, u64>,
-    /// What each follower has said last about its disk.
+    /// The latest report of each follower about its disk.
     disks: BTreeMap<u64, DiskHealth>,
     followers: Followers,
     /// Ticks for which a damaged replica has put off its election.
@@ -97,9 +98,9 @@ pub(crate) struct Consensus {
     n_idle_ticks: usize,
 }
 
-/// What remains to be done after a Ready.
+/// The work that remains to be done after a Ready.
 pub(crate) struct ReadyWork {
-    /// The log was replaced by that of a snapshot.
+    /// The log was replaced by the log of a snapshot.
     pub(crate) restored: Option<(LogIndex, Term)>,
     pub(crate) committed: Vec<Entry>,
 }

@@ -9,7 +9,7 @@
 //! Invariants:
 //! - It reports itself as leader only once an entry of its own term is applied. Then everything
 //!   that was committed before is applied, too, and cluster time is not behind it.
-//! - Each proposal has exactly one result: applied, refused or unknown. That of a batch is an
+//! - Each proposal has exactly one result: applied, refused or unknown. The result of a batch is an
 //!   effect.
 //! - After it has found damage it neither votes nor replies, because its acknowledgements are worth
 //!   nothing.
@@ -106,7 +106,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Takes one input, and appends what to do to `out`, in order.
+    /// Takes one input, and appends the resulting actions to `out`, in order.
     pub fn step(&mut self, now: StepTime, input: Input, out: &mut Vec<Output>) {
         if self.damage.is_some() {
             return self.refuse(input, out);

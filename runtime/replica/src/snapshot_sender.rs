@@ -42,7 +42,7 @@ pub(crate) struct SnapshotSender {
     waiting_ticks: u32,
 }
 
-/// What to do after a tick.
+/// The action of the sender after a tick.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SenderTick {
     Nothing,
@@ -152,7 +152,8 @@ mod tests {
         assert_eq!(sender.part_read(at, Some(&bytes), total), Ok(true));
     }
 
-    /// Few parts must be in flight, and a lost one must be read again from what the follower has.
+    /// Few parts must be in flight, and a lost part must be read again from the position that the
+    /// follower has reached.
     #[test]
     fn lost_parts_are_sent_again_within_the_window() {
         let (mut sender, total) = (sender(), 6 * PART + 5);
@@ -176,7 +177,7 @@ mod tests {
         assert_eq!(sender.next_read(), Some(0), "the follower has restarted");
     }
 
-    /// A transfer must not wait for a follower forever, and a part must be the one that was
+    /// A transfer must not wait for a follower forever, and a part must be the part that was
     /// requested.
     #[test]
     fn every_transfer_ends() {

@@ -48,8 +48,8 @@ impl SnapshotTransfers {
         }
     }
 
-    /// Starts a transfer that raft-rs needs, drops one that it no longer needs, and requests the
-    /// next part.
+    /// Starts a transfer that raft-rs needs, drops a transfer that it no longer needs, and requests
+    /// the next part.
     pub(crate) fn settle(&mut self, consensus: &mut Consensus, out: &mut Vec<Output>) {
         if let Some((to, position)) = consensus.take_wanted_snapshot() {
             self.sender = Some(SnapshotSender::new(to, position));

@@ -9,7 +9,8 @@
 //!   asking ──▶ catching up ──▶ recovered
 //! ```
 //!
-//! - While it asks, it takes no part in Raft. It needs the report of a leader with a lease, or those
+//! - While it asks, it takes no part in Raft. It needs the report of a leader with a lease, or the
+//!   reports
 //!   of all other voters: the most up-to-date of their logs has every committed entry.
 //! - That log is its target. While it catches up, it follows a leader, and votes only for candidates
 //!   that have reached the target. It stays out of the terms in which it may have voted.
@@ -20,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Term and index of the last entry of a log. The more up-to-date log compares greater.
 pub(crate) type LogEnd = (u64, u64);
 
-/// What a replica says about itself to one that recovers.
+/// A replica's report about itself to a replica that recovers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicaReport {
     pub(crate) term: u64,
@@ -36,7 +37,7 @@ pub(crate) struct ReplicaReport {
 #[derive(Debug)]
 pub(crate) struct TailRecovery {
     node: u64,
-    /// The newest report of each node. That of this replica is from its start.
+    /// The newest report of each node. The report of this replica is from its start.
     reports: BTreeMap<u64, ReplicaReport>,
     /// Nodes that have sent messages. This replica may not know that they are members.
     peers: BTreeSet<u64>,

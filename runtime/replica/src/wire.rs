@@ -49,7 +49,7 @@ const FLAG_LONE: u8 = 64;
 /// Maximum of terms and indexes. Below it, counting up never overflows.
 pub(crate) const COUNT_MAX: u64 = 1 << 62;
 
-/// Message kinds by number. 10 and above are those of snapshots and recovery.
+/// Message kinds by number. The numbers from 10 on belong to snapshots and recovery.
 const KINDS: [(u8, MessageType); 9] = [
     (1, MessageType::MsgAppend),
     (2, MessageType::MsgAppendResponse),
@@ -62,7 +62,7 @@ const KINDS: [(u8, MessageType); 9] = [
     (9, MessageType::MsgTimeoutNow),
 ];
 
-/// What a message says about the history of its sender's log; see [`history`](crate::history). A
+/// A message's description of the history of its sender's log; see [`history`](crate::history). A
 /// timeline is `None` if the sender does not know it, which is 0 on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lineage {
@@ -216,7 +216,7 @@ pub(crate) fn put_voter(message: &mut Message, is_voter: bool) {
     message.priority = i64::from(is_voter);
 }
 
-/// What a follower says about its disk when it replies to a heartbeat.
+/// A follower's report about its disk when it replies to a heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DiskHealth {
     pub(crate) is_full: bool,

@@ -60,7 +60,7 @@ fn open_spare() -> io::Result<File> {
 }
 
 /// The spare descriptors for one purpose. Each purpose has its own, so that a flood of connections
-/// cannot take those of the log.
+/// cannot take the descriptors of the log.
 #[derive(Debug)]
 pub struct Reserve {
     spares: Mutex<Spares>,

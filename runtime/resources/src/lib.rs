@@ -1,8 +1,8 @@
-//! Resources that a node shares with the services in its process, and what it does without them.
+//! Resources that a node shares with the services in its process, and how it copes without them.
 //!
 //! A handler can use up all file descriptors or threads of the process. [`descriptors`] keeps some
-//! for the node, and [`shortage`] counts what was missing, so that the node can report it. Both are
-//! global, because the limits are those of the process.
+//! for the node, and [`shortage`] counts the shortages, so that the node can report them. Both are
+//! global, because the limits apply to the whole process.
 
 pub mod shortage;
 

@@ -22,7 +22,7 @@ impl StateMachine {
     /// proposes at the start of its term, only changes [`StateMachine::applied`].
     ///
     /// A malformed section is skipped and reported, either in the reply to its batch or as
-    /// [`Effect::CommandApplied`] with its index. Of a records section only the header is checked:
+    /// [`Effect::CommandApplied`] with its index. Only the header of a records section is checked:
     /// the leader has checked the events before, and every reader does so again.
     ///
     /// # Errors

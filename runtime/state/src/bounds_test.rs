@@ -83,8 +83,8 @@ fn size_of_dead_letters_is_limited() {
     fill_and_redrive(with_events(100), n_fit as u64, &section, limit);
 }
 
-/// One group uses up the shared bytes, and then other groups take all that they get. Each must store
-/// some dead letters, also of the largest events, and must learn who holds the quota.
+/// One group uses up the shared bytes, and then other groups take all that they get. Each must
+/// store some dead letters, also of the largest events, and must learn which group holds the quota.
 #[test]
 fn dead_letters_of_one_group_leave_room_for_other_groups() {
     let mut state = with_events(10_000);
@@ -218,8 +218,8 @@ fn number_of_event_types_is_limited() {
     declare(&mut state, "group", add(names("new", 1))).unwrap();
 }
 
-/// A producer beyond the limit must replace only the one that was idle longest, and the replaced
-/// one must not get a batch stored twice.
+/// A producer beyond the limit must replace only the producer that was idle longest, and the
+/// replaced producer must not get a batch stored twice.
 #[test]
 fn number_of_producers_is_limited() {
     let producer = |number: usize| ProducerId::new((number as u128 + 1).to_le_bytes());

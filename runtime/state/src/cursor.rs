@@ -62,7 +62,7 @@ impl Cursor {
         if end <= start {
             return;
         }
-        // Replace all touching or overlapping ranges by one that covers them.
+        // Replace all touching or overlapping ranges by a single range that covers them.
         if let Some(left) = self.range_at(start).filter(|left| start <= left.end) {
             start = left.start;
         }

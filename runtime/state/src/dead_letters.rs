@@ -1,4 +1,4 @@
-//! The dead letters of a group, and those that are being redriven.
+//! The dead letters of a group, including the dead letters that are being redriven.
 //!
 //! ```text
 //!   event ──DeadLetter──▶ dead ──Redrive──▶ redriven ──ack, transaction──▶ settled

@@ -87,7 +87,7 @@ fn paths() -> impl Strategy<Value = Vec<BatchPath>> {
 }
 
 /// The batches that arrive while one leader is in office, in this order. The producer resends all
-/// batches in flight; one that never arrives was lost with the leader.
+/// batches in flight; a batch that never arrives was lost with the leader.
 fn arrivals(n_answered: u64, paths: Vec<BatchPath>) -> Vec<(u64, bool)> {
     let out = n_answered..n_answered + PRODUCER_BATCHES_IN_FLIGHT_MAX as u64;
     let sends = (0_u64..).zip(out.cycle().zip(paths));
@@ -131,7 +131,7 @@ proptest! {
                         prop_assert!(next < sequence);
                         prop_assert_eq!(expected.get(), next);
                     }
-                    // Of an unknown producer only the first batch may be stored.
+                    // If the producer is unknown, only its first batch may be stored.
                     Err(Refused::ProducerExpired) => prop_assert!(next == 0 && 0 < sequence),
                     Err(other) => prop_assert!(false, "{:?}", other),
                 }
@@ -279,8 +279,8 @@ fn f45_purge_checks_all_subscriptions_and_known_checkpoints() {
     );
 }
 
-/// F45: retention deletes old events and those beyond the size, but none that a group has not
-/// settled, unless no node runs the group for long or the topic allows it.
+/// F45: retention deletes old events and events beyond the size limit, but no event that a group
+/// has not settled, unless no node runs the group for long or the topic allows it.
 #[test]
 fn f45_retention_deletes_only_what_it_may() {
     let mut state = with_events(10);

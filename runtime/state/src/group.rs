@@ -31,7 +31,8 @@ pub(crate) type Groups = BTreeMap<GroupId, Arc<Group>>;
 /// For each node the incarnation that was removed last, and how often.
 pub(crate) type Removals = BTreeMap<NodeId, (Incarnation, u32)>;
 
-/// Unsettled events that were handled when a process died, and how many died so.
+/// Possible poison events: unsettled events that were running when a process crashed, each with its
+/// number of crashes.
 pub(crate) type PoisonEvents = BTreeMap<(TopicId, Offset), u32>;
 
 /// Gives mutable access to a group, which copies it if a clone shares it.
@@ -99,7 +100,7 @@ impl Group {
         true
     }
 
-    /// Starts the next epoch. Of earlier deliveries only successes still count.
+    /// Starts the next epoch. Only the successes of earlier deliveries still count.
     const fn fence(&mut self) {
         // No delivery in flight is four billion epochs old, and a replica must never panic.
         self.epoch = GroupEpoch::new(self.epoch.get().wrapping_add(1));
@@ -210,8 +211,9 @@ impl Group {
         subscription.fail(failed_attempt, now_ms, quota)
     }
 
-    /// A process died while it handled an event. Returns the number of such deaths and the failures
-    /// of the event; `None` if the death does not count or too many events are suspected.
+    /// A process crashed while it handled an event. Returns the number of such crashes and the
+    /// failures of the event; `None` if the crash does not count or there are too many possible
+    /// poison events.
     pub(crate) fn count_crash(
         &mut self,
         poison_event: &PoisonEvent,
@@ -229,7 +231,7 @@ impl Group {
             if n_known < *n_crashes || is_planted(Bug::UncountedCrash) {
                 return None;
             }
-            // It was delivered alone, so this death is its fault.
+            // The event was delivered alone, so it has caused this crash.
             *n_crashes += 1;
             let n_crashes = *n_crashes;
             let failed_attempt = FailedAttempt {
@@ -293,7 +295,7 @@ impl Group {
         Ok(())
     }
 
-    /// Moves the group's position on a topic. Of earlier deliveries only successes still count.
+    /// Moves the group's position on a topic. Only the successes of earlier deliveries still count.
     ///
     /// # Errors
     /// If the group is not subscribed to the topic or the offset is out of range.

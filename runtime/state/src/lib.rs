@@ -13,7 +13,7 @@
 //!     commands      groups: members, epoch, event types
 //! ```
 
-// In reading order; each module uses only those above it.
+// In reading order; each module uses only the modules above it.
 mod chunked_map;
 
 mod cursor;

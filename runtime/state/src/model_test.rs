@@ -161,12 +161,12 @@ type Entries = Vec<(u64, Vec<Op>, bool)>;
 /// How many epochs ago the event of an outcome was delivered.
 type Fence = u32;
 
-/// One of few groups, so that operations interact; sometimes one that does not exist.
+/// One of few groups, so that operations interact; sometimes a group that does not exist.
 fn group_number() -> impl Strategy<Value = u32> + Clone {
     prop_oneof![9 => 1_u32..3, 1 => 3_u32..5]
 }
 
-/// One of few topics; sometimes one that does not exist.
+/// One of few topics; sometimes a topic that does not exist.
 fn topic_number() -> impl Strategy<Value = u32> + Clone {
     prop_oneof![9 => 1_u32..3, 1 => 3_u32..6]
 }
@@ -305,8 +305,8 @@ fn sweep() -> impl Strategy<Value = Vec<Op>> {
     })
 }
 
-/// Entries, usually after one that creates two groups with members on two topics, so that later
-/// operations have an effect.
+/// Entries, usually after an entry that creates two groups with members on two topics, so that
+/// later operations have an effect.
 fn entries() -> impl Strategy<Value = Entries> {
     let group = |name| Op::CreateGroup {
         name,

@@ -66,7 +66,7 @@ struct Group {
     redriven: Vec<RedrivenEvent>,
     n_ever_redriven: u64,
     is_paused: bool,
-    /// Number of deaths for each unsettled event that was handled when a process died.
+    /// Number of crashes for each unsettled event that was running when a process crashed.
     poison_events: BTreeMap<EventRef, u32>,
     /// The originals of edited dead letters.
     originals: BTreeMap<EventRef, Bytes>,
@@ -1030,7 +1030,7 @@ impl Group {
     }
 }
 
-/// What an edit must not change: topic, id, type and key.
+/// The fields that an edit must not change: topic, id, type and key.
 fn unchangeable(records: &Bytes) -> Option<(TopicId, String, String, Vec<u8>)> {
     let records = Records::parse(records.clone()).ok()?;
     let event = records.events().next()?.ok()?;

@@ -41,7 +41,7 @@ pub(crate) fn offset_of(offsets: &[(TopicId, Offset)], topic: TopicId) -> Option
     offsets.get(idx).map(|&(_, offset)| offset)
 }
 
-/// What decides when a purge is due.
+/// The facts that decide when a purge is due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgePointFacts {
     /// Counts all Checkpoint entries.

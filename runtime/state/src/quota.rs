@@ -43,20 +43,20 @@ impl Quota {
         has_room
     }
 
-    /// Releases what [`Quota::reserve_dead_letters`] reserved.
+    /// Releases the quota that [`Quota::reserve_dead_letters`] reserved.
     pub(crate) fn release_dead_letters(&mut self, n_bytes: usize) {
         assert!(n_bytes <= self.dead_letter_bytes, "more released than reserved");
         self.dead_letter_bytes -= n_bytes;
     }
 
-    /// Reserves quota for a suspect. `false`: none is left.
+    /// Reserves quota for a possible poison event. `false`: none is left.
     pub(crate) const fn reserve_poison_event(&mut self) -> bool {
         let has_room = self.n_poison_events < POISON_EVENTS_MAX;
         self.n_poison_events += has_room as usize;
         has_room
     }
 
-    /// Releases the quota of suspects.
+    /// Releases the quota of possible poison events.
     pub(crate) fn release_poison_events(&mut self, n_poison_events: usize) {
         assert!(n_poison_events <= self.n_poison_events, "more released than reserved");
         self.n_poison_events -= n_poison_events;
@@ -71,7 +71,7 @@ impl Quota {
         Arc::from(message)
     }
 
-    /// Releases what [`Quota::reserve_message`] reserved.
+    /// Releases the quota that [`Quota::reserve_message`] reserved.
     pub(crate) fn release_message(&mut self, message: &str) {
         assert!(message.len() <= self.message_bytes, "more released than reserved");
         self.message_bytes -= message.len();

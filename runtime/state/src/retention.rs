@@ -10,7 +10,7 @@ use tidings_types::seam::millis;
 use crate::purge_points::offset_of;
 use crate::state::StateMachine;
 
-/// What the log keeps. Events that a group has not settled are kept longer.
+/// The events that the log keeps. Events that a group has not settled are kept longer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// Older events are deleted.

@@ -52,7 +52,8 @@ impl Schedule {
         self.end
     }
 
-    /// Checks that the limits allow these events. Those of a handler may exceed them.
+    /// Checks that the limits allow these events. Events that a handler emits may exceed the
+    /// limits.
     pub(crate) fn check_room<'a>(
         &self,
         records: impl IntoIterator<Item = &'a Records>,

@@ -51,7 +51,7 @@ pub enum Bug {
     LostReply,
     /// A process that was removed from a group rejoins as if it had not been.
     ForgottenRemovals,
-    /// Only the first death of a process counts for the event that it handled.
+    /// Only the first crash of a process counts for the event that it handled.
     UncountedCrash,
     /// A purge deletes events that wait for their time.
     PurgeDeletesScheduled,

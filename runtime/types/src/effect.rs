@@ -1,7 +1,7 @@
-//! Effects: what applying a log entry changed, as reported to producers and the dispatcher.
+//! Effects: the changes that applying a log entry made, for producers and the dispatcher.
 //!
-//! Effects come in log order and cover only what event processing needs. Operators' queries read
-//! the state itself.
+//! Effects come in log order and cover only the changes that event processing needs. Operators'
+//! queries read the state itself.
 
 mod refused;
 
@@ -83,7 +83,7 @@ impl FailureRecord {
 pub enum Effect {
     /// The result of a producer's batch. A refusal consumes the sequence too.
     BatchReply(BatchReply),
-    /// Events got their offsets. Sent for each accepted records section, also those in a
+    /// Events got their offsets. Sent for each accepted records section, including sections in a
     /// transaction.
     Accepted(Accepted),
     /// A topic was created.
@@ -104,12 +104,12 @@ pub enum Effect {
     Settled { group: GroupId, topic: TopicId, range: AckRange, dead: bool },
     /// An attempt failed; `failures` includes it.
     Failed { group: GroupId, topic: TopicId, offset: Offset, failures: FailureRecord },
-    /// A process died while it handled the event, which is delivered alone from now on.
+    /// A process crashed while it handled the event, which is delivered alone from now on.
     CrashCounted {
         group: GroupId,
         topic: TopicId,
         offset: Offset,
-        /// How many processes have died so.
+        /// The number of processes that have crashed while they handled the event.
         n_crashes: u32,
         failures: FailureRecord,
     },
@@ -195,7 +195,8 @@ pub struct GroupSnapshot {
     pub removals: Vec<(NodeId, Incarnation, u32)>,
     /// Redriven events that are not settled yet, oldest first.
     pub redriven: Vec<RedrivenEvent>,
-    /// Events that were handled when a process died, and how many died so.
+    /// Possible poison events: events that were running when a process crashed, each with its
+    /// number of crashes.
     pub poison_events: Vec<(TopicId, Offset, u32)>,
     /// Whether an operator paused the group.
     pub is_paused: bool,

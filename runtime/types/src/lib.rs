@@ -3,7 +3,7 @@
 //! This crate has no actors, async runtime, clock or I/O. [`layout`] defines all persisted and
 //! transmitted bytes, [`sync`] the data structures shared between threads.
 
-// In reading order; each module uses only those above it.
+// In reading order; each module uses only the modules above it.
 pub mod limits;
 
 pub mod bugs;

@@ -28,7 +28,7 @@ pub const SECTION_BYTES_MAX: usize = MIB + 64 * KIB;
 pub const ENTRY_BYTES_MAX: usize = 3 * MIB / 2;
 /// Largest body of a log frame, and largest message between nodes.
 pub const FRAME_BYTES_MAX: usize = 2 * MIB;
-/// Upper bound of what a section or an entry adds to its content.
+/// Upper bound of the bytes that a section or an entry adds to its content.
 pub const ENVELOPE_BYTES_MAX: usize = 64 * KIB;
 
 const _: () = assert!(
@@ -190,7 +190,7 @@ pub const GROUP_WORKERS_MAX: usize = 4_096;
 pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 16_384;
 /// Dead letters of one group.
 pub const GROUP_DEAD_LETTERS_MAX: usize = 10_000;
-/// Any group may add dead letters until those of all groups have this size.
+/// Any group may add dead letters until the dead letters of all groups have this size.
 pub const DEAD_LETTER_SHARED_BYTES: usize = 48 * MIB;
 /// Bytes of the dead letters of all groups. The part above [`DEAD_LETTER_SHARED_BYTES`] is a reserve
 /// for groups that hold little.
@@ -198,11 +198,12 @@ pub const DEAD_LETTER_BYTES_MAX: usize = 112 * MIB;
 /// A group may use the reserve while the free bytes are more than this many times its own: 2 MiB at
 /// first. A group without dead letters may add any that fits.
 pub const DEAD_LETTER_RESERVE_SHARES: usize = 32;
-/// After so many deaths of a process, the event that it handled becomes a dead letter.
+/// An event becomes a dead letter after this many processes have crashed while they handled it.
 pub const EVENT_CRASHES_MAX: u32 = 3;
 /// An event that is delivered alone does not hold back others of its kind for longer than this.
 pub const POISON_EVENT_ALONE_MAX: Duration = Duration::from_secs(60);
-/// Events of all groups that are delivered alone, because a process died while it handled them.
+/// Possible poison events of all groups: events that are delivered alone, because a process crashed
+/// while it handled them.
 pub const POISON_EVENTS_MAX: usize = 10_000;
 /// Bytes of events that a leader holds for delivery, unless `delivery.bytes` sets another size.
 pub const PAYLOAD_BYTES_DEFAULT: usize = 64 * MIB;
@@ -351,7 +352,7 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a stopping node waits for running handlers.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a node that has stopped its own handlers waits for those of other nodes that are
+/// How long a node that has stopped its own handlers waits for the handlers of other nodes that are
 /// shutting down too.
 pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Restarts of one child within [`RESTART_WINDOW`]; its next crash stops the service.

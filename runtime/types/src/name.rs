@@ -128,7 +128,7 @@ impl TopicName {
         self.0.split_once(COPY)
     }
 
-    /// The name for people: a copy has that of its original.
+    /// The name for people: a copy has the name of its original.
     pub fn shown(&self) -> &str {
         self.copied().map_or(&self.0, |(topic, _)| topic)
     }

@@ -1,6 +1,6 @@
 //! Classifies errors by whether a caller may retry.
 
-/// What a caller may do after an error, whatever its reason.
+/// Whether and how a caller may retry after an error, independent of the error's reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryClass {
     /// The same request will always fail.

@@ -199,7 +199,7 @@ pub(crate) struct Handling {
     pub(crate) prev: Option<usize>,
 }
 
-/// The events that a group handles one at a time: those with one key.
+/// The events that a group handles one at a time: the events with the same key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeyQueue {
     group: u32,

@@ -195,7 +195,7 @@ fn faults(facts: &Facts<'_>, clash: &[usize], told: &[usize]) -> Vec<Quote> {
     before.into_iter().chain(after).filter_map(|at| quote(facts, at)).collect()
 }
 
-/// What each node has within two offsets of the violation.
+/// The events that each node has within two offsets of the violation.
 fn logs(facts: &Facts<'_>, place: Option<(usize, u64)>) -> Vec<Slice> {
     const AROUND: u64 = 2;
     let Some((topic, offset)) = place else { return Vec::new() };

@@ -4,7 +4,7 @@
 //! every handling to a socket of this process, so the record survives every crash of the node.
 //! `tests/accept` uses the HTTP client, the load and the child process for its own tests.
 
-// In dependency order: each module uses only those above it.
+// In dependency order: each module uses only the modules above it.
 pub mod http_client;
 
 pub mod node_process;

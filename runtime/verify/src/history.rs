@@ -191,7 +191,7 @@ pub enum HistoryEvent {
     },
     /// A node started.
     Up { node: u32 },
-    /// A node stopped, for whatever reason.
+    /// A node stopped, for any reason.
     Down {
         node: u32,
         /// Upper bound of the deliveries in flight to its workers, all of which may be redelivered.
@@ -199,7 +199,7 @@ pub enum HistoryEvent {
     },
     /// A node's disk is lost permanently; a new node replaces it.
     DiskLost { node: u32 },
-    /// A node was removed from the cluster. What it had applied does not matter any more.
+    /// A node was removed from the cluster. The entries that it had applied do not matter any more.
     Left { node: u32 },
     /// A fault was injected.
     Fault {
@@ -216,7 +216,7 @@ pub enum HistoryEvent {
         /// The message.
         message: String,
     },
-    /// What the services of a user's program did in the whole run.
+    /// A summary of the services of a user's program for the whole run.
     Program(ProgramSummary),
     /// There are no more faults from here on.
     Healed,

@@ -1,4 +1,4 @@
-//! The invariants, one file each: what it means for a user, and how it is checked.
+//! The invariants, one file each: the meaning for a user, and the check.
 
 mod i01_nothing_lost;
 

@@ -1,7 +1,7 @@
 //! Checks the recorded history of a run for lost, altered, reordered and duplicate events.
 //!
-//! A run is recorded as a [`history`]: what publishers sent and received, what handlers did, what
-//! each replica holds, and which faults there were. The [`verdict`] depends on the history alone.
+//! A run is recorded as a [`history`]: the requests and responses of publishers, the calls of
+//! handlers, the log of each replica, and the faults. The [`verdict`] depends on the history alone.
 //! It knows nothing about how tidings works inside, and can be computed again from the file.
 //!
 //! In the following history an event was acknowledged, and the log that was read at the end is
@@ -34,14 +34,15 @@
 //! ```
 //!
 //! There are three verdicts. *Invalid*: an [invariant](violation::Invariant) is violated; the
-//! [witness](violation::Witness) shows the event, its lines, the nearest faults and what each node
-//! has there. *Unknown*: no violation, but too little was observed to prove anything; this counts
-//! as a failure. *Valid*: everything else. Invariants that a history has no lines for are listed as
-//! not checked and never pass silently.
+//! [witness](violation::Witness) shows the event, its lines, the nearest faults and the events that
+//! each node has there. *Unknown*: no violation, but too little was observed to prove anything;
+//! this counts as a failure. *Valid*: everything else. Invariants that a history has no lines for
+//! are listed as not checked and never pass silently.
 //!
 //! Rules for writing a history:
 //! - Lines are in the order in which things were observed.
-//! - A handler's `Started` and `Ended` precede what the node derives from them: `Settled`, and a `Floor`
+//! - A handler's `Started` and `Ended` precede the lines that the node derives from them:
+//!   `Settled`, and a `Floor`
 //!   that passes the event.
 //! - `Read` lines precede their `ReadThrough`; if a node is read twice, the second read counts.
 //! - Events that a handler emits are a `Publish` too, without a sequence number and, if nobody waits for

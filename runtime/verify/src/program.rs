@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What the services of a program did in a whole run, and what its publish file allows them.
+/// A summary of a program's services for a whole run, and the allowances of its publish file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramSummary {
     /// Each published type, once.
@@ -48,7 +48,7 @@ pub struct GroupSummary {
     pub last_state: Option<String>,
 }
 
-/// What a `[group.NAME]` section of the publish file allows.
+/// The allowances of a `[group.NAME]` section of the publish file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Allowance {
@@ -61,9 +61,9 @@ pub struct Allowance {
 /// Why a program fails its run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ProgramFailure {
-    /// What was seen.
+    /// A description of the failure.
     pub what: String,
-    /// What to change.
+    /// Advice on what to change.
     pub help: String,
 }
 

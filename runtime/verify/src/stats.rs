@@ -19,15 +19,15 @@ pub struct HistoryStats {
     pub acknowledged: u64,
     /// Events whose publish had no conclusive result.
     pub unknown: u64,
-    /// Of `unknown`: found in the log.
+    /// The number of `unknown` events that were found in the log.
     pub unknown_stored: u64,
-    /// Of `unknown`: not in the log.
+    /// The number of `unknown` events that are not in the log.
     pub unknown_not_stored: u64,
     /// Events whose publish was refused.
     pub refused: u64,
     /// Handlings that started.
     pub delivered: u64,
-    /// Of `delivered`: events that the group had started before.
+    /// The number of `delivered` events that the group had started before.
     pub redelivered: u64,
     /// Events that a group has no handler for, once for each group. They are not `delivered`.
     pub ignored: u64,
@@ -43,20 +43,21 @@ pub struct HistoryStats {
     pub out_of_order: u64,
     /// Handlings beyond the first one per event and group, except for retries of failed attempts.
     pub duplicates: u64,
-    /// Upper bound of the duplicates: events in flight at each crash, and those taken from removed
+    /// Upper bound of the duplicates: events in flight at each crash, and events taken from removed
     /// members.
     pub duplicates_bound: u64,
     /// Faults that took effect.
     pub faults_installed: u64,
-    /// Of `faults_installed`: with an acknowledged publish in flight within half a second.
+    /// The number of `faults_installed` that had an acknowledged publish in flight within half a
+    /// second.
     pub faults_overlapped: u64,
     /// Faults that were skipped or whose effect is unknown.
     pub faults_skipped: u64,
 }
 
 impl HistoryStats {
-    /// Computes all counts except those that the invariants add: missing, out of order, duplicates'
-    /// bound.
+    /// Computes all counts except the counts that the invariants add: missing, out of order,
+    /// duplicates' bound.
     pub(crate) fn of(facts: &Facts<'_>) -> Self {
         let calls = facts.calls.iter().filter(|call| call.line != usize::MAX).count() as u64;
         let mut stats = Self { calls, ..Self::default() };

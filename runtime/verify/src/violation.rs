@@ -18,7 +18,7 @@ pub enum Invariant {
     I4,
     /// Events of one publisher keep their order.
     I5,
-    /// Events acknowledged before a call started precede those of the call.
+    /// Events acknowledged before a call started precede the events of that call.
     I6,
     /// Only committed events are delivered.
     I7,
@@ -30,7 +30,7 @@ pub enum Invariant {
     I10,
     /// One outcome per event is accepted, and none from a removed member.
     I11,
-    /// The effects of a group on each key are those of the log, in the log's order.
+    /// The effects of a group on each key match the events of the log, in the log's order.
     I12,
     /// Every duplicate has a cause.
     I13,
@@ -107,7 +107,7 @@ impl fmt::Display for Invariant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub invariant: Invariant,
-    /// What happened, in one or a few sentences.
+    /// A description of the violation, in one or a few sentences.
     pub what: String,
     /// Number of violations, including this one.
     pub n_places: u64,
@@ -118,7 +118,7 @@ pub struct Violation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotChecked {
     pub invariant: Invariant,
-    /// What is missing.
+    /// The information that the history lacks.
     pub why: &'static str,
 }
 
@@ -135,7 +135,7 @@ pub struct Witness {
     pub n_more_lines: u64,
     /// The nearest faults before and after.
     pub faults: Vec<Quote>,
-    /// What each node has around that offset; at most [`Witness::LOGS_MAX`].
+    /// The events that each node has around that offset; at most [`Witness::LOGS_MAX`].
     pub logs: Vec<Slice>,
 }
 

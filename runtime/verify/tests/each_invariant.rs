@@ -114,7 +114,7 @@ fn i02_what_was_refused_is_stored() {
     Story::healthy().bend(published(102), refuse).breaks(&[I2]);
 }
 
-/// Node 2 reported another event at an offset than the one that all logs have.
+/// Node 2 reported another event at an offset than the event that all logs have.
 #[test]
 fn i03_an_offset_changes_its_event() {
     let mut story = Story::begin(3);
@@ -261,7 +261,7 @@ fn i08_the_next_event_does_not_wait() {
     assert_eq!(verdict.violations[0].witness.event, Some(102));
 }
 
-/// A handler that was running when its member was removed may overlap its successor; one that
+/// A handler that was running when its member was removed may overlap its successor; a handler that
 /// starts after the removal may not.
 #[test]
 fn i08_only_a_handler_that_ran_is_excused() {

@@ -255,7 +255,8 @@ fn deliver_unstored(lines: &mut Vec<Line>, pick: usize) -> bool {
 }
 
 fn begin_early(lines: &mut Vec<Line>, pick: usize) -> bool {
-    // Of two first deliveries of a key, the later one moves before the end of the earlier one.
+    // The test takes two first deliveries of a key, and moves the later delivery before the end of
+    // the earlier delivery.
     let first_starts: Vec<_> = (0..lines.len())
         .filter_map(|at| match lines[at].seen {
             HistoryEvent::Started { group: 1, offset, key, attempt: 1, .. } => {

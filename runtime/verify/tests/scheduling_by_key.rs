@@ -90,8 +90,8 @@ fn dead_letter(story: &mut Story, attempts: u32) {
     story.seen.push(HistoryEvent::DeadLetter { group, topic, offset, event, attempts, is_fatal });
 }
 
-/// An event that was acknowledged before another one was published is handled first, whatever their
-/// topics are. A broker promises no such order.
+/// An event that was acknowledged before another event was published is handled first, whatever
+/// their topics are. A broker promises no such order.
 #[test]
 fn i08_an_acknowledged_event_of_another_topic_goes_first() {
     for has_broker in [false, true] {

@@ -18,7 +18,8 @@ use super::split::parts;
 
 const FILE: &str = "log/0000000000000000.seg";
 
-/// A start with these frames returns a result, and the next start accepts what this one accepted.
+/// A start with these frames returns a result, and the next start accepts the frames that this
+/// start accepted.
 pub fn run(bytes: &[u8]) {
     header(bytes);
     let disk = with_frames(bytes);

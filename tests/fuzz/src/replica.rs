@@ -17,7 +17,7 @@ use super::split::parts;
 const MESSAGES_MAX: usize = 48;
 
 /// Whatever two peers send, the replica responds, drops it or halts; and it can start again from
-/// what it wrote.
+/// the log that it wrote.
 pub fn run(bytes: &[u8]) {
     let disk = MemoryDisk::new();
     let mut node = Node::open(&disk, 1, &[1, 2, 3]).expect("a fresh directory opens");

@@ -10,11 +10,11 @@ use crate::seed_sweep::sweep;
 /// The seed that found a bug, the number of runs until then, and the failed check.
 pub type CaughtBySeed = (u64, u64, String);
 
-/// What found a planted bug.
+/// The tools that found a planted bug.
 #[derive(Clone, Debug)]
 pub struct Caught {
     pub bug: Bug,
-    /// For each number of replicas, what found it.
+    /// For each number of replicas, the seed that found the bug.
     pub by_seeds: Vec<(usize, Option<CaughtBySeed>)>,
     /// Number of runs until crash enumeration found it.
     pub by_crashes: Option<u64>,

@@ -9,7 +9,7 @@
 //! Each n is tried with several crash outcomes of unsynced data. Acknowledged data must be present
 //! and unchanged after each restart.
 
-// Each module uses only those above it.
+// Each module uses only the modules above it.
 mod summary;
 
 mod subject;
@@ -49,7 +49,7 @@ type Kind = (&'static str, fn() -> Box<dyn CrashSubject>);
 const KINDS: [Kind; 2] =
     [("log", || Box::new(LogSubject::default())), ("node", || Box::new(NodeSubject::default()))];
 
-/// What happens at a disk call.
+/// The fault that is injected at a disk call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     /// A power failure, with this outcome for unsynced data.

@@ -1,7 +1,8 @@
 //! A disk that records which events are durable.
 //!
 //! It searches written data for event payloads. An event is durable once a sync of its file
-//! succeeds. The checker compares this with what nodes acknowledge, without asking the nodes.
+//! succeeds. The checker compares this with the events that nodes acknowledge, without asking the
+//! nodes.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

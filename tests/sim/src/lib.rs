@@ -2,9 +2,9 @@
 //!
 //! A seed determines everything: load, faults and timing. The decisions are made by the product's
 //! own code. Clock, disks, network, processes and operators are simulated. The recorded history is
-//! verified by the same checker as that of real processes.
+//! verified by the same checker as the history of real processes.
 
-// Each module uses only those above it.
+// Each module uses only the modules above it.
 mod rng;
 
 mod payload;

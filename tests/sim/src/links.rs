@@ -1,7 +1,7 @@
 //! Links between processes: ordered, and subject to failures.
 //!
-//! If the network loses a message, all later ones in the same direction are lost, too. Each end
-//! notices this after a while, and until then receives what still arrives.
+//! If the network loses a message, all later messages in the same direction are lost, too. Each end
+//! notices this after a while, and until then receives the messages that still arrive.
 
 use std::collections::BTreeMap;
 

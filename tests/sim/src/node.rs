@@ -52,7 +52,7 @@ pub(crate) struct Node {
     pub(crate) slow: (u64, u64),
     /// Whether the node was removed permanently.
     pub(crate) is_gone: bool,
-    /// What its last process handled when it died, until that is reported.
+    /// The events that its last process was handling when it crashed, until they are reported.
     pub(crate) poison_events: Vec<PoisonEvent>,
 }
 

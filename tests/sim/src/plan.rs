@@ -201,7 +201,7 @@ impl Plan {
     }
 
     /// Bytes that a process admits without a result. All of them may be in one section, which must
-    /// fit into what a leader accepts.
+    /// fit into the size that a leader accepts.
     pub(crate) const fn admitted_bytes_max(&self) -> usize {
         self.segment_bytes as usize / 4
     }

@@ -17,7 +17,7 @@ thread_local! {
 /// Result of a run.
 #[derive(Debug)]
 pub struct RunReport {
-    /// Counts of what happened.
+    /// Counts of the situations that occurred.
     pub stats: Stats,
     /// The recorded history.
     pub history: Vec<Line>,

@@ -130,7 +130,7 @@ impl Simulation {
         let stores = voters.iter().map(|&id| (id, true));
         let services = (0..plan.n_services as u32).map(|n| (NodeId::new(101 + n), false));
         let mut node = |(id, has_store)| {
-            // The rate error is a hundred times larger than that of real clocks.
+            // The rate error is a hundred times larger than the rate error of real clocks.
             let clock_rate = rng.between(plan.clock_rates.0, plan.clock_rates.1);
             Node { clock_rate, ..Node::new(id, voters.clone(), has_store) }
         };

@@ -1,4 +1,4 @@
-//! Counts of what happened in runs.
+//! Counts of the situations that occurred in runs.
 
 use std::ops::AddAssign;
 

@@ -19,7 +19,7 @@ pub(crate) struct Worker {
     pub(crate) is_up: bool,
     /// Number of its newest start.
     pub(crate) start: u64,
-    /// The start that receives deliveries. Those for an earlier one are lost.
+    /// The start that receives deliveries. Deliveries for an earlier start are lost.
     pub(crate) known_start: u64,
     /// Incremented for each start and each event, to ignore outdated `Handled` events.
     pub(crate) run: u64,

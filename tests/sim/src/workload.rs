@@ -1,4 +1,4 @@
-//! Workload of a run: its keys and event types, how handlers treat them, and what services declare.
+//! Workload of a run: its keys and event types, how handlers treat them, and service settings.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;

@@ -1,4 +1,4 @@
-//! Fills a broker, and checks what bridges have made of it. For `tests/accept/brokers.sh`.
+//! Fills a broker, and checks the output of bridges. For `tests/accept/brokers.sh`.
 //!
 //! ```text
 //! broker_load fill URL PLACE N      publishes N numbered messages with 500 keys
@@ -33,7 +33,8 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 const N_KEYS: u64 = 500;
 const WINDOW: u64 = 1_000;
 const PAYLOAD_BYTES: usize = 256;
-/// As long as those of a bridge. A server can need more time for them than for the payload.
+/// These headers are as long as the headers that a bridge writes. A server can need more time for
+/// them than for the payload.
 const HEADERS: [(&str, &str); 7] = [
     ("ce_specversion", "1.0"),
     ("ce_id", "01jfs6y3q8m2k7c4"),

@@ -1,4 +1,4 @@
-//! What the group coordinator of Kafka wants from a consumer.
+//! The changes of assignment that Kafka's group coordinator requests from a consumer.
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use tracing::debug;
 
 use super::Reports;
 
-/// Collects what the group coordinator wants. Called by the thread that polls.
+/// Collects the requests of the group coordinator. Called by the thread that polls.
 pub(super) struct Changes {
     pub(super) reports: Reports,
     new: Mutex<Vec<Change>>,

@@ -101,7 +101,7 @@ struct Poller<'a> {
     is_ending: bool,
     /// When it polled last.
     polled: Instant,
-    /// Since when it waits to become a member; `None` if it is one.
+    /// Since when the consumer waits to join the group; `None` if it is a member.
     joining: Option<Instant>,
 }
 
@@ -214,8 +214,9 @@ impl<'a> Poller<'a> {
         Ok(())
     }
 
-    /// Gives a new group its positions: after the newest event of each partition, also of those that are empty
-    /// or belong to other processes. Partitions that are added later are read from their first event.
+    /// Gives a new group its positions: after the newest event of each partition, including
+    /// partitions that are empty or belong to other processes. Partitions that are added later are
+    /// read from their first event.
     fn commit_ends(&self) -> Result<(), BrokerError> {
         let topic = &self.feed.bridge.config.read;
         let found =
@@ -253,7 +254,7 @@ impl<'a> Poller<'a> {
         if !is_late && !numbers(partitions).all(is_finished) {
             return Ok(());
         }
-        // Releasing commits what was stored last.
+        // Releasing commits the positions that were stored last.
         self.store_positions();
         let positions = self.positions(numbers(partitions));
         if 0 < positions.count() {
@@ -275,7 +276,7 @@ impl<'a> Poller<'a> {
         Ok(())
     }
 
-    /// What the client commits by itself.
+    /// Stores the positions that the client then commits by itself.
     fn store_positions(&self) {
         let confirmed: Vec<_> = {
             let mut partitions = self.feed.partitions();

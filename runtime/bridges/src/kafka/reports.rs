@@ -1,4 +1,4 @@
-//! What the client of Kafka reports, and how that shows in the status of a bridge.
+//! The reports of the Kafka client, and how they show in the status of a bridge.
 //!
 //! The client retries almost everything by itself. Without these reports, a bridge that copies nothing would look
 //! healthy as long as it is connected.
@@ -29,7 +29,7 @@ const UNSAFE_OPTIONS: [(&str, &[&str]); 8] = [
     ("isolation.level", &["read_uncommitted"]),
 ];
 
-/// Gets what a client reports.
+/// Receives the reports of a client.
 #[derive(Clone)]
 pub(super) struct Reports {
     /// Empty if it works. The client recovers by itself from most errors.

@@ -32,7 +32,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 const ALONE: [(&str, &str); 3] =
     [("enable.idempotence", "false"), ("enable.gapless.guarantee", "false"), ("linger.ms", "0")];
 
-/// The key as bytes: that of an event that came with other bytes than text.
+/// The key as bytes. If the event arrived with a key that is not text, these are the original
+/// bytes.
 fn key_of(message: &Message) -> Vec<u8> {
     let is_hex = message.headers.iter().any(|(name, value)| name == KEY_ENCODING && value == HEX);
     let digits = message.key.as_bytes().chunks(2).map(|pair| {
@@ -50,7 +51,7 @@ fn is_tombstone(message: &Message) -> bool {
 pub(crate) struct KafkaWriter {
     /// `None` only while it is dropped.
     producer: Option<FutureProducer<Reports>>,
-    /// A new client is needed, and sends what this one has not.
+    /// A new client is needed, which sends the messages that this client has not sent.
     has_failed: AtomicBool,
     config: ClientConfig,
     needs_small_batches: Arc<AtomicBool>,
@@ -100,7 +101,7 @@ impl Writer for KafkaWriter {
         let sent = join_all(by_key(messages).map(|of_key| self.send_key(of_key))).await;
         let sent = in_batch_order(sent.concat());
         if sent.iter().all(Result::is_ok) {
-            // Whatever the client had reported is over.
+            // The errors that the client reported earlier no longer apply.
             self.reports.last_error().clear();
         }
         sent
@@ -208,7 +209,7 @@ impl KafkaWriter {
         }
     }
 
-    /// What an error means for a message that is alone in its request.
+    /// Classifies an error for a message that is alone in its request.
     fn classify(&self, error: &KafkaError) -> BrokerError {
         let reason = error.to_string();
         match error.rdkafka_error_code() {
@@ -234,7 +235,8 @@ impl KafkaWriter {
         }
     }
 
-    /// Drops what is queued if a new client is needed: that one sends these events again.
+    /// Drops the queued messages if a new client is needed: the new client sends these events
+    /// again.
     fn end(&self, error: BrokerError) -> BrokerError {
         if !error.ends_connection() {
             return error;
@@ -249,7 +251,7 @@ impl KafkaWriter {
     }
 }
 
-/// What the topic accepts in one request, if the broker tells.
+/// The number of bytes that the topic accepts in one request, if the broker reports it.
 async fn batch_bytes_max(bridge: &Bridge, topic: &str) -> Option<String> {
     let admin: AdminClient<DefaultClientContext> =
         client_config(&bridge.config, &[]).create().ok()?;
@@ -274,7 +276,7 @@ impl Drop for KafkaWriter {
 mod tests {
     use super::*;
 
-    /// Keys of Kafka can be any bytes, and those of events are text.
+    /// Keys of Kafka can be any bytes, and keys of events are text.
     #[test]
     fn keys_that_are_not_text_come_back_as_they_were() {
         let headers = vec![(KEY_ENCODING.to_owned(), HEX.to_owned())];

@@ -27,7 +27,7 @@ pub(super) struct Connection {
     pub(super) incidents: Arc<Incidents>,
 }
 
-/// What the client reports apart from the results of requests.
+/// The incidents that the client reports apart from the results of requests.
 #[derive(Default)]
 pub(super) struct Incidents {
     /// The client reconnects by itself. Here it counts how often.

@@ -1,8 +1,9 @@
 //! Partitions of a topic that NATS stores: ranges of subjects, such as `orders.3.>`.
 //!
-//! Each partition has a durable consumer for each group, and the server pins one reader to it. Who holds
-//! more than its share gives one back. No process needs a list of the others: the server counts those that
-//! wait. A stream with other subjects is one partition.
+//! Each partition has a durable consumer for each group, and the server pins one reader to it. A
+//! process that holds more than its share gives a partition back. No process needs a list of the
+//! other processes: the server counts the readers that wait. A stream with other subjects is one
+//! partition.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -198,8 +199,8 @@ fn with_offsets(read: Read) -> Vec<(Offset, crate::message::Message, Receipt)> {
     read.into_iter().map(with_offset).collect()
 }
 
-/// Copies messages that the client cannot read, and those before them. The server can only skip all of
-/// them at once. So all must be finished first.
+/// Copies messages that the client cannot read, and the messages before them. The server can only
+/// skip all of them at once. So all must be finished first.
 async fn copy_unreadable(
     copier: &Copier<NatsPartitions>,
     partition: u32,
@@ -258,7 +259,7 @@ async fn acknowledge(
     reader.acknowledge(confirmed).await
 }
 
-/// Finishes what was started, and lets another process continue.
+/// Finishes the events that have started, and lets another process continue.
 async fn give_back(
     copier: &Copier<NatsPartitions>,
     partition: u32,

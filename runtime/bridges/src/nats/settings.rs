@@ -55,7 +55,7 @@ pub(super) fn check_target(stream: &Config) -> Result<(), BrokerError> {
     }
 }
 
-/// A warning for each way in which the stream loses or repeats what it confirms.
+/// A warning for each way in which the stream loses or repeats messages that it has confirmed.
 pub(super) fn target_warnings(Info { config, state, .. }: &Info) -> impl Iterator<Item = String> {
     let warn_if =
         |applies: bool, text: &str| applies.then(|| format!("The stream {} {text}", config.name));

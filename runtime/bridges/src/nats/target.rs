@@ -1,4 +1,4 @@
-//! What a writer knows of the streams that get its events. Usually, that is one stream.
+//! A writer's knowledge of the streams that get its events. Usually, that is one stream.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

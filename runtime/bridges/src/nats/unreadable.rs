@@ -18,8 +18,9 @@ use crate::message::{Message, parse_time};
 
 const REQUESTS_MAX: usize = 100;
 
-/// The messages after `floor` up to the first one that the client cannot parse, each with its sequence.
-/// Empty if there is none among those that the client requests together.
+/// The messages after `floor` up to the first message that the client cannot parse, each with its
+/// sequence. Empty if there is no such message among the messages that the client requests
+/// together.
 pub(super) async fn read_unreadable(
     context: &Context,
     Source { stream, subjects, .. }: &Source,

@@ -35,7 +35,8 @@ const BATCH_COMMIT: &str = "Nats-Batch-Commit";
 /// A stream can have lower limits than its server.
 const TOO_LARGE: [ErrorCode; 2] =
     [ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM, ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM];
-/// What a stream counts for a message besides its subject, its header lines and its payload.
+/// The bytes that a stream counts for a message besides its subject, its header lines and its
+/// payload.
 const MESSAGE_FIXED_BYTES: usize = 46;
 /// The colon, the space and the end of the line.
 const HEADER_FIXED_BYTES: usize = 4;
@@ -55,7 +56,7 @@ pub(crate) struct NatsWriter {
 
 impl Writer for NatsWriter {
     const HEADERS: HeaderStyle = HEADERS;
-    /// Of each worker, few messages wait at the same time: one for each key.
+    /// Each worker has only few messages waiting at the same time: one message for each key.
     const WORKERS: usize = 8;
 
     async fn connect(bridge: &Bridge) -> Result<Self, BrokerError> {
@@ -276,7 +277,7 @@ async fn check_atomic(context: &Context, subject: &str) -> Result<(), BrokerErro
     }
 }
 
-/// The key as the end of a subject. What subjects cannot have is escaped.
+/// The key as the end of a subject. Characters that subjects cannot contain are escaped.
 fn subject_of(key: &str) -> String {
     if key.is_empty() {
         return "none".to_owned();

@@ -1,4 +1,4 @@
-//! What RabbitMQ's messages become, and how they are written.
+//! How RabbitMQ's messages become events, and how events are written as messages.
 
 use lapin::BasicProperties;
 use lapin::message::Delivery;
@@ -128,7 +128,7 @@ pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicPr
 mod tests {
     use super::*;
 
-    /// What is sent can be read again, whatever key and headers contain.
+    /// A message that is sent can be read again, whatever key and headers contain.
     #[test]
     fn messages_survive_the_way_there_and_back() {
         let headers = [

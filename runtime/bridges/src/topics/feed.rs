@@ -26,7 +26,7 @@ use crate::inbound::{Failure, first_request, interrupted, refuse};
 use crate::message::{HeaderStyle, Message, Received};
 use crate::topics::partitions::Partitions;
 
-/// How often the broker is told what is handled.
+/// How often the broker is told which events are handled.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// Commit interval during a backlog: reading stops at a limit until settled events are committed.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(60);
@@ -49,8 +49,8 @@ pub(crate) trait PartitionReader: Send + 'static {
     /// Acknowledges an event.
     type Receipt: Send + 'static;
 
-    /// Takes over partitions, copies their events and acknowledges what is confirmed, until the feed is
-    /// [not wanted](Feed::is_wanted) any more. Then it hands its partitions over.
+    /// Takes over partitions, copies their events and acknowledges the confirmed events, until the
+    /// feed is [not wanted](Feed::is_wanted) any more. Then it hands its partitions over.
     fn run(copier: Copier<Self>) -> impl Future<Output = Result<(), BrokerError>> + Send;
 }
 
@@ -94,7 +94,8 @@ impl<P: PartitionReader> Feed<P> {
         dead_letters: String,
         emitted: Vec<(GroupName, TopicName)>,
     ) -> Self {
-        // Differs from that of other feeds, and of this one in another process.
+        // The id differs from the ids of other feeds, and from the id of this feed in another
+        // process.
         let id = key_hash(format!("{copy} {}", wall_ms()).as_bytes(), "") as u32;
         Self {
             bridge,
@@ -214,7 +215,8 @@ impl<P: PartitionReader> Feed<P> {
         self.bridge.status.set_warning("window", warning);
     }
 
-    /// Finds out what the group has settled, and when the broker has what came of it.
+    /// Finds out which events the group has settled, and when the broker has the events that their
+    /// handlers emitted.
     async fn follow_group(&self, env: &ServiceEnv) -> Failure {
         let group = group_on(&self.group, self.is_everywhere, env.node);
         let mut subscriptions = vec![(group, self.copy.clone())];

@@ -4,9 +4,10 @@
 //!   read ──▶ open ──▶ settled ──▶ confirmed ──▶ committed to the broker
 //! ```
 //!
-//! An event is settled once its group has finished with it, and confirmed once the broker has what the
-//! handler emitted. Each time that this process takes over a partition, a new session begins. Copies of an
-//! older session are not handled: another process has their events, or this one gets them again.
+//! An event is settled once its group has finished with it, and confirmed once the broker has the
+//! events that the handler emitted. Each time that this process takes over a partition, a new
+//! session begins. Copies of an older session are not handled: another process has their events, or
+//! this process gets them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -57,7 +58,7 @@ struct Partition<R> {
     started: Option<Offset>,
     /// Their copies may be settled, but no handler got them.
     left_out: BTreeSet<Offset>,
-    /// Acknowledge what can be committed.
+    /// The receipts that acknowledge the events which can be committed.
     confirmed: Vec<R>,
     /// All events below it are confirmed.
     position: Option<Offset>,
@@ -136,7 +137,7 @@ impl<R> Partitions<R> {
         }
     }
 
-    /// Starts no more events but those that are needed to leave no gap.
+    /// Starts no more events of the partition, except events that are needed to leave no gap.
     pub(crate) fn leave(&mut self, partition: u32) {
         if let Some(owned) = self.owned.get_mut(&partition) {
             owned.state = State::Leaving;
@@ -189,7 +190,8 @@ impl<R> Partitions<R> {
         Settled(mem::take(&mut self.refused))
     }
 
-    /// The event becomes a dead letter. If an operator redrives it, it may start whoever owns its partition.
+    /// The event becomes a dead letter. If an operator redrives it, it may start here even if
+    /// another process owns its partition by then.
     pub(crate) fn dead_lettered(&mut self, event: CopiedFrom) {
         if self.is_own(event) {
             self.dead.insert(event);
@@ -227,7 +229,7 @@ impl<R> Partitions<R> {
         may_start
     }
 
-    /// Takes out what the group has settled.
+    /// Takes out the events that the group has settled.
     pub(crate) fn settle(&mut self, progress: &Progress) -> Settled<R> {
         // It looks only between the unsettled ranges, because most of a backlog is inside them.
         let (mut copies, mut start) = (Vec::new(), Offset::ZERO);
@@ -272,7 +274,7 @@ impl<R> Partitions<R> {
         }
     }
 
-    /// What can be acknowledged.
+    /// Takes the receipts of the events that can be acknowledged.
     pub(crate) fn take_confirmed(&mut self, partition: u32) -> Vec<R> {
         self.owned.get_mut(&partition).map_or_else(Vec::new, |it| mem::take(&mut it.confirmed))
     }

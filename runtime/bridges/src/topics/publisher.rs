@@ -23,7 +23,7 @@ const EVENTS_MAX: usize = 2_000;
 const RETRY_MAX: Duration = PUBLISH_TIMEOUT.saturating_sub(Duration::from_secs(1));
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The task that sends what is published.
+/// The task that sends published events to the broker.
 pub(crate) fn task<W: Writer>(
     bridge: Arc<Bridge>,
     batches: UnboundedReceiver<BrokerBatch>,
@@ -63,7 +63,7 @@ async fn publish<W: Writer>(sender: &mut Sender<W>, batches: Vec<BrokerBatch>) {
     }
 }
 
-/// The result of one publish, from those of its events.
+/// The result of one publish, from the results of its events.
 fn result_of(sent: Vec<Result<Stored, BrokerError>>) -> Published {
     let (mut positions, mut indexes, mut last_reason) = (Vec::new(), Vec::new(), None);
     for (idx, sent) in sent.into_iter().enumerate() {
@@ -82,7 +82,7 @@ fn result_of(sent: Vec<Result<Stored, BrokerError>>) -> Published {
     }
 }
 
-/// Retries what the broker does not take now. So events of one key keep their order.
+/// Retries the events that the broker does not accept now. So events of one key keep their order.
 async fn send<W: Writer>(
     sender: &mut Sender<W>,
     events: &[Event],

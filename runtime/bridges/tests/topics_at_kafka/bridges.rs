@@ -1,4 +1,4 @@
-//! What bridges report about Kafka, and which of its refusals are final.
+//! The reports of bridges about Kafka, and which of Kafka's refusals are final.
 
 use rdkafka::message::{Header, OwnedHeaders};
 

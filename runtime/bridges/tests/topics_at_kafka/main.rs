@@ -98,7 +98,7 @@ fn member(brokers: &str) -> BaseConsumer {
     config.create().expect("the configuration is valid")
 }
 
-/// What the group of the service has committed.
+/// The position that the group of the service has committed.
 async fn position(brokers: &str) -> Offset {
     let consumer = member(brokers);
     let mut partitions = TopicPartitionList::new();
@@ -137,8 +137,9 @@ async fn a_group_that_starts_now_gets_what_is_published_while_it_is_down() {
     second.stop().await;
 }
 
-/// Only a new group starts at the newest event. One that has a position somewhere gets everything else from the
-/// first event on: partitions that were added, and events after a position that no longer exists.
+/// Only a new group starts at the newest event. A group that has a position in any partition reads
+/// all other partitions from the first event on: partitions that were added, and events after a
+/// position that no longer exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_known_group_skips_nothing() {
     let cluster = cluster(2);

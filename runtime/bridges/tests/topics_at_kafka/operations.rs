@@ -22,7 +22,7 @@ struct PaymentEnded {
     id: String,
 }
 
-/// Reports each call, and then does what the id of the order says.
+/// Reports each call, and then behaves as the id of the order says.
 #[derive(Clone)]
 struct Payments<const REPLAYS: bool> {
     calls: UnboundedSender<String>,
@@ -97,13 +97,13 @@ fn topic(name: &str) -> TopicName {
     TopicName::new(name).expect("the name is valid")
 }
 
-/// The test runs itself as the process that dies, each time with the same data directory.
+/// The test runs itself as the process that crashes, each time with the same data directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[expect(clippy::disallowed_methods, reason = "the child process gets its arguments this way")]
 async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
     if let (Ok(brokers), Ok(dir)) = (env::var("TEST_BROKERS"), env::var("TEST_DATA_DIR")) {
         let mut config = config(dir, &brokers);
-        // The group waits so long for the process that died.
+        // The group waits so long for the process that crashed.
         config.broker.options.insert("session.timeout.ms".to_owned(), Secret::new("3000"));
         let (running, _calls) = start_payments::<false>(config).await;
         wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;

@@ -95,10 +95,10 @@ struct BenchResult {
 /// The part of a result that describes workers and handlers.
 #[derive(Debug, Serialize)]
 struct Delivery {
-    /// Of each group, on all nodes.
+    /// Workers of each group, summed over all nodes.
     workers: u64,
     failing_keys: u64,
-    /// Of all groups.
+    /// Failed attempts of all groups.
     failed_attempts: u64,
     /// `None` if handlers do nothing.
     #[serde(flatten)]

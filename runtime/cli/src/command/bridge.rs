@@ -140,7 +140,8 @@ fn show(bridge: &BridgeInfo) -> String {
 mod tests {
     use super::*;
 
-    /// The direction can be seen, and what a broker does not tell is not 0.
+    /// The direction must be visible, and a number that the broker does not report must not be
+    /// shown as 0.
     #[test]
     fn a_bridge_is_shown_in_its_direction() {
         let mut bridge = BridgeInfo {

@@ -129,7 +129,8 @@ fn parse_cluster(text: &str) -> Result<ClusterId, String> {
         .ok_or("it must be 32 hexadecimal digits".to_owned())
 }
 
-/// Refuses what would make certificates that the nodes of the cluster do not accept.
+/// Refuses options with which the new certificates would not be accepted by the nodes of the
+/// cluster.
 fn check_authority(
     authority: &Path,
     nodes: &[(NodeId, PathBuf)],
@@ -150,7 +151,7 @@ fn check_authority(
     Ok(())
 }
 
-/// The directory above those of the nodes.
+/// The parent of the nodes' certificate directories.
 fn authority_dir(nodes: &[(NodeId, PathBuf)]) -> Result<PathBuf, CliError> {
     let is_shared = nodes.windows(2).any(|pair| matches!(pair, [(_, a), (_, b)] if a == b));
     let parent = nodes.first().and_then(|(_, dir)| dir.parent());

@@ -55,7 +55,7 @@ pub(super) fn find(cluster: &Cluster, id: NodeId) -> Result<ClusterNode, CliErro
     })
 }
 
-/// Prints what the nodes of a cluster are doing.
+/// Prints the state of each node of a cluster.
 pub(super) fn show(output: &Output, reports: &[NodeReport]) -> Result<(), CliError> {
     output.list(reports, &["NODE", "PID", "URL", "ROLE", "STATE"], |report| {
         let reason = report.reason.as_ref().map(|reason| format!(": {reason}"));

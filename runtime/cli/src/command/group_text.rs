@@ -4,8 +4,8 @@ use tidings::api::{BacklogInfo, EventTypeInfo, GroupInfo, printable};
 
 use crate::output::{count, count_noun, table};
 
-/// Paragraphs on what waits, on the workers of each node, and on the event types. Empty ones are left
-/// out.
+/// Paragraphs on the waiting events, on the workers of each node, and on the event types. Empty
+/// paragraphs are left out.
 pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
     let mut paragraphs = group.backlog.as_ref().map(backlog).unwrap_or_default();
     let nodes = group.workers_by_node.iter().map(|place| {

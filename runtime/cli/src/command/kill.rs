@@ -1,4 +1,4 @@
-//! `tidings kill`, `pause` and `revive`: try what the failure of a node does, and end it.
+//! `tidings kill`, `pause` and `revive`: cause the failure of a node, and end that failure.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::output::count_noun;
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const PAUSE_POLLS_MAX: usize = 100;
 
-/// What was done to a node.
+/// The action that was applied to a node.
 #[derive(Serialize)]
 struct Done {
     node: String,

@@ -39,7 +39,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     if args.follow { follow(output, &path, end).await } else { Ok(()) }
 }
 
-/// Prints what is appended to the file.
+/// Prints the lines that are appended to the file.
 async fn follow(output: &Output, path: &Path, mut end: u64) -> Result<(), CliError> {
     let failed =
         |error: io::Error| CliError::File { path: path.to_owned(), reason: error.to_string() };

@@ -166,7 +166,7 @@ async fn remove(
     // Checked before draining: a node that must stay keeps its work.
     let removed = request_removal(context, &server, (nodes, successor), true).await?;
     for node in nodes {
-        // What it handles would be repeated by others.
+        // Without a drain, other nodes would repeat the events that this node is handling.
         if find(&server, *node).await?.state == "up" {
             drain(context, *node).await?;
         }
@@ -215,7 +215,7 @@ async fn request_removal(
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            // A node that is removed ends, also if it was the one that was asked.
+            // A node that is removed ends, also if it was the node that got the request.
             Err(CliError::Lost { .. }) if !dry_run && are_gone(server, &names).await => {
                 return Ok(Affected { nodes: names });
             }

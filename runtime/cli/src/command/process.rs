@@ -75,7 +75,7 @@ pub(crate) fn client_config(config: &Config, running: &Running) -> Config {
     config
 }
 
-/// What to do after a node could not start.
+/// The error, with advice, for a node that could not start.
 pub(crate) fn not_started(error: Error) -> CliError {
     let what = error.to_string();
     let (exit, code, help) = match error {

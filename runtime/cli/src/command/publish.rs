@@ -194,8 +194,8 @@ async fn publish_file(
     Ok(())
 }
 
-/// Describes what part of a file is stored after a request with these `lines` failed; `lines` is
-/// empty if the request was not sent. Line numbers are those of the file, from 1.
+/// Describes which part of a file is stored after a request with these `lines` failed; `lines` is
+/// empty if the request was not sent. Line numbers refer to the file, from 1.
 fn partly(last_line_stored: u64, lines: &[u64], cause: CliError) -> CliError {
     let sure = match last_line_stored {
         0 => None,

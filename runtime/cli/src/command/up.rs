@@ -1,4 +1,4 @@
-//! `tidings up`: starts the nodes of a cluster on this machine, or those that do not run.
+//! `tidings up`: starts the nodes of a cluster on this machine, or only the nodes that do not run.
 
 use tidings_config::config::HTTP_PORT_DEFAULT;
 use tidings_types::limits::DISK_FREE_BYTES_MIN;

@@ -255,7 +255,7 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
     Ok((plan, dir, held))
 }
 
-/// What each node runs: the services of this test, or the user's.
+/// The command that each node runs: the services of this test, or the user's program.
 fn program(args: &Args, workload: &Workload) -> Result<Vec<String>, CliError> {
     if !args.program.is_empty() {
         return Ok(args.program.clone());

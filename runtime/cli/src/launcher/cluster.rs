@@ -136,12 +136,12 @@ impl Cluster {
             self.file.newest = self.file.newest.max(node.get());
             self.file.ports.remove(&node.to_string());
         }
-        // The cluster exists, and those that are left of its first nodes must not create another one.
+        // The cluster exists, and its remaining first nodes must not create another cluster.
         self.file.joined = self.file.ports.keys().cloned().collect();
         self.write_file()
     }
 
-    /// The settings of the other nodes, for one that is new.
+    /// The settings of the other nodes, as the basis for a new node.
     pub(crate) fn settings_for_new_node(&self) -> Result<Config, CliError> {
         let others = self.nodes().into_iter().find(|node| node.settings_file().exists());
         others.map_or_else(|| Ok(Config::default()), |node| node.config())
@@ -172,8 +172,8 @@ impl Cluster {
         self.write_file()
     }
 
-    /// Writes the settings of a node, and makes its certificate if it has none. What differs between
-    /// the nodes is not taken from `settings`.
+    /// Writes the settings of a node, and makes its certificate if it has none. Settings that
+    /// differ between the nodes are not taken from `settings`.
     pub(crate) fn prepare(&self, node: &ClusterNode, settings: &Config) -> Result<(), CliError> {
         make_private_dir(&node.dir)?;
         certificates::issue(&self.dir, node.id, &node.dir)?;

@@ -67,7 +67,7 @@ impl LoneNode {
 mod tests {
     use super::*;
 
-    /// A service whose read model stayed behind would miss what it has counted.
+    /// A service whose read model stayed behind would miss the events that it has counted.
     #[test]
     fn read_models_move_with_the_log() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];

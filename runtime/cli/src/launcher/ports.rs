@@ -44,15 +44,16 @@ pub(crate) fn choose(first: u16, n_nodes: u16) -> Result<Vec<u16>, CliError> {
     Ok(ports)
 }
 
-/// The HTTP port of a further node, after that of the last one if that is free.
+/// The HTTP port of a further node, which is the port after the last node's port if that port is
+/// free.
 pub(crate) fn choose_after(last: u16) -> Result<u16, CliError> {
     let next = last.checked_add(STEP).and_then(|port| choose(port, 1).ok());
     let ports = next.map_or_else(|| choose(0, 1), Ok)?;
     Ok(ports.first().copied().expect("one was chosen"))
 }
 
-/// The addresses in the settings of a node. The first nodes know each other. One that joins later knows
-/// all others, because the first ones may have been replaced.
+/// The addresses in the settings of a node. The first nodes know each other. A node that joins
+/// later knows all others, because the first nodes may have been replaced.
 pub(crate) fn known_addresses(
     addresses: &BTreeMap<NodeId, String>,
     node: NodeId,

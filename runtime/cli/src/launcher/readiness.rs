@@ -1,4 +1,4 @@
-//! What the nodes of a cluster are doing, and waiting until they are ready.
+//! The states of the nodes of a cluster, and waiting until the nodes are ready.
 
 use std::fmt;
 use std::process::{Child, ExitStatus};

@@ -1,4 +1,4 @@
-//! The dashboard must show and send what is there: payloads, results, keys, lines and problems.
+//! The dashboard must show and send the real data: payloads, results, keys, lines and problems.
 
 use std::io::Write;
 use std::sync::PoisonError;
@@ -58,7 +58,8 @@ fn an_edit_changes_only_what_was_typed() {
             picture(browser, &format!("dead-letter-edited-{offset}"));
             browser.click("button", "Save and redrive");
             browser.wait_for_text("1 event redriven");
-            // The address is still wrong, so the event comes back with what its handler got.
+            // The address is still wrong, so the event comes back with the error that its handler
+            // got.
             browser.open(&demo.page(&format!("/dead/notifications/users/{offset}")), WIDE);
             browser.wait_for_text("As published");
             let stored = fetch(browser, &format!("/v1/groups/notifications/dead/users/{offset}"));
@@ -170,7 +171,7 @@ fn an_event_that_an_operator_gave_up_is_never_called_handled() {
     });
 }
 
-/// Enter comes at once, before the node has said what the text is.
+/// Enter comes at once, before the node has said which kind of name the text is.
 #[test]
 fn enter_on_a_key_opens_its_events() {
     with_demo(|browser, demo| {
@@ -227,7 +228,7 @@ const NEW_PROBLEMS: &str = "import('./store.js').then(({ state }) => {
     Object.defineProperty(state, 'tick', { get: () => tick, set: (next) => { tick = { ...next, problems }; } });
 })";
 
-/// Whatever the node reports must be readable in full, with its command.
+/// Every problem that the node reports must be readable in full, with its command.
 #[test]
 fn problems_of_unknown_kinds_are_shown_in_full() {
     with_demo(|browser, demo| {

@@ -163,8 +163,8 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Two topics, and two groups that read both. The second group also reads what the first one
-    /// emits.
+    /// Two topics, and two groups that read both. The second group also reads the events that the
+    /// first group emits.
     pub(super) fn new(seed: u64, n_workers: u32) -> Self {
         let names = ["users", "orders", "mails"].map(|name| TopicName::new(name).unwrap());
         let mut world = Self {
@@ -508,7 +508,7 @@ impl World {
             _ => None,
         };
         self.step_member(node, member::Input::LeaderMessage { session, message });
-        // A member without a session ignores the batch, and one that drains returns it.
+        // A member without a session ignores the batch, and a member that drains returns it.
         self.forget_unless_held(node, batch);
         true
     }
@@ -753,7 +753,7 @@ impl World {
     }
 
     fn apply(&mut self, entry: EntryBuilder, taken: &[Proposal]) {
-        // Entries of an earlier term come before those of a later one.
+        // Entries of an earlier term come before entries of a later term.
         self.apply_late();
         if entry.n_sections() == 0 {
             return;
@@ -820,7 +820,7 @@ impl World {
         }
     }
 
-    /// What removed members hold is not in flight any more.
+    /// The events that removed members hold are not in flight any more.
     fn fence(&mut self, group: GroupId, members: &[(NodeId, Incarnation)]) {
         let is_member = |node: NodeId| members.iter().any(|&(member, _)| member == node);
         self.in_flight.retain(|seen, out| seen.0 != group || is_member(out.node));

@@ -18,12 +18,13 @@ impl ResultNumber {
     pub(super) const EARLIER_TERM: Self = Self(1);
 }
 
-/// What has happened to an event so far.
+/// The failures and crashes of an event so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EventHistory {
     /// The failed attempts that are committed.
     pub(super) failures: FailureRecord,
-    /// Processes that died while they handled the event. If there are any, it is a suspect.
+    /// The number of processes that crashed while they handled the event. If there are any, the
+    /// event is a possible poison event.
     pub(super) n_crashes: u32,
     /// Number of the redrive, if the event was a dead letter before.
     pub(super) redrive: Option<u64>,
@@ -42,7 +43,7 @@ impl EventHistory {
         Self { failures, last_failure, ..Self::default() }
     }
 
-    /// Whether an attempt has failed, or a process has died.
+    /// Whether an attempt has failed, or a process has crashed.
     pub(super) const fn has_failed(&self) -> bool {
         0 < self.failures.attempts || 0 < self.n_crashes
     }

@@ -32,7 +32,7 @@ pub(super) struct TypeId(u32);
 pub(super) struct EventTypes {
     names: Vec<String>,
     ids: BTreeMap<String, TypeId>,
-    /// The types that the log remembers for the group, and those that running members handle.
+    /// The types that the log remembers for the group, and the types that running members handle.
     declared: BTreeSet<String>,
     /// The types that a running member handles. `None` if a member handles every type.
     handled: Option<BTreeSet<String>>,

@@ -43,8 +43,9 @@ const SCAN_STEP_EVENTS: usize = 256;
 const FULL_CHECK_MS: u64 = 1_000;
 /// How often a group whose ready events wait for memory checks the same.
 const MEMORY_CHECK_MS: u64 = 20;
-/// A member runs one suspect at a time for each of this many workers. So the suspects that a killed
-/// process leaves behind take about as long as this many events.
+/// A member runs one possible poison event at a time for each of this many workers. So the possible
+/// poison events that a killed process leaves behind take about as long as this many events in a
+/// row.
 const WORKERS_PER_POISON_EVENT: usize = 8;
 
 /// All events of one group, from reading to settling.
@@ -54,8 +55,8 @@ pub(super) struct GroupDispatcher {
     pub(super) scheduler: Scheduler,
     pub(super) members: GroupMembers,
     pub(super) outcome_queue: OutcomeQueue,
-    /// Batches before this one were delivered before the last seek of this term. Of those, only
-    /// successes still count.
+    /// Batches before this one were delivered before the last seek of this term. Only the successes
+    /// of these batches still count.
     pub(super) first_batch: BatchId,
     /// The event types that any version of the service has declared.
     types: BTreeSet<String>,
@@ -257,7 +258,8 @@ impl GroupDispatcher {
         0 < n_scanned
     }
 
-    /// The suspects of only one group run at a time, so that the death of a process blames few.
+    /// Only one group at a time runs possible poison events, so that a crash of a process is blamed
+    /// on few events.
     fn give_poison_events_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
         let is_its_turn = step.poison_turn.is_none_or(|group| group == step.group);
         let n_at_once = self.members.workers().max().unwrap_or_default() / WORKERS_PER_POISON_EVENT;

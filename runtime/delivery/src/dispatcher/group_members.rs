@@ -24,7 +24,8 @@ pub(super) struct GroupMembers {
     removals: Vec<(NodeId, Incarnation, u32)>,
     /// Members that have not resumed in this term.
     not_resumed: BTreeMap<NodeId, Incarnation>,
-    /// Of members that are equally busy, the one after this member gets the next batch.
+    /// If several members are equally busy, the first of them after this member gets the next
+    /// batch.
     last_chosen: MemberIdx,
 }
 
@@ -152,7 +153,7 @@ impl GroupMembers {
         is_member
     }
 
-    /// The least busy member that can take another batch, apart from those in `skipped`. With
+    /// The least busy member that can take another batch, apart from the members in `skipped`. With
     /// `may_prefetch`, a member with fast handlers takes more batches than it has workers.
     pub(super) fn least_busy(
         &self,
@@ -193,7 +194,8 @@ impl GroupMembers {
         }
     }
 
-    /// Tells the connected process that it is not a member, unless it is one.
+    /// Tells the connected process that it was removed from the group. Does nothing if the process
+    /// is still a member.
     pub(super) fn send_removed(&self, member_idx: MemberIdx, step: &mut StepContext<'_>) {
         let member = self.get(member_idx);
         let Some(session) = step.sessions.get(&member.node) else { return };

@@ -97,7 +97,8 @@ impl InFlightBatches {
     /// their events returned when the member was removed.
     ///
     /// # Errors
-    /// If the report does not match the next events of its batch. Then none of it is applied.
+    /// If the report does not match the next events of its batch. Then no part of the report is
+    /// applied.
     pub(super) fn report(
         &mut self,
         member: MemberIdx,

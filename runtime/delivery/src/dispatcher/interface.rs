@@ -12,7 +12,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use crate::message::{BadMessage, SessionId, ToLeader, ToMember};
 use crate::worker_batches::Outcome;
 
-/// What happened.
+/// An input of the dispatcher.
 #[derive(Clone, Debug)]
 pub enum Input<'a> {
     /// This node leads, and everything that earlier leaders proposed is applied. Contains all
@@ -78,7 +78,7 @@ pub struct ReadBlock {
     pub records: Records,
 }
 
-/// What to do, in this order.
+/// An action that the dispatcher requests. Actions must be carried out in order.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send a message to a member. Drop it if the link is closed.

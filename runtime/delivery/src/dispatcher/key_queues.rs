@@ -1,4 +1,4 @@
-//! Key queues: the keys of a group, sorted by what their next event waits for.
+//! Key queues: the keys of a group, sorted by the reason why their next event waits.
 //!
 //! A key is in one queue at most. It is in none while one of its events is at a member, or while
 //! the failure of its next event is not committed.
@@ -17,7 +17,7 @@ pub(super) enum AttemptKind {
     Retry,
 }
 
-/// What the next event of a key waits for.
+/// The reason why the next event of a key waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Queue {
     /// A free worker of any member.
@@ -34,7 +34,7 @@ pub(super) enum Queue {
     Paused,
     /// Its turn to become a dead letter.
     GivenUp,
-    /// Its turn among the suspects.
+    /// Its turn among the possible poison events.
     PoisonEvent,
     /// The circuit breaker of its type.
     Breaker(TypeId),

@@ -46,7 +46,7 @@ pub(super) struct Key {
     last_redriven: Option<TrackedId>,
     first_deferred: Option<TrackedId>,
     n_queued: u32,
-    /// All events of the key, also those that are not in its queue.
+    /// All events of the key, including events that are not in its queue.
     n_tracked: u32,
     n_in_flight: u32,
     n_done: u32,

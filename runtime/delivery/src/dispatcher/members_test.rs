@@ -136,8 +136,8 @@ fn paused_world(n_workers: u32) -> (World, GroupId, TopicId) {
     (world, group, topic)
 }
 
-/// Events that were handled when a process died must be delivered one at a time, and in a batch of
-/// their own. Of one that three processes died of, nobody must die again.
+/// Events that were running when a process crashed must be delivered one at a time, and in a batch
+/// of their own. An event that has crashed three processes must not reach its handler again.
 #[test]
 fn poison_events_are_delivered_alone() {
     let (mut world, group, topic) = paused_world(8);
@@ -161,8 +161,8 @@ fn poison_events_are_delivered_alone() {
     assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::new(3))));
 }
 
-/// A suspect holds back later events of its key, so it must also be delivered while there is always
-/// something else to do.
+/// A possible poison event holds back later events of its key, so it must also be delivered while
+/// there is always something else to do.
 #[test]
 fn poison_events_are_delivered_although_all_workers_are_busy() {
     let (mut world, group, topic) = paused_world(1);
@@ -183,8 +183,8 @@ fn poison_events_are_delivered_although_all_workers_are_busy() {
     assert_eq!((event_state(0), event_state(1)), (EventState::Acked, EventState::Acked));
 }
 
-/// An event that was given up must not be handled again, also if the report of a death is the first
-/// that a new leader learns of it.
+/// An event that was given up must not be handled again, also if the report of a crash is the first
+/// thing that a new leader learns about the event.
 #[test]
 fn given_up_event_stays_given_up_after_a_crash() {
     let (mut world, group, topic) = paused_world(1);
@@ -203,8 +203,8 @@ fn given_up_event_stays_given_up_after_a_crash() {
     assert_eq!(dead_letter.message, "too often", "the crash is not why it was given up");
 }
 
-/// A new leader must know that an event that a member still handles is a suspect, and must deliver
-/// no other one beside it.
+/// A new leader must know that an event that a member still handles is a possible poison event, and
+/// must deliver no other possible poison event beside it.
 #[test]
 fn poison_events_stay_alone_after_a_change_of_leader() {
     let (mut world, group, topic) = paused_world(8);
@@ -224,7 +224,7 @@ fn poison_events_stay_alone_after_a_change_of_leader() {
     assert_eq!(world.state.event_state(group, topic, Offset::new(1)), EventState::Acked);
 }
 
-/// A death is reported late, when another member already handles the event. Its success must count
+/// A crash is reported late, when another member already handles the event. Its success must count
 /// under the next leader too.
 #[test]
 fn crash_that_is_reported_late_repeats_nothing() {
@@ -406,7 +406,7 @@ fn seek_moves_the_group_position() {
 }
 
 /// A member that missed the confirmation of a dead letter reports it again after a seek. The event
-/// must be handled anew all the same: the operator has just repaired what made it fail.
+/// must be handled anew all the same: the operator has just repaired the cause of its failure.
 #[test]
 fn failures_before_a_seek_do_not_count_after_it() {
     let (mut world, group, topic, holder) = one_event_at_one_of_two();
@@ -560,7 +560,7 @@ fn resume_without_its_first_part_is_requested_again() {
     assert!(!receive(rest(1)), "both parts have arrived");
 }
 
-/// A report on other events than those in flight must be refused.
+/// A report must be refused if it names events that are not in flight.
 #[test]
 fn reports_on_other_events_are_refused() {
     let mut peer = InvalidPeer::new();

@@ -59,8 +59,9 @@ pub(super) struct OutcomeQueue {
     propose_after_ms: u64,
     /// No dead letter is proposed before this time.
     dead_letters_after_ms: u64,
-    /// The epoch changed while transactions were proposed. The log may refuse those, so new ones wait
-    /// for their results. Otherwise they could overtake them.
+    /// The epoch changed while transactions were proposed. The log may refuse these transactions,
+    /// so new transactions wait for their results. Otherwise the new transactions could overtake
+    /// the earlier ones.
     must_keep_order: bool,
     /// The quota of dead letters is used up.
     is_quota_full: bool,
@@ -286,8 +287,8 @@ impl OutcomeQueue {
         step.propose(PendingProposal::Acks { topic, done, failures }, acks.encode());
     }
 
-    /// The members have changed. Outcomes stay valid, but the log refuses those that were proposed with
-    /// an old epoch.
+    /// The members have changed. Outcomes stay valid, but the log refuses outcomes that were
+    /// proposed with an old epoch.
     pub(super) fn set_epoch(&mut self, epoch: GroupEpoch) {
         let has_changed = mem::replace(&mut self.epoch, epoch) != epoch;
         self.must_keep_order |= has_changed && 0 < self.n_transactions_in_flight;

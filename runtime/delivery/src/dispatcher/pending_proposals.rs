@@ -35,7 +35,7 @@ impl Session {
     }
 }
 
-/// What a step of one group needs from the dispatcher.
+/// The parts of the dispatcher that a step of one group needs.
 #[derive(Debug)]
 pub(super) struct StepContext<'a> {
     pub(super) group: GroupId,
@@ -47,7 +47,7 @@ pub(super) struct StepContext<'a> {
     pub(super) sessions: &'a mut Sessions,
     /// The memory that the group may use.
     pub(super) budget: Budget,
-    /// The group whose suspects have their turn.
+    /// The group whose possible poison events have their turn.
     pub(super) poison_turn: &'a mut Option<GroupId>,
     pub(super) out: &'a mut Vec<Output>,
 }

@@ -153,8 +153,8 @@ fn events_are_settled_once_and_in_order() {
     }
 }
 
-/// A change of leader must neither lose nor repeat what a running worker has done. Leadership ends
-/// at random. Proposals are then applied, applied late, or lost.
+/// A change of leader must neither lose nor repeat the work of a running worker. Leadership ends at
+/// random. Proposals are then applied, applied late, or lost.
 #[test]
 fn changes_of_leader_lose_and_repeat_nothing() {
     for seed in 1_000..1_040 {
@@ -209,8 +209,9 @@ fn one_emitting_group() -> (World, GroupId, TopicId, WorkerId) {
 }
 
 /// A transaction that was proposed before the epoch changed must still count, without another
-/// attempt, and those of later events must not overtake it. The test changes the epoch while the
-/// transaction of one event is proposed or lost, and the next event of its key is in flight.
+/// attempt, and the transactions of later events must not overtake it. The test changes the epoch
+/// while the transaction of one event is proposed or lost, and the next event of its key is in
+/// flight.
 #[test]
 fn transactions_keep_their_order_when_the_epoch_changes() {
     for is_lost in [false, true] {
@@ -220,7 +221,7 @@ fn transactions_keep_their_order_when_the_epoch_changes() {
         world.work_and_report(group, worker);
         assert_eq!(world.last_batch, [1]);
         world.move_away_and_back(group);
-        // First the report that no longer counts, then that of the next delivery.
+        // First the report that no longer counts, then the report of the next delivery.
         (0..3).for_each(|_| world.work_and_report(group, worker));
         if is_lost {
             world.lose(0);
@@ -401,8 +402,8 @@ fn run_with_members(seed: u64, n_steps: usize, faults: MemberFaults) -> World {
     world
 }
 
-/// Neither broken sessions nor changes of leader may lose, repeat or reorder what running members
-/// do. There are three members, messages take time, and no member is silent for long.
+/// Neither broken sessions nor changes of leader may lose, repeat or reorder the work of running
+/// members. There are three members, messages take time, and no member is silent for long.
 #[test]
 fn healthy_members_lose_and_repeat_nothing() {
     for seed in 3_000..3_020 {
@@ -415,8 +416,8 @@ fn healthy_members_lose_and_repeat_nothing() {
     }
 }
 
-/// A new member takes a share of the keys. What the others have in flight must stay there and count,
-/// also if the handler emits: nothing has failed, so nothing may be repeated.
+/// A new member takes a share of the keys. The events that the other members have in flight must
+/// stay there and count, also if the handler emits: nothing has failed, so nothing may be repeated.
 #[test]
 fn joins_repeat_nothing() {
     for seed in 5_000..5_020 {

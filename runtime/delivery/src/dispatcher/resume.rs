@@ -1,4 +1,4 @@
-//! Resume: compares what a member holds with what the leader knows, and continues from there.
+//! Resume: compares a member's events with the leader's records, and continues from there.
 //!
 //! First, all events that the leader has in flight at the member return. So resuming with the same
 //! leader and with a new one work alike. Then each event of the resume has one of these results:
@@ -153,8 +153,8 @@ impl GroupDispatcher {
         self.notify_outcomes((member, resumed.worker), outcomes, step);
     }
 
-    /// Compares an event of a resume with what the leader knows. `earlier` are the events of its batch
-    /// so far.
+    /// Compares an event of a resume with the leader's records. `earlier` are the events of its
+    /// batch so far.
     fn match_event(
         &mut self,
         event: &ResumeEvent,

@@ -4,7 +4,7 @@
 //! key waits in a [`Queue`], and no other key waits for it.
 //!
 //! ```text
-//!   back-off ─▶ circuit breaker ─▶ suspects ─▶ tenant's limit ─▶ payload ─▶ handler ─▶ ready
+//!   back-off ─▶ circuit breaker ─▶ poison events ─▶ tenant's limit ─▶ payload ─▶ handler ─▶ ready
 //! ```
 //!
 //! [`Scheduler::place`] is the only function that moves a key. Every change of an event ends with it.
@@ -56,7 +56,8 @@ pub(super) struct Scheduler {
     bucket: TokenBucket,
     /// Events that are given up and have their turn to become a dead letter.
     given_up: BTreeSet<TrackedId>,
-    /// Suspects that have their turn, and until when other suspects wait for each of them.
+    /// Possible poison events that have their turn, each with the time until which other such
+    /// events wait for it.
     poison_events: BTreeMap<TrackedId, u64>,
     /// Events that members have reported as running and that are not read yet. Their tenants are
     /// not known.
@@ -334,7 +335,8 @@ impl Scheduler {
         self.table.events.get_mut(id).history.get_or_insert_default()
     }
 
-    /// Notes what only the payload tells: the tenant of the key, and the type of a failed event.
+    /// Notes the facts that only the payload contains: the tenant of the key, and the type of a
+    /// failed event.
     fn learn_from(&mut self, id: TrackedId, event: &Event) {
         let tracked = self.table.events.get_mut(id);
         let key = tracked.key;

@@ -25,7 +25,7 @@ pub(super) struct HeldBatch {
     pub(super) is_void: bool,
 }
 
-/// What a leader needs to find an event.
+/// The fields that a leader needs to find an event.
 #[derive(Clone, Copy, Debug)]
 struct HeldEvent {
     topic: TopicId,

@@ -1,4 +1,4 @@
-//! The group member alone: its lease, its sessions, and what it keeps.
+//! The group member alone: its lease, its sessions, and the events and outcomes that it keeps.
 
 use std::time::Duration;
 
@@ -235,7 +235,7 @@ fn workers_share_one_queue() {
     assert_eq!(out.iter().filter(is_recall).count(), 2, "the workers know what has started");
 }
 
-/// A draining member must give up its unstarted events at once, also those that arrive later.
+/// A draining member must give up its unstarted events at once, including events that arrive later.
 #[test]
 fn draining_member_returns_unstarted_events() {
     let mut harness = Harness::new();
@@ -249,8 +249,8 @@ fn draining_member_returns_unstarted_events() {
     assert_eq!(harness.resume().len(), 1);
 }
 
-/// A removed member must recall events that have not started, report no outcomes of what it held,
-/// and ask to join again. Later deliveries count again.
+/// A removed member must recall events that have not started, report no outcomes of the events that
+/// it held, and ask to join again. Later deliveries count again.
 #[test]
 fn removed_member_drops_what_it_holds() {
     let mut harness = Harness::new();

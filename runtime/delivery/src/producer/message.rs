@@ -10,7 +10,7 @@ use tidings_types::layout::records::RecordsBuilder;
 
 use crate::error::PublishError;
 
-/// What happened.
+/// An input of the producer.
 #[derive(Debug)]
 pub enum Input {
     /// Send a batch; see [`Producer::can_send`](super::Producer::can_send).
@@ -55,7 +55,7 @@ pub enum NotProposed {
     StorageFull,
 }
 
-/// What to do, in this order.
+/// An action that the producer requests. Actions must be carried out in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Propose a records section.

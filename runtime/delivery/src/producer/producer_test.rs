@@ -29,7 +29,7 @@ struct Sent {
     topic: TopicId,
 }
 
-/// What happens to a proposal.
+/// The scripted result of a proposal.
 #[derive(Clone, Copy, Debug)]
 enum ScriptedResult {
     Logged,
@@ -69,7 +69,7 @@ enum Op {
     Expire,
 }
 
-/// What the log remembers of a producer.
+/// The log's record of a producer.
 #[derive(Default)]
 struct KnownProducer {
     next: u64,

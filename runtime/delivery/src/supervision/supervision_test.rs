@@ -102,8 +102,8 @@ fn each_strategy_restarts_the_right_children() {
     }
 }
 
-/// A child that has finished must not restart if it is transient or temporary. One that has crashed
-/// must not restart if it is temporary. It must not restart with other children either.
+/// A child that has finished must not restart if it is transient or temporary. A child that has
+/// crashed must not restart if it is temporary. It must not restart with other children either.
 #[test]
 fn children_restart_according_to_their_kind() {
     for (restart, after_done, after_crash) in [

@@ -25,7 +25,8 @@ pub struct Delivery {
     pub n_uncounted: u32,
     /// Time since the first failure; zero at the first attempt.
     pub failing_for: Duration,
-    /// Processes that died while they handled it. If there are any, it is delivered alone.
+    /// The number of processes that crashed while they handled the event. If there are any, the
+    /// event is delivered alone.
     pub n_crashes: u32,
     /// The event is given up. It is not to be handled again, but the service can react. The result
     /// must be [`DeliveryResult::Reacted`].

@@ -36,7 +36,7 @@ pub(crate) struct PageQuery {
 }
 
 impl PageQuery {
-    /// What to search for, if this is a search.
+    /// The filter of the search, if the request is a search.
     fn filter(&self) -> Option<EventFilter> {
         let Self { key, kind, text, .. } = self.clone();
         let filter = EventFilter { key, kind, text };
@@ -116,7 +116,8 @@ async fn fill(api: &Api, name: &TopicName, mut page: Page) -> Result<Page, Probl
     Ok(page)
 }
 
-/// Number of events for the next read, assuming the size of those in the last one.
+/// Number of events for the next read, assuming that they have the size of the events in the last
+/// read.
 fn next_step(n_events: usize, n_bytes: usize) -> usize {
     let bytes_each = n_bytes.div_ceil(n_events.max(1)).max(1);
     (READ_BYTES_AIM / bytes_each).clamp(1, PAGE_EVENTS_MAX)

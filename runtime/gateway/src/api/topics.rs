@@ -39,7 +39,7 @@ struct Change {
     overrun: Overrun,
 }
 
-/// What retention does with events that a group has not settled.
+/// How retention treats events that a group has not settled.
 #[derive(Deserialize, PartialEq)]
 #[serde(rename_all = "snake_case")]
 enum Overrun {

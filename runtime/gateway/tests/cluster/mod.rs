@@ -8,8 +8,8 @@ use tidings_types::name::{GroupName, TopicName};
 
 use crate::common::Served;
 
-/// A follower applies a change later than the leader. What it answers after the change must include
-/// it, whichever node made the change.
+/// A follower applies a change later than the leader. Its responses after the change must include
+/// the change, whichever node made the change.
 #[test]
 fn clients_read_their_writes_at_any_node() {
     let nodes = Served::start_cluster();

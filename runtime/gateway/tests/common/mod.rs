@@ -31,7 +31,7 @@ pub(crate) struct Served {
     pub(crate) running: Option<RunningGateway>,
     end: Option<oneshot::Sender<()>>,
     node: Option<RunningNode>,
-    /// The node in its place if it is one in memory.
+    /// Replaces `node` if the node runs in memory.
     pub(crate) core: Option<TestCore>,
     _data: TempDir,
 }
@@ -185,7 +185,7 @@ pub(crate) fn pause() -> bool {
     ended.recv_timeout(Duration::from_millis(5)).is_ok()
 }
 
-/// What came back.
+/// The response to a request.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,

@@ -1,4 +1,4 @@
-//! Times: those that publishers choose, those at which the log stores events, and their forms.
+//! Times: the times that publishers choose, the times at which events are stored, and their forms.
 
 use serde_json::{Value, json};
 use tidings_node::api::time_text;

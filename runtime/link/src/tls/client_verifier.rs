@@ -1,4 +1,4 @@
-//! Checks the certificates of clients as rustls does, and remembers what they showed.
+//! Checks the certificates of clients as rustls does, and remembers each certificate.
 //!
 //! rustls reports why a certificate was refused, but not whose it was.
 

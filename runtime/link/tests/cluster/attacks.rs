@@ -108,8 +108,8 @@ async fn silent_strangers_do_not_keep_a_node_out() {
     });
 }
 
-/// Two processes with one identity would end each other's links for ever. Only the one that started
-/// last is accepted, and the other one is told.
+/// Two processes with one identity would end each other's links for ever. Only the process that
+/// started last is accepted, and the other process is told.
 #[test]
 fn a_second_process_with_the_same_identity_is_refused() {
     let cluster = Cluster::new(2);
@@ -136,7 +136,7 @@ fn a_second_process_with_the_same_identity_is_refused() {
     nodes[0].is_quiet_for(Duration::from_millis(500));
 }
 
-/// Waits until the node closes the connection, and returns what it said.
+/// Waits until the node closes the connection, and returns the bytes that it sent.
 async fn is_closed(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     let (start, mut answer) = (Instant::now(), Vec::new());
     // An error also means that the connection is closed.

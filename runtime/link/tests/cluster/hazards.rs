@@ -1,4 +1,4 @@
-//! What ractor_cluster would do to us. Each test fails if its remedy is taken out.
+//! The hazards of ractor_cluster. Each test fails if its remedy is taken out.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -89,8 +89,8 @@ async fn a_node_with_another_reachable_actor_does_not_start() {
     assert!(matches!(started, Err(LinkError::RemotableActors(2))), "{started:?}");
 }
 
-/// It always opens a port of its own and speaks to whoever connects. Ours stays silent, whatever it
-/// is sent.
+/// ractor_cluster always opens a port of its own and speaks to any client that connects. On our
+/// nodes this port must stay silent, whatever it receives.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn the_port_that_nobody_needs_answers_nobody() {

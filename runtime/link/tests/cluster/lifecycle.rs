@@ -8,8 +8,8 @@ use tidings_types::id::NodeId;
 
 use crate::process::Cluster;
 
-/// Each node sends to both others at the same time: many small messages, and some of the largest.
-/// The nodes check the order of what they receive.
+/// Each node sends to both other nodes at the same time: many small messages, and some of the
+/// largest. The nodes check the order of the messages that they receive.
 #[test]
 fn three_nodes_exchange_messages_in_order() {
     let mut nodes = Cluster::new(3).start_all();

@@ -106,7 +106,8 @@ struct State {
     links: Arc<Links>,
     /// Number of the next message to each peer.
     sent: BTreeMap<NodeId, u64>,
-    /// Of each peer that is up: number of its next message, if one has come over this link.
+    /// For each peer that is up: the number of its next message, if a message has come over this
+    /// link.
     expected: BTreeMap<NodeId, Option<u64>>,
 }
 

@@ -61,7 +61,7 @@ impl Cluster {
     }
 }
 
-/// A port outside the range from which the system takes those of outgoing connections.
+/// A port outside the range from which the system takes the ports of outgoing connections.
 pub(crate) fn free_port() -> u16 {
     static N_TAKEN: AtomicU16 = AtomicU16::new(0);
     let start = u16::try_from(std::process::id() % 1_000).unwrap() * 12;
@@ -93,7 +93,7 @@ impl Node {
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
-                // The first one follows what the test harness has printed.
+                // The node's first line follows the output of the test harness.
                 if let Some((_, line)) = line.split_once("> ") {
                     let _ = sender.send(line.to_owned());
                 }

@@ -1,9 +1,9 @@
-//! A directory in memory that forgets, at a crash, what was not made durable, and fails as planned.
+//! A directory in memory that loses unsynced data at a crash, and fails as planned.
 //!
-//! What files hold is in [`pages`], what folders hold in [`dir_entries`], both with a durable form
-//! beside the one that is seen. With the feature `faults` a `CrashOutcome` says what becomes of the
-//! difference at a crash, and `Fault`s say which calls fail. All of it is decided by what is passed
-//! in, so a run can be repeated.
+//! The contents of files are in [`pages`], and the contents of folders in [`dir_entries`]. Both
+//! keep a durable form beside the visible form. With the feature `faults`, a `CrashOutcome` says
+//! which of the differences survive a crash, and `Fault`s say which calls fail. The arguments
+//! decide all of this, so a run can be repeated.
 
 mod call;
 #[cfg(feature = "faults")]
@@ -46,7 +46,8 @@ impl MemoryDisk {
         Self::default()
     }
 
-    /// The power goes: what was not durable is gone, and handles of before are of no use.
+    /// Simulates a power failure: data that was not durable is lost, and earlier handles no longer
+    /// work.
     pub fn crash(&self) {
         self.crash_by(&mut Durable);
     }
@@ -70,8 +71,8 @@ impl MemoryDisk {
         }
     }
 
-    /// The process dies and the power stays: what was written stays readable. Handles of before are
-    /// of no use, and the plan of `fail_after` ends.
+    /// Simulates a crash of the process without a power failure: written data stays readable.
+    /// Earlier handles no longer work, and the plan of `fail_after` ends.
     pub fn end_process(&self) {
         self.state.faults.end_process();
         self.state.generation.fetch_add(1, Ordering::Relaxed);
@@ -146,13 +147,13 @@ impl MemoryDisk {
 
 #[cfg(feature = "faults")]
 impl MemoryDisk {
-    /// The power goes, and what was not durable has this fate.
+    /// Simulates a power failure. `outcome` decides which unsynced data survives.
     pub fn crash_as(&self, outcome: CrashOutcome) {
         self.crash_by(&mut crash_outcome::RandomPolicy::new(outcome));
     }
 
-    /// The power goes, but of the pages that were not durable those stay that `keeps` names, by
-    /// path and page number: a disk writes them in any order, and some before the power goes.
+    /// Simulates a power failure. An unsynced page survives if `keeps` names it by path and page
+    /// number: a disk writes pages in any order, and writes some of them before the power fails.
     pub fn crash_keeping(&self, keeps: impl FnMut(&str, u64) -> bool) {
         self.crash_by(&mut crash_outcome::Keeping(keeps));
     }

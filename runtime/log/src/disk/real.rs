@@ -352,8 +352,8 @@ mod tests {
         assert_eq!(made.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
     }
 
-    /// F23: short or interrupted writes must not change what is written and where. Covers several
-    /// write sizes from one byte up.
+    /// F23: short or interrupted writes must not change the written bytes or their position. Covers
+    /// several write sizes from one byte up.
     #[test]
     fn f23_short_writes_are_continued() {
         let parts: Vec<Vec<u8>> = (0..2100_u32).map(|n| vec![n as u8; (n % 5) as usize]).collect();

@@ -1,4 +1,4 @@
-//! Which keys and tenants of a group wait, and for what.
+//! Which keys and tenants of a group wait, and why.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ pub struct BacklogInfo {
     pub payload_bytes_max: u64,
     /// Workers that take events, on all nodes.
     pub workers: u32,
-    /// Of `workers`: those that have an event.
+    /// The number of `workers` that have an event.
     pub busy_workers: u32,
     /// The waiting events by reason, the most events first.
     pub reasons: Vec<WaitingCountInfo>,
@@ -58,14 +58,15 @@ pub enum WaitReason {
     NoHandler,
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
-    /// A process died while it handled the event, which waits for its turn among such events.
+    /// The event is a possible poison event: a process crashed while it handled the event. It waits
+    /// for its turn among such events.
     #[serde(rename = "suspect")]
     PoisonEvent,
     /// The event is read from the log again, or waits for free memory to be read.
     Read,
 }
 
-/// What events wait for.
+/// The reason why events wait.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitInfo {
     pub reason: WaitReason,
@@ -91,7 +92,7 @@ pub struct WaitingKeyInfo {
     /// The start of the key, or the id of an event without a key. It can contain any character.
     pub key: String,
     pub events: u64,
-    /// What the oldest event of the key waits for.
+    /// The reason why the oldest event of the key waits.
     pub waits_for: WaitInfo,
     /// The topic of that event.
     pub topic: String,

@@ -43,7 +43,7 @@ pub struct BridgeInfo {
     pub last_error: Option<String>,
     /// RFC 3339.
     pub last_error_at: Option<String>,
-    /// What operators should know about this bridge.
+    /// A note for operators about this bridge.
     pub note: Option<String>,
     /// Settings of the broker or its client that can lose or repeat messages, and losses that the bridge has
     /// noticed. Each is a sentence.

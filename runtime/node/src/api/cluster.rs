@@ -11,7 +11,7 @@ use crate::api::{BridgeInfo, GroupInfo, TopicInfo};
 pub struct OverviewInfo {
     /// Wall time in milliseconds since 1970.
     pub time_ms: u64,
-    /// What needs attention, most severe first.
+    /// The problems that need attention, most severe first.
     pub problems: Vec<ProblemInfo>,
     pub nodes: Vec<NodeInfo>,
     pub topics: Vec<TopicInfo>,
@@ -68,7 +68,7 @@ pub struct NodeInfo {
     pub safe_to_stop_reason: String,
     /// Whether it runs under `tidings up`, so that `tidings revive` can start it.
     pub can_revive: bool,
-    /// What is wrong with it while it runs. The problems of the cluster include these.
+    /// The problems of the node while it runs. The problems of the cluster include these.
     pub problems: Vec<ProblemInfo>,
 }
 
@@ -78,7 +78,7 @@ pub struct ProblemInfo {
     /// 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a service
     /// too slow. 2: something waits for an operator. 1: worth a look.
     pub severity: u8,
-    /// What it is, for programs, such as `node_down`. `docs/http.md` lists all kinds.
+    /// The kind of problem, for programs, such as `node_down`. `docs/http.md` lists all kinds.
     pub kind: String,
     /// `notifications is failing`.
     pub title: String,
@@ -145,7 +145,7 @@ pub struct StatusInfo {
     pub incarnation: u64,
     /// The readiness checks.
     pub checks: Vec<CheckInfo>,
-    /// What needs attention in the whole cluster, most severe first.
+    /// The problems of the whole cluster, most severe first.
     #[serde(default)]
     pub problems: Vec<ProblemInfo>,
     /// `leader`, `follower` or `candidate`.
@@ -155,7 +155,7 @@ pub struct StatusInfo {
     /// All nodes of the cluster, this one included.
     #[serde(default)]
     pub nodes: Vec<NodeInfo>,
-    /// A name for a new node. Those of removed nodes are never used again.
+    /// A name for a new node. The names of removed nodes are never used again.
     #[serde(default)]
     pub next_node: String,
     /// Raft term.

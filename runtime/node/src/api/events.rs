@@ -1,4 +1,4 @@
-//! Events, dead letters, and what each group did with an event.
+//! Events, dead letters, and the history of an event in each group.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -132,8 +132,8 @@ pub struct RetryingEventInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     pub failed_attempts: u32,
-    /// Of `failed_attempts`: those that do not count against the retry policy, because the handler
-    /// asked to wait or a circuit breaker was open.
+    /// The number of `failed_attempts` that do not count against the retry policy, because the
+    /// handler asked to wait or a circuit breaker was open.
     #[serde(default)]
     pub uncounted_attempts: u32,
     /// Earliest time of the next attempt, in cluster time, RFC 3339; `null` while it is paused.
@@ -174,14 +174,14 @@ pub struct RetryInfo {
 pub struct DeliveryHistoryInfo {
     pub topic: String,
     pub event: EventInfo,
-    /// When the log stored the event, RFC 3339. Its `time` is whatever the publisher said.
+    /// When the log stored the event, RFC 3339. Its `time` is the time that the publisher chose.
     pub stored_at: String,
     /// The event whose handler emitted this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<RelatedEventInfo>,
     /// One for each group that subscribes to the topic.
     pub groups: Vec<GroupDeliveryInfo>,
-    /// What the history cannot show, and why.
+    /// The facts that the history cannot show, and why.
     pub note: String,
 }
 
@@ -215,8 +215,8 @@ pub struct GroupDeliveryInfo {
     pub settled_as: Option<SettledAs>,
     /// As recorded in the log.
     pub failed_attempts: u32,
-    /// Of `failed_attempts`: those that do not count against the retry policy, because the handler
-    /// asked to wait or a circuit breaker was open.
+    /// The number of `failed_attempts` that do not count against the retry policy, because the
+    /// handler asked to wait or a circuit breaker was open.
     #[serde(default)]
     pub uncounted_attempts: u32,
     /// Error text of a dead letter.
@@ -224,7 +224,7 @@ pub struct GroupDeliveryInfo {
     pub error: Option<String>,
     /// Earliest time of the next attempt, if one is scheduled.
     pub next_attempt_at: Option<String>,
-    /// What an unsettled event waits for, if the backlog of the group shows that.
+    /// The reason why an unsettled event waits, if the backlog of the group shows that.
     #[serde(default)]
     pub waits_for: Option<WaitInfo>,
     /// Attempts that this process remembers, oldest first.

@@ -24,8 +24,9 @@ pub struct ServiceInfo {
     pub restarts: u64,
     /// Workers whose handler is running.
     pub busy: u32,
-    /// Tasks and workers, in start order. Of more than 64 workers, these are the 64 that stand out most:
-    /// workers that are blocked, do not run, have crashed, or have run their event longest.
+    /// Tasks and workers, in start order. If there are more than 64 workers, these are the 64 that
+    /// stand out most: workers that are blocked, do not run, have crashed, or have run their event
+    /// longest.
     pub children: Vec<ChildInfo>,
     /// Workers that `children` leaves out.
     pub omitted: u32,

@@ -1,4 +1,4 @@
-//! Bridges to other brokers: merged from what each node says and from their groups.
+//! Bridges to other brokers: merged from the report of each node and from their groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +48,7 @@ pub(super) fn merge(
     merged.into_values().map(|bridge| with_group(bridge, groups)).collect()
 }
 
-/// Adds what two nodes say. Positions are those of the node that copied last.
+/// Adds the reports of two nodes. Positions come from the node that copied last.
 fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
     let (newer, older) =
         if one.last_copied_at < other.last_copied_at { (other, one) } else { (one, other) };

@@ -1,7 +1,8 @@
 //! Local copies of the events at a broker.
 //!
-//! They are skipped at each start, and made again. The new copy of an event inherits the deaths that were
-//! counted for the old one. Otherwise, an event that kills the process would never become a dead letter.
+//! They are skipped at each start, and made again. The new copy of an event inherits the crashes
+//! that were counted for the old copy. Otherwise, an event that crashes the process would never
+//! become a dead letter.
 
 use std::sync::Arc;
 
@@ -57,7 +58,8 @@ impl NodeHandle {
         event.map(Some).ok_or(FindError::NotFound { what })
     }
 
-    /// The reverse of [`Self::position_of`]. Of several copies, it prefers a retrying one, then the newest.
+    /// The reverse of [`Self::position_of`]. If there are several copies, it prefers a retrying
+    /// copy, and then the newest copy.
     pub(super) async fn offset_at(
         &self,
         group: GroupId,
@@ -84,7 +86,8 @@ impl NodeHandle {
         Ok(page.events.first().map(|(offset, _)| *offset))
     }
 
-    /// Settles what the last process has left in the copies of a group: it is copied again.
+    /// Settles the copies that the last process has left for a group, because these events are
+    /// copied again.
     pub(crate) async fn skip_copies(&self, group: GroupId) -> Result<(), CommandError> {
         self.remember_poison_events(group).await?;
         let query = move |core: &tidings_replica::Replica| {
@@ -138,8 +141,8 @@ impl NodeHandle {
             drop(poison_events);
             return self.publisher.publish_all(topic, copies).await;
         };
-        // No copy may be delivered before its deaths are known. The lock keeps other partitions from
-        // ending the suspension early.
+        // No copy may be delivered before its crashes are known. The lock keeps other partitions
+        // from ending the suspension early.
         let _suspension = self.suspend_delivery(group);
         let stored = self.publisher.publish_all(topic, copies).await?;
         let mut events = Vec::new();

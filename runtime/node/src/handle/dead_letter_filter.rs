@@ -1,4 +1,4 @@
-//! Selects dead letters: all, some by position, or those that match a filter.
+//! Selects dead letters: all, some by position, or all that match a filter.
 
 use bytes::Bytes;
 use tidings_state::{DeadLetterView, StateMachine};

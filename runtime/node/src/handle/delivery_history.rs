@@ -1,4 +1,4 @@
-//! Delivery history of one event: where it is stored, and what each group did with it.
+//! Delivery history of one event: where it is stored, and how each group handled it.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::recent_attempts::AttemptRecord;
 const CLOCK_SLACK_MS: u64 = 60_000;
 /// Time limit of the search in one copy of a broker's topic.
 const COPY_SEARCH_MAX: Duration = Duration::from_millis(500);
-/// Suspects that are logged after the death of a process.
+/// The number of possible poison events that are logged after a process has crashed.
 const POISON_EVENTS_LOGGED_MAX: usize = 100;
 
 const NOTE: &str = "state and failed attempts come from the log; single attempts, and whether an \
@@ -149,8 +149,8 @@ impl NodeHandle {
         Ok(copies)
     }
 
-    /// Logs the events that ran when the last process died, once the log has them. By then, the names
-    /// of their groups and topics are known.
+    /// Logs the events that ran when the last process crashed, once the log has them. By then, the
+    /// names of their groups and topics are known.
     pub(crate) async fn log_poison_events(&self, poison_events: &[PoisonEvent]) {
         self.shared.wait_for_crash_report().await;
         let n_more = poison_events.len().saturating_sub(POISON_EVENTS_LOGGED_MAX);

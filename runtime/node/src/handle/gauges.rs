@@ -59,7 +59,7 @@ impl NodeHandle {
                 counter.inc_by(now.saturating_sub(counter.get()));
             }
             metrics.bridges_up.get_or_create(&label).set((state != "failing").into());
-            // What waits for a bridge out is the lag of its group.
+            // The backlog of an outbound bridge is the lag of its group, so it needs no gauge here.
             if direction == "in" {
                 metrics.bridge_lag.get_or_create(&label).set(gauge(lag.unwrap_or_default()));
             }

@@ -61,7 +61,7 @@ impl NodeHandle {
         self.group(name).await
     }
 
-    /// Removes a group with its positions and dead letters. Returns what it was.
+    /// Removes a group with its positions and dead letters. Returns its last description.
     ///
     /// # Errors
     /// If the group does not exist, a node runs it, or the command fails.
@@ -181,7 +181,7 @@ impl NodeHandle {
         info.backlog = delivery.backlog;
         // Without an event to deliver, an automatic pause has no effect.
         let has_events = 0 < info.lag || 0 < info.redriven;
-        // A service that has stopped needs a restart first, so its own reason is what counts.
+        // A service that has stopped needs a restart first, so its own reason takes precedence.
         let is_stopped = info.state == "stopped";
         if group.is_paused && !is_stopped {
             // The leader may not know since when: it can be younger than the pause.

@@ -1,4 +1,4 @@
-//! What a node asks the leader, which can be the node itself.
+//! A node's requests to the leader, which can be the node itself.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ impl NodeHandle {
         Ok(self.wall_ms())
     }
 
-    /// Runs a command, and waits until this node has applied it: what the caller reads next includes
+    /// Runs a command, and waits until this node has applied it: the caller's next read includes
     /// its effect.
     pub(super) async fn run(&self, command: Command) -> CommandResult {
         let reply = self.commands.run(command).await?;
@@ -93,8 +93,8 @@ impl NodeHandle {
         }
     }
 
-    /// Sets what answers the HTTP requests that other nodes forward to this one while it leads.
-    /// Later calls have no effect.
+    /// Sets the handler that answers the HTTP requests that other nodes forward to this node while
+    /// it leads. Later calls have no effect.
     pub fn set_http_handler(&self, handler: HttpHandler) {
         // The node has one gateway.
         let _ = self.shared.http.set(handler);

@@ -1,8 +1,8 @@
 //! Finds an event by its id.
 //!
-//! The time in a UUIDv7 is usually close to the time at which the event was stored, so those events
-//! are read first. That is only a hint, because callers can choose ids. All topics are then read from
-//! their newest event back, until the event is found or the time is up.
+//! The time in a UUIDv7 is usually close to the time at which the event was stored, so the events
+//! of that time are read first. That is only a hint, because callers can choose ids. All topics are
+//! then read from their newest event back, until the event is found or the time is up.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -19,8 +19,8 @@ use crate::handle::read::StoredEvent;
 
 /// Time limit of a lookup that a caller has asked for.
 pub(super) const LOOKUP_MAX: Duration = Duration::from_secs(3);
-/// How far the stored time is from the time in the id: for nearly all events, and for those that had
-/// to wait or come from a machine with another clock.
+/// How far the stored time is from the time in the id: for nearly all events, and for events that
+/// had to wait or come from a machine with another clock.
 const HINT_SLACKS_MS: [u64; 2] = [500, 60_000];
 /// How long one topic is read before the next one has its turn. A large topic must not use up the time
 /// of the others.

@@ -21,8 +21,8 @@ use crate::problems::problems;
 const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
 
 impl NodeHandle {
-    /// All topics, groups and nodes, and what needs attention. Also updates the metric and the log
-    /// lines of problems, so that they agree with the result.
+    /// All topics, groups and nodes, and the problems that need attention. Also updates the metric
+    /// and the log lines of problems, so that they agree with the result.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
@@ -49,7 +49,7 @@ impl NodeHandle {
         Ok(self.topic_infos(topics, &groups, &view))
     }
 
-    /// All nodes of the cluster, also those that cannot be reached.
+    /// All nodes of the cluster, including nodes that cannot be reached.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
@@ -117,7 +117,7 @@ impl NodeHandle {
                 if bridge_name(group.name.as_str()).is_some()
                     && TopicName::new(&*topic).is_ok_and(|it| self.shared.stored_at(&it).is_some())
                 {
-                    // It only sends there what handlers emit.
+                    // This group only sends the events that handlers emit to the broker.
                     continue;
                 }
                 readers.entry(topic).or_default().push(group.name.to_string());
@@ -126,7 +126,7 @@ impl NodeHandle {
         let now = self.shared.clock.now();
         let history = self.shared.lock_history();
         let published = |topic: &TopicView| history.published(now, topic.id, topic.end.get());
-        // Of a topic at a broker, this node only knows what its groups get.
+        // For a topic at a broker, this node only knows the events that its groups get.
         let dead: Vec<_> = topics.iter().filter_map(|it| it.name.dead_letter_topic()).collect();
         let mut copied = BTreeMap::<String, f64>::new();
         for copy in &topics {

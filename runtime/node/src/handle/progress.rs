@@ -1,4 +1,4 @@
-//! How far groups are, for the copies of a broker's topics.
+//! The progress of groups, for the copies of a broker's topics.
 
 use tidings_types::layout::acks::AckRange;
 use tidings_types::name::{GroupName, TopicName};

@@ -1,4 +1,4 @@
-//! What an event caused, and what caused it: events that handlers emitted.
+//! The cause of an event and the events that it caused: events that handlers emitted.
 //!
 //! An emitted event names its cause in a header. The other direction needs a search: an event was
 //! emitted while its cause was handled, so only events that were stored then are read.

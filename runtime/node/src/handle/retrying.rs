@@ -21,7 +21,7 @@ const COMMAND_EVENTS_MAX: usize = 20_000;
 /// Selects retrying events of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetrySelection {
-    /// All retrying events, including those of paused keys.
+    /// All retrying events, including the events of paused keys.
     All,
     /// These events.
     These(Vec<(TopicName, EventPosition)>),
@@ -51,7 +51,7 @@ impl NodeHandle {
         Ok((events, n_all))
     }
 
-    /// Retries events now, including those of paused keys. Each gets one more attempt. Returns
+    /// Retries events now, including the events of paused keys. Each gets one more attempt. Returns
     /// their number.
     ///
     /// # Errors

@@ -76,8 +76,8 @@ impl NodeHandle {
         self.search_back(span, |event| filter.matches(event), limit, deadline).await
     }
 
-    /// The newest events of the span that match. Ends early at the deadline, and when those that it
-    /// has found are large.
+    /// The newest events of the span that match. Ends early at the deadline, and when the events
+    /// that it has found are large.
     pub(super) async fn search_back(
         &self,
         Span { topic, start: oldest, mut end }: Span,

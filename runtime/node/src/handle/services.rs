@@ -11,7 +11,8 @@ use crate::error::FindError;
 use crate::handle::NodeHandle;
 use crate::peer_message::PeerRequest;
 
-/// A node shows or restarts its services at once, so one that needs longer is suspended or stuck.
+/// A node shows or restarts its services at once, so a node that needs longer is suspended or
+/// stuck.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeHandle {
@@ -26,8 +27,8 @@ impl NodeHandle {
         self.shared.service_tree(group.as_str())
     }
 
-    /// As [`service`](Self::service). If this process does not run the service, the tree is that of
-    /// the node with the lowest number that does.
+    /// As [`service`](Self::service). If this process does not run the service, the tree comes from
+    /// the node with the lowest number that runs it.
     ///
     /// # Errors
     /// If no node that can be reached runs it.

@@ -1,4 +1,4 @@
-//! Merges what each node reports about itself into one view of the cluster.
+//! Merges the report of each node about itself into one view of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
@@ -36,7 +36,8 @@ const SILENT_MAX: Duration = Duration::from_secs(3);
 pub(super) struct ClusterView(Vec<LocalView>);
 
 impl NodeHandle {
-    /// The state of all nodes as they report it, and the last known state of those that do not answer.
+    /// The state of all nodes as they report it, and the last known state of the nodes that do not
+    /// answer.
     pub(super) async fn cluster_view(&self) -> Result<ClusterView, CallError> {
         let shared = self.shared.clone();
         let (status, statuses, members, removed) = self
@@ -55,7 +56,8 @@ impl NodeHandle {
         let mut known = self.peer_views.lock().unwrap_or_else(PoisonError::into_inner);
         known.extend(answers.into_iter().map(|(peer, view)| (peer, PeerView { view, since: now })));
         let mut views = BTreeMap::new();
-        // A node that joins has a link before it is a member. One that was removed may still have one.
+        // A node that joins has a link before it is a member. A node that was removed may still
+        // have one.
         let is_listed = |link: &LinkInfo| {
             members.contains_key(&link.peer) || (link.is_up && !removed.contains(&link.peer))
         };
@@ -151,7 +153,7 @@ impl ClusterView {
         publishers.cloned().collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// What each node that is up says of its bridges.
+    /// The bridges, as each node that is up reports them.
     pub(super) fn bridges(&self) -> impl Iterator<Item = BridgeInfo> {
         let views = self.0.iter().filter(|view| view.node.state == "up");
         views.flat_map(|view| {

@@ -1,4 +1,4 @@
-//! Says what one unsettled event waits for, as far as the backlog of its group shows that.
+//! Says why one unsettled event waits, as far as the backlog of its group shows that.
 
 use tidings_delivery::backlog::Backlog;
 use tidings_types::id::GroupId;

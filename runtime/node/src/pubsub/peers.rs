@@ -151,7 +151,8 @@ impl PubSubActor {
         self.shared.send(peer, &PeerMessage::Request { id, request });
     }
 
-    /// Tells linked nodes that were removed from the cluster, and forgets the others.
+    /// Disconnects the nodes that were removed from the cluster. A removed node that is still
+    /// linked is told of its removal, and a removed node without a link is forgotten.
     pub(super) fn disconnect_removed_nodes(&self, state: &mut State) {
         let (Some(replica), Some(carrier)) = (state.process.replica(), &self.shared.carrier) else {
             return;
@@ -241,7 +242,7 @@ impl PubSubActor {
         has_lease.then(|| PeerReply::CommitIndex(replica.status().commit))
     }
 
-    /// Tells the other nodes whether this one still needs them to shut down.
+    /// Tells the other nodes whether this node still needs them for its shutdown.
     pub(super) fn leave(&self, is_drained: bool, state: &mut State) {
         state.peers.is_drained = Some(is_drained);
         for &peer in state.peers.linked.keys() {

@@ -1,4 +1,4 @@
-//! What happens to an event of a given type when its handler fails.
+//! The policy for an event of a given type when its handler fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ pub struct HandlerPolicy {
     pub timeout: Duration,
     /// How long after its first failure the handler may keep an event waiting without using attempts.
     pub wait_limit: Duration,
-    /// What happens after the last attempt, and after the wait limit.
+    /// The action after the last attempt, and after the wait limit.
     pub on_max_attempts: OnMaxAttempts,
     /// Whether the handler takes events that are given up, to react before they become dead letters.
     pub reacts: bool,
 }
 
-/// What happens after the last attempt.
+/// The action after the last attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnMaxAttempts {

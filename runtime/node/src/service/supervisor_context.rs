@@ -1,4 +1,4 @@
-//! What a supervisor needs from its node, to join its group and to create its workers.
+//! The context that a supervisor needs from its node, to join its group and to create its workers.
 
 use std::sync::{Arc, Mutex};
 

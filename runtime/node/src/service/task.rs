@@ -3,7 +3,7 @@
 //! - Owns: the future that the service's closure returned.
 //! - Receives from: itself, once.
 //! - Supervised by: [`supervisor`](super::supervisor), which stops it at an await point.
-//! - Loses when it dies: the future and its state. A restart creates a new one.
+//! - Loses when it crashes: the future and its state. A restart creates a new future.
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 

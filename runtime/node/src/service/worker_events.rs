@@ -31,7 +31,7 @@ const RETRY_IN_MIN: Duration = Duration::from_millis(100);
 /// Longest delay that a handler can ask for. An endless one would mean a paused key.
 const RETRY_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// What a worker needs to handle and report events; shared with its supervisor.
+/// The parts that a worker needs to handle and report events; shared with its supervisor.
 #[derive(Clone)]
 pub(crate) struct WorkerParts {
     pub(crate) worker: WorkerId,
@@ -46,7 +46,7 @@ pub(crate) struct WorkerParts {
     pub(crate) publisher: RawPublisher,
     /// For retry jitter. A mutex, because the supervisor also uses it after a crash.
     pub(crate) rng: Arc<Mutex<SplitMix>>,
-    /// Set if events can be copies of those of a broker.
+    /// Set if events can be copies of a broker's events.
     pub(crate) source: Option<Arc<dyn EventSource>>,
 }
 
@@ -152,8 +152,8 @@ impl WorkerParts {
         }
     }
 
-    /// Adds the dead letter of a copied event to what is published with it: the broker has to know it,
-    /// because the data of this process can be lost.
+    /// Adds the dead letter of a copied event to the events that are published with it: the broker
+    /// has to store the dead letter, because the data of this process can be lost.
     pub(crate) fn with_dead_letter(
         &self,
         delivery: &Delivery,
@@ -242,7 +242,8 @@ impl WorkerEvents {
                 slot.write(&self.note);
             }
             let mut next = next?;
-            // Beside others, it would not have started without this permission.
+            // An event that runs alone asks here whether it may start. An event that runs together
+            // with other events has already got this permission.
             if is_alone && !self.parts.try_start(&next) {
                 let settled = match next.given_up {
                     Some(_) => DeliveryResult::Reacted(Vec::new()),

@@ -85,7 +85,7 @@ impl<R> Process<R> {
         }
     }
 
-    /// Asks the leader to add this node to the cluster, or adds those that have asked.
+    /// Asks the leader to add this node to the cluster, or adds the nodes that have asked.
     pub(super) fn join_cluster(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         let Some(replica) = self.replica().filter(|_| self.search.all_know(CHANGES_SINCE)) else {
             return;
@@ -196,7 +196,8 @@ impl<R> Process<R> {
         }
     }
 
-    /// Reports what the last process of this node handled when it died, if that is due.
+    /// Reports the events that the last process of this node was handling when it crashed, if the
+    /// report is due.
     fn report_crash(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         let is_due = !self.poison_events.is_empty() && self.report_crash_at <= now.mono;
         if !is_due || self.leader() == Leader::Unknown {

@@ -64,7 +64,7 @@ impl<R> Process<R> {
     /// this process is silent for too long, or for ever if it keeps running.
     fn leave_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         if self.detector.is_none() {
-            // There is no one who could take over.
+            // No other node could take over.
             return self.memberships.forget_leaving();
         }
         // The member has not processed the latest messages of its services yet.

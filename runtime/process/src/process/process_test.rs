@@ -1,4 +1,4 @@
-//! What a process guarantees beyond its parts. The simulator in `tests/sim` tests the rest.
+//! The guarantees of a process beyond its parts. The simulator in `tests/sim` tests the rest.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -192,8 +192,8 @@ fn leader_does_not_connect_a_process_with_another_history() {
     }
 }
 
-/// A process must find the leader by the replies of others, send it what has waited, and reply to
-/// its callers when the link breaks: the command may or may not be applied.
+/// A process must find the leader by the replies of other nodes, send it the commands that have
+/// waited, and reply to its callers when the link breaks: the command may or may not be applied.
 #[test]
 fn command_goes_to_the_leader_and_its_loss_is_reported() {
     let mut node = Node::with(None, None);

@@ -1,4 +1,4 @@
-//! Outputs of the replica, and what a change of leadership means for the other parts.
+//! Outputs of the replica, and the effects of a change of leadership on the other parts.
 
 use std::sync::Arc;
 

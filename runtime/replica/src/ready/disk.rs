@@ -18,9 +18,9 @@ impl Consensus {
         self.log().reader().bytes_left()
     }
 
-    /// Whether the entries of a message fit on the disk. Otherwise the message counts as lost, and the
-    /// leader repeats it. What does not fit into a segment goes to the next one, so that up to half of
-    /// the space can stay unused.
+    /// Whether the entries of a message fit on the disk. Otherwise the message counts as lost, and
+    /// the leader repeats it. An entry that does not fit into a segment goes to the next segment,
+    /// so that up to half of the space can stay unused.
     pub(super) fn has_space_for(&self, message: &Message) -> bool {
         let Some(n_left) = self.bytes_left() else { return true };
         let entries = message.entries.iter();
@@ -28,7 +28,7 @@ impl Consensus {
         n_bytes == 0 || 2 * (self.writes.n_bytes() + n_bytes) as u64 <= n_left
     }
 
-    /// The health of this node's disk, or what a follower has said last about its own.
+    /// The health of this node's disk, or a follower's latest report about its disk.
     pub(super) fn disk_health(&self, node: u64) -> DiskHealth {
         if node != self.raft.raft.id {
             return self.disks.get(&node).copied().unwrap_or_default();

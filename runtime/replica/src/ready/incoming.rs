@@ -1,4 +1,4 @@
-//! Incoming messages: what is checked and noted before a message reaches raft-rs.
+//! Incoming messages: the checks and records that are made before a message reaches raft-rs.
 
 use bytes::Bytes;
 use raft::INVALID_ID;

@@ -17,8 +17,8 @@ use crate::wire::DiskHealth;
 use crate::{storage, wire};
 
 impl Consensus {
-    /// Appends a membership change to the leader's log. raft-rs replaces one that it refuses by an
-    /// entry without data.
+    /// Appends a membership change to the leader's log. raft-rs replaces a change that it refuses
+    /// by an entry without data.
     pub(crate) fn propose_change(&mut self, change: &MembershipChange) -> Option<(LogIndex, Term)> {
         let mut entry = Entry::default();
         entry.set_entry_type(EntryType::EntryConfChangeV2);
@@ -80,12 +80,12 @@ impl Consensus {
         &self.raft.store().removed
     }
 
-    /// A new node learns who the others are, one after the other: raft-rs refuses several changes
-    /// of a membership without voters.
+    /// A new node learns the other members, one after the other: raft-rs refuses several changes of
+    /// a membership without voters.
     fn learn_members(&mut self, members: &ConfState) {
         let voters = members.voters.iter().map(|node| (MembershipStep::Voter, *node));
         let learners = members.learners.iter().map(|node| (MembershipStep::Learner, *node));
-        // After a snapshot without voters, raft-rs has one that only stands in.
+        // After a snapshot without voters, raft-rs has a placeholder voter.
         let stand_ins = self.raft.raft.prs().conf().to_conf_state().voters;
         let stand_ins = stand_ins.into_iter().filter(|node| !is_member(members, wire::node(*node)));
         let gone = stand_ins.map(|node| (MembershipStep::Gone, node));
@@ -106,8 +106,8 @@ impl Consensus {
         Nodes { conf: &store.conf, removed: &store.removed, current }
     }
 
-    /// Whether a member has all of the log but what is still in this leader's memory: it has that
-    /// within a moment.
+    /// Whether a member has the whole log except for the entries that are still in this leader's
+    /// memory. The member gets these entries within a moment.
     fn has_log(&self, progress: &Progress) -> bool {
         let (log, next) = (&self.raft.store().log, LogIndex::new(progress.matched).next());
         0 < progress.matched && (log.last_index() < next || log.entry(next).is_some())
@@ -164,8 +164,8 @@ impl Consensus {
         })
     }
 
-    /// The voter that can take over leadership soonest: of those that respond, have disk space and
-    /// have found no damage, the one with the most entries.
+    /// The voter that can take over leadership soonest. It has the most entries among the voters
+    /// that respond, have disk space and have found no damage.
     pub(crate) fn successor(&self, except: &[NodeId]) -> Option<NodeId> {
         let raft = &self.raft.raft;
         let rank = |&&node: &&u64| {

@@ -1,4 +1,4 @@
-//! Outgoing messages: what is added to the messages of raft-rs before they are sent.
+//! Outgoing messages: the fields that are added to the messages of raft-rs.
 //!
 //! - Heartbeats and appends: the last entry that the receiver has acknowledged. If its log is
 //!   shorter, it has lost data, and must find that out before it accepts anything or votes.
@@ -57,7 +57,8 @@ impl Consensus {
         }
     }
 
-    /// Tells a follower that this leader's log lacks the entry that it has committed at this index.
+    /// Tells a follower that this leader's log lacks the entry that the follower has committed at
+    /// this index.
     pub(super) fn send_fork_notice(&self, to: NodeId, index: u64, out: &mut Vec<Output>) {
         let (from, term) = (self.raft.raft.id, self.raft.raft.term);
         let mut notice = Message { from, to: to.get().into(), term, index, ..Message::default() };

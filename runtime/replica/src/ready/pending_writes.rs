@@ -12,7 +12,7 @@ use std::time::Duration;
 use raft::eraftpb::Message;
 use tidings_types::offset::LogIndex;
 
-/// A write job, and what becomes durable with it.
+/// A write job, and the state that becomes durable with it.
 pub(super) struct PendingWrite {
     pub(super) job: u64,
     /// When it was given to the writer.
@@ -30,7 +30,7 @@ pub(super) struct PendingWrite {
     pub(super) messages: Vec<Message>,
 }
 
-/// What can be reported to raft-rs.
+/// The progress that can be reported to raft-rs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Durable {
     /// All Readies up to this one.
@@ -98,7 +98,7 @@ impl PendingWrites {
         self.stored_commit
     }
 
-    /// Takes what can be reported to raft-rs now.
+    /// Takes the progress that can be reported to raft-rs now.
     pub(super) fn take_durable(&mut self) -> Option<Durable> {
         let last = self.held_back.last;
         let mut firsts = self.pending.iter().filter_map(|pending| pending.entries);

@@ -1,4 +1,4 @@
-//! Recovery in the consensus: what a replica that may have lost entries sends, ignores and refuses.
+//! Recovery in the consensus: how a replica that may have lost entries treats messages.
 //!
 //! After a cut of its log, it waits as [`TailRecovery`] says. But any start may be that of an old copy
 //! of the directory, which leaves no trace. So every replica asks for reports in its first seconds, and
@@ -40,7 +40,7 @@ impl Consensus {
     }
 
     /// Whether a Raft message of this peer must be ignored, because the replica does not know yet
-    /// what it may have promised.
+    /// which promises it may have made.
     pub(crate) fn ignores(&mut self, from: NodeId) -> bool {
         let Some(recovery) = &mut self.recovery else { return false };
         recovery.heard_from(from.get().into());

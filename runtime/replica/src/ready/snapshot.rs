@@ -1,4 +1,4 @@
-//! Snapshots in the consensus: what raft-rs and the log do with them.
+//! Snapshots in the consensus: how raft-rs and the log treat them.
 
 use bytes::Bytes;
 use raft::SnapshotStatus;

@@ -38,7 +38,7 @@ impl Replica {
         removed.iter().filter(is_free).map(|id| wire::node(*id))
     }
 
-    /// The smallest id that is larger than that of every present and former member.
+    /// The smallest id that is larger than the id of every present and former member.
     pub fn next_node(&self) -> NodeId {
         let (conf, removed) = (self.consensus.conf(), self.consensus.removed());
         let members = conf.voters.iter().chain(&conf.learners).chain(removed);
@@ -99,8 +99,8 @@ impl Replica {
         out.push(Output::ProposalRefused { token, reason });
     }
 
-    /// The entry of a membership change was applied, or the one that ends a joint configuration. If
-    /// the change was invalid, raft-rs has replaced it by an empty entry.
+    /// The entry of a membership change was applied, or the entry that ends a joint configuration.
+    /// If the change was invalid, raft-rs has replaced it by an empty entry.
     pub(super) fn change_applied(&mut self, position: (LogIndex, Term), is_valid: bool) {
         let Some((index, term, token)) = self.change_in_flight else { return };
         if is_valid && index <= position.0 {

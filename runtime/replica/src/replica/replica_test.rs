@@ -43,7 +43,7 @@ const SEGMENT_BYTES: u64 = 256 * 1024;
 const TAIL_BYTES: usize = 64 * 1024;
 const MS: u64 = 1_000;
 
-/// What a running process has. It is lost in a crash.
+/// The state of a running process. It is lost in a crash.
 struct Running {
     replica: Replica,
     writer: Writer,
@@ -56,7 +56,7 @@ struct Node {
     voters: Vec<u32>,
     disk: MemoryDisk,
     running: Option<Running>,
-    /// Counts the starts. What was meant for an earlier start is dropped.
+    /// Counts the starts. Inputs that were meant for an earlier start are dropped.
     start: u32,
 }
 
@@ -390,7 +390,7 @@ impl World {
         self.check_node(idx);
     }
 
-    /// Nodes with a leader lease, among those that are running.
+    /// The running nodes that have a leader lease.
     fn lease_holders(&self) -> impl Iterator<Item = u32> {
         let now = self.now();
         let nodes = self.nodes.iter().enumerate().filter(|(idx, _)| !self.paused.contains(idx));
@@ -772,8 +772,8 @@ fn run(seed: u64, seconds: u64) -> RunReport {
     }
 }
 
-/// Acknowledged batches must survive. Three replicas crash again and again, lose what was not
-/// synced, and communicate over a network that loses, repeats and reorders messages.
+/// Acknowledged batches must survive. Three replicas crash again and again, lose their unsynced
+/// data, and communicate over a network that loses, repeats and reorders messages.
 #[test]
 fn acknowledged_batches_survive_crashes_and_a_bad_network() {
     let mut sum = RunReport::default();
@@ -1018,7 +1018,7 @@ fn any_message(rng: &mut SplitMix, last: u64, term: u64) -> Option<Bytes> {
     wire::encode(&message, &Lineage::default())
 }
 
-/// Correct peers vote for the replica, and acknowledge what it sends then.
+/// Correct peers vote for the replica, and acknowledge the entries that it sends then.
 fn elect(world: &mut World) {
     for (kind, from) in [
         (MessageType::MsgRequestPreVoteResponse, 2),

@@ -41,7 +41,7 @@ impl Replica {
         }
     }
 
-    /// Replaces the log and the state by those of a snapshot.
+    /// Replaces the log and the state by the log and the state of a snapshot.
     pub(super) fn restore(
         &mut self,
         index: LogIndex,

@@ -28,7 +28,7 @@ pub enum FailureClass {
     Timeout = 3,
     /// The handler chose when the event is retried.
     RetryIn = 4,
-    /// The process died while the handler ran.
+    /// The process crashed while the handler ran.
     ProcessDied = 5,
 }
 

@@ -50,7 +50,7 @@ pub enum Command {
     /// Every replica writes a checkpoint at this entry.
     Checkpoint,
     /// Deletes the log up to this entry, with its events. Refused unless `index` is one of the last
-    /// Checkpoint entries and all groups have settled those events.
+    /// Checkpoint entries and all groups have settled the deleted events.
     Purge {
         /// The last entry to delete.
         index: LogIndex,
@@ -108,13 +108,15 @@ pub enum Command {
         /// An operator gives the event up, wherever it is. Otherwise its epoch must be current.
         is_forced: bool,
     },
-    /// A process died while it handled these events, so one of them may have killed it. From now on
-    /// each of them is delivered alone. One that was alone already has failed an attempt.
+    /// A process crashed while it handled these events, so one of them may have caused the crash.
+    /// From now on each of them is delivered alone. For an event that was already delivered alone,
+    /// the crash counts as a failed attempt.
     ReportCrash { events: Vec<PoisonEvent> },
     /// [`Command::Purge`], but some groups do not prevent it. They lose their unsettled events.
     PurgePast {
         index: LogIndex,
-        /// Groups without members, which lose unsettled events. One that has a member again does not.
+        /// Groups without members, which lose unsettled events. A group that has a member again
+        /// loses no events.
         groups: Vec<GroupId>,
     },
     /// Whether a purge may delete events of the topic that a group has not settled.
@@ -165,14 +167,15 @@ impl Default for DeclaredTypes {
     }
 }
 
-/// An event that a process handled when it died.
+/// A possible poison event: an event that was running when its process crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoisonEvent {
     pub group: GroupId,
     pub topic: TopicId,
     pub offset: Offset,
-    /// Deaths that were known at its delivery. Only a report that knows all of them counts, so that
-    /// each death counts once, and none of an event that was delivered together with others.
+    /// The number of crashes that were known when the event was delivered. A report counts only if
+    /// it knows all recorded crashes. So each crash counts once, and a further crash does not count
+    /// if the event was delivered together with other events.
     pub n_crashes: u32,
 }
 
@@ -197,7 +200,7 @@ pub enum DeadReason {
     Undecodable,
     /// An operator gave the event up.
     Operator,
-    /// The process died each time that the event was handled.
+    /// The process crashed each time that the event was handled.
     ProcessDied,
     /// The handler kept asking to wait, beyond its limit.
     WaitedTooLong,

@@ -67,7 +67,7 @@ impl Checksum {
         data.freeze()
     }
 
-    /// Whether the data is that of the next entry, as [`Checksum::chain`] has returned it.
+    /// Whether the data belongs to the next entry, as [`Checksum::chain`] has returned it.
     pub fn is_followed_by(self, position: (LogIndex, Term), data: &[u8]) -> bool {
         self.of_data(position, data) == Some(Self::stored_in(data))
     }

@@ -34,7 +34,7 @@ pub enum FrameKind {
     HardState = 3,
     /// Entries up to the index were deleted.
     Purge = 4,
-    /// A snapshot was installed: all earlier entries are deleted, even those with a higher index.
+    /// A snapshot was installed: all earlier entries are deleted, even entries with a higher index.
     Reset = 5,
     /// Only records the durable mark.
     Mark = 6,

@@ -39,7 +39,8 @@ pub fn encode<'a>(
     Ok(encoded)
 }
 
-/// Appends one header. Of a text above 64 KiB only the start: that exceeds `HEADERS_BYTES_MAX`, too.
+/// Appends one header. If a text exceeds 64 KiB, only its start is appended, which also exceeds
+/// `HEADERS_BYTES_MAX`.
 pub fn put(target: &mut Vec<u8>, name: &str, value: &str) {
     let [name, value] = [name, value].map(start_of);
     let length = |text: &str| u16::try_from(text.len()).expect("it was cut");
@@ -85,7 +86,7 @@ mod tests {
         assert!(parse(&bytes).is_err());
     }
 
-    /// Whoever checks the size afterwards finds that it is too large.
+    /// A later check of the size must find that the headers are too large.
     #[test]
     fn a_header_of_any_length_can_be_put() {
         let mut bytes = Vec::new();

@@ -136,7 +136,7 @@ mod tests {
         }
     }
 
-    /// Callers who give up must leave nothing behind, or a batch without an answer grows for ever.
+    /// Callers that give up must leave nothing behind, or a batch without an answer grows for ever.
     #[test]
     fn dropped_futures_free_their_slots() {
         let cell = Arc::new(BatchCell::<u8>::new());
@@ -162,8 +162,8 @@ mod models {
     use super::*;
     use crate::sync::model::explore;
 
-    /// Two waiters must wake whatever the order, and see what was written before the completion.
-    /// A lost wake-up shows as a deadlock.
+    /// Two waiters must wake in any order, and see the value that was written before the
+    /// completion. A lost wake-up shows as a deadlock.
     #[test]
     fn no_waiter_is_lost() {
         explore("batch cell: waiters beside the answer", || {

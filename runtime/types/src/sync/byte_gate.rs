@@ -1,4 +1,4 @@
-//! Admission by bytes: bounds what callers publish before it is queued.
+//! Admission by bytes: bounds the events that callers publish before they are queued.
 //!
 //! tokio's semaphore serves its waiters in order, so small events never starve a large one.
 
@@ -57,7 +57,7 @@ mod tests {
 
     use super::*;
 
-    /// Small events must not overtake a large one that waits, or it starves.
+    /// Small events must not overtake a large event that waits, or the large event starves.
     #[test]
     fn serves_callers_in_order() {
         let mut ctx = Context::from_waker(Waker::noop());

@@ -1,8 +1,8 @@
 //! Inbox of one worker incarnation: its address and its work, which survive the worker's crash.
 //!
-//! Three parties share it. The sender posts work. The worker records what it starts and finishes.
-//! When the worker exits, its supervisor takes back unfinished work and learns which event was
-//! running.
+//! Three parties share it. The sender posts work. The worker records the events that it starts and
+//! finishes. When the worker exits, its supervisor takes back unfinished work and learns which
+//! event was running.
 //!
 //! Invariant: every posted item is either finished by the worker or taken back at its exit, exactly
 //! once. If no worker is running, `post` says so and changes nothing. This needs one lock over
@@ -59,7 +59,7 @@ impl<A: Clone, W> Inbox<A, W> {
         Some(address)
     }
 
-    /// Records what the worker starts or finishes.
+    /// Records the events that the worker starts or finishes.
     pub fn record<R>(&self, change: impl FnOnce(&mut W) -> R) -> R {
         change(&mut self.lock().work)
     }

@@ -1,4 +1,4 @@
-//! Locks: those of std, or loom's replacements in models.
+//! Locks: the locks of std, or loom's replacements in models.
 
 #[cfg(not(tidings_loom))]
 pub(super) use std::sync::{Mutex, MutexGuard};

@@ -1,4 +1,4 @@
-//! Second pass, for groups: what their handlers did and what was settled.
+//! Second pass, for groups: the calls of their handlers and the settled events.
 
 use crate::facts::build::Builder;
 use crate::facts::{EventFacts, Handling, Interruption, Source};

@@ -17,9 +17,9 @@ use crate::harness::recorder::Recorder;
 use crate::harness::workload::number_of;
 use crate::history::HistoryEvent;
 
-/// After this time without a handler, all events are handled: a broker gives the partitions of a process
-/// that has died to another one within 6 s, a process joins a group of Kafka within 10 s or tries again,
-/// and no retry takes so long.
+/// After this time without a handler, all events are handled: a broker gives the partitions of a
+/// process that has crashed to another process within 6 s, a process joins a group of Kafka within
+/// 10 s or tries again, and no retry takes so long.
 const QUIET: Duration = Duration::from_secs(20);
 /// The same for copying dead letters.
 const COPIED: Duration = Duration::from_secs(4);

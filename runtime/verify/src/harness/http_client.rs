@@ -1,6 +1,6 @@
 //! An HTTP client with one keep-alive connection, which never repeats a request.
 //!
-//! A request without a response has an unknown outcome: only the caller can decide what follows.
+//! A request without a response has an unknown outcome: only the caller can decide how to continue.
 
 use std::error::Error;
 use std::time::Duration;
@@ -84,8 +84,8 @@ impl HttpClient {
         Ok(())
     }
 
-    /// Right after a response the connection may not accept a request yet. One that is sent too
-    /// early fails here and looks like a request whose response was lost.
+    /// Right after a response the connection may not accept a request yet. A request that is sent
+    /// too early fails here and looks like a request whose response was lost.
     async fn is_ready(&mut self) -> bool {
         let Some(sender) = self.sender.as_mut() else { return false };
         timeout(CONNECT_TIMEOUT, sender.ready()).await.is_ok_and(|ready| ready.is_ok())
@@ -130,7 +130,8 @@ impl HttpClient {
         };
         let response = timeout(ANSWER_TIMEOUT, exchange).await;
         if !matches!(response, Ok(Ok(_))) {
-            // A late response on this connection would be taken for that of the next request.
+            // A late response on this connection would be taken for the response to the next
+            // request.
             self.sender = None;
         }
         response?

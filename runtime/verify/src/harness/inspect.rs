@@ -190,8 +190,8 @@ impl Inspector {
 
     /// Counts a dead letter against its service.
     fn count_dead(&self, DeadLetterInfo { group, reason, message, event, .. }: &DeadLetterInfo) {
-        // The run has killed three processes during a slow handler. A process that dies by itself
-        // fails the run anyway.
+        // The run has killed three processes during a slow handler. A process that crashes by
+        // itself fails the run anyway.
         if reason == "process_died" {
             return;
         }

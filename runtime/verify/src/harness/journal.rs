@@ -231,12 +231,12 @@ impl Journal {
         self.lock(|inner| inner.in_flight.report(subscription, position));
     }
 
-    /// Changes what is known about a group of the program.
+    /// Changes the summary of a group of the program.
     pub(super) fn update_group(&self, group: &str, update: impl FnOnce(&mut GroupSummary)) {
         self.lock(|inner| update(inner.service(group)));
     }
 
-    /// What the services of the program have done so far. Nothing is allowed in it yet.
+    /// A summary of the program's services so far. It contains no allowances yet.
     pub(super) fn summary(&self) -> ProgramSummary {
         self.lock(|inner| ProgramSummary {
             types: inner.workload.types(&inner.n_started_by_stream),

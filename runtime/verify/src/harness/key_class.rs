@@ -39,8 +39,8 @@ impl KeyClass {
     }
 }
 
-/// The key of an event, if it is one that makes trouble. The run has `rate` events per second, and one
-/// in `failing_every` has a failing key.
+/// The key of an event, if the event has a key that makes trouble. The run has `rate` events per
+/// second, and one in `failing_every` has a failing key.
 pub(super) fn pick(rng: &mut impl Rng, rate: u64, failing_every: u64) -> Option<String> {
     if rng.below(failing_every) == 0 {
         Some(format!("{FAILING_PREFIX}{}", rng.below(N_FAILING_KEYS)))

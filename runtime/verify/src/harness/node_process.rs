@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub struct NodeCommand {
     pub path: PathBuf,
     pub arguments: Vec<String>,
-    /// Variables in addition to those of this process.
+    /// Variables in addition to the variables of this process.
     pub variables: Vec<(String, String)>,
     /// File for standard error.
     pub log: PathBuf,

@@ -48,7 +48,8 @@ pub struct RunPlan {
     pub n_first: u16,
     /// Attempts before an event becomes a dead letter; 0 if the services decide.
     pub attempts_max: u32,
-    /// Set if the services are those of a user: what the publish file allows their groups.
+    /// Set if the services belong to a user: the allowances that the publish file gives their
+    /// groups.
     pub allowed: Option<BTreeMap<String, Allowance>>,
     pub history: PathBuf,
     /// Set if a broker stores the topics: a process that copies the dead letters back from there.
@@ -154,7 +155,7 @@ async fn all(
     }
     let is_back = match failure {
         None => true,
-        // What the nodes have can only be read while they run.
+        // The logs of the nodes can only be read while the nodes run.
         Some(_) => nemesis.start_all().await.is_ok(),
     };
     watches.shutdown().await;
@@ -323,7 +324,7 @@ fn note_stuck(journal: &Journal, group: GroupInfo) {
 }
 
 /// Waits until all nodes have applied the same entries, or for [`AGREE_TIMEOUT`]: a follower learns
-/// a little later what is committed.
+/// a little later which entries are committed.
 async fn agree(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
     let deadline = Instant::now() + AGREE_TIMEOUT;
     loop {
@@ -366,7 +367,7 @@ fn last_line(logs: &[PathBuf]) -> String {
     errors.next_back().unwrap_or_else(|| "the logs say nothing".to_owned())
 }
 
-/// Panics in a node's log. Those of the test services never get there.
+/// Panics in a node's log. The panics of the test services never get there.
 fn tell_panics(node: u32, log: &Path, recorder: &Recorder) {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);

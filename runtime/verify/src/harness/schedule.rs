@@ -66,7 +66,7 @@ pub enum Role {
     Any,
 }
 
-/// What is asked of a schedule. An interval of zero disables its faults.
+/// The faults that a schedule must contain. An interval of zero disables its faults.
 #[derive(Clone, Copy, Debug)]
 pub struct Faults {
     pub n_nodes: u16,

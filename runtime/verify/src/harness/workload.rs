@@ -1,4 +1,4 @@
-//! What a run publishes: streams of events, each decided by its number alone.
+//! The load of a run: streams of events, each decided by its number alone.
 //!
 //! So every reader can tell from an event's id which event it is and what it must contain.
 

@@ -1,7 +1,7 @@
 //! I2: no event is made up or altered.
 //!
-//! For a user: whatever a handler receives, a log returns or a dead-letter list shows was published
-//! to that topic, byte for byte; a refused publish leaves nothing behind.
+//! For a user: every event that a handler receives, a log returns or a dead-letter list shows was
+//! published to that topic, byte for byte; a refused publish leaves nothing behind.
 
 use crate::facts::{Facts, Sent};
 use crate::findings::{Breaks, Findings, Point};

@@ -1,4 +1,4 @@
-//! I6: events acknowledged before a call started precede those of the call.
+//! I6: events acknowledged before a call started precede the events of that call.
 //!
 //! For a user: if one service tells another "it is stored", and the other then publishes, every
 //! reader sees both events in that order. If a topic has partitions, that holds in each of them.

@@ -1,7 +1,7 @@
 //! I7: only committed events are delivered.
 //!
-//! For a user: a handler never receives an event that later turns out not to exist, for example one
-//! that a leader had received and no majority stored.
+//! For a user: a handler never receives an event that later turns out not to exist, for example an
+//! event that a leader had received and no majority stored.
 //!
 //! Checked for handlers and dead letters of topics that were read completely afterwards from at
 //! least one node.

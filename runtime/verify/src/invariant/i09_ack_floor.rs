@@ -5,7 +5,7 @@
 //!
 //! A lagging node reports an older floor, so floors are compared per node between its start and
 //! stop; at the end at least one node must know the highest floor that was ever reported. A floor
-//! may only pass events that were committed as settled, and those committed as handled must have a
+//! may only pass events that were committed as settled, and events committed as handled must have a
 //! finished handler. If a history does not show commits, a floor may only pass events whose
 //! handlers succeeded or that were dead-lettered. Not checked if neither is shown.
 

@@ -124,12 +124,13 @@ fn wrong(
         let (mut is_known, mut has_any_failed) = (false, false);
         for earlier in counted {
             is_known = true;
-            // The process can die after the handler has returned, and before the outcome is stored.
+            // The process can crash after the handler has returned, and before the outcome is
+            // stored.
             has_any_failed |= has_failed(facts, earlier, handling.line)
                 || facts.is_gone(earlier, earlier.line, handling.line);
         }
         return match (is_known, has_any_failed) {
-            // A process can report its death after another one has handled the event.
+            // A process can report its crash after another one has handled the event.
             (false, _) => {
                 let is_counted = |earlier: &&Handling| has_failed(facts, earlier, handling.line);
                 let n_counted = facts.chain(handling.prev).filter(is_counted).count();

@@ -104,7 +104,7 @@ fn settled_by_fenced(facts: &Facts<'_>, breaks: &mut Breaks) {
     }
 }
 
-/// Once a handler has started on a key, none of an earlier epoch starts on it.
+/// Once a handler has started on a key, no handler of an earlier epoch starts on it.
 fn epochs_go_back(facts: &Facts<'_>, breaks: &mut Breaks) {
     let mut newest: BTreeMap<KeyQueue, (u64, usize)> = BTreeMap::new();
     for handling in &facts.handlings {

@@ -1,11 +1,11 @@
-//! I12: the effects of a group on each key are those of the log, in the log's order.
+//! I12: the effects of a group on each key match the events of the log, in the log's order.
 //!
 //! For a user: a handler that ignores duplicates and adds each event to the state of its key ends
 //! with the state that reading the log gives: nothing missing, nothing twice, nothing in another
-//! order. Formally this compares a chain `h = H(h, event)` over first successes with one over the
-//! log without the group's dead letters. It is checked through the equivalent condition: both have
-//! the same events, and each first success follows that of the previous event. Unlike I1 it also
-//! covers events that are stored and were never acknowledged.
+//! order. Formally this compares a chain `h = H(h, event)` over first successes with a chain over
+//! the log without the group's dead letters. It is checked through the equivalent condition: both
+//! have the same events, and each first success follows the first success of the previous event.
+//! Unlike I1 it also covers events that are stored and were never acknowledged.
 //!
 //! Not checked in runs that did not end normally.
 

@@ -6,7 +6,7 @@
 //! events are never redelivered.
 //!
 //! Each duplicate must have its cause, and their total must not exceed the events in flight at each
-//! crash, plus those taken from removed members, plus failed attempts.
+//! crash, plus the events taken from removed members, plus failed attempts.
 
 use crate::facts::{Facts, Handling, Interruption};
 use crate::findings::{Breaks, Findings, Point};
@@ -16,7 +16,7 @@ use crate::violation::Invariant;
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let mut breaks = Breaks::default();
     let (mut n_repeats, mut bound) = (0, in_flight(facts));
-    // Of these, retries after a failed attempt.
+    // The number of repeats that are retries after a failed attempt, and the number of failures.
     let (mut n_retries, mut n_failures) = (0, 0);
     let mut last = 0;
     for handling in &facts.handlings {

@@ -3,7 +3,8 @@
 //! For a user: it does not matter which node responds or leads. After the same entry all nodes have
 //! the same topics, groups, ack floors, producers and dead letters.
 //!
-//! Digests are compared where two exist for one entry, from two nodes or from one that replayed it.
+//! Digests are compared where two digests exist for one entry, from two nodes or from one node that
+//! replayed the entry.
 
 use crate::facts::Facts;
 use crate::findings::{Breaks, Findings, Point};

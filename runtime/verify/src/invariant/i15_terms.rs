@@ -1,7 +1,7 @@
 //! I15: terms and indexes never decrease, and a term has one leader.
 //!
 //! For a user: two nodes never accept publishes for the same cluster at the same time, and no node
-//! forgets what it has agreed to.
+//! forgets a vote or an entry that it has agreed to.
 //!
 //! While a node runs, its term, commit index and applied index only grow, and applied ≤ commit ≤
 //! last. After a restart the indexes may be lower, because they are recovered from the log. The

@@ -4,10 +4,10 @@
 //! one leader, all replicas have applied the same entries, and every group reaches the end of its
 //! topics.
 //!
-//! Checked with lines after the last fault: a publish must have succeeded, and every one that
-//! started more than 30 s later; each node's last progress line; each group's last ack floor on
-//! each node. Anything not reported is not checked: a missing leader only counts if as many nodes
-//! reported as there are voters. Nodes that left the cluster do not count.
+//! Checked with lines after the last fault: a publish must have succeeded, and so must every
+//! publish that started more than 30 s later; each node's last progress line; each group's last ack
+//! floor on each node. Anything not reported is not checked: a missing leader only counts if as
+//! many nodes reported as there are voters. Nodes that left the cluster do not count.
 
 use std::collections::BTreeMap;
 
@@ -135,7 +135,7 @@ fn floors(
         let n_places = topic.offsets.len();
         let behind_last =
             n_places.checked_sub(1).map_or(0, |idx| topic.offsets.number(idx).saturating_add(1));
-        // A service may have emitted delayed events after those of the run.
+        // A service may have emitted delayed events after the events of the run.
         let end = topic.read.map_or(behind_last, |(_, end)| end.min(behind_last));
         if *floor < end {
             let idx = facts.topic(*topic_number).unwrap_or_default();

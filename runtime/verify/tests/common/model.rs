@@ -1,4 +1,4 @@
-//! A model of a correct system that records what an observer would see.
+//! A model of a correct system that records the history that an observer would see.
 //!
 //! Three nodes, one topic, two groups. Publishes are acknowledged, refused, lost or left without a
 //! result. Handlers fail, outlive their member, or end with their worker or node; outcomes that are

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidings_types::id::NodeId;
 
-/// What the first replica applied, to compare the others with it.
+/// The entries that the first replica applied, to compare the other replicas with them.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
     /// Node and hash, by entry and position in it.
@@ -13,7 +13,7 @@ pub(crate) struct Agreement {
 }
 
 impl Agreement {
-    /// Records what a replica applied at this position.
+    /// Records the entry that a replica applied at this position.
     pub(crate) fn applied(
         &mut self,
         node: NodeId,

@@ -1,4 +1,4 @@
-//! What the simulator knows about a group from the log and from its own handlers.
+//! The simulator's model of a group, built from the log and from its own handlers.
 //!
 //! The checks of scheduling use only this model. They never ask the dispatcher.
 

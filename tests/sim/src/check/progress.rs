@@ -63,7 +63,7 @@ impl Moment<'_> {
         (due_us <= self.now_us && !is_held).then_some(due_us)
     }
 
-    /// Since when a limit has been no reason to wait. `None` if it is one now.
+    /// Since when a limit has been no reason to wait. `None` if the limit is a reason to wait now.
     fn unlimited_us(&self, limit: Limit, of_tenant: Option<u64>) -> Option<u64> {
         if limit == Limit::default() {
             return Some(0);
@@ -82,7 +82,8 @@ impl Moment<'_> {
         ended.map(|(_, at_us)| *at_us).chain(started_us).max().unwrap_or_default()
     }
 
-    /// Since when the pool of payloads has been no reason to wait. `None` if it is one now.
+    /// Since when the pool of payloads has been no reason to wait. `None` if the pool is a reason
+    /// to wait now.
     fn memory_free_us(&self, event: &Unsettled) -> Option<u64> {
         let size = |n_bytes: usize| n_bytes + EVENT_OVERHEAD_BYTES;
         // Another group takes half of the pool, and beyond it one event in flight and one in its cache.

@@ -1,4 +1,4 @@
-//! Model of a log's content, and of what it may contain after a crash.
+//! Model of a log's content, and of the contents that it may have after a crash.
 
 use std::collections::BTreeMap;
 

@@ -208,7 +208,7 @@ impl Running<'_> {
         }
     }
 
-    /// Writes all jobs, and records what the writer acknowledges.
+    /// Writes all jobs, and records the entries that the writer acknowledges.
     fn write(&mut self) -> Result<(), Stop> {
         if self.jobs.is_empty() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What a node has acknowledged, which must survive its crashes.
+//! The data that a node has acknowledged, which must survive its crashes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

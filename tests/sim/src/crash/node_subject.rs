@@ -1,9 +1,9 @@
 //! Crash subject: a single node with publishing, outcomes, dead letters, checkpoints and purges.
 //!
-//! The test remembers what the node has acknowledged: the offsets of each batch, and the state
-//! after the last applied entry. After a crash, the remembered state plus the entries after it must
-//! give the node's current state. This compares ack floors, attempts, dead letters and producers
-//! exactly.
+//! The test remembers the data that the node has acknowledged: the offsets of each batch, and the
+//! state after the last applied entry. After a crash, the remembered state plus the entries after
+//! it must give the node's current state. This compares ack floors, attempts, dead letters and
+//! producers exactly.
 
 use bytes::Bytes;
 use tidings_log::MemoryDisk;

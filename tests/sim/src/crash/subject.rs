@@ -1,4 +1,4 @@
-//! Interface of what crash enumeration runs, crashes and restarts.
+//! Interface of the subjects that crash enumeration runs, crashes and restarts.
 
 use tidings_log::disk::Disk;
 use tidings_log::{Identity, LogOptions, MemoryDisk, OpenError, OpenedLog, ReadError, WriteError};
@@ -12,7 +12,7 @@ const SEGMENT_BYTES: u64 = 16 << 10;
 pub(crate) enum Stop {
     /// A disk call failed.
     Disk(String),
-    /// The subject refused to start or to read, because of what it found on disk.
+    /// The subject refused to start or to read, because of the data that it found on disk.
     Refused(String),
     /// An invariant is violated.
     Wrong(String),
@@ -69,13 +69,13 @@ pub(crate) enum Ending {
     Idle,
 }
 
-/// A node or a part of one. It remembers across crashes what was acknowledged.
+/// A node or a part of a node. It remembers across crashes which data was acknowledged.
 pub(crate) trait CrashSubject {
     /// Runs all steps on an empty disk.
     fn run(&mut self, disk: &MemoryDisk, ending: Ending) -> Result<(), Stop>;
 
-    /// Restarts after a crash, compares the state with what was acknowledged, and runs a few more
-    /// steps.
+    /// Restarts after a crash, compares the state with the data that was acknowledged, and runs a
+    /// few more steps.
     fn restart(&mut self, disk: &MemoryDisk) -> Result<(), Stop>;
 }
 

@@ -159,7 +159,7 @@ impl Simulation {
     pub(crate) fn power_failure(&mut self, at: usize) {
         self.end_process(at, 2 * SECOND);
         if self.rng.percent(50) {
-            // The notes were never synced, so these deaths do not count.
+            // The notes were never synced, so these crashes do not count.
             for PoisonEvent { group, topic, offset, .. } in
                 mem::take(&mut self.node_mut(at).poison_events)
             {

@@ -102,8 +102,8 @@ impl Simulation {
         }
     }
 
-    /// Stops all nodes, restores those of `restored` that have a copy, and starts each node after a
-    /// time of its own, at most `down_us`.
+    /// Stops all nodes, restores the nodes in `restored` that have a copy, and starts each node
+    /// after a time of its own, at most `down_us`.
     pub(crate) fn restore(&mut self, restored: &[usize], down_us: u64) {
         self.may_fork = 1 < restored.len();
         for at in 0..self.nodes.len() {
@@ -126,7 +126,7 @@ impl Simulation {
         }
     }
 
-    /// Describes what contradicts the end of a run in which the history may have forked.
+    /// Describes any fact that contradicts the end of a run in which the history may have forked.
     pub(crate) fn unsettled_fork(&self) -> Option<String> {
         if self.now_us < self.plan.load_us + FORK_FOUND_US {
             return Some("nodes may not have met yet".to_owned());

@@ -1,4 +1,4 @@
-//! What the workload makes handlers do: versions, troubled keys and outages.
+//! The behaviour of handlers in the workload: versions, troubled keys and outages.
 
 use std::time::Duration;
 

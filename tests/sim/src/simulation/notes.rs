@@ -1,4 +1,4 @@
-//! Compares what processes report, and adds it to the history.
+//! Compares the reports of processes, and adds them to the history.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -54,8 +54,8 @@ impl Simulation {
                     let offsets = first..first + u64::from(range.len);
                     self.settled(at, (group.get(), topic.get()), offsets, *dead);
                 }
-                // Only the leader's view counts, because it delivers by what it has applied,
-                // possibly later than others.
+                // Only the leader's view counts, because it delivers by the entries that it has
+                // applied, possibly later than other nodes.
                 Effect::MembersChanged { group, epoch, members, .. } if self.node(at).leads() => {
                     self.membership(*group, *epoch, members);
                 }

@@ -33,7 +33,8 @@ pub(crate) struct Scheduling {
     ends: BTreeMap<u32, u64>,
     /// Group, event and number of the failures that are committed, and how many did not count.
     failures: BTreeMap<(u32, Place), (u32, u32)>,
-    /// Group and place of the unsettled events on which a process has died.
+    /// Group and place of the possible poison events: unsettled events that were running when a
+    /// process crashed.
     poison_events: BTreeSet<(u32, Place)>,
     /// For each group and topic, the highest offset from which the disk was read since the last
     /// disturbance.
@@ -208,7 +209,7 @@ impl Simulation {
         model.end(worker, (place, delivery.attempt), ending, now_us);
     }
 
-    /// A replica has applied the report that a process died on an event.
+    /// A replica has applied the report that a process crashed while it handled an event.
     pub(crate) fn crash_counted(&mut self, group: u32, place: Place) {
         if self.scheduling.groups.get(&group).is_some_and(|model| model.get(place).is_some()) {
             self.scheduling.poison_events.insert((group, place));

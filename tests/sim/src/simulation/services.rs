@@ -53,7 +53,7 @@ impl Simulation {
         self.send_input(at, Input::Member(member::Input::WorkerUp { group, worker }));
     }
 
-    /// Makes this start of a worker the one that receives deliveries.
+    /// Makes this start of a worker the start that receives deliveries.
     pub(crate) fn worker_ready(&mut self, at: usize, key: WorkerKey) {
         let Some(running) = self.running_mut(at) else { return };
         let new = running.new_workers.pop_front().filter(|(new, _)| *new == key);

@@ -138,7 +138,8 @@ proptest! {
     }
 }
 
-/// When an operator redrives a dead letter, it does not matter who owns its partition by now.
+/// When an operator redrives a dead letter, it does not matter which process owns its partition by
+/// now.
 #[test]
 fn settled_events_can_be_redriven() {
     let mut world = World::new();
@@ -160,8 +161,8 @@ fn settled_events_can_be_redriven() {
     );
 }
 
-/// What was read before a partition was lost and regained comes again, after everything before it. If it was
-/// copied as well, it would be handled first.
+/// An event that was read before a partition was lost and regained comes again, after everything
+/// before it. If it was copied as well, it would be handled first.
 #[test]
 fn events_of_an_earlier_session_are_not_copied() {
     let mut world = World::new();
@@ -173,8 +174,9 @@ fn events_of_an_earlier_session_are_not_copied() {
     assert_eq!(world.partitions.read((0, world.session), late.into_iter()), Some(0));
 }
 
-/// While the consequences of earlier events are on their way to the broker, a later one is refused. The report
-/// about it is not there yet, so it must be read again if the process dies.
+/// While the events that earlier handlers emitted are on their way to the broker, a later event is
+/// refused. The report about it is not there yet, so the event must be read again if the process
+/// crashes.
 #[test]
 fn a_refused_event_is_not_committed_before_its_report() {
     let mut world = World::new();

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::output::count;
 
-/// What one group had to do.
+/// The work that one group had to do.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Work {
     pub(super) n_events: u64,

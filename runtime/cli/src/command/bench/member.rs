@@ -22,7 +22,7 @@ pub(crate) struct Args {
     handlers: Handlers,
 }
 
-/// Runs until SIGTERM, and leaves what its handlers have measured beside its data directory.
+/// Runs until SIGTERM, and leaves the measurements of its handlers beside its data directory.
 pub(crate) fn run(args: Args) -> Result<(), CliError> {
     let mut loaded = tidings_config::load(tidings_config::load::Options::default())?;
     process::start_logging(&loaded, LOG_LEVEL)?;

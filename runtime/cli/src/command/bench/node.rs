@@ -109,7 +109,7 @@ impl BenchNode {
         }
     }
 
-    /// What the results say about this node.
+    /// The description of this node in the results.
     pub(super) fn setup(&self, size: usize, groups: usize) -> Setup {
         let durable = match (self.n_nodes, self.running.handle().is_leader()) {
             (1, _) => "fdatasync before each ack, 1 of 1 replicas; node and client are one process",
@@ -123,7 +123,7 @@ impl BenchNode {
         Setup { size, groups, nodes: self.n_nodes, durable }
     }
 
-    /// Stops the nodes. Returns what their handlers have measured.
+    /// Stops the nodes. Returns the measurements of their handlers.
     pub(super) async fn stop(self) -> Result<Tally, CliError> {
         self.running.stop().await;
         let mut tally = self.tally.take();

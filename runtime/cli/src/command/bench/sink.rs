@@ -27,7 +27,7 @@ const HANDLER_TIME_MAX: Duration = Duration::from_secs(600);
 /// A plan has no arguments, and a process runs one benchmark.
 static HANDLERS: OnceLock<Handlers> = OnceLock::new();
 
-/// The groups of a benchmark, and what their handlers do.
+/// The groups of a benchmark, and the behaviour of their handlers.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct Handlers {
     /// Number of groups; each handles every event
@@ -90,7 +90,7 @@ fn parse_handler_time(text: &str) -> Result<Duration, String> {
     Ok(time)
 }
 
-/// What handlers have measured.
+/// The measurements of the handlers.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Tally {
     /// Age of each event at the start of a handler that succeeded.

@@ -18,7 +18,7 @@ use crate::launcher::ports;
 use crate::launcher::readiness::wait_until_ready;
 use crate::output::Output;
 
-/// Not that of `tidings up`.
+/// This directory differs from the directory of `tidings up`.
 const DIR: &str = ".tidings/demo-cluster";
 /// The program of each node: this demo, without traffic of its own.
 const PROGRAM: [&str; 5] = ["tidings", "demo", "--rate", "0", "--quiet"];

@@ -1,4 +1,4 @@
-//! The file that describes what is published to the user's services.
+//! The file that describes the events that are published to the user's services.
 //!
 //! ```toml
 //! [[publish]]
@@ -14,7 +14,8 @@
 //! idle = true       # none of its handlers has to run
 //! ```
 //!
-//! `{n}` is the number of the event, `{key}` that of its key, and `{uuid}` a UUID for each key.
+//! `{n}` is the number of the event, `{key}` the number of its key, and `{uuid}` a UUID for each
+//! key.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -40,9 +40,9 @@ pub(super) struct VerifyReport {
     outages: Option<Outages>,
     /// Violated guarantees.
     violations: Vec<String>,
-    /// What is wrong with the user's program or its publish file.
+    /// The failures of the user's program or its publish file.
     program_failures: Vec<ProgramFailure>,
-    /// Whether the services are those of a user, which do not fail on purpose.
+    /// Whether the services belong to a user, and so do not fail on purpose.
     #[serde(skip)]
     has_program: bool,
     /// Groups that read their topics again at each start. Their deliveries are not checked.
@@ -117,7 +117,7 @@ impl VerifyReport {
         first.to_owned()
     }
 
-    /// What to change, if the reason of [`VerifyReport::why`] lies in the user's program.
+    /// Advice on what to change, if the reason of [`VerifyReport::why`] lies in the user's program.
     pub(super) fn help(&self) -> Option<&str> {
         self.program_failures.first().map(|failure| failure.help.as_str())
     }

@@ -63,7 +63,8 @@ impl GroupDispatcher {
     ) {
         let Self { scheduler, outcome_queue, members, .. } = self;
         let Some(&first) = ids.first() else { return };
-        // Even the reaction of its service has killed a process. A suspect is alone in its batch.
+        // Even the reaction of its service has crashed a process. A possible poison event is alone
+        // in its batch.
         if EVENT_CRASHES_MAX < scheduler.get(first).n_crashes()
             && let Some(error) = scheduler.get(first).history().and_then(EventHistory::final_error)
         {

@@ -39,7 +39,7 @@ pub(super) struct Filling {
     pub(super) is_waiting: bool,
 }
 
-/// A batch that is being filled, and what still fits into it.
+/// A batch that is being filled, and the room that it has left.
 struct OpenBatch {
     ids: Vec<TrackedId>,
     n_events_max: usize,

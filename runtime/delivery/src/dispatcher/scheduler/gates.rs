@@ -1,4 +1,4 @@
-//! Gates: what the next event of a key waits for, and when its key may pass.
+//! Gates: why the next event of a key waits, and when its key may pass.
 
 use tidings_types::effect::NEVER_MS;
 use tidings_types::limits::{GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX};
@@ -16,7 +16,7 @@ pub(super) const MOVES_PER_STEP: usize = 4_096;
 /// Keys that are ready for the members that accept one restricted type. Further keys wait without
 /// their payloads, so that a slow canary cannot fill the memory that other members need.
 const READY_FOR_TYPE_MAX: usize = 256;
-/// The rank of a suspect is its number of deaths, followed by its order.
+/// The rank of a possible poison event is its number of crashes, followed by its order.
 const CRASHES_SHIFT: u32 = 56;
 
 const fn at(queue: Queue, rank: u64) -> Option<Place> {
@@ -66,8 +66,8 @@ impl Scheduler {
         let (tracked, found) = (self.get(id), self.table.key(key));
         let Some(event) = self.payload(id) else { return at(Queue::Load(kind), order) };
         let restriction = self.types.restriction(event);
-        // If the member and the leader died together, the uncommitted events would be handled again.
-        // Another member must not have handled later events of the key by then.
+        // If the member and the leader crashed together, the uncommitted events would be handled
+        // again. Another member must not have handled later events of the key by then.
         if found.has_uncommitted() {
             let is_accepted =
                 restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member));
@@ -76,7 +76,7 @@ impl Scheduler {
         match (restriction, tracked.history().filter(|_| kind == AttemptKind::Retry)) {
             (Some(it), _) if self.has_room_for(it, order) => at(Queue::ReadyFor(it), order),
             (Some(it), _) => at(Queue::Handler(it), order),
-            // Other suspects wait for this one, so it goes first.
+            // Other possible poison events wait for this event, so it goes first.
             (None, Some(history)) if 0 < history.n_crashes => at(Queue::Ready(kind), 0),
             (None, Some(history)) => at(Queue::Ready(kind), history.failures.retry_at_ms),
             (None, None) => at(Queue::Ready(kind), order),
@@ -108,7 +108,7 @@ impl Scheduler {
         {
             return at(Queue::Breaker(event_type), failure.0);
         }
-        // An event that few processes have died of is probably innocent, so it goes first.
+        // An event that was running in only few crashes is probably harmless, so it goes first.
         let rank = u64::from(n_crashes.min(u8::MAX.into())) << CRASHES_SHIFT | order;
         at(Queue::PoisonEvent, rank)
             .filter(|_| 0 < n_crashes && !self.poison_events.contains_key(&id))
@@ -151,7 +151,8 @@ impl Scheduler {
         }
     }
 
-    /// The event no longer needs its turn as a probe, as a suspect or as a dead letter.
+    /// The event no longer needs its turn as a probe, as a possible poison event or as a dead
+    /// letter.
     pub(super) fn end_turns(&mut self, id: TrackedId) {
         let tracked = self.table.events.get(id);
         let Some(history) = tracked.history() else { return };
@@ -237,10 +238,12 @@ impl Scheduler {
         self.types.is_accepted(event_type) && n_keys < n_keys_max
     }
 
-    /// Gives suspects their turn, if `may_start`. A suspect that has run for too long loses its turn.
+    /// Gives possible poison events their turn, if `may_start`. An event that has run for too long
+    /// loses its turn.
     ///
-    /// A process that is killed makes suspects of all events that it runs. So up to `n_at_once` events
-    /// with one death have their turn together. From its second death on, an event runs alone.
+    /// When a process is killed, all events that it runs become possible poison events. So up to
+    /// `n_at_once` events with one crash have their turn together. From its second crash on, an
+    /// event runs alone.
     pub(in crate::dispatcher) fn open_poison_event_gate(
         &mut self,
         may_start: bool,
@@ -272,7 +275,7 @@ impl Scheduler {
         self.poison_events.insert(id, self.now_ms + millis(POISON_EVENT_ALONE_MAX));
     }
 
-    /// Whether a suspect of this group has its turn.
+    /// Whether a possible poison event of this group has its turn.
     pub(in crate::dispatcher) fn runs_poison_events(&self) -> bool {
         !self.poison_events.is_empty()
     }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// What is asked of a disk.
+/// A kind of call to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskCall {
     /// A file is made or emptied.

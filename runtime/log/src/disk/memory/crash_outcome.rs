@@ -1,4 +1,4 @@
-//! What becomes, when the power goes, of what was not durable.
+//! Which unsynced data survives a power failure.
 
 use tidings_types::seam::{Rng, SplitMix};
 
@@ -24,24 +24,24 @@ pub enum Survivors {
 /// A fate: the same one does the same to the same disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashOutcome {
-    /// Of bytes that were written and not synced, and of lengths.
+    /// The survivors among bytes that were written and not synced, and among changes of length.
     pub bytes: Survivors,
-    /// Of files that were made, renamed or removed without a sync of their folder; each change for
-    /// itself.
+    /// The survivors among files that were created, renamed or removed without a sync of their
+    /// folder. Each change is decided separately.
     pub names: Survivors,
-    /// What is tossed for.
+    /// The seed of the random decisions.
     pub seed: u64,
 }
 
 impl CrashOutcome {
-    /// Only what is durable stays.
+    /// Only durable data survives.
     pub const NOTHING: Self =
         Self { bytes: Survivors::Nothing, names: Survivors::Nothing, seed: 0 };
-    /// Everything stays, as when only the process dies.
+    /// Everything stays, as when only the process crashes.
     pub const ALL: Self = Self { bytes: Survivors::All, names: Survivors::All, seed: 0 };
 }
 
-/// What stays of one page.
+/// The part of one page that survives.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PageSurvival {
     Nothing,
@@ -115,7 +115,7 @@ impl<F: FnMut(&str, u64) -> bool> CrashPolicy for Keeping<F> {
     }
 }
 
-/// Makes of a page what the disk holds of it after a crash.
+/// Changes a page to the content that the disk holds after a crash.
 fn restore(page: &mut Page, durable: Page, survival: PageSurvival) {
     let is_kept = |at: usize| match survival {
         PageSurvival::Nothing => false,

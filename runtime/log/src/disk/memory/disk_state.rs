@@ -12,7 +12,7 @@ use crate::disk::observer::DiskObserver;
 pub(super) struct DiskState {
     pub(super) faults: Faults,
     pub(super) n_syncs: AtomicU64,
-    /// What files may still grow by.
+    /// The number of bytes by which files may still grow.
     pub(super) free_bytes: AtomicU64,
     pub(super) salt: AtomicU64,
     /// Counts process ends. File handles of an earlier generation are invalid.

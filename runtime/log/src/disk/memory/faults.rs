@@ -47,7 +47,7 @@ impl Fault {
         Self { call: Some(call), ..Self::on_change() }
     }
 
-    /// The next call of whatever kind fails, once; reads do not count.
+    /// The next call of any kind fails, once; reads do not count.
     pub fn on_change() -> Self {
         let (path, range, kind) = (String::new(), 0..u64::MAX, io::ErrorKind::Other);
         Self { call: None, path, range, skipped: 0, times: 1, kept: 0, kind }
@@ -94,7 +94,7 @@ impl Fault {
         self
     }
 
-    /// What kind of error it is; without this a plain one.
+    /// Sets the kind of the error. By default it is a plain error.
     #[must_use]
     pub fn kind(mut self, kind: io::ErrorKind) -> Self {
         self.kind = kind;
@@ -102,7 +102,7 @@ impl Fault {
     }
 }
 
-/// What is planned to fail on a disk.
+/// The planned failures of a disk.
 pub(super) struct Faults {
     /// So that a disk without any pays nothing.
     is_any: AtomicBool,
@@ -111,7 +111,8 @@ pub(super) struct Faults {
     pub(super) is_read_only: AtomicBool,
     /// Changes that still succeed; then none does until the power went.
     pub(super) changes_left: AtomicU64,
-    /// Of the change that fails then, if it is a write: so many bytes are written, counted around.
+    /// If the change that fails then is a write, this many of its bytes are written, modulo its
+    /// length plus one.
     pub(super) torn: AtomicU64,
 }
 

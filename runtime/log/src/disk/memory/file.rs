@@ -13,7 +13,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A file, under whatever name.
+/// A file, independent of its name.
 pub(super) struct Inode {
     pub(super) pages: Mutex<Pages>,
     /// The name that it has now, or had last.
@@ -77,7 +77,7 @@ impl File for MemoryFile {
         let n_written = match &result {
             Ok(()) => n_bytes,
             Err(failure) if failure.kept > 0 => failure.kept.min(n_bytes),
-            // Of what does not fit as much is written as does.
+            // If the write does not fit, the part that fits is written.
             Err(_) if room > 0 => (pages.len() + room).saturating_sub(at).min(n_bytes),
             Err(_) => 0,
         };

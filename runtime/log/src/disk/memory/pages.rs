@@ -1,12 +1,13 @@
 //! The bytes of a file in memory: as a reader sees them, and as the disk holds them.
 //!
-//! Only pages exist that something else than zeros was written to. A page that may differ from what
-//! the disk holds keeps that form as its shadow; a page and a shadow that are missing are zeros.
+//! A page exists only if something other than zeros was written to it. A page that may differ from
+//! its durable form keeps that form as its shadow. Missing pages and missing shadows count as
+//! zeros.
 
 use std::collections::BTreeMap;
 
 pub(super) const PAGE: usize = 4096;
-/// Shadows that are kept for the next write: making them is most of what a write costs.
+/// Shadows that are kept for the next write: making them is most of the cost of a write.
 const SPARE_MAX: usize = 16;
 
 type Bytes = Box<[u8; PAGE]>;
@@ -14,10 +15,11 @@ type Bytes = Box<[u8; PAGE]>;
 pub(super) type Page = Option<Bytes>;
 pub(super) static ZEROS: [u8; PAGE] = [0; PAGE];
 
-/// Decides at a crash, in the order of paths and pages, what stays of what was not durable: nothing,
-/// unless a test has it otherwise.
+/// Decides at a crash, in the order of paths and pages, which unsynced data survives. By default
+/// none does, unless a test decides otherwise.
 pub(super) trait CrashPolicy {
-    /// Makes of a page what the disk holds then, and says whether any of the new bytes may be there.
+    /// Changes a page to the content that the disk holds after the crash, and returns whether any
+    /// of the new bytes may be there.
     fn page(&mut self, _path: &str, _number: u64, page: &mut Page, durable: Page) -> bool {
         *page = durable;
         false
@@ -34,7 +36,7 @@ pub(super) trait CrashPolicy {
     }
 }
 
-/// Only what is durable stays.
+/// Only durable data survives.
 pub(super) struct Durable;
 
 impl CrashPolicy for Durable {}

@@ -194,8 +194,8 @@ fn f48_membership_changes_under_partition() {
     }
 }
 
-/// A dead voter is replaced, and another one dies as soon as that is done. The old voters must no
-/// longer be needed by then.
+/// A dead voter is replaced, and another voter crashes as soon as that is done. The old voters must
+/// no longer be needed by then.
 #[test]
 fn replaced_voter_is_not_needed_any_more() {
     for seed in seeds(6) {

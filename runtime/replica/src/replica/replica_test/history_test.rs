@@ -116,8 +116,8 @@ fn node_that_has_cut_its_tail_catches_up_from_a_leader() {
     }
 }
 
-/// Of the two nodes with a batch, one is restored from an old copy. The other two are then a majority
-/// without the batch, but they must elect the node that has it, because it answers.
+/// Two nodes have a batch, and one of them is restored from an old copy. The other two are then a
+/// majority without the batch, but they must elect the node that has it, because it answers.
 #[test]
 fn restored_node_elects_the_most_up_to_date_voter() {
     for seed in seeds(10) {
@@ -290,7 +290,7 @@ fn nodes_with_different_first_voters_elect_no_leader() {
     assert_eq!(world.replica(0).forks().collect::<Vec<_>>(), [(id(2), LogIndex::ZERO)]);
 }
 
-/// Before the first checkpoint, only the directory says who the voters are.
+/// Before the first checkpoint, only the directory says which nodes are voters.
 #[test]
 fn stored_first_voters_win_over_the_options() {
     let (mut world, [_, follower, _]) = idle_world(1);

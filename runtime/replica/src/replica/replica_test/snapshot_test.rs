@@ -25,7 +25,7 @@ pub(super) fn purge(world: &mut World) {
     }
 }
 
-/// Three nodes under load with purges, and a fourth one that is running and not a member.
+/// Three nodes under load with purges, and a fourth node that is running and not a member.
 fn purged_world(seed: u64) -> World {
     let mut world = World::new(seed, 4, &[1, 2, 3]);
     world.run_for(2_000 * MS);
@@ -114,8 +114,8 @@ const ALL: [Disturbance; 7] = [
 ];
 
 /// F49: a leader that is cut off has entries that no other node has. The others continue and purge,
-/// so it needs a snapshot when it comes back. None of its own entries may survive that, at whatever
-/// step of the installation it crashes.
+/// so it needs a snapshot when it comes back. None of its own entries may survive that, at
+/// whichever step of the installation it crashes.
 #[test]
 fn f49_entries_after_a_reset_do_not_come_back() {
     let mut n_restored = 0;
