@@ -1,4 +1,4 @@
-//! Disk errors under load: rows F21 to F24 and F33.
+//! Disk errors under load: slow and failed syncs, failed writes, and a full or read-only disk.
 //!
 //! strace makes system calls of the unchanged binary fail while a load records every response.
 //! After each fault the node restarts in the same directory without one, and every acknowledged

@@ -686,11 +686,11 @@ fn unused_groups_and_topics_are_removed() {
     assert_eq!(end_of(&served, "users"), 0);
 }
 
-/// F45: a read of purged events must be answered with 410 and the offset to go on from, and must
-/// never be skipped in silence; a reader that names no offset gets the remaining events. We purge
-/// behind a checkpoint, as retention does.
+/// A read of purged events must be answered with 410 and the offset to go on from, and must never
+/// be skipped in silence; a reader that names no offset gets the remaining events. We purge behind
+/// a checkpoint, as retention does.
 #[test]
-fn f45_purged_events_are_gone_and_said_to_be() {
+fn purged_events_are_gone_and_said_to_be() {
     let served = Served::start_in_memory();
     assert_eq!(served.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     let publish = |n: u32| {

@@ -105,7 +105,7 @@ fn recover(disk: &MemoryDisk, acked: &Acked) {
 /// For each n the disk fails after n changes during two runs, followed by a power failure. Unsynced
 /// data is lost completely or partly.
 #[test]
-fn f05_crash_at_every_change_loses_nothing_acknowledged() {
+fn crash_at_every_change_loses_nothing_acknowledged() {
     let mut rng = SplitMix::new(1);
     for n_changes in 0.. {
         let disk = MemoryDisk::new();

@@ -22,10 +22,10 @@ fn reopen(disk: &MemoryDisk) -> (OpenedLog, u64) {
     (opened, next)
 }
 
-/// F22: fdatasync fails once or always. No batch in it or after it may be acknowledged, and a
-/// restart must find everything that was acknowledged before. Covers each sync of a run.
+/// `fdatasync` fails once or always. No batch in it or after it may be acknowledged, and a restart
+/// must find everything that was acknowledged before. Covers each sync of a run.
 #[test]
-fn f22_no_batch_is_acknowledged_after_a_failed_sync() {
+fn no_batch_is_acknowledged_after_a_failed_sync() {
     for times in [1, u64::MAX] {
         for at in 0..12 {
             let disk = MemoryDisk::new();
@@ -55,10 +55,10 @@ fn f22_no_batch_is_acknowledged_after_a_failed_sync() {
     }
 }
 
-/// F23: a write fails after none, some or nearly all of its bytes. It must not be acknowledged, and
-/// its remains must be removed.
+/// A write fails after none, some or nearly all of its bytes. It must not be acknowledged, and its
+/// remains must be removed.
 #[test]
-fn f23_failed_write_is_not_acknowledged() {
+fn failed_write_is_not_acknowledged() {
     for kept in [0, 1, 47, 48, 500, 1000, 1047] {
         let disk = MemoryDisk::new();
         let (OpenedLog { mut log, mut writer, .. }, _) = reopen(&disk);
@@ -71,9 +71,9 @@ fn f23_failed_write_is_not_acknowledged() {
     }
 }
 
-/// F24: a node starts with a full disk. It must know that before it accepts the first entry.
+/// A node starts with a full disk. It must know that before it accepts the first entry.
 #[test]
-fn f24_full_disk_is_known_at_the_start() {
+fn full_disk_is_known_at_the_start() {
     let disk = MemoryDisk::new();
     drop(reopen(&disk));
     assert_eq!(reopen(&disk).0.writer.space(), DiskSpace::Available);
@@ -85,10 +85,10 @@ fn f24_full_disk_is_known_at_the_start() {
     assert_eq!(writer.space(), DiskSpace::Available);
 }
 
-/// F24: the disk is completely full. Writing must continue in the prepared segments and then return
-/// a typed error. After space is freed, the log must work again.
+/// The disk is completely full. Writing must continue in the prepared segments and then return a
+/// typed error. After space is freed, the log must work again.
 #[test]
-fn f24_full_disk_allows_writes_to_prepared_segments() {
+fn full_disk_allows_writes_to_prepared_segments() {
     let disk = MemoryDisk::new();
     let (OpenedLog { mut log, mut writer, .. }, mut next) = reopen(&disk);
     writer.prepare().unwrap();
@@ -113,9 +113,9 @@ fn f24_full_disk_allows_writes_to_prepared_segments() {
     write(&mut log, &mut writer, vec![plain(next, 1, 4_000)], None).unwrap();
 }
 
-/// F24: index files and checkpoints that find no space must fail without harm.
+/// Index files and checkpoints that find no space must fail without harm.
 #[test]
-fn f24_index_files_and_checkpoints_wait_for_disk_space() {
+fn index_files_and_checkpoints_wait_for_disk_space() {
     let disk = MemoryDisk::new();
     let (mut model, mut log, mut writer) = Model::resume(&disk);
     let full = || ErrorKind::StorageFull;
@@ -140,10 +140,10 @@ fn f24_index_files_and_checkpoints_wait_for_disk_space() {
     model.check(&log, true);
 }
 
-/// F28: file names whose directory was not synced are lost, while all file contents survive. No
+/// File names whose directory was not synced are lost, while all file contents survive. No
 /// acknowledged entry may depend on such a name.
 #[test]
-fn f28_losing_unsynced_file_names_is_harmless() {
+fn losing_unsynced_file_names_is_harmless() {
     for seed in 0..40 {
         let disk = MemoryDisk::new();
         let (mut model, mut log, mut writer) = Model::resume(&disk);
@@ -165,10 +165,10 @@ fn f28_losing_unsynced_file_names_is_harmless() {
     }
 }
 
-/// F29: an old segment cannot be read. Reads must return an error, skip nothing, and return the
-/// same events once the segment is readable. Other segments are not affected.
+/// An old segment cannot be read. Reads must return an error, skip nothing, and return the same
+/// events once the segment is readable. Other segments are not affected.
 #[test]
-fn f29_unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
+fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
     let disk = MemoryDisk::new();
     let (mut model, mut log, mut writer) = Model::resume(&disk);
     for number in 1..=600 {
@@ -210,10 +210,10 @@ fn f29_unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
     assert_eq!(Model::resume(&disk).0.ids, model.ids);
 }
 
-/// F29: the last segment, IDENTITY or a checkpoint cannot be read at the start. The start must fail
+/// The last segment, IDENTITY or a checkpoint cannot be read at the start. The start must fail
 /// without changing anything, so that the next one can succeed.
 #[test]
-fn f29_start_fails_if_a_file_is_unreadable() {
+fn start_fails_if_a_file_is_unreadable() {
     let disk = MemoryDisk::new();
     let (mut model, mut log, mut writer) = Model::resume(&disk);
     write(&mut log, &mut writer, vec![events(1, &[(1, 4)])], None).unwrap();
@@ -230,10 +230,10 @@ fn f29_start_fails_if_a_file_is_unreadable() {
     assert_eq!(Model::resume(&disk).0.ids, model.ids);
 }
 
-/// F33: the file system becomes read-only. Writes must fail and reads continue. A start must fail,
-/// and find everything once the file system is writable.
+/// The file system becomes read-only. Writes must fail and reads continue. A start must fail, and
+/// find everything once the file system is writable.
 #[test]
-fn f33_read_only_file_system_stops_writes_without_loss() {
+fn read_only_file_system_stops_writes_without_loss() {
     let disk = MemoryDisk::new();
     let (mut model, mut log, mut writer) = Model::resume(&disk);
     for number in 1..=9 {

@@ -178,7 +178,7 @@ fn damage_outlasts_a_restart_and_ends_with_its_segment() {
 
 /// A damaged index file must be rebuilt, from an older checkpoint or by a full replay.
 #[test]
-fn f26_damaged_index_file_is_rebuilt() {
+fn damaged_index_file_is_rebuilt() {
     let disk = MemoryDisk::new();
     let (mut model, mut log, mut writer) = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 200);
@@ -222,10 +222,10 @@ fn f26_damaged_index_file_is_rebuilt() {
     model.check(&log, true);
 }
 
-/// F26: a damaged checkpoint must be replaced by an older one, or by a full replay. If the entries
-/// for a replay are purged, the start must be refused.
+/// A damaged checkpoint must be replaced by an older one, or by a full replay. If the entries for a
+/// replay are purged, the start must be refused.
 #[test]
-fn f26_start_falls_back_from_a_damaged_checkpoint() {
+fn start_falls_back_from_a_damaged_checkpoint() {
     let disk = MemoryDisk::new();
     let (mut model, mut log, mut writer) = Model::resume(&disk);
     for _ in 0..2 {
@@ -297,7 +297,7 @@ fn purge_removes_whole_segments_that_are_not_needed() {
 /// A full disk must be reported step by step, and only be an error once no prepared segment is
 /// left.
 #[test]
-fn f24_full_disk_is_reported_before_writes_fail() {
+fn full_disk_is_reported_before_writes_fail() {
     let disk = MemoryDisk::new();
     let OpenedLog { mut log, mut writer, .. } = start(&disk).unwrap();
     writer.prepare().unwrap();

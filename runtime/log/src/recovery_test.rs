@@ -74,7 +74,7 @@ fn empty_directory_starts_a_new_log() {
 /// Only a part of the last batch reached the disk. It is cut at every byte, followed by zeros or
 /// garbage. The start must keep exactly the complete frames.
 #[test]
-fn f25_torn_batch_is_truncated_at_the_first_incomplete_frame() {
+fn torn_batch_is_truncated_at_the_first_incomplete_frame() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[3]);
     let OpenedLog { mut log, mut writer, replay, .. } = start(&disk).unwrap();
@@ -191,7 +191,7 @@ fn stale_frames_after_a_gap_never_reappear() {
 /// Damage to a durable frame must be refused, because the mark of a later frame proves that it was
 /// durable. Covers every frame except the frames of the last batch.
 #[test]
-fn f26_damage_before_a_later_durable_mark_is_refused() {
+fn damage_before_a_later_durable_mark_is_refused() {
     let disk = MemoryDisk::new();
     let positions = log_of(&disk, &[1, 1, 2, 1]);
     let last = positions[3];
@@ -233,7 +233,7 @@ fn idle_mark_reveals_damage_to_the_last_batch() {
 /// After a failed fsync, the next process reads frames from the page cache that are not on disk.
 /// The start must write them again before they count, because the power may fail directly after it.
 #[test]
-fn f22_frames_in_the_page_cache_are_written_again() {
+fn frames_in_the_page_cache_are_written_again() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[3]);
     let OpenedLog { mut log, mut writer, .. } = start(&disk).unwrap();
@@ -359,7 +359,7 @@ fn log_over_segments_from(disk: &MemoryDisk, next: u64) -> u64 {
 
 /// A damaged Head must be refused if the mark of a later frame proves that it was durable.
 #[test]
-fn f26_damaged_head_is_refused() {
+fn damaged_head_is_refused() {
     let disk = MemoryDisk::new();
     log_over_segments(&disk, 1);
     disk.put(&path(1), SEGMENT_HEADER_BYTES + 60, &[0xEE]);
@@ -372,7 +372,7 @@ fn f26_damaged_head_is_refused() {
 }
 
 #[test]
-fn f26_damaged_head_or_header_of_an_earlier_segment_is_refused() {
+fn damaged_head_or_header_of_an_earlier_segment_is_refused() {
     for at in [20, SEGMENT_HEADER_BYTES + 60] {
         let disk = MemoryDisk::new();
         log_over_segments(&disk, 2);
@@ -383,7 +383,7 @@ fn f26_damaged_head_or_header_of_an_earlier_segment_is_refused() {
 
 /// Damage in an earlier segment must be detected when it is read, and never be skipped.
 #[test]
-fn f26_damage_in_an_earlier_segment_is_never_skipped() {
+fn damage_in_an_earlier_segment_is_never_skipped() {
     let disk = MemoryDisk::new();
     log_over_segments(&disk, 2);
     disk.put(&path(1), SEGMENT_HEADER_BYTES + 5 * FRAME, &[0xEE; 9]);
@@ -393,7 +393,7 @@ fn f26_damage_in_an_earlier_segment_is_never_skipped() {
 /// A process is killed at each step of writing a checkpoint, and the power fails after the next
 /// start. A checkpoint that this start found must survive, because the log may be purged up to it.
 #[test]
-fn f05_checkpoint_that_a_start_found_survives_a_power_failure() {
+fn checkpoint_that_a_start_found_survives_a_power_failure() {
     let mut n_seen = 0;
     for n_changes in 0..8 {
         let disk = MemoryDisk::new();
@@ -531,7 +531,7 @@ fn segment_under_the_wrong_name_is_refused() {
 }
 
 #[test]
-fn f27_missing_or_short_segment_is_refused() {
+fn missing_or_short_segment_is_refused() {
     for lost in [0, 1, 2] {
         let disk = MemoryDisk::new();
         log_over_segments(&disk, 2);
@@ -552,11 +552,11 @@ fn f27_missing_or_short_segment_is_refused() {
     assert!(matches!(refused(&disk), OpenError::MissingSegment { .. }));
 }
 
-/// F27: the newest segment is deleted, or zeroed from some frame on, and no later frame reveals it.
-/// The watermark in IDENTITY must detect this after the first acknowledgement in the segment, after
-/// a start, and after a clean stop.
+/// The newest segment is deleted, or zeroed from some frame on, and no later frame reveals it. The
+/// watermark in IDENTITY must detect this after the first acknowledgement in the segment, after a
+/// start, and after a clean stop.
 #[test]
-fn f27_lost_end_of_the_log_is_refused() {
+fn lost_end_of_the_log_is_refused() {
     let lose_newest = |disk: &MemoryDisk, newest: u64| {
         let lost = disk.durable_copy();
         for number in newest..newest + 3 {
@@ -611,7 +611,7 @@ fn older_directory_is_refused() {
 
 /// A checkpoint or a commit index beyond the end proves that durable entries are missing.
 #[test]
-fn f27_log_that_ends_before_its_commit_is_refused() {
+fn log_that_ends_before_its_commit_is_refused() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[3]);
     let checkpoint = Checkpoint {
@@ -631,7 +631,7 @@ fn f27_log_that_ends_before_its_commit_is_refused() {
 }
 
 #[test]
-fn f26_identity_is_checked() {
+fn identity_is_checked() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[1]);
     let expect_cluster = Some(ClusterId::new([8; 16]));
@@ -656,10 +656,10 @@ fn f26_identity_is_checked() {
     assert!(matches!(refused(&disk), OpenError::MissingFile { beside: "log", .. }));
 }
 
-/// F31: a node that has lost acknowledged entries marks its directory and stops. The remaining log
-/// is intact, so without the marker the next start would vote again.
+/// A node that has lost acknowledged entries marks its directory and stops. The remaining log is
+/// intact, so without the marker the next start would vote again.
 #[test]
-fn f31_directory_with_a_damage_marker_is_refused() {
+fn directory_with_a_damage_marker_is_refused() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[9]);
     damage_marker::mark(&disk, "n2 knows entry 12").unwrap();
@@ -668,9 +668,9 @@ fn f31_directory_with_a_damage_marker_is_refused() {
     assert!(said.contains("n2 knows entry 12") && said.contains("Replace"), "{said}");
 }
 
-/// F31 with F24: the marker must be written even if the disk is completely full.
+/// The damage marker must be written even if the disk is completely full.
 #[test]
-fn f31_damage_is_marked_on_a_full_disk_too() {
+fn damage_is_marked_on_a_full_disk_too() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[9]);
     disk.set_free_bytes(0);
@@ -681,10 +681,10 @@ fn f31_damage_is_marked_on_a_full_disk_too() {
     assert!(said.contains("has halted") && said.contains("Replace"), "{said}");
 }
 
-/// F31: the node is killed before the marker is durable. A start that finds the marker must make it
-/// durable.
+/// The node is killed before the damage marker is durable. A start that finds the marker must make
+/// it durable.
 #[test]
-fn f31_start_makes_the_damage_marker_durable() {
+fn start_makes_the_damage_marker_durable() {
     let disk = MemoryDisk::new();
     log_of(&disk, &[9]);
     disk.plan(Fault::on(DiskCall::SyncDir).of("").times(2));
@@ -698,7 +698,7 @@ fn f31_start_makes_the_damage_marker_durable() {
 /// Only an empty directory is new. A node that started next to the checkpoint of a lost log would
 /// acknowledge events and be refused at its next start.
 #[test]
-fn f27_checkpoint_without_identity_is_refused() {
+fn checkpoint_without_identity_is_refused() {
     let disk = MemoryDisk::new();
     let (mut model, mut log, mut writer) = Model::resume(&disk);
     write(&mut log, &mut writer, vec![events(1, &[(1, 1)])], None).unwrap();

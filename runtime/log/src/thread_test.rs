@@ -73,7 +73,7 @@ fn idle_writer_marks_the_last_batch() {
 
 /// After a failed fdatasync no job may be confirmed and nothing more be written.
 #[test]
-fn f22_failed_sync_is_fatal() {
+fn failed_sync_is_fatal() {
     let disk = MemoryDisk::new();
     let OpenedLog { mut log, mut writer, .. } = start(&disk).unwrap();
     writer.prepare().unwrap();
@@ -100,7 +100,7 @@ fn f22_failed_sync_is_fatal() {
 /// state are still written then. The test always keeps the thread busy after space was freed.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test has a deadline")]
-fn f24_freed_disk_space_is_noticed_under_constant_writes() {
+fn freed_disk_space_is_noticed_under_constant_writes() {
     let disk = MemoryDisk::new();
     // Large enough for everything that is written until then.
     let OpenedLog { mut log, mut writer, .. } =
@@ -127,7 +127,7 @@ fn f24_freed_disk_space_is_noticed_under_constant_writes() {
 /// Entries that were accepted before the disk was known to be full must wait until there is space.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test has a deadline")]
-fn f24_accepted_entries_wait_for_disk_space() {
+fn accepted_entries_wait_for_disk_space() {
     let disk = MemoryDisk::new();
     let OpenedLog { mut log, mut writer, .. } = start(&disk).unwrap();
     writer.prepare().unwrap();
@@ -168,7 +168,7 @@ fn large_job_gets_the_segments_that_it_needs() {
 
 /// A stop must not wait for disk space.
 #[test]
-fn f24_stop_drops_entries_that_wait_for_disk_space() {
+fn stop_drops_entries_that_wait_for_disk_space() {
     let disk = MemoryDisk::new();
     let OpenedLog { mut log, writer, .. } = start(&disk).unwrap();
     disk.set_free_bytes(0);

@@ -183,12 +183,12 @@ mod tests {
         assert_eq!(clock.read_ms(now(6, 7_001)), 7_001);
     }
 
-    /// F34: a wall clock that jumps an hour forth and back must not expire producers or timers
-    /// early, and must not delay a timer for long. The state machine sees only the times of
-    /// entries. So the test takes these from a clock under jumping wall time, with one producer
-    /// that is silent for 54 minutes and one that is silent for 67.
+    /// A wall clock that jumps an hour forth and back must not expire producers or timers early,
+    /// and must not delay a timer for long. The state machine sees only the times of entries. So
+    /// the test takes these from a clock under jumping wall time, with one producer that is silent
+    /// for 54 minutes and one that is silent for 67.
     #[test]
-    fn f34_jumps_of_wall_time_expire_no_producer_and_no_timer_early() {
+    fn jumps_of_wall_time_expire_no_producer_and_no_timer_early() {
         const HOUR_MS: u64 = 3_600_000;
         let wall = |second: u64| 10 * HOUR_MS + second * 1_000 + second % 3 * HOUR_MS - HOUR_MS;
         for n_silent in [54 * 60, 67 * 60] {

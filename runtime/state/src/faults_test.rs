@@ -43,10 +43,10 @@ fn restarted(state: &StateMachine) -> StateMachine {
     StateMachine::decode(&state.encode()).expect("an encoded state can be decoded")
 }
 
-/// F42: a batch whose result was lost must get the same offsets each time it is resent, and be
-/// stored once. This must hold at once, after later batches, and after a restart from a checkpoint.
+/// A batch whose result was lost must get the same offsets each time it is resent, and be stored
+/// once. This must hold at once, after later batches, and after a restart from a checkpoint.
 #[test]
-fn f42_resent_batch_gets_the_same_offsets() {
+fn resent_batch_gets_the_same_offsets() {
     let mut state = StateMachine::new();
     create_group(&mut state, "group", &names("topic", 1)).unwrap();
     let kept = PRODUCER_RESULTS_KEPT as u64;
@@ -98,12 +98,12 @@ fn arrivals(n_answered: u64, paths: Vec<BatchPath>) -> Vec<(u64, bool)> {
 }
 
 proptest! {
-    /// F43: while leaders change, batches of a pipelining producer get lost, duplicated and
-    /// reordered. No batch may skip a missing one, be reported as stored without being in the log,
-    /// or be stored twice. Batches arrive in nearly any order over several leaders, which may
-    /// restart from a checkpoint. The producer resends everything without a result.
+    /// While leaders change, batches of a pipelining producer get lost, duplicated and reordered.
+    /// No batch may skip a missing one, be reported as stored without being in the log, or be
+    /// stored twice. Batches arrive in nearly any order over several leaders, which may restart
+    /// from a checkpoint. The producer resends everything without a result.
     #[test]
-    fn f43_pipelined_batches_are_stored_once_and_without_gaps(
+    fn pipelined_batches_are_stored_once_and_without_gaps(
         leaders in prop::collection::vec((paths(), any::<bool>()), 1..6),
     ) {
         let mut state = StateMachine::new();
@@ -161,11 +161,11 @@ fn start(state: &StateMachine) -> u64 {
     state.topic(TOPIC).unwrap().start.get()
 }
 
-/// F45: a purge must never delete an event that a group has not settled, and must name that group.
-/// A refused purge changes nothing. The group first lags, then settles all events but one, then
-/// that one too. A group that is created later starts at the earliest event.
+/// A purge must never delete an event that a group has not settled, and must name that group. A
+/// refused purge changes nothing. The group first lags, then settles all events but one, then that
+/// one too. A group that is created later starts at the earliest event.
 #[test]
-fn f45_lagging_group_prevents_a_purge() {
+fn lagging_group_prevents_a_purge() {
     let mut state = with_events(10);
     let index = checkpoint(&mut state);
     apply(&mut state, SectionKind::Records, &records(TOPIC, 5, ProducerId::NONE, Sequence::new(0)));
@@ -201,10 +201,10 @@ fn f45_lagging_group_prevents_a_purge() {
     assert_eq!(StateMachine::decode(&state.encode()), Ok(state));
 }
 
-/// F45: a purge covers the whole Checkpoint entry. Events after the command in the same entry are
+/// A purge covers the whole Checkpoint entry. Events after the command in the same entry are
 /// deleted too, so they must also prevent the purge.
 #[test]
-fn f45_events_after_the_command_in_its_entry_prevent_a_purge() {
+fn events_after_the_command_in_its_entry_prevent_a_purge() {
     let mut state = with_events(2);
     ack(&mut state, 0, 2);
     let mut builder = tidings_types::layout::entry::EntryBuilder::with_capacity(0);
@@ -222,10 +222,10 @@ fn f45_events_after_the_command_in_its_entry_prevent_a_purge() {
     assert_eq!(start(&state), 5);
 }
 
-/// F45: dead letters must survive a purge with their payload, and can still be listed, redriven and
+/// Dead letters must survive a purge with their payload, and can still be listed, redriven and
 /// dead-lettered again. An event with failed attempts prevents a purge like any other.
 #[test]
-fn f45_dead_letters_survive_a_purge() {
+fn dead_letters_survive_a_purge() {
     let mut state = with_events(4);
     let dead_letter = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
     add_dead_letter(&mut state, 2, &dead_letter);
@@ -257,10 +257,10 @@ fn f45_dead_letters_survive_a_purge() {
     assert_eq!(event_state(&state, 2), EventState::Acked);
 }
 
-/// F45: a purge may only name a Checkpoint entry, and every subscription of every group can prevent
-/// it. One of two groups lags on one of two topics.
+/// A purge may only name a Checkpoint entry, and every subscription of every group can prevent it.
+/// One of two groups lags on one of two topics.
 #[test]
-fn f45_purge_checks_all_subscriptions_and_known_checkpoints() {
+fn purge_checks_all_subscriptions_and_known_checkpoints() {
     let mut state = StateMachine::new();
     create_group(&mut state, "one", &names("topic", 2)).unwrap();
     create_group(&mut state, "two", &names("topic", 2)).unwrap();
@@ -279,10 +279,10 @@ fn f45_purge_checks_all_subscriptions_and_known_checkpoints() {
     );
 }
 
-/// F45: retention deletes old events and events beyond the size limit, but no event that a group
-/// has not settled, unless no node runs the group for long or the topic allows it.
+/// Retention deletes old events and events beyond the size limit, but no event that a group has not
+/// settled, unless no node runs the group for long or the topic allows it.
 #[test]
-fn f45_retention_deletes_only_what_it_may() {
+fn retention_deletes_only_what_it_may() {
     let mut state = with_events(10);
     let node = NodeId::new(1);
     let join = Command::JoinGroup { group: GROUP, node, incarnation: Incarnation::new(1) };

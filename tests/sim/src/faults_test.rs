@@ -32,7 +32,7 @@ fn unchanged(plan: Plan) -> Plan {
 /// The leader is killed repeatedly while publishers wait for results. No acknowledged event may be
 /// lost, and publishing must continue.
 #[test]
-fn f01_leader_is_killed() {
+fn leader_is_killed() {
     let kills: Vec<_> =
         (1..8).map(|n| (n * SECOND, Fault::Kill(FaultTarget::Leader, 200 * MS))).collect();
     let stats = run_faults(3, unchanged, &kills);
@@ -42,7 +42,7 @@ fn f01_leader_is_killed() {
 /// While two of three replicas run, the failure of a follower must not fail a publish at another
 /// node.
 #[test]
-fn f02_follower_is_killed() {
+fn follower_is_killed() {
     let kills: Vec<_> =
         (1..8).map(|n| (n * SECOND, Fault::Kill(FaultTarget::Follower, 300 * MS))).collect();
     let stats = run_faults(3, unchanged, &kills);
@@ -52,7 +52,7 @@ fn f02_follower_is_killed() {
 /// While a majority is down, nothing may be acknowledged. Once it is back, all events must be
 /// processed.
 #[test]
-fn f03_majority_is_killed() {
+fn majority_is_killed() {
     let faults = [(3 * SECOND, Fault::Power(FaultTarget::Majority, 3 * SECOND))];
     let stats = run_faults(3, unchanged, &faults);
     assert!(stats.powercuts == 8, "{stats:?}");
@@ -61,7 +61,7 @@ fn f03_majority_is_killed() {
 /// All nodes are killed at once, 13 times, with one and with three replicas. Acknowledged events
 /// and settled positions must survive each restart.
 #[test]
-fn f04_all_are_killed_at_once() {
+fn all_are_killed_at_once() {
     let kills: Vec<_> =
         (1..=13).map(|n| (n * 500 * MS, Fault::Kill(FaultTarget::All, 20 * MS * n))).collect();
     for n_stores in [1, 3] {
@@ -74,7 +74,7 @@ fn f04_all_are_killed_at_once() {
 /// The leader is paused for 0.3, 2 and 5 s. Afterwards it must acknowledge nothing that the others
 /// do not have, and its workers must settle no events that were reassigned.
 #[test]
-fn f06_leader_is_paused() {
+fn leader_is_paused() {
     let pause = |at, for_us| (at, Fault::Pause(FaultTarget::Leader, for_us));
     let faults =
         [pause(SECOND, 300 * MS), pause(2 * SECOND, 2 * SECOND), pause(5 * SECOND, 5 * SECOND)];
@@ -84,7 +84,7 @@ fn f06_leader_is_paused() {
 /// Single writes take 5 s, under more load than fits into a segment. The process and the leader
 /// must stay within their byte limits, and must continue afterwards.
 #[test]
-fn f21_slow_disk_under_load() {
+fn slow_disk_under_load() {
     let slow = |at| (at * SECOND, Fault::Slow(FaultTarget::Leader, 200 * MS, 5 * SECOND));
     for n_stores in [1, 3] {
         let high_load = |plan| Plan { n_calls: 1_000, ..plan };
@@ -97,7 +97,7 @@ fn f21_slow_disk_under_load() {
 
 /// Single nodes lose power and their unsynced data.
 #[test]
-fn f10_one_node_loses_power() {
+fn one_node_loses_power() {
     let faults: Vec<_> =
         (1..8).map(|n| (n * SECOND, Fault::Power(FaultTarget::Any, 400 * MS))).collect();
     assert!(run_faults(3, unchanged, &faults).powercuts >= 25);
@@ -105,7 +105,7 @@ fn f10_one_node_loses_power() {
 
 /// All nodes lose power at once.
 #[test]
-fn f11_all_nodes_lose_power() {
+fn all_nodes_lose_power() {
     for n_stores in [1, 3] {
         let faults = [1, 3, 5, 7].map(|n| (n * SECOND, Fault::Power(FaultTarget::All, 300 * MS)));
         assert!(run_faults(n_stores, unchanged, &faults).powercuts >= 32);
@@ -115,7 +115,7 @@ fn f11_all_nodes_lose_power() {
 /// Two of five nodes are paused, another one with the newest entries loses power, and then the
 /// other two are paused. Events acknowledged by three nodes must survive in every majority.
 #[test]
-fn f12_pause_two_power_off_one_pause_two() {
+fn pause_two_power_off_one_pause_two() {
     let at_time = |at: u64, fault| (at * 100 * MS, fault);
     let faults = [
         at_time(20, Fault::Pause(FaultTarget::Node(0), 1_500 * MS)),
@@ -130,7 +130,7 @@ fn f12_pause_two_power_off_one_pause_two() {
 
 /// The leader is cut off. It must acknowledge nothing, and the others must elect a new leader.
 #[test]
-fn f13_leader_is_cut_off() {
+fn leader_is_cut_off() {
     let faults =
         [1, 4].map(|n| (n * SECOND, Fault::Cut(Cut::Alone(FaultTarget::Leader), 2 * SECOND)));
     let stats = run_faults(3, unchanged, &faults);
@@ -139,7 +139,7 @@ fn f13_leader_is_cut_off() {
 
 /// A leader that cannot send or cannot receive must be replaced.
 #[test]
-fn f14_leader_cannot_send_or_receive() {
+fn leader_cannot_send_or_receive() {
     let faults = [
         (SECOND, Fault::Cut(Cut::Deaf(FaultTarget::Leader), 2 * SECOND)),
         (4 * SECOND, Fault::Cut(Cut::Mute(FaultTarget::Leader), 2 * SECOND)),
@@ -151,7 +151,7 @@ fn f14_leader_cannot_send_or_receive() {
 /// The leader and a follower cannot reach each other, but a third replica reaches both. They must
 /// not depose each other again and again.
 #[test]
-fn f15_leader_and_follower_cannot_reach_each_other() {
+fn leader_and_follower_cannot_reach_each_other() {
     let faults = [1, 4].map(|n| (n * SECOND, Fault::Cut(Cut::Bridge, 2_500 * MS)));
     let stats = run_faults(3, unchanged, &faults);
     assert!(stats.leaderships <= 4 * (1 + 3 * 2), "{stats:?}");
@@ -159,7 +159,7 @@ fn f15_leader_and_follower_cannot_reach_each_other() {
 
 /// A link fails and recovers several times per second.
 #[test]
-fn f16_link_flaps() {
+fn link_flaps() {
     let faults =
         [1, 3, 5].map(|n| (n * SECOND, Fault::Flap(Cut::Alone(FaultTarget::Any), 250 * MS)));
     assert!(run_faults(3, unchanged, &faults).cuts >= 40);
@@ -167,14 +167,14 @@ fn f16_link_flaps() {
 
 /// Raft messages are duplicated, delayed, reordered and lost.
 #[test]
-fn f20_messages_are_duplicated_delayed_and_lost() {
+fn messages_are_duplicated_delayed_and_lost() {
     let noise = Noise { drop_percent: 8, double_percent: 20, late_percent: 20, late_us: 500 * MS };
     run_faults(3, |plan| Plan { noise, ..plan }, &[]);
 }
 
 /// A disk is lost. A new node with a new id replaces it while publishing continues.
 #[test]
-fn f30_lost_disk_is_replaced() {
+fn lost_disk_is_replaced() {
     for target in [FaultTarget::Leader, FaultTarget::Follower] {
         let stats = run_faults(3, unchanged, &[(2 * SECOND, Fault::Replace(target))]);
         assert_eq!(stats.changes, 4, "{stats:?}");
@@ -183,7 +183,7 @@ fn f30_lost_disk_is_replaced() {
 
 /// The disk of the leader stalls, or is full. Another node must lead, and publishing must continue.
 #[test]
-fn f21_leader_with_a_bad_disk_gives_up() {
+fn leader_with_a_bad_disk_gives_up() {
     for fault in [Fault::Slow, |target, lasts, _| Fault::Full(target, lasts)] {
         let bad = fault(FaultTarget::Leader, 4 * SECOND, 6 * SECOND);
         let stats = run_faults(3, unchanged, &[(2 * SECOND, bad)]);
@@ -194,7 +194,7 @@ fn f21_leader_with_a_bad_disk_gives_up() {
 /// A follower restarts with an old copy of its disk or with an empty one, but with its old id. It
 /// must detect this and stop; otherwise acknowledged entries could be lost. A new node replaces it.
 #[test]
-fn f31_rolled_back_replica_stops() {
+fn rolled_back_replica_stops() {
     let back = (5 * SECOND, Fault::RollBack(FaultTarget::Follower, 300 * MS));
     let copied = [(2 * SECOND, Fault::Copy(FaultTarget::All)), back];
     // Until it detects the rollback, such a member could handle events again, because its
@@ -212,7 +212,7 @@ fn f31_rolled_back_replica_stops() {
 
 /// A bit in the log of a follower is flipped, while the other follower lags and the leader is cut off.
 #[test]
-fn f26_flipped_bit_loses_nothing() {
+fn flipped_bit_loses_nothing() {
     let faults = [(2 * SECOND, Fault::FlipAfterAck), (7 * SECOND, Fault::FlipAfterAck)];
     let stats = run_faults(3, unchanged, &faults);
     assert!(stats.flips >= 6 && stats.tail_cuts >= 2, "{stats:?}");
@@ -220,7 +220,7 @@ fn f26_flipped_bit_loses_nothing() {
 
 /// Two of three disks are restored. Events may be lost, but then the third node must halt.
 #[test]
-fn f31_rollback_of_a_majority_is_detected() {
+fn rollback_of_a_majority_is_detected() {
     let restore = Fault::Restore(FaultTarget::Majority, 6 * SECOND);
     let faults = vec![(2 * SECOND, Fault::Copy(FaultTarget::All)), (3 * SECOND, restore)];
     let mut stats = Stats::default();
@@ -236,7 +236,7 @@ fn f31_rollback_of_a_majority_is_detected() {
 
 /// Wall clocks jump by an hour in both directions. No retry may be early, late or repeated.
 #[test]
-fn f34_wall_clocks_jump() {
+fn wall_clocks_jump() {
     let jump = |at: u64, ms| (at * SECOND, Fault::Jump(FaultTarget::Any, ms));
     let faults = [jump(1, 3_600_000), jump(2, -3_600_000), jump(3, -3_600_000), jump(4, 500)];
     assert!(run_faults(3, unchanged, &faults).other_faults == 16);
@@ -244,7 +244,7 @@ fn f34_wall_clocks_jump() {
 
 /// Replicas are added, removed and replaced under load, during network partitions.
 #[test]
-fn f48_membership_changes_under_load() {
+fn membership_changes_under_load() {
     let faults = [
         (SECOND, Fault::Grow),
         (2 * SECOND, Fault::Cut(Cut::Alone(FaultTarget::Leader), SECOND)),
@@ -259,7 +259,7 @@ fn f48_membership_changes_under_load() {
 /// A new replica receives a snapshot while the leader purges its log, and loses power several times
 /// during the transfer.
 #[test]
-fn f49_snapshot_is_installed_despite_purges_and_crashes() {
+fn snapshot_is_installed_despite_purges_and_crashes() {
     let mut faults = vec![(4 * SECOND, Fault::Replace(FaultTarget::Follower))];
     // The new node has the last index, after three replicas and a node without one.
     faults.extend(

@@ -34,11 +34,11 @@ fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
     (world, group, topic, holder)
 }
 
-/// F07: a member is suspended during an event, for longer than its lease. It must be removed, the
-/// event must be delivered to the other member, and only one completion may count. Then the first
-/// one continues and ends the event.
+/// A member is suspended during an event, for longer than its lease. It must be removed, the event
+/// must be delivered to the other member, and only one completion may count. Then the first one
+/// continues and ends the event.
 #[test]
-fn f07_paused_member_past_its_lease_is_fenced() {
+fn paused_member_past_its_lease_is_fenced() {
     let (mut world, group, topic, sleeper) = one_event_at_one_of_two();
     let worker = WorkerId::new(0);
     world.work_at(sleeper, group, worker);
@@ -253,11 +253,11 @@ fn crash_that_is_reported_late_repeats_nothing() {
     }
 }
 
-/// F37: attempts on an event that always fails must be counted across changes of leader. In the end
+/// Attempts on an event that always fails must be counted across changes of leader. In the end
 /// later events of its key must be delivered, and other keys must never wait. The leader changes
 /// before each attempt.
 #[test]
-fn f37_poison_event_keeps_its_attempts_across_leaders() {
+fn poison_event_keeps_its_attempts_across_leaders() {
     let mut world = World::new(7, 1);
     world.fail_percent = 0;
     world.poison = Some(key_hash(b"bad", ""));
@@ -294,10 +294,10 @@ fn f37_poison_event_keeps_its_attempts_across_leaders() {
     world.finish();
 }
 
-/// F38: a panic must cost an attempt of the running event, and of no other one, with a full window
+/// A panic must cost an attempt of the running event, and of no other one, with a full window
 /// queued behind it.
 #[test]
-fn f38_panic_with_many_queued_loses_nothing_else() {
+fn panic_with_many_queued_loses_nothing_else() {
     let mut world = World::new(7, 1);
     world.fail_percent = 0;
     world.lead();

@@ -330,10 +330,10 @@ mod tests {
 
     use super::*;
 
-    /// F28: if a process was killed between creating a directory and syncing its parent, the next
+    /// If a process was killed between creating a directory and syncing its parent, the next
     /// process must sync it. Otherwise a power failure removes the directory with its contents.
     #[test]
-    fn f28_existing_directories_are_made_durable() {
+    fn existing_directories_are_made_durable() {
         for is_there in [false, true] {
             let mut synced = Vec::new();
             let make = |_: &Path| match is_there {
@@ -352,10 +352,10 @@ mod tests {
         assert_eq!(made.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
     }
 
-    /// F23: short or interrupted writes must not change the written bytes or their position. Covers
+    /// Short or interrupted writes must not change the written bytes or their position. Covers
     /// several write sizes from one byte up.
     #[test]
-    fn f23_short_writes_are_continued() {
+    fn short_writes_are_continued() {
         let parts: Vec<Vec<u8>> = (0..2100_u32).map(|n| vec![n as u8; (n % 5) as usize]).collect();
         let whole = parts.concat();
         for taken in [1, 2, 3, 7, 100, 4096, usize::MAX] {
@@ -380,7 +380,7 @@ mod tests {
 
     /// An error after a short write must fail the whole write.
     #[test]
-    fn f23_error_after_a_short_write_is_returned() {
+    fn error_after_a_short_write_is_returned() {
         for (end, kind) in [
             (Err(Errno::IO), io::Error::from(Errno::IO).kind()),
             (Err(Errno::NOSPC), io::ErrorKind::StorageFull),
@@ -394,9 +394,9 @@ mod tests {
         }
     }
 
-    /// F29: short reads must be continued, and read errors returned.
+    /// Short reads must be continued, and read errors returned.
     #[test]
-    fn f29_short_reads_are_continued() {
+    fn short_reads_are_continued() {
         let file: Vec<u8> = (0..=255).collect();
         for taken in [1, 3, 64, 999] {
             let (mut buffer, mut n_calls) = ([0; 200], 0);

@@ -31,10 +31,10 @@ fn n_results(world: &World) -> usize {
     world.clients.iter().map(|client| client.results.len()).sum()
 }
 
-/// F06: a leader that was suspended must acknowledge nothing and have no lease when it continues.
-/// It gets proposals at that very moment.
+/// A leader that was suspended must acknowledge nothing and have no lease when it continues. It
+/// gets proposals at that very moment.
 #[test]
-fn f06_resumed_leader_acknowledges_nothing() {
+fn resumed_leader_acknowledges_nothing() {
     for seed in seeds(10) {
         let mut world = loaded_world(seed, 3, &[1, 2, 3]);
         let old = world.leader().unwrap();
@@ -57,9 +57,9 @@ fn f06_resumed_leader_acknowledges_nothing() {
     }
 }
 
-/// F13: a leader that is cut off must acknowledge nothing, and the others must continue.
+/// A leader that is cut off must acknowledge nothing, and the others must continue.
 #[test]
-fn f13_minority_acknowledges_nothing() {
+fn minority_acknowledges_nothing() {
     for seed in seeds(10) {
         let mut world = loaded_world(seed, 3, &[1, 2, 3]);
         let old = world.leader().unwrap();
@@ -85,10 +85,10 @@ fn f13_minority_acknowledges_nothing() {
     }
 }
 
-/// F14: a leader that receives nothing, or whose messages are lost, must be replaced within three
+/// A leader that receives nothing, or whose messages are lost, must be replaced within three
 /// election timeouts.
 #[test]
-fn f14_one_way_cut_is_survived() {
+fn one_way_cut_is_survived() {
     for seed in seeds(10) {
         for receives in [true, false] {
             let mut world = loaded_world(seed, 3, &[1, 2, 3]);
@@ -110,10 +110,10 @@ fn f14_one_way_cut_is_survived() {
     }
 }
 
-/// F12: two of five nodes are suspended, and a third one loses power. Then these two continue, and
-/// the other two are suspended. Nothing may be lost, and there must not be two leaders.
+/// Two of five nodes are suspended, and a third one loses power. Then these two continue, and the
+/// other two are suspended. Nothing may be lost, and there must not be two leaders.
 #[test]
-fn f12_pauses_around_a_power_cut_split_nothing() {
+fn pauses_around_a_power_cut_split_nothing() {
     for seed in seeds(10) {
         let mut world = loaded_world(seed, 5, &[1, 2, 3, 4, 5]);
         world.paused.extend([0, 1]);
@@ -131,10 +131,10 @@ fn f12_pauses_around_a_power_cut_split_nothing() {
     }
 }
 
-/// F48: the membership changes while links break and nodes crash. One voter is removed, another one
-/// is replaced by a new node, and in the end there must be no joint membership.
+/// The membership changes while links break and nodes crash. One voter is removed, another one is
+/// replaced by a new node, and in the end there must be no joint membership.
 #[test]
-fn f48_membership_changes_under_partition() {
+fn membership_changes_under_partition() {
     for seed in seeds(10) {
         let mut world = loaded_world(seed, 5, &[1, 2, 3]);
         assert_eq!(
@@ -262,10 +262,10 @@ fn learner_gets_no_vote_before_it_has_the_log() {
     panic!("the learner never catches up");
 }
 
-/// F30: a node whose directory was wiped gets a vote request before any leader contacts it. It must
+/// A node whose directory was wiped gets a vote request before any leader contacts it. It must
 /// detect the loss and not vote, because the candidate lacks entries that only the wiped node had.
 #[test]
-fn f30_wiped_node_does_not_vote() {
+fn wiped_node_does_not_vote() {
     for seed in seeds(10) {
         for known_voters in [vec![1, 2, 3], vec![], vec![1, 3]] {
             let mut world = loaded_world(seed, 3, &[1, 2, 3]);
@@ -304,10 +304,10 @@ fn f30_wiped_node_does_not_vote() {
     }
 }
 
-/// F31: the disk of a node was replaced by an old copy. The node must learn that from the leader to
+/// The disk of a node was replaced by an old copy. The node must learn that from the leader to
 /// which it had acknowledged more: by a heartbeat, or by a vote request.
 #[test]
-fn f31_rolled_back_node_is_detected() {
+fn rolled_back_node_is_detected() {
     for seed in seeds(10) {
         for asks_first in [true, false] {
             let mut world = loaded_world(seed, 3, &[1, 2, 3]);

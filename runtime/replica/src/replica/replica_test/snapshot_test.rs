@@ -76,11 +76,11 @@ fn new_node_gets_a_snapshot_under_load_and_purges() {
     assert!(n_parts > 20 * n_restored, "{n_parts} messages for {n_restored} snapshots");
 }
 
-/// F49: an incomplete snapshot must have no effect. The installation is interrupted at each step,
-/// by a crash, a failed write or a damaged part, on an unreliable network. The new node must still
-/// end with the same state as the others.
+/// An incomplete snapshot must have no effect. The installation is interrupted at each step, by a
+/// crash, a failed write or a damaged part, on an unreliable network. The new node must still end
+/// with the same state as the others.
 #[test]
-fn f49_incomplete_snapshot_has_no_effect() {
+fn incomplete_snapshot_has_no_effect() {
     let mut n_restored = 0;
     for seed in seeds(2) {
         for disturb in ALL {
@@ -113,11 +113,11 @@ const ALL: [Disturbance; 7] = [
     Disturbance::BadPart,
 ];
 
-/// F49: a leader that is cut off has entries that no other node has. The others continue and purge,
-/// so it needs a snapshot when it comes back. None of its own entries may survive that, at
-/// whichever step of the installation it crashes.
+/// A leader that is cut off has entries that no other node has. The others continue and purge, so
+/// it needs a snapshot when it comes back. None of its own entries may survive that, at whichever
+/// step of the installation it crashes.
 #[test]
-fn f49_entries_after_a_reset_do_not_come_back() {
+fn entries_after_a_reset_do_not_come_back() {
     let mut n_restored = 0;
     for seed in seeds(2) {
         for disturb in ALL {
@@ -175,10 +175,10 @@ fn stale_snapshot_changes_nothing() {
     }
 }
 
-/// F49: a follower already has the entry of the snapshot, but its reply and the commit were lost.
-/// It must continue from there. Otherwise it would never get another entry.
+/// A follower already has the entry of the snapshot, but its reply and the commit were lost. It
+/// must continue from there. Otherwise it would never get another entry.
 #[test]
-fn f49_snapshot_of_a_known_entry_commits_it() {
+fn snapshot_of_a_known_entry_commits_it() {
     for seed in seeds(5) {
         let mut world = World::new(seed, 3, &[1, 2, 3]);
         world.is_reliable = true;
