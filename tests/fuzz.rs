@@ -1,7 +1,7 @@
 //! The fuzz targets within `cargo test`: on their seeds, on mutated seeds, and on any bytes.
 //!
-//! The targets themselves are the ones of `tests/fuzz`, which run for longer under libFuzzer. Here
-//! each runs for a moment, so that a target never rots and a promise that breaks plainly is seen.
+//! The targets themselves come from `tests/fuzz`, which run for longer under libFuzzer. Here each
+//! runs for a moment, so that a target never rots and a promise that breaks plainly is seen.
 
 #![expect(clippy::indexing_slicing, clippy::unwrap_used, reason = "a panic is what is looked for")]
 

@@ -78,7 +78,7 @@ const CHECKED: &str = "runtime services cluster-config tests benches docs Cargo.
     ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md clippy.toml rustfmt.toml deny.toml";
 
 /// There is no import cycle between files or between top-level modules, and no import through the
-/// re-exports of the crate root, which would hide one.
+/// re-exports of the crate root, which would hide a cycle.
 #[test]
 fn modules_form_no_cycle() {
     let (mut wrong, mut n_edges) = (Vec::new(), 0);
@@ -334,7 +334,7 @@ fn stray_files_are_not_checked() {
 
 /// One file of the tree.
 struct Source {
-    /// From the root.
+    /// The path from the root of the repository.
     path: String,
     /// Folder of its crate, from the root; empty for the suite's own tests.
     krate: String,
@@ -442,7 +442,7 @@ fn checked_files(top: &Path, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-/// The file at this path, or all files below it, without hidden ones and the output of builds.
+/// The file at this path, or all files below it, without hidden files and the output of builds.
 fn files_at(path: PathBuf) -> Vec<PathBuf> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     if name == "target" || name.starts_with('.') || !path.exists() {

@@ -52,7 +52,8 @@ pub(crate) async fn run() -> Result<Figure, Failed> {
     })
 }
 
-/// Kills the only node with the new version, then an old one, and then upgrades the old ones.
+/// Kills the only node with the new version, then a node with the old version, and then upgrades
+/// the old nodes.
 async fn deploy(cluster: &mut Cluster) -> Result<(), Failed> {
     for (id, version) in [(1, "new"), (2, "old"), (3, "new"), (2, "new")] {
         sleep(STAGE).await;

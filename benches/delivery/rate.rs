@@ -31,7 +31,7 @@ pub(crate) async fn e2e(flags: &str, share_min: f64) -> Result<Figure, Failed> {
     Ok(figure(share_of_ideal, &format!("{events_per_s} events/s"), share_min))
 }
 
-/// 64 events of 300 ms arrive together, after fast ones. Eight workers need 2.4 s for them.
+/// 64 events of 300 ms arrive together, after fast events. Eight workers need 2.4 s for them.
 pub(crate) async fn burst() -> Result<Figure, Failed> {
     let cluster = Cluster::start(1, "old").await?;
     cluster.warm_up().await?;

@@ -8,7 +8,7 @@ use crate::config::{BridgeConfig, Secret};
 use crate::key::{Key, ValueKind, put};
 
 const NAME_BYTES_MAX: usize = 32;
-/// For names at the broker. Positions that contain them are ids of events.
+/// The limit for names at the broker. Positions that contain these names are ids of events.
 const REMOTE_NAME_BYTES_MAX: usize = 200;
 /// How URLs of brokers can begin.
 const SCHEMES: [&str; 5] = ["nats", "tls", "kafka", "amqp", "amqps"];

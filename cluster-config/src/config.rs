@@ -13,7 +13,7 @@ use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT};
 /// Default HTTP port of a node.
 pub const HTTP_PORT_DEFAULT: u16 = 7270;
 
-/// Default HTTP port of a node with this port for other nodes: the one before.
+/// Default HTTP port of a node with this port for other nodes: the port before it.
 pub const fn http_port(cluster_port: u16) -> u16 {
     // 0 would mean any free port, which no client could know.
     if cluster_port > 1 { cluster_port - 1 } else { 1 }
@@ -29,9 +29,9 @@ pub struct Config {
     pub delivery: DeliveryConfig,
     pub retention: RetentionConfig,
     pub log: LogConfig,
-    /// For commands that talk to a node.
+    /// Settings of the commands that talk to a node.
     pub client: ClientConfig,
-    /// By name.
+    /// The bridges, by name.
     pub bridges: BTreeMap<String, BridgeConfig>,
     pub broker: BrokerConfig,
 }
@@ -48,16 +48,18 @@ pub struct NodeConfig {
 /// The nodes that start together, and how they know each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// Address for other nodes, `host:port`, of every node, this one included. Empty: a lone node.
+    /// The address, `host:port`, at which each node listens for other nodes, including this node's
+    /// address. Empty: a lone node.
     pub nodes: BTreeMap<NodeId, String>,
-    /// Address of this node for the others, if `nodes` does not name it. Then it joins their cluster.
+    /// Address of this node for the other nodes, if `nodes` does not name it. Then it joins their
+    /// cluster.
     pub address: String,
     /// Directory with `ca.crt`, `tls.crt` and `tls.key`.
     pub certs: PathBuf,
 }
 
 impl ClusterConfig {
-    /// Where this node listens for the others: `host:port`.
+    /// Where this node listens for the other nodes: `host:port`.
     pub fn own_address(&self, node: NodeId) -> Option<&str> {
         let named = self.nodes.get(&node).unwrap_or(&self.address);
         Some(named.as_str()).filter(|address| !address.is_empty())
@@ -144,7 +146,7 @@ pub struct ClientConfig {
 /// A broker that stores some of the topics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerConfig {
-    /// Its servers, with commas; empty: there is none.
+    /// The broker's servers, separated by commas; empty if there is no broker.
     pub url: String,
     /// Topics that it stores, each with its name there.
     pub topics: BTreeMap<String, String>,
@@ -178,7 +180,7 @@ pub struct BridgeConfig {
     pub write: String,
     /// The topic in tidings.
     pub topic: String,
-    /// Event type of messages that name none.
+    /// Event type of messages that name no type.
     pub r#type: String,
     /// Name of the consumer at the broker; empty: made from the name of the bridge.
     pub group: String,

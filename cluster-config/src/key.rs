@@ -54,7 +54,7 @@ impl<C> Key<C> {
         }
     }
 
-    /// Its description, as comments.
+    /// The description of the key, as comments.
     pub(crate) fn comment(&self) -> String {
         self.doc.lines().map(|line| format!("# {line}\n")).collect()
     }

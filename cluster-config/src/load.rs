@@ -69,7 +69,7 @@ pub struct Loaded {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     pub key: String,
-    /// As in a file; of a secret only whether it is set.
+    /// The value as it is written in a file. For a secret, it only says whether the secret is set.
     pub value: String,
     pub default: String,
     pub origin: Origin,
@@ -97,7 +97,7 @@ impl Loaded {
 /// Loads the configuration of this process.
 ///
 /// # Errors
-/// With all problems at once, each with its origin and key.
+/// Returns all problems at once, each with its origin and key.
 pub fn load(options: Options) -> Result<Loaded, ConfigError> {
     let variables: Vec<_> = std::env::vars_os().collect();
     load_from(&options, &variables)

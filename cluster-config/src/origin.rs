@@ -9,7 +9,7 @@ pub enum Origin {
     Default,
     File {
         file: PathBuf,
-        /// From 1.
+        /// The line number, counted from 1.
         line: usize,
     },
     Variable(String),

@@ -26,7 +26,7 @@ pub(crate) enum Setting {
 }
 
 impl Setting {
-    /// By its name in a file: `http.port` or `bridge.orders-in.url`.
+    /// Finds a setting by its name in a file: `http.port` or `bridge.orders-in.url`.
     pub(crate) fn named(name: &str) -> Option<Self> {
         if let Some(key) = find(name) {
             return Some(Self::Node(key));
@@ -44,7 +44,7 @@ impl Setting {
         Some(Self::Bridge(bridge.to_owned(), key))
     }
 
-    /// By its environment variable: `TIDINGS_BRIDGE__ORDERS_IN__URL`.
+    /// Finds a setting by its environment variable: `TIDINGS_BRIDGE__ORDERS_IN__URL`.
     pub(crate) fn of_variable(name: &str) -> Option<Self> {
         if let Some(key) = KEYS.iter().find(|key| variable(key.name) == name) {
             return Some(Self::Node(key));

@@ -157,7 +157,7 @@ fn line_of(text: &str, start: usize) -> usize {
     text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1
 }
 
-/// A name that begins like this one, or else the one with the smallest edit distance.
+/// A name that begins like `name`, or else the name with the smallest edit distance.
 pub(crate) fn nearest(name: &str, names: impl IntoIterator<Item = String>) -> String {
     let distance =
         |other: &String| (!other.starts_with(name), strsim::damerau_levenshtein(name, other));

@@ -98,7 +98,7 @@ end_all() {
     url="" node_pid="" server_pid=""
 }
 
-# A fault proves little while the bridges are still connecting, so each one waits until they copy again.
+# A fault proves little while the bridges are still connecting, so each fault waits until they copy again.
 interrupt() { # function that causes the fault; sets n_hits
     n_hits=0
     for _ in $(seq "$n_kills"); do

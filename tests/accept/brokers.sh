@@ -83,7 +83,7 @@ broker_is_away() {
     expect "broker is back" "both bridges continue within $ms ms" "$ms <= 15000"
 }
 
-# A suspended reader wakes up with old messages. It must not reset the consumer that another one has taken over.
+# A suspended reader wakes up with old messages. It must not reset the consumer that another reader has taken over.
 reader_is_suspended() {
     if [ "$broker" != nats ] || [ -n "$given_url" ]; then return; fi
     local n_messages=0 suspended_pid held before after
@@ -99,7 +99,7 @@ reader_is_suspended() {
     wait_for "$server_pid" has_read_all
     before=$(delivered_since_reset)
     kill -CONT "$suspended_pid"
-    # A reader reports a lag of null once it knows that another one is pinned.
+    # A reader reports a lag of null once it knows that another reader is pinned.
     servers=http://127.0.0.1:$((port + 1)) wait_for "$suspended_pid" lag_is null
     "$load" fill "$url" "$in" 100 >/dev/null
     n_messages=200 wait_for "$server_pid" has_read_all
@@ -121,7 +121,7 @@ new_group_replays() {
     finish replay "a new group reads what another one has acknowledged" 0
 }
 
-# Neither messages that cannot become events nor a target that does not exist delay the others.
+# Neither messages that cannot become events nor a target that does not exist delay the other messages.
 messages_are_refused() {
     local n_refused
     begin
@@ -225,7 +225,7 @@ nodes_are_restarted() {
     "$binary" down --wipe --dir "$dir" -o none 2>/dev/null
 }
 
-# The broker stores the topic, and three processes share its events. Killed ones lose their data.
+# The broker stores the topic, and three processes share its events. Killed processes lose their data.
 topics_at_broker() {
     if [ "$broker" = rabbitmq ]; then return; fi
     verify_broker "processes die" --kill-every "$kill_every"
@@ -234,7 +234,7 @@ topics_at_broker() {
     expect "handover" "graceful starts and stops repeat $duplicates events" "$duplicates == 0"
     # No other process takes over the partitions that it has lost. With NATS, this is the same as above.
     if [ "$broker" = kafka ]; then verify_broker "the only process is suspended" --processes 1 --kill-every 0s --pause-every "$pause_every"; fi
-    # It exists already, and has no partitions.
+    # The stream exists already, and has no partitions.
     if [ "$broker" = nats ]; then
         name_places
         start_server

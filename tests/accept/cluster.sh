@@ -34,7 +34,7 @@ any_node_can_fail() {
 majority_is_needed() {
     local refused=0 began stored=no
     cluster kill n1 n2
-    # The error must be the answer of n3, which is asked first, and not that the others are down.
+    # The error must be the answer of n3, which is asked first, and not that the other nodes are down.
     servers=$(tr , '\n' <<<"$servers" | tac | paste -sd ,)
     if ! client publish t '{"n":4}' --type a.v1 -o none --timeout 10s && ! tail -n 3 "$work/err" | grep -q "cannot reach"; then refused=1; fi
     cluster revive n1 n2

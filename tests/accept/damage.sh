@@ -114,9 +114,9 @@ disks_that_are_full() {
     if [ "$one$n_full$safe$two$freed$(n_running)" = stored1norefusedyes3 ]; then ok "full disks" "$line"; else bad "full disks" "$line $(tail -n 3 "$work/err")"; fi
 }
 
-# A new node is killed three times while it receives a snapshot. Then it is killed at its first rename of a
-# file, after a restart at the second, and so on. The others purge their logs meanwhile. In the end it must
-# join, with all events that are retained.
+# A new node is killed three times while it receives a snapshot. Then it is killed at its first rename of a file, after
+# a restart at the second, and so on. The other nodes purge their logs meanwhile. In the end it must join, with all
+# events that are retained.
 a_new_node_that_crashes() {
     local new n status crashes=0 half=0 joined=no events expected
     local -x TIDINGS_RETENTION__BYTES=512MiB

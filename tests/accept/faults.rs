@@ -1,7 +1,7 @@
 //! Disk errors under load: slow and failed syncs, failed writes, and a full or read-only disk.
 //!
 //! strace makes system calls of the unchanged binary fail while a load records every response.
-//! After each fault the node restarts in the same directory without one, and every acknowledged
+//! After each fault the node restarts in the same directory without a fault, and every acknowledged
 //! event must be there.
 
 use std::fs::File;
@@ -148,7 +148,8 @@ pub(crate) async fn full(binary: PathBuf, disk: Option<PathBuf>) -> Result<Item,
     // disk.
     let load = SignUps::start(node.port, RATE / 4);
     let ballast = data.with_file_name("ballast");
-    // With a prepared segment, acks, transactions and dead letters continue; without one they wait.
+    // With a prepared segment, acks, transactions and dead letters continue; without a prepared
+    // segment they wait.
     let next = data.join(NEXT);
     let ahead = within(Duration::from_secs(60), || next.exists().then_some(())).await;
     ahead.ok_or("the next segment was not prepared")?;

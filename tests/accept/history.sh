@@ -52,7 +52,7 @@ judge() { # name, found, expected, line
     crash n1 n2 n3
 }
 
-# Starts a cluster with one event, and sets $first to its leader, $second and $third to the others.
+# Starts a cluster with one event, and sets $first to its leader, $second and $third to the other nodes.
 new_cluster() {
     rm -rf "$dir" "$work"/*.log
     cluster up -n 3 --port 0

@@ -1,4 +1,4 @@
-//! Kills a node repeatedly under a load of sign-ups; no acknowledged one may be lost.
+//! Kills a node repeatedly under a load of sign-ups; no acknowledged sign-up may be lost.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Events that end the process of their handler: each may do so three times, and all others go on.
+//! Poison events: each may crash its handler's process three times, and all other events go on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::{Failed, Item};
 
 const N_ORDERS: u64 = 5_000;
 const N_ABORTS: u64 = 10;
-/// A node without progress for so long is killed, like by an orchestrator whose probe fails.
+/// A node without progress for this long is killed, as by an orchestrator whose probe fails.
 const STALL: Duration = Duration::from_secs(3);
 const TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -36,7 +36,7 @@ pub(crate) async fn killers() -> Result<Item, Failed> {
     let folder = tempfile::tempdir()?;
     let mut node = start(&folder).await?;
     let mut expected = orders();
-    // All orders are there before the first one is handled.
+    // All orders are there before the first order is handled.
     let mut client = HttpClient::new(node.port);
     client.post("/v1/groups/payment/pause", JSON, "{}".to_owned()).await?.json::<Value>()?;
     let all: Vec<_> = expected.iter().map(|(&number, &harm)| (number, harm)).collect();

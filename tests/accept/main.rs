@@ -13,7 +13,7 @@
 //!   accept faults [--only WORDS] [--small-disk DIR]   under strace; DIR is a disk that it may fill
 //! ```
 //!
-//! `--binary FILE` names the `tidings` binary; the default is the one of this build. `accept
+//! `--binary FILE` names the `tidings` binary; the default is the binary of this build. `accept
 //! poison`, `accept unattended` and `accept retention` run this program itself as their node, with
 //! `poison-node` and so on.
 #![expect(clippy::indexing_slicing, reason = "a JSON value gives null for what it lacks")]

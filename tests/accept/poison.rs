@@ -1,7 +1,7 @@
 //! A handler that panics on one event in a thousand.
 //!
-//! All others must be handled in order per key. The poison events must become dead letters, and a
-//! redrive after the fix must deliver them.
+//! All other events must be handled in order per key. The poison events must become dead letters,
+//! and a redrive after the fix must deliver them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -104,7 +104,7 @@ pub(crate) async fn run(binary: PathBuf, events: u64) -> Result<Item, Failed> {
     let delivered = journal(&data)?.values().flatten().filter(|&&n| is_poison(n)).count();
     fixed.terminate().await?;
 
-    // A panic returns the events that had not started, and finished ones are reported: no
+    // A panic returns the events that had not started, and finished events are reported: no
     // duplicates.
     let n_repeated = n_handled - unique.len();
     let holds = unique == wanted

@@ -39,7 +39,8 @@ target_is_full() {
     end_all
 }
 
-# A queue that recovers answers only after the bridge has given up. That subscription must not stay the active one.
+# A queue that recovers answers only after the bridge has given up. That subscription must not stay the active
+# subscription.
 queue_is_slow() {
     if [ "$broker" != rabbitmq ] || [ -n "$given_url" ]; then return; fi
     local n_messages=20000

@@ -1,4 +1,4 @@
-//! Events and handlers that misbehave, on a node that nobody watches: all others must go on.
+//! Events and handlers that misbehave on an unattended node: all other events must go on.
 
 use std::collections::BTreeSet;
 use std::hint::black_box;
@@ -23,10 +23,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Harm {
     None,
-    /// It ends the process.
+    /// The handler ends the process.
     Abort,
     Overflow,
-    /// It never returns, and never yields its thread.
+    /// The handler never returns, and never yields its thread.
     Loop,
 }
 
@@ -40,7 +40,7 @@ struct OrderPlaced {
 struct Payment {
     /// Numbers of the handled orders.
     journal: Journal,
-    /// Numbers of the harmful orders, each time that one starts.
+    /// Numbers of the harmful orders, each time that such an order starts.
     starts: Journal,
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn handled(node: &Process) -> Result<BTreeSet<u64>, Failed> {
     Ok(journal.lines().map(str::parse).collect::<Result<_, _>>()?)
 }
 
-/// Events of a version that no handler knows must not delay the good ones behind them.
+/// Events of a version that no handler knows must not delay the valid events behind them.
 pub(crate) async fn unknown_versions() -> Result<Item, Failed> {
     const N_EVENTS: u64 = 1_000;
     let folder = tempfile::tempdir()?;

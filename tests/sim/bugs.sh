@@ -35,7 +35,7 @@ verify() { # bug, number of nodes: prints the table cell for `tidings verify`
 echo "| planted bug | simulator, 1 node | simulator, 3 nodes | crash enumeration | verify | verify, 3 nodes |"
 echo "|---|---|---|---|---|---|"
 for bug in $bugs; do
-    # It fails if it does not find the bug. Then another tool may.
+    # The simulator fails if it does not find the bug. Then another tool may find it.
     row=$({ "$bin/tidings-sim" bugs --only "$bug" --crashes || true; } | tail -n 1)
     cells="$(verify "$bug" 1) | $(verify "$bug" 3)"
     echo "$row $cells |"

@@ -32,7 +32,8 @@ pub(crate) struct Bridge {
         allow(dead_code, reason = "RabbitMQ stores no topics")
     )]
     pub(crate) n_partitions: u16,
-    /// The broker has refused a whole batch as too large, or has sent one with a message that cannot be read.
+    /// The broker has refused a whole batch as too large, or has sent a batch with a message that
+    /// cannot be read.
     pub(crate) needs_small_batches: Arc<AtomicBool>,
     /// The highest sequence that this process has read. It outlives a position that the broker forgets.
     #[cfg_attr(not(feature = "nats"), allow(dead_code, reason = "only NATS has one sequence"))]
@@ -131,24 +132,25 @@ pub(crate) fn wall_ms() -> u64 {
 /// Why a request to a broker failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum BrokerError {
-    /// It cannot be reached or does not answer. That does not count as a failed attempt.
+    /// The broker cannot be reached or does not answer. That does not count as a failed attempt.
     #[error("{0}")]
     Unreachable(String),
-    /// The connection has ended because of one of the messages in flight. This is the error of that one. It is
-    /// found by sending them one at a time.
+    /// The connection has ended because of one of the messages in flight. This is the error of that
+    /// message, which is found by sending the messages one at a time.
     #[error("{0}")]
     Disconnected(Box<BrokerError>),
     /// The connection has ended because of another message, which has the reason.
     #[error("the connection has ended")]
     NotSent,
-    /// An earlier message of its key was refused permanently. That one becomes a dead letter first, and then this one
-    /// is delivered again. So sending it now would store it twice.
+    /// An earlier message of its key was refused permanently. The earlier message becomes a dead
+    /// letter first, and then this message is delivered again. So sending it now would store it
+    /// twice.
     #[error("an earlier event of its key was refused")]
     HeldBack,
-    /// It does not accept the message now.
+    /// The broker does not accept the message now.
     #[error("{0}")]
     Retryable(String),
-    /// It will never accept the message.
+    /// The broker will never accept the message.
     #[error("{0}")]
     Permanent(String),
 }
@@ -173,7 +175,8 @@ impl BrokerError {
 /// reader of a bridge at a time gets messages.
 pub(crate) trait Reader: Sized + Send {
     const HEADERS: HeaderStyle;
-    /// How long no other reader gets the messages of this one, if it neither reads nor acknowledges.
+    /// How long no other reader gets the messages of this reader, if this reader neither reads nor
+    /// acknowledges.
     const HOLD_TIME: Duration;
     /// Acknowledges a message.
     type Receipt: Send;
@@ -203,7 +206,7 @@ pub(crate) struct Stored {
     pub(crate) position: Option<String>,
     /// The same as numbers.
     pub(crate) at: EventPosition,
-    /// It has recognized the message, and stored nothing.
+    /// The broker has recognized the message, and stored nothing.
     pub(crate) is_repeated: bool,
 }
 
@@ -229,7 +232,7 @@ pub(crate) trait Writer: Sized + Send + Sync + 'static {
 /// How many messages wait for their confirmation at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InFlight {
-    /// To find the message for which the broker closes the connection.
+    /// One message at a time, to find the message for which the broker closes the connection.
     One,
     OnePerKey,
 }

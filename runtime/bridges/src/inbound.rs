@@ -122,8 +122,8 @@ async fn copy<R: Reader>(
 /// Messages that were read together, and how much of them is stored.
 struct Batch {
     events: Vec<Received>,
-    /// Messages that cannot become events, each with the reason. They must not stop the others, and
-    /// must not disappear.
+    /// Messages that cannot become events, each with the reason. They must not stop the other
+    /// messages, and must not disappear.
     refused: Vec<(String, Received)>,
     n_stored: usize,
     /// Offset of the last stored event.

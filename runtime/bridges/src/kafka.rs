@@ -56,7 +56,7 @@ const CONSUMER: [(&str, &str); 11] = [
     ("auto.commit.interval.ms", "20"),
     ("session.timeout.ms", "6000"),
     ("heartbeat.interval.ms", "1000"),
-    // A node that cannot store events for so long leaves them to others.
+    // A node that cannot store events for this long leaves them to other nodes.
     ("max.poll.interval.ms", "30000"),
     ("queued.max.messages.kbytes", "16384"),
     // After that much was read ahead, the client would wait a second before it reads more.
@@ -71,7 +71,7 @@ const PRODUCER: [(&str, &str); 8] = [
     ("enable.gapless.guarantee", "true"),
     // Java producers choose the same partition for the same key.
     ("partitioner", "murmur2_random"),
-    // It never gives up by itself.
+    // The client never gives up by itself.
     ("message.timeout.ms", "0"),
     ("linger.ms", "2"),
     // More than the largest event. The broker decides which messages are too large.

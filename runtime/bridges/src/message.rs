@@ -51,7 +51,8 @@ impl HeaderStyle {
 /// A message as a broker stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Message {
-    /// Its place at the broker, which is its id if it has no other: `nats:ORDERS:1234`.
+    /// The place of the message at the broker, which is its id if it has no other id:
+    /// `nats:ORDERS:1234`.
     pub(crate) position: String,
     /// The id by which the broker recognizes duplicates.
     pub(crate) id: Option<String>,
@@ -65,7 +66,8 @@ pub(crate) struct Message {
     pub(crate) is_repeated: bool,
     /// Why it cannot become an event, if the client has found a reason.
     pub(crate) error: Option<String>,
-    /// It is meant for the broker, such as a schedule. It is acknowledged, and becomes no event.
+    /// The message is meant for the broker, such as a schedule. It is acknowledged, and becomes no
+    /// event.
     pub(crate) is_instruction: bool,
 }
 
@@ -105,8 +107,9 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    /// A message without a type gets `kind`, and one without a source gets `source`: its id is only unique among
-    /// the messages that come from the same place. An empty id, type or source counts as none.
+    /// A message without a type gets `kind`, and a message without a source gets `source`: its id
+    /// is only unique among the messages that come from the same place. An empty id, type or source
+    /// counts as missing.
     pub(crate) fn new(message: Message, style: &HeaderStyle, (kind, source): (&str, &str)) -> Self {
         let Message { position, id, key, time_ms, headers, payload, error, .. } = message;
         let mut event = Self {
@@ -367,8 +370,8 @@ mod tests {
         assert_eq!(headers::parse(&received.headers).unwrap(), [("source", "bridge.in")]);
     }
 
-    /// Messages of programs that know no CloudEvents are complete events, too. If one is read twice, it
-    /// has the same id twice.
+    /// Messages of programs that know no CloudEvents are complete events, too. If such a message is
+    /// read twice, it has the same id twice.
     #[test]
     fn plain_messages_get_what_they_lack() {
         let message = Message {

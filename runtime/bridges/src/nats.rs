@@ -50,11 +50,11 @@ const HEADERS: HeaderStyle =
 const EVENT_ID: &str = "ce-id";
 /// By this header, the server recognizes duplicates.
 const ID: &str = "Nats-Msg-Id";
-/// Identifies the pinned reader. It changes when another one is pinned.
+/// Identifies the pinned reader. It changes when another reader is pinned.
 const PIN: &str = "Nats-Pin-Id";
 /// The message asks the server to publish a copy of it later, once or repeatedly.
 const SCHEDULE: &str = "Nats-Schedule";
-/// On such a copy: when the next one is due, or `purge` if this is the only one.
+/// On such a copy: when the next copy is due, or `purge` if this is the only copy.
 const SCHEDULE_NEXT: &str = "Nats-Schedule-Next";
 /// The server has written this empty message, because it has deleted the last one of the subject.
 const MARKER: &str = "Nats-Marker-Reason";
@@ -81,7 +81,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Acknowledges a message.
 #[derive(Debug)]
 pub(crate) enum Receipt {
-    /// It keeps nothing else of the message, because thousands can wait for long.
+    /// The receipt keeps nothing else of the message, because thousands of receipts can wait for
+    /// long.
     Read { reply: String, stream_sequence: u64, consumer_sequence: u64 },
     /// Read by its sequence in the stream, without the consumer.
     Sequence(u64),
@@ -105,7 +106,8 @@ pub(crate) struct NatsReader {
     pinned_until: Option<Instant>,
     /// Consumer sequence of the last message; 0 after a reset.
     last: u64,
-    /// Messages up to this one may have been copied already, by this reader or by the one before it.
+    /// Messages up to this sequence may have been copied already, by this reader or by the previous
+    /// reader.
     delivered: u64,
     /// See [`Bridge::last_read`].
     last_read: Arc<AtomicU64>,
@@ -114,15 +116,16 @@ pub(crate) struct NatsReader {
     /// Messages that the stream has deleted before this reader got them.
     n_missed: u64,
     status: Arc<BridgeStatus>,
-    /// The last acknowledged message when this reader was idle, if others were not acknowledged.
+    /// The last acknowledged message when this reader was idle, if later messages were not
+    /// acknowledged.
     idle_floor: Option<u64>,
-    /// At the last check, nobody was pinned and messages were not acknowledged.
+    /// At the last check, no reader was pinned and messages were not acknowledged.
     was_orphaned: bool,
     /// How long the server waits for requests of the pinned reader.
     pin_timeout: Duration,
     /// Messages are acknowledged in any order, and some of them late.
     is_out_of_order: bool,
-    /// Readers that wait for messages, this one included.
+    /// Readers that wait for messages, including this reader.
     n_waiting: usize,
 }
 
@@ -200,7 +203,8 @@ impl NatsReader {
             true => unreadable::read_unreadable(&context, &source, floor).await?,
             false => Vec::new(),
         };
-        // The server can have a limit for requests, which it gives to each consumer. Zero means none.
+        // The server can have a limit for requests, which it gives to each consumer. Zero means no
+        // limit.
         let within = |wanted: usize, limit: i64| match usize::try_from(limit) {
             Ok(limit @ 1..) => wanted.min(limit),
             _ => wanted,
@@ -308,7 +312,7 @@ impl NatsReader {
         Ok(read)
     }
 
-    /// Warns if the stream has deleted the messages right before this one.
+    /// Warns if the stream has deleted the messages right before this message.
     fn count_missed(&mut self, sequence: u64) {
         let Some(expected) = &mut self.expected else { return };
         let n_missed = sequence.saturating_sub(mem::replace(expected, sequence + 1));
@@ -345,7 +349,7 @@ impl NatsReader {
         Ok(())
     }
 
-    /// Whether this message follows the last one. Everything else is redelivered after a reset.
+    /// Whether this message follows the last message. Everything else is redelivered after a reset.
     async fn is_next(
         &mut self,
         message: &jetstream::Message,
@@ -377,8 +381,8 @@ impl NatsReader {
         &self.consumer.cached_info().name
     }
 
-    /// How long the server keeps the pin at least, after it has said that there is one: the last request
-    /// may have ended right before.
+    /// How long the server keeps the pin at least, after it has said that there is a pin: the last
+    /// request may have ended right before.
     fn hold_time(&self) -> Duration {
         self.pin_timeout.saturating_sub(PULL_TIMEOUT)
     }
@@ -406,8 +410,8 @@ impl NatsReader {
         Ok(())
     }
 
-    /// Extends the time for which this reader is pinned, or learns that it is not. If it is, and messages
-    /// that it should have acknowledged are not, returns the last one before them.
+    /// Extends the time for which this reader is pinned, or learns that it is not. If it is, and
+    /// messages that it should have acknowledged are not, returns the last message before them.
     async fn check_pin(&mut self) -> Result<Option<u64>, BrokerError> {
         let mut asked = Instant::now();
         let mut info = self.consumer.get_info().await.map_err(unreachable)?;
@@ -439,7 +443,8 @@ impl NatsReader {
             self.reset().await?;
         }
         let has_pending = match self.is_out_of_order {
-            // They can wait for long. But some were delivered and have not arrived.
+            // Received messages can stay unacknowledged for long. But messages are pending if they
+            // were delivered and have not arrived.
             true => self.last < info.delivered.consumer_sequence,
             false => 0 < info.num_ack_pending,
         };

@@ -25,13 +25,15 @@ use tracing::info;
 use crate::broker::{Backoff, Bridge, BrokerError, InFlight, Stored, Writer, wall_ms};
 use crate::message::Message;
 
-/// For one batch: longer than connecting, waiting for all confirmations, and the longest pause.
+/// The timeout for one batch: longer than connecting, waiting for all confirmations, and the
+/// longest pause.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// After a first attempt that took longer, there may be no time for a second one. It exceeds the timeout of a NATS
-/// request, because a message that makes that server close the connection only times out.
+/// After a first attempt that took longer, there may be no time for a second attempt. It exceeds
+/// the timeout of a NATS request, because a message that makes that server close the connection
+/// only times out.
 const SEARCH_WITHIN: Duration = Duration::from_secs(8);
 
-/// After so many refused batches in a row, only the first event of a further one fails.
+/// After this many refused batches in a row, only the first event of a further batch fails.
 const REFUSED_BATCHES_MAX: u32 = 4;
 
 /// The group that copies events.
@@ -62,7 +64,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         }),
         policy: Arc::new(move |_| policy),
         bridge: Some(status),
-        // It takes every type in batches, however long the broker takes to confirm one.
+        // The bridge takes every type in batches, however long the broker takes to confirm a batch.
         declaration: Declaration { batched: ["*".to_owned()].into(), ..Declaration::default() },
         pausing_topics: Vec::new(),
         source: None,
@@ -380,7 +382,8 @@ mod tests {
         records.events().map(|event| event.expect("it is valid")).collect()
     }
 
-    /// One event that the broker does not like must cost the others no attempt, and is found.
+    /// An event that the broker refuses must be found, and must not cost the other events an
+    /// attempt.
     #[tokio::test(start_paused = true)]
     async fn one_bad_event_fails_alone() {
         let bridge = Arc::new(Bridge::new("mail".to_owned(), BridgeConfig::default()));

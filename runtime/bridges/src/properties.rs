@@ -5,7 +5,7 @@
 pub struct BrokerProperties {
     /// Several nodes read in order per key, regardless of how the source is configured.
     pub order: bool,
-    /// A new consumer gets the messages that others have acknowledged.
+    /// A new consumer gets the messages that other consumers have acknowledged.
     pub replay: bool,
     /// The broker drops a message whose id it has seen recently.
     pub deduplication: bool,

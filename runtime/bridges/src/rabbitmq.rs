@@ -1,7 +1,7 @@
 //! RabbitMQ: reads a queue, and writes to an exchange.
 //!
-//! A connection is used until something fails. Then the bridge makes a new one, and the broker returns
-//! everything that was not acknowledged, in order.
+//! A connection is used until something fails. Then the bridge makes a new connection, and the
+//! broker returns everything that was not acknowledged, in order.
 
 use std::hash::{BuildHasher, RandomState};
 use std::mem::ManuallyDrop;
@@ -39,7 +39,7 @@ mod properties;
 use confirms::Confirm;
 use properties::{HEADERS, ID, SOURCE, properties_of, routing_key_of, text_header, to_message};
 
-/// A reader that misses two or three heartbeats loses the queue to the next one.
+/// A reader that misses two or three heartbeats loses the queue to the next reader.
 const HEARTBEAT_SECS: u16 = 5;
 /// Read and not yet acknowledged. After a crash, at most this many are read twice.
 const UNACKED_MAX: u16 = 2_000;
@@ -47,10 +47,10 @@ const BATCH_MESSAGES: usize = 1_000;
 /// How often the length of the queue is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// From version 4 on, a quorum queue drops a message that was returned 20 times, unless it has another limit. -1
-/// means none there, but version 3 drops each returned message then.
+/// From version 4 on, a quorum queue drops a message that was returned 20 times, unless it has
+/// another limit. -1 means no limit there, but version 3 drops each returned message then.
 const DELIVERY_LIMIT: i32 = i32::MAX;
-/// From so many returns on, it warns of that limit.
+/// From this many returns on, the bridge warns of that limit.
 const N_RETURNS_NOTED: u64 = 5;
 
 /// Whether trying again with the same connection could help.
@@ -134,7 +134,7 @@ async fn open(bridge: &Bridge, url: &str) -> Result<(Connection, Channel), Strin
 }
 
 async fn close(connection: &Connection) {
-    // It may be closed already.
+    // The connection may be closed already.
     let _ = within(connection.close(REPLY_SUCCESS, "".into())).await;
 }
 
@@ -248,8 +248,8 @@ impl Reader for RabbitReader {
         };
         let consumer = within(consume).await;
         if consumer.is_err() {
-            // A request without an answer keeps a dropped connection open. If it succeeded later, that
-            // consumer would be the active one, and nobody would read its messages.
+            // A request without an answer keeps a dropped connection open. If it succeeded later,
+            // that consumer would be the active consumer, and its messages would never be read.
             close(&connection).await;
         }
         let messages = consumer?.ready_chunks(BATCH_MESSAGES);

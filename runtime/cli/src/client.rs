@@ -32,7 +32,7 @@ pub(crate) const NDJSON: &str = "application/x-ndjson";
 /// Client of one node at a time.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeClient {
-    /// At least one.
+    /// The URLs of the nodes; there is at least one.
     urls: Vec<String>,
     /// Index of the node that answered last; all clones share it.
     current: Arc<AtomicUsize>,
@@ -248,7 +248,7 @@ impl NodeClient {
     }
 }
 
-/// Whether the next node may be asked after this error of one.
+/// Whether the next node may be asked after a node has failed with this error.
 fn can_ask_another(method: &Method, error: &CliError) -> bool {
     match error {
         CliError::Unreachable { .. } => true,

@@ -141,7 +141,8 @@ impl Context {
         self.client_of(Path::new(DEFAULT_DIR))
     }
 
-    /// For the cluster of `tidings up` in this directory, if no other node is configured.
+    /// The client for the cluster of `tidings up` in this directory, if no other node is
+    /// configured.
     pub(crate) fn client_of(&self, dir: &Path) -> Result<NodeClient, CliError> {
         Ok(NodeClient::new(&self.client_config(dir)?).with_output(self.output.clone()))
     }

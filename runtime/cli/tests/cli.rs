@@ -59,7 +59,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It fails if the node has already exited.
+        // The kill fails if the node has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -194,7 +194,7 @@ fn events_go_in_and_come_out() {
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).contains("line 2: not JSON"), "{}", stderr(&output));
 
-    // All four are read back in order, and one has a delivery history.
+    // All four events are read back in order, and one has a delivery history.
     let tail = node.ask(&["tail", "orders", "--from", "start", "--no-follow", "-o", "jsonl"]);
     let events: Vec<serde_json::Value> =
         tail.lines().map(|line| serde_json::from_str(line).expect("it is JSON")).collect();
@@ -214,7 +214,7 @@ fn events_go_in_and_come_out() {
     assert_eq!(second.status.code(), Some(78));
     assert!(stderr(&second).contains("error[T0107]"), "{}", stderr(&second));
 
-    // It shuts down cleanly, and its log is sound.
+    // The node shuts down cleanly, and its log is sound.
     assert_eq!(node.terminate(), Some(0));
     let checked = tidings(&["log", "check", &data_arg, "-o", "json"]);
     assert!(checked.status.success(), "{}", stderr(&checked));

@@ -95,7 +95,7 @@ impl Demo {
 
 impl Drop for Demo {
     fn drop(&mut self) {
-        // It fails if the demo has already ended.
+        // The kill fails if the demo has already ended.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -140,7 +140,8 @@ fn pictures_of_the_readme(browser: &mut Browser, demo: &Demo) {
     }
 }
 
-/// The checks of one node follow each other, because each needs the state that the last one left.
+/// The checks of one node follow each other, because each needs the state that the previous check
+/// left.
 #[test]
 fn one_node_can_be_understood_and_operated() {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -334,8 +335,8 @@ fn pages_fit_a_phone(browser: &mut Browser, demo: &Demo) {
     passed!("no page scrolls sideways at 400 pixels");
 }
 
-/// A cluster in which one node was killed: the others say so, and go on.
-/// Answers the next removal as the leader does while the new node does not have the log yet.
+/// A cluster in which one node was killed: the other nodes say so, and go on. Answers the next
+/// removal as the leader does while the new node does not have the log yet.
 const REFUSE_ONCE: &str = "{
     const send = window.fetch;
     window.fetch = (path, options) => {

@@ -51,7 +51,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // It fails if the test has already removed the cluster.
+        // The command fails if the test has already removed the cluster.
         self.run(&["down", "--wipe", "--dir", &self.path().display().to_string()]);
     }
 }
@@ -92,7 +92,7 @@ fn nodes_are_killed_and_revived() {
     let again = cluster.rows(&["up"]);
     assert_eq!(again[0]["url"], url, "it keeps its address");
 
-    // The client asks the next node when one does not answer. The port was free a moment ago.
+    // The client asks the next node when a node does not answer. The port was free a moment ago.
     let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
     let free = format!("http://{}", free.expect("loopback has a free port"));
     let output = publish(&format!("{free},{url}"));
@@ -131,8 +131,8 @@ fn program_that_does_not_start_is_named_with_its_log() {
     assert_eq!(up[0]["state"], "ready");
 }
 
-/// A program may do other things before it starts the node, or never start one. `down` must end it
-/// all the same.
+/// A program may do other things before it starts the node, or never start a node. `down` must end
+/// it all the same.
 #[test]
 fn programs_without_a_node_are_found_and_stopped() {
     let cluster = Cluster::new();

@@ -210,9 +210,9 @@ fn a_slow_service_that_emits_passes_under_kills_and_pauses() {
     assert!(of("duplicates_bound") < of("acknowledged") / 2, "it bounds nothing: {report:#}");
 }
 
-/// After a failed event, later ones of its key in the same batch come again although they succeeded.
-/// The batches also contain events without a handler, and two streams have different keys with equal
-/// numbers. Another service replays at each start.
+/// After a failed event, later events of its key in the same batch come again although they
+/// succeeded. The batches also contain events without a handler, and two streams have different
+/// keys with equal numbers. Another service replays at each start.
 #[test]
 fn batches_with_retries_pass() {
     let file = [
@@ -234,7 +234,7 @@ fn a_misspelled_type_fails_and_is_not_counted_as_delivered() {
     assert_fails(&report, &["no handler ran", "parcel.boked.v1", "parcel.booked.v1"]);
 }
 
-/// The other type is handled, and shares batches with the misspelled one.
+/// The other type is handled, and shares batches with the misspelled type.
 #[test]
 fn one_misspelled_type_among_others_fails() {
     let file = publish("parcel.booked.v1", 200, GOOD) + &publish("parcel.wieghed.v1", 200, GOOD);

@@ -159,7 +159,7 @@ fn event(kind: &str, key: &str) -> Value {
 const SHOW: [&str; 3] = ["group", "show", "dispatch"];
 const FORGET: [&str; 5] = ["group", "forget", "dispatch", "--type", REROUTED];
 
-/// The steps follow each other, because each needs the state that the last one left.
+/// The steps follow each other, because each needs the state that the previous step left.
 #[test]
 fn operators_see_what_waits_and_end_a_rollback() {
     let cluster = Cluster::start();

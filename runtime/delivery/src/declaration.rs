@@ -51,7 +51,7 @@ pub struct Limit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantLimit {
     /// The tenant of an event is its key up to the first occurrence of this character, or its whole
-    /// key without one. Events without a key share one tenant.
+    /// key if the character does not occur. Events without a key share one tenant.
     pub separator: char,
     pub limit: Limit,
 }
@@ -68,8 +68,9 @@ impl Declaration {
         self.handled.as_ref().is_none_or(|handled| handled.contains(event_type))
     }
 
-    /// Whether a batch that starts with this type is formed for a handler of batches. A service that
-    /// has such a handler and takes every type, or does not handle this one, gets such a batch too.
+    /// Whether a batch that starts with this type is formed for a handler of batches. A service
+    /// that has such a handler and takes every type, or does not handle this type, gets such a
+    /// batch too.
     pub fn is_batched(&self, event_type: &str) -> bool {
         let is_handled = self.handled.as_ref().is_some_and(|it| it.contains(event_type));
         self.batched.contains(event_type) || (!self.batched.is_empty() && !is_handled)

@@ -1,6 +1,7 @@
 //! Dispatcher: delivers the events of the log to the workers of each group, in order per key.
 //!
-//! It runs beside the leading replica. These modules handle an event from the log to its ack:
+//! The dispatcher runs beside the leading replica. These modules handle an event from the log to
+//! its ack:
 //!
 //! ```text
 //!   1 read      log_scan              taken from the log, in its order across all topics
@@ -114,7 +115,7 @@ pub struct GroupCounts {
     /// Read, and waiting for a worker or for an earlier event of its key.
     pub n_queued: usize,
     pub n_in_flight: usize,
-    /// Its key waits for something else, such as a retry or a limit.
+    /// The number of events whose key waits for something else, such as a retry or a limit.
     pub n_blocked: usize,
     /// Reported by a worker, but the outcome is not committed. A drained service may stop when this
     /// and `n_in_flight` are 0.
@@ -123,8 +124,8 @@ pub struct GroupCounts {
 
 impl Dispatcher {
     /// A dispatcher that does not lead. Its tokens and batch ids count up from `first`. A
-    /// dispatcher that replaces another one in the same process must start above it, so that late
-    /// replies to the other one match nothing.
+    /// dispatcher that replaces another dispatcher in the same process must start above it, so that
+    /// late replies to the old dispatcher match nothing.
     pub fn new(first: Token) -> Self {
         Self {
             is_leading: false,

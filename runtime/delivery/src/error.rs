@@ -1,7 +1,8 @@
 //! Publish errors, as the caller of a publish sees them.
 //!
 //! Each error tells whether the events can be stored. Only [`PublishError::Unknown`], and a
-//! [`Refused`] of the same retry class, leave that open. All others prove that they are not stored.
+//! [`Refused`] of the same retry class, leave that open. All other errors prove that the events are
+//! not stored.
 
 use thiserror::Error;
 use tidings_types::effect::Refused;
@@ -47,7 +48,8 @@ pub enum PublishError {
     #[error("broker refused the event: {reason}")]
     RefusedByBroker {
         reason: String,
-        /// Indexes of the refused events in their batch, in ascending order. All others are stored.
+        /// Indexes of the refused events in their batch, in ascending order. All other events are
+        /// stored.
         indexes: Vec<usize>,
     },
     /// The log refused the request.

@@ -1,9 +1,9 @@
 //! Failure detector: removes group members that stop sending pings.
 //!
-//! It runs beside the dispatcher of the leader, on the node's monotonic clock. A member without a
-//! ping for [`MEMBER_TIMEOUT`] is removed by a command. By then its lease has expired: it starts
-//! events only for [`MEMBER_LEASE`](tidings_types::limits::MEMBER_LEASE) after it sent a ping that
-//! got a reply, and pings get replies only while the leader lease is valid.
+//! The detector runs beside the dispatcher of the leader, on the node's monotonic clock. A member
+//! without a ping for [`MEMBER_TIMEOUT`] is removed by a command. By then its lease has expired: it
+//! starts events only for [`MEMBER_LEASE`](tidings_types::limits::MEMBER_LEASE) after it sent a
+//! ping that got a reply, and pings get replies only while the leader lease is valid.
 //!
 //! ```text
 //!   old leader:   heartbeat ─ 250 ms ─▶ last reply
@@ -70,8 +70,8 @@ pub struct FailureDetector {
     timeout_factor: u32,
     is_leading: bool,
     groups: BTreeMap<GroupId, Vec<(NodeId, Incarnation)>>,
-    /// By process: pings of a restarted node say nothing about its earlier incarnation, which may
-    /// still be a member.
+    /// The members, by process, because pings of a restarted node say nothing about its earlier
+    /// incarnation, which may still be a member.
     members: BTreeMap<(NodeId, Incarnation), MemberHeartbeat>,
     checked_at: Duration,
 }
@@ -288,7 +288,7 @@ mod tests {
     }
 
     /// Pings of a restarted node must not keep its earlier incarnation in the group. Otherwise the
-    /// keys of that one would be blocked as long as the node runs.
+    /// keys of the earlier incarnation would be blocked as long as the node runs.
     #[test]
     fn pings_count_for_one_incarnation_only() {
         let mut harness = Harness::new();

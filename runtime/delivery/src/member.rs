@@ -70,7 +70,7 @@ pub enum Input {
     ServiceDraining { group: GroupId },
     /// The process is stopping. All its services drain, including services that start later.
     Drain,
-    /// A worker is ready for batches. A restarted worker counts as a new one. Comes after
+    /// A worker is ready for batches. A restarted worker counts as a new worker. Comes after
     /// [`Input::ServiceUp`].
     WorkerUp { group: GroupId, worker: WorkerId },
     /// A worker has stopped. Its last reports must come before this. Events without an outcome were
@@ -136,7 +136,7 @@ pub struct Member {
 struct Service {
     /// `None` until the service is up.
     declaration: Option<Declaration>,
-    /// Since when it gets no more events.
+    /// Since when the service gets no more events.
     drains_since: Option<Duration>,
     pool: WorkerPool,
     batches: BTreeMap<BatchId, HeldBatch>,
@@ -200,7 +200,7 @@ impl Member {
         })
     }
 
-    /// The batches that are at a worker or wait for one.
+    /// The batches that are at a worker or wait for a worker.
     #[cfg(test)]
     pub(crate) fn running_batches(&self) -> Vec<BatchId> {
         let batches = self.groups.values().flat_map(|service| &service.batches);

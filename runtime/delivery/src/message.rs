@@ -14,7 +14,7 @@
 //! which lists the events that the member holds and the outcomes that are not confirmed. Both sides
 //! ignore messages of an older session.
 //!
-//! Messages come from another process. An invalid one is refused with a [`BadMessage`]; it must
+//! Messages come from another process. An invalid message is refused with a [`BadMessage`]; it must
 //! never cause a panic.
 
 use std::time::Duration;
@@ -68,7 +68,8 @@ pub enum ToLeader {
 /// A message from the leader to a group member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToMember {
-    /// The leader does not know the session. The member must open a new one. Valid in any session.
+    /// The leader does not know the session. The member must open a new session. Valid in any
+    /// session.
     RequestResume,
     /// Events for any worker of the member. No other batch in flight has one of their keys.
     Deliver {
@@ -88,7 +89,7 @@ pub enum ToMember {
     /// If its service is still running, the process joins again.
     Removed {
         group: GroupId,
-        /// Number of removals so far, with this one. The process needs it to join again.
+        /// Number of removals so far, including this removal. The process needs it to join again.
         n_removals: u32,
     },
     /// The reply to a ping.
@@ -104,7 +105,7 @@ pub struct Resume {
     pub services: Vec<MemberService>,
     /// Batches with events that are not done, or with outcomes that are not confirmed.
     pub batches: Vec<ResumeBatch>,
-    /// The highest batch id that the member has ever received. The leader must use higher ones.
+    /// The highest batch id that the member has ever received. The leader must use higher ids.
     pub newest_batch: BatchId,
     /// Number of this part, from 0. The leader may have missed the first parts, because it did not
     /// lead yet. Then it requests a new resume.
@@ -134,7 +135,7 @@ pub struct ResumeBatch {
     pub worker: WorkerId,
     pub batch: BatchId,
     pub n_events: u32,
-    /// The first `n_reported` events have an outcome. The others are in flight.
+    /// The first `n_reported` events have an outcome. The other events are in flight.
     pub n_reported: u32,
     /// Events in flight and events with an unconfirmed outcome, by position.
     pub events: Vec<ResumeEvent>,

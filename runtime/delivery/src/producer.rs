@@ -8,11 +8,12 @@
 //! A batch gets its sequence number with its first proposal. It keeps the number until the log
 //! replies, even after its callers were told that the outcome is unknown. Another batch with the
 //! same number, or the same batch with another number, could be stored twice. A number is released
-//! only when no proposal of its batch or of a later one can reach the log any more.
+//! only when no proposal of its batch or of a later batch can reach the log any more.
 //!
 //! Invariants:
 //! - Each batch that was sent ends in exactly one [`Output::Done`].
-//! - Batches are proposed in order, and none while an earlier one waits to be proposed. So the log
+//! - Batches are proposed in order, and no batch is proposed while an earlier batch waits to be
+//!   proposed. So the log
 //!   sees a gap only if a proposal was lost.
 //! - The log keeps the results of at least as many batches as can be in flight, so the result of
 //!   each of them can be requested again.
@@ -71,7 +72,7 @@ pub struct Producer<R> {
     /// The log has forgotten the producer id, or soon will. It is replaced when all of its batches
     /// have ended.
     is_renewing: bool,
-    /// Sent batches without a reply: numbered ones first, each in the order of sending.
+    /// Sent batches without a reply: numbered batches first, each in the order of sending.
     in_flight: VecDeque<ProducerBatch>,
     has_leader: bool,
     n_proposals: u64,
@@ -88,7 +89,7 @@ impl<R: Rng> Producer<R> {
     /// A producer with a new id and without a leader.
     ///
     /// The generator must give other numbers than at any earlier start. Under an id that the log
-    /// knows, new batches would count as repeats of old ones and never be stored.
+    /// knows, new batches would count as repeats of old batches and never be stored.
     pub fn new(mut rng: R) -> Self {
         Self {
             producer: new_producer(&mut rng),
@@ -224,8 +225,8 @@ impl<R: Rng> Producer<R> {
         }
     }
 
-    /// Whether the producer's first batch is in flight and the reply is for a later one, at `idx`.
-    /// From an unknown producer the log accepts only sequence number 0.
+    /// Whether the producer's first batch is in flight and the reply is for a later batch, at
+    /// `idx`. From an unknown producer the log accepts only sequence number 0.
     fn is_first_in_flight(&self, idx: usize) -> bool {
         let first = self.in_flight.front().and_then(|batch| batch.number);
         idx > 0 && first == Some(Sequence::new(0))
@@ -278,7 +279,7 @@ impl<R: Rng> Producer<R> {
         }
     }
 
-    /// Takes a new producer id as soon as no batch under the old one can get a reply.
+    /// Takes a new producer id as soon as no batch under the old id can get a reply.
     fn renew(&mut self, outputs: &mut Vec<Output>) {
         if !self.is_renewing {
             return;
@@ -361,7 +362,7 @@ impl<R: Rng> Producer<R> {
         let deadlines = without_result.map(|batch| batch.deadline);
         let pause = Some(self.paused_until).filter(|&until| self.has_leader && now < until);
         let Some(at) = deadlines.chain(pause).chain(self.resend_at).min() else { return };
-        // An earlier wake-up is enough: the next one is requested then.
+        // An earlier wake-up is enough: the next wake-up is requested then.
         if self.wake_at.is_none_or(|asked| asked <= now || at < asked) {
             self.wake_at = Some(at);
             outputs.push(Output::WakeAt(at));

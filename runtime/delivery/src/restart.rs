@@ -1,7 +1,7 @@
 //! Restart budget: whether and when a crashed child is restarted.
 //!
 //! The decision is pure: time is passed in. Up to [`RESTARTS_MAX`] restarts are allowed within
-//! [`RESTART_WINDOW`], each after twice the delay of the one before. Then the service stops,
+//! [`RESTART_WINDOW`], each after twice the delay of the previous restart. Then the service stops,
 //! because more restarts would not fix the cause. A crash with an event to blame does not count: it
 //! is a failed attempt of that event.
 
@@ -43,7 +43,7 @@ impl RestartBudget {
         RestartDecision::RestartAfter(RESTART_DELAY_MIN * 2_u32.pow(n_recent))
     }
 
-    /// Number of recent crashes at the time of the last one. For display only.
+    /// Number of recent crashes at the time of the last crash. For display only.
     pub fn n_recent(&self) -> u32 {
         u32::try_from(self.crashes.len()).expect("at most RESTARTS_MAX are kept")
     }

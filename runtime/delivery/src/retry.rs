@@ -16,7 +16,7 @@ pub struct RetryPolicy {
     pub min: Duration,
     /// Limit of all delays.
     pub max: Duration,
-    /// Maximum number of attempts. After the last one the event becomes a dead letter.
+    /// Maximum number of attempts. After the last attempt the event becomes a dead letter.
     pub attempts: u32,
 }
 

@@ -20,10 +20,10 @@ use crate::restart::{RestartBudget, RestartDecision};
 /// Which other children restart when one child restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strategy {
-    /// None.
+    /// No other child.
     #[default]
     OneForOne,
-    /// All others.
+    /// All other children.
     OneForAll,
     /// The children that were started after the child that exited.
     RestForOne,
@@ -44,11 +44,11 @@ pub enum Restart {
 /// Why a child exited without being asked to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitReason {
-    /// It had finished.
+    /// The child had finished.
     Done,
-    /// It crashed because of an event. The event is charged with a failed attempt.
+    /// The child crashed because of an event. The event is charged with a failed attempt.
     OverEvent,
-    /// It crashed.
+    /// The child crashed.
     Crashed,
 }
 
@@ -89,7 +89,7 @@ pub enum SupervisorAction {
 pub struct Supervision {
     strategy: Strategy,
     children: Vec<Child>,
-    /// A child and the others that restart with it, while some of them have not exited.
+    /// A child and the other children that restart with it, while some of them have not exited.
     joint_restart: Option<JointRestart>,
     /// Children that were asked to stop and have not exited. Counted, because there can be thousands.
     n_stopping: usize,
@@ -106,14 +106,14 @@ struct Child {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChildPhase {
-    /// It is about to start, with this ticket.
+    /// The child is about to start, with this ticket.
     Starting(u64),
     Running,
-    /// It was asked to stop.
+    /// The child was asked to stop.
     Stopping,
-    /// It waits until others have exited.
+    /// The child waits until other children have exited.
     Waiting,
-    /// It does not restart.
+    /// The child does not restart.
     Stopped,
 }
 

@@ -1,7 +1,7 @@
 //! Worker batches: which events of its batch a worker runs, and which outcomes it has to report.
 //!
-//! They are kept outside of the worker, so they survive its crash, and its member can take unstarted
-//! events away while a handler blocks the worker's thread.
+//! The batches are kept outside of the worker, so they survive its crash, and its member can take
+//! unstarted events away while a handler blocks the worker's thread.
 //!
 //! ```text
 //!   deliver ─▶ events:  finished │ running │ not started
@@ -47,7 +47,7 @@ pub struct BatchReport {
     pub batch: BatchId,
     /// Outcomes of the next events, in the order of delivery.
     pub outcomes: Vec<Outcome>,
-    /// The last so many events of the batch were not started. They leave the batch.
+    /// This many events at the end of the batch were not started. They leave the batch.
     pub n_returned: u32,
     /// Every event that is left in the batch has an outcome now.
     pub is_last: bool,
@@ -98,8 +98,8 @@ impl WorkerBatches {
     /// Sets the next batch.
     ///
     /// # Panics
-    /// If the last batch has not ended, or this one is empty or longer than [`DELIVERY_EVENTS_MAX`].
-    /// Only a bug in the member can cause that.
+    /// If the last batch has not ended, or this batch is empty or longer than
+    /// [`DELIVERY_EVENTS_MAX`]. Only a bug in the member can cause that.
     pub fn deliver(&mut self, batch: BatchId, deliveries: Vec<Delivery>) {
         assert!(self.is_idle(), "a worker gets a batch only after its last report");
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()), "the member checks batches");
@@ -113,7 +113,8 @@ impl WorkerBatches {
     /// handler that takes several events at once calls this several times before the first
     /// [`finish`](Self::finish).
     pub fn next(&mut self, now: Duration, has_lease: bool) -> Option<Delivery> {
-        // Outcomes must keep the order of delivery, so no event is left out while another one runs.
+        // Outcomes must keep the order of delivery, so no event is left out while another event
+        // runs.
         if !has_lease || self.is_closed || (!self.running.is_empty() && self.peek().is_none()) {
             return None;
         }
@@ -190,14 +191,14 @@ impl WorkerBatches {
         has_ended.then(|| self.report(now)).flatten()
     }
 
-    /// Returns the unstarted events of a batch, and reports the finished ones. `None` if the worker
-    /// keeps the batch as it is, or no longer has it.
+    /// Returns the unstarted events of a batch, and reports the finished events. `None` if the
+    /// worker keeps the batch as it is, or no longer has it.
     pub fn recall(&mut self, batch: BatchId, when: Recall, now: Duration) -> Option<BatchReport> {
         let is_due = when == Recall::Always || self.started_at.is_some();
         (is_due && self.batch == Some(batch)).then(|| self.report(now)).flatten()
     }
 
-    /// Starts no more events. The others return with the next report.
+    /// Starts no more events. The unstarted events return with the next report.
     pub fn close(&mut self) {
         self.is_closed = true;
     }
@@ -212,7 +213,7 @@ impl WorkerBatches {
     }
 
     /// Ends the batch after a crash of the worker. `blame` gives the result of running events. The
-    /// others are returned.
+    /// other events are returned.
     pub fn crash(
         &mut self,
         mut blame: impl FnMut(&Delivery) -> DeliveryResult,
@@ -225,7 +226,7 @@ impl WorkerBatches {
         self.report(now)
     }
 
-    /// Reports the finished events, and returns the unstarted ones.
+    /// Reports the finished events, and returns the unstarted events.
     fn report(&mut self, now: Duration) -> Option<BatchReport> {
         let report = BatchReport {
             batch: self.batch?,

@@ -15,7 +15,7 @@ use crate::error_codes;
 use crate::limits::TOKEN_BYTES_MIN;
 use crate::problem::Problem;
 
-/// Paths that need no token: orchestrators and load balancers probe them without one.
+/// Paths that need no token: orchestrators and load balancers probe them without a token.
 const OPEN: [&str; 3] = ["/livez", "/readyz", "/startupz"];
 /// The files of the dashboard, which contain no data. A browser cannot send a token with its first
 /// request.
@@ -124,7 +124,7 @@ mod tests {
         access.check(path, &headers).map_or_else(|problem| problem.status().as_u16(), |()| 200)
     }
 
-    /// With a token everything but the probes requires it: no token and many wrong ones are
+    /// With a token everything but the probes requires it: no token and many wrong tokens are
     /// refused.
     #[test]
     fn the_token_is_demanded_everywhere() {

@@ -40,7 +40,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    /// By id.
+    /// The guests, by id.
     guests: BTreeMap<u64, Arc<Client>>,
     /// Connections with a permit, by id.
     permitted: BTreeMap<u64, Arc<Client>>,
@@ -51,7 +51,7 @@ struct Table {
 struct Client {
     id: u64,
     address: IpAddr,
-    /// Its own lock, so that requests on different connections share none.
+    /// Each client has its own lock, so that requests on different connections share no lock.
     state: Mutex<State>,
     must_close: Notify,
 }
@@ -59,7 +59,7 @@ struct Client {
 #[derive(Clone, Copy, Debug)]
 struct State {
     has_permit: bool,
-    /// Since when it waits for a request; `None` while it serves one.
+    /// Since when the connection waits for a request; `None` while it serves a request.
     idle_since: Option<Instant>,
     is_evicted: bool,
 }
@@ -158,7 +158,7 @@ impl Connection {
         lock(&self.client.state).idle_since = Some(Instant::now());
     }
 
-    /// Resolves when the connection must close to make room for another one.
+    /// Resolves when the connection must close to make room for another connection.
     pub(crate) async fn evicted(&self) {
         self.client.must_close.notified().await;
     }
@@ -179,7 +179,7 @@ impl Connection {
         if is_full || lacks_descriptors {
             let others = table.permitted.values().filter(|it| !has_share || it.address == address);
             let Some(evicted) = evict(others, IDLE_GRACE) else { return false };
-            // It counts as open until it has closed.
+            // The connection counts as open until it has closed.
             table.remove(&evicted);
             table.guests.insert(evicted.id, evicted);
         }
@@ -255,7 +255,7 @@ mod tests {
         assert!(table.n_permits_by_address.is_empty(), "addresses must not pile up");
     }
 
-    /// No running request may be cut off, and an evicted connection must not begin another one.
+    /// No running request may be cut off, and an evicted connection must not begin another request.
     #[tokio::test(start_paused = true)]
     async fn only_a_connection_that_has_been_idle_for_a_while_passes_its_permit_on() {
         let connections = Connections::new(4);

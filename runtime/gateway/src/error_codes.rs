@@ -1,6 +1,6 @@
 //! All errors of the HTTP API: stable code, status, title and advice.
 //!
-//! Scripts rely on the codes: rows are added, and existing ones never change their meaning. A
+//! Scripts rely on the codes: rows are added, and existing codes never change their meaning. A
 //! running node explains each code under `/v1/problems/{code}`.
 
 use serde::Serialize;
@@ -163,7 +163,8 @@ mod tests {
         }
     }
 
-    /// Errors after which something may have been done are 504 or 500, and no others are.
+    /// Errors after which something may have been done are 504 or 500, and no other error has these
+    /// statuses.
     #[test]
     fn statuses_keep_the_promise() {
         for row in ALL {

@@ -1,4 +1,4 @@
-//! Which node answers a request: this one, this one once it is up to date, or the leader.
+//! Which node answers a request: this node, this node once it is up to date, or the leader.
 //!
 //! A request for the leader goes over the link between the nodes, which needs no token and no table
 //! of HTTP addresses. The leader never sends it on.
@@ -52,7 +52,7 @@ async fn catch_up(
     Ok(next.run(request).await)
 }
 
-/// Marks a request that another node has sent to this one as its leader.
+/// Marks a request that another node has sent to this node as its leader.
 #[derive(Clone, Copy)]
 struct IsForwarded;
 
@@ -91,7 +91,7 @@ async fn ask_leader(
     }
 }
 
-/// Answers a request that another node has sent to this one as its leader.
+/// Answers a request that another node has sent to this node as its leader.
 pub(crate) async fn answer(ours: TowerToHyperService<Router>, request: Bytes) -> Vec<u8> {
     let response = match split::<RequestHead>(request).and_then(|(head, body)| head.request(body)) {
         Some(request) => match ours.call(request).await {

@@ -83,11 +83,11 @@ pub const ADDRESS_SHARE: usize = 4;
 pub const GUEST_SHARE: usize = 4;
 /// Most connections that are kept for guests.
 pub const GUESTS_KEPT_MAX: usize = 64;
-/// Time for a new client to send its request, if others wait for its connection.
+/// Time for a new client to send its request, if other clients wait for its connection.
 pub const GUEST_GRACE: Duration = Duration::from_millis(50);
-/// How long a connection may be idle, if others need its permit.
+/// How long a connection may be idle, if other clients need its permit.
 pub const IDLE_GRACE: Duration = Duration::from_secs(1);
-/// How often the node looks for room while it has none for another connection.
+/// How often the node looks for room while it has no room for another connection.
 pub const ROOM_WAIT: Duration = Duration::from_millis(20);
 /// Length of the kernel's accept queue.
 pub const BACKLOG: u32 = 1_024;

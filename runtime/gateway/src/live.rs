@@ -1,7 +1,7 @@
 //! The stream of `GET /v1/live`: the whole system once a second, for all viewers together.
 //!
-//! A tick is computed once, however many clients read it, and not at all while there are none. A
-//! client that reads slowly skips ticks, so nothing is queued.
+//! A tick is computed once, however many clients read it, and not at all while there are no
+//! clients. A client that reads slowly skips ticks, so nothing is queued.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -34,7 +34,7 @@ struct Shared {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Nobody is watching.
+    /// No client is watching.
     Idle,
     /// A task computes ticks.
     Ticking,

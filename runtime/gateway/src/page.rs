@@ -61,7 +61,7 @@ impl Page {
     }
 
     /// # Panics
-    /// If the page is full, or the event precedes the last one.
+    /// If the page is full, or the event precedes the last event.
     pub(crate) fn push(&mut self, event: &EventInfo) {
         assert!(!self.is_full(), "a full page takes no event");
         assert!(self.next.get() <= event.offset, "events come in order");
@@ -86,8 +86,8 @@ impl Page {
 
 /// Appends a value as JSON without raw line breaks.
 ///
-/// Published data may have line breaks between its tokens. Strings cannot contain raw ones, so
-/// replacing them by spaces does not change the value.
+/// Published data may have line breaks between its tokens. Strings cannot contain raw line breaks,
+/// so replacing them by spaces does not change the value.
 pub(crate) fn append(target: &mut Vec<u8>, value: &impl Serialize) {
     let n_before = target.len();
     serde_json::to_writer(&mut *target, value).expect("what a node shows is always JSON");

@@ -65,7 +65,7 @@ impl RequestHandler {
         }
     }
 
-    /// Answers a request that another node has sent to this one as its leader.
+    /// Answers a request that another node has sent to this node as its leader.
     pub(crate) async fn answer_forwarded(&self, request: Bytes) -> Vec<u8> {
         forward::answer(self.ours.clone(), request).await
     }

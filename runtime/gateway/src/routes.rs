@@ -13,7 +13,7 @@ use crate::forward::AnsweredBy;
 use crate::problem::Problem;
 use crate::ui;
 
-/// First path segments that are reserved for the node. All others belong to users' routes.
+/// First path segments that are reserved for the node. All other segments belong to users' routes.
 const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz"];
 
 /// Metrics label of requests to reserved paths without a route.
@@ -98,7 +98,7 @@ pub(crate) fn is_reserved(path: &str) -> bool {
     RESERVED.contains(&first)
 }
 
-/// The patterns of the node's routes, the most used one first.
+/// The patterns of the node's routes, the most used route first.
 #[derive(Debug)]
 pub(crate) struct RouteLabels {
     patterns: Vec<&'static str>,

@@ -44,7 +44,7 @@ use crate::request_handler::{Audience, RequestHandler};
 /// Where to listen, and the token to require.
 #[derive(Clone)]
 pub struct GatewayOptions {
-    /// Port 0 takes a free one.
+    /// Port 0 takes a free port.
     pub listen: SocketAddr,
     /// Required of every request. Without a token only loopback addresses are allowed.
     pub token: Option<String>,
@@ -127,8 +127,9 @@ impl RunningGateway {
 
 /// Serves HTTP until `shutdown`: the node's routes, and users' routes at all other paths.
 ///
-/// It listens when this returns. Its tasks run on the node's core runtime, users' routes on the
-/// application's. On shutdown idle connections are closed and running requests finish.
+/// The gateway listens when this returns. Its tasks run on the node's core runtime, users' routes
+/// on the application's runtime. On shutdown idle connections are closed and running requests
+/// finish.
 ///
 /// # Errors
 /// If the address needs a token, or cannot be listened on.
@@ -332,7 +333,7 @@ async fn serve_stream<F: Future<Output = Response>>(
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         // hyper's header timer also runs between requests, so the first request needs a shorter
-        // one.
+        // timeout.
         .header_read_timeout(IDLE_TIMEOUT)
         .max_header_size(HEAD_BYTES_MAX)
         .max_buf_size(READ_AHEAD_BYTES_MAX);

@@ -1,7 +1,7 @@
 //! The dashboard: static files that are part of the program.
 //!
-//! They contain no data, so they need no token. The page asks for it and reads `/v1` like any other
-//! client.
+//! The files contain no data, so they need no token. The page asks for the token and reads `/v1`
+//! like any other client.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Write;

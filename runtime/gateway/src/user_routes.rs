@@ -1,7 +1,7 @@
 //! Runs users' routes on the application's threads.
 //!
 //! Blocking code in them therefore delays nothing else. A request runs to its end even if its
-//! client disconnects: a handler cancelled between two steps would lose the second one. Its errors
+//! client disconnects: a handler cancelled between two steps would lose the second step. Its errors
 //! are returned as problems.
 
 use std::pin::Pin;

@@ -523,7 +523,8 @@ fn dead_letters_are_worked_on() {
     assert_eq!(left["dead_letters"][0]["event"]["key"], "bob");
 }
 
-/// With a token nothing but the probes is open; without one only this machine's names are.
+/// With a token nothing but the probes is open; without a token, only requests to this machine's
+/// names are accepted.
 #[test]
 fn strangers_get_nothing() {
     const TOKEN: &str = "0123456789abcdef";
@@ -634,7 +635,7 @@ fn ending_cuts_nothing_off() {
     // Dropped before the node is, so that a failed test ends.
     let release = release;
     served.end();
-    // The idle one is closed while the other still waits.
+    // The idle connection is closed while the other connection still waits.
     let mut rest = Vec::new();
     idle.read_to_end(&mut rest).unwrap();
     release.send(true).unwrap();
@@ -644,7 +645,7 @@ fn ending_cuts_nothing_off() {
     assert!(TcpStream::connect(served.addr).is_err(), "nobody listens any more");
 }
 
-/// Groups and topics that nobody uses can be removed, and others cannot. A dry run removes nothing.
+/// Groups and topics can be removed only if they are not in use. A dry run removes nothing.
 #[test]
 fn unused_groups_and_topics_are_removed() {
     let served = Served::start_in_memory();

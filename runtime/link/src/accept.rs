@@ -80,7 +80,7 @@ impl Acceptor {
                     let handshake = async move { acceptor.handshake(stream, from).await };
                     strangers.handshakes.push_back(strangers.tasks.spawn(handshake));
                 }
-                // The newest one may be a node in its handshake.
+                // The newest connection may be a node in its handshake.
                 Err(error) if is_exhausted(&error) && 1 < strangers.handshakes.len() => {
                     strangers.close_oldest().await;
                 }

@@ -38,13 +38,13 @@ pub trait Carrier: Send + Sync + 'static {
     /// to do: the frame concerned the link itself, or came from a link that has ended.
     fn receive(&self, frame: Bytes) -> Option<LinkEvent>;
 
-    /// Where this node listens for the others.
+    /// Where this node listens for the other nodes.
     fn address(&self) -> String;
 
     /// The state of the links to all known peers, for status pages.
     fn links(&self) -> Vec<LinkInfo>;
 
-    /// The certificates with which this node makes new links. `None` if it needs none.
+    /// The certificates with which this node makes new links. `None` if it needs no certificates.
     fn certificates(&self) -> Option<CertificateStatus>;
 }
 
@@ -77,6 +77,6 @@ pub struct LinkInfo {
     pub round_trip: Option<Duration>,
     /// Sent and not yet confirmed by the peer.
     pub bytes_in_flight: u64,
-    /// Why there is no link now, or why the last one ended.
+    /// Why there is no link now, or why the last link ended.
     pub last_error: Option<String>,
 }

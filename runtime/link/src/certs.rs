@@ -161,7 +161,7 @@ fn create_dir(dir: &Path) -> Result<(), CertsError> {
         .map_err(|problem| CertsError::Write { path: dir.to_owned(), problem })
 }
 
-/// Replaces the file in one step, so that a crash leaves the old or the new one.
+/// Replaces the file in one step, so that a crash leaves the old or the new file.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
     let replace = || {
         let unfinished = path.with_extension("tmp");

@@ -60,7 +60,7 @@ impl ShutdownOnDrop {
 
 impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
-        // It fails only if the connection is closed already.
+        // The shutdown fails only if the connection is closed already.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }

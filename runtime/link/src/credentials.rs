@@ -31,7 +31,7 @@ pub(crate) struct Credentials {
 }
 
 struct State {
-    /// From the last reading that succeeded.
+    /// The result of the last reading that succeeded.
     tls: Arc<Tls>,
     /// The error of the last reading.
     error: Option<String>,
@@ -59,7 +59,7 @@ impl Credentials {
         }
     }
 
-    /// The files may have been replaced by ones that work.
+    /// The files may have been replaced by files that work.
     pub(crate) fn handshake_failed(&self) {
         self.has_failed_handshake.notify_one();
     }
@@ -170,7 +170,8 @@ mod tests {
         assert_eq!(expiry, (YEAR_2200_MS, YEAR_2100_MS));
         assert!(error.unwrap().contains(&format!("`tidings cluster {cluster}`")));
 
-        // While the authority changes, the file has both. The older one has issued nothing here.
+        // While the authority changes, the file has both authorities. The older authority has
+        // issued nothing here.
         fs::write(&authority, first + &fs::read_to_string(&authority).unwrap()).unwrap();
         assert_eq!(reloaded(), ((YEAR_2200_MS, YEAR_2100_MS), None));
     }

@@ -1,7 +1,7 @@
 //! The hello that two nodes exchange before they are linked, and which peers they refuse.
 //!
-//! The node that dials says hello first. The other one answers with its own hello if it accepts the
-//! connection, else with the reason. Numbers are little-endian:
+//! The node that dials says hello first. The other node answers with its own hello if it accepts
+//! the connection, else with the reason. Numbers are little-endian:
 //!
 //! ```text
 //! message: length u16 | kind u8 | hello or text
@@ -273,7 +273,8 @@ mod tests {
         }
     }
 
-    /// A process may reconnect; an older one, or one on a copy of the directory, must not evict it.
+    /// A process may reconnect; an older process, or a process on a copy of the directory, must not
+    /// evict it.
     #[test]
     fn only_the_newest_process_of_a_node_is_accepted() {
         let newest = hello().identity;

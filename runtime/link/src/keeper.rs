@@ -1,7 +1,7 @@
-//! Keeps the link to one peer: makes it, watches it until it ends, and makes the next one.
+//! Keeps the link to one peer: makes it, watches it until it ends, and makes the next link.
 //!
 //! The node with the larger id dials. There is one task per peer, so the old link has always ended
-//! before the next one starts.
+//! before the next link starts.
 
 use std::future::{Future, pending};
 use std::sync::Arc;
@@ -49,8 +49,8 @@ pub(crate) async fn keep_dialling(network: Arc<Network>, peer: Arc<Peer>) {
     }
 }
 
-/// Accepts each new connection of the peer. It replaces the one before, which must be dead if the
-/// peer dials again.
+/// Accepts each new connection of the peer. It replaces the previous connection, which must be dead
+/// if the peer dials again.
 pub(crate) async fn keep_accepting(
     network: Arc<Network>,
     peer: Arc<Peer>,

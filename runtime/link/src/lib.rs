@@ -1,7 +1,8 @@
 //! Connections between the nodes of a cluster.
 //!
-//! A node sees the others only through a [`Carrier`]. [`Links`] is the real one: ractor_cluster over
-//! TLS connections of our own. There is no mode without certificates; [`certs`] makes them.
+//! A node sees the other nodes only through a [`Carrier`]. [`Links`] is the real carrier:
+//! ractor_cluster over TLS connections of our own. There is no mode without certificates; [`certs`]
+//! makes them.
 //!
 //! Two nodes are linked in these steps, which take 2 s at most:
 //!
@@ -13,8 +14,8 @@
 //! 5. Both sides send `Up`. The link is up when both have received it.
 //!
 //! A link ends when nothing arrives for 1 s, when 32 MiB are unconfirmed, or when the node closes
-//! it. Then the steps are repeated. Messages keep their order; at the end of a link, the last ones
-//! may be lost.
+//! it. Then the steps are repeated. Messages keep their order; at the end of a link, the last
+//! messages may be lost.
 
 // In reading order; each module uses only the modules above it.
 pub mod certs;

@@ -1,6 +1,6 @@
 //! One link as this side sees it: which messages can be sent, when to ping, and when it is over.
 //!
-//! It has no clock and does no I/O. Frames leave through an [`Outlet`].
+//! A link has no clock and does no I/O. Frames leave through an [`Outlet`].
 //!
 //! A node can receive messages before its peer knows that, and ractor_cluster loses messages that
 //! are sent too early. So each side sends `Up` as soon as it can receive. A link is up once both
@@ -16,7 +16,7 @@ use crate::frame::{Frame, Kind, TRAILER_BYTES};
 /// Queues a frame for the peer. Returns false if the connection is gone.
 pub(crate) type Outlet = Box<dyn Fn(Vec<u8>) -> bool + Send>;
 
-/// Even a link with traffic is pinged after so many ticks, to measure the round trip.
+/// Even a link with traffic is pinged after this many ticks, to measure the round trip.
 const TICKS_BETWEEN_PINGS_MAX: u32 = 10;
 
 pub(crate) struct Link {
@@ -37,8 +37,8 @@ pub(crate) struct Link {
     bytes_received: u64,
     round_trip: Option<Duration>,
 
-    /// Silence is counted in ticks: a process that is suspended does not tick, so that afterwards it
-    /// does not take its own pause for the silence of all others.
+    /// Silence is counted in ticks: a process that is suspended does not tick, so that afterwards
+    /// it does not take its own pause for the silence of all other nodes.
     n_silent_ticks: u32,
     n_silent_ticks_max: u32,
     n_ticks_since_ping: u32,

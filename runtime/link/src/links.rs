@@ -1,4 +1,4 @@
-//! The links of a node to all others.
+//! The links of a node to all other nodes.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,7 +29,7 @@ use crate::session::Sessions;
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 128;
 
-/// Connects this process to the other nodes. There can be only one in a process.
+/// Connects this process to the other nodes. There can be only one `Links` in a process.
 pub struct Links {
     own: Identity,
     /// The address of this node.
@@ -217,7 +217,7 @@ impl Drop for OnlyLinks {
 async fn bind(address: &str) -> io::Result<TcpSocket> {
     let resolved = match lookup_host(address).await {
         Ok(mut found) => found.next(),
-        // In a new container, its own name is often known only a moment later.
+        // In a new container, the node's own name is often known only a moment later.
         Err(error) => {
             info!(address, %error, "cluster address is unknown here; listening on all interfaces");
             None

@@ -18,7 +18,7 @@ pub struct LinkOptions {
     pub cluster: ClusterId,
     /// Whether this node runs with relaxed timeouts. All nodes must agree, or leases would be wrong.
     pub is_relaxed: bool,
-    /// Where this node listens, as others reach it: `host:port`.
+    /// Where this node listens, as other nodes reach it: `host:port`.
     pub address: String,
     /// Addresses of other nodes. One is enough: it knows the rest.
     pub peers: BTreeMap<NodeId, String>,
@@ -28,7 +28,7 @@ pub struct LinkOptions {
     pub certs: PathBuf,
 }
 
-/// Why a node cannot connect to others at all.
+/// Why a node cannot connect to other nodes at all.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error("cannot listen on {address}: {problem}")]

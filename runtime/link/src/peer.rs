@@ -73,7 +73,7 @@ impl Peer {
         self.lock().address = address;
     }
 
-    // For the PubSub actor.
+    // Sends a message. Called by the PubSub actor.
 
     pub(crate) fn send(&self, message: Bytes) {
         self.on_link(|link, now| link.send(now, message));
@@ -110,11 +110,11 @@ impl Peer {
         }
     }
 
-    // For the task that makes the links.
+    // Called by the task that makes the links.
 
-    /// Whether a link to this process may replace the present one. If there is none, and none is being
-    /// made, an older process is accepted, too: its data directory was emptied or restored, which the
-    /// replicas notice.
+    /// Whether a link to this process may replace the present link. If there is no link, and no
+    /// link is being made, an older process is accepted, too: its data directory was emptied or
+    /// restored, which the replicas notice.
     pub(crate) fn admit(&self, process: &Identity) -> Result<(), Refusal> {
         let mut state = self.lock();
         let is_linked = state.link.as_ref().is_some_and(Link::is_up);

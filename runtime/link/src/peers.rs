@@ -1,4 +1,4 @@
-//! The other nodes that this one knows, with their addresses.
+//! The other nodes that this node knows, with their addresses.
 //!
 //! At first the peers are the nodes in the settings. Nodes tell each other all addresses when they
 //! connect, so a new node needs to know only one other node, and the other nodes need not know it.
@@ -19,7 +19,7 @@ use crate::peer::Peer;
 /// Where nodes listen: `host:port`.
 pub(crate) type Addresses = BTreeMap<NodeId, String>;
 
-/// Nobody has so many nodes; a peer that names more is wrong.
+/// No cluster has this many nodes; a peer that names more is wrong.
 const PEERS_MAX: usize = 100;
 
 pub(crate) struct Peers {

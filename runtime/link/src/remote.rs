@@ -1,7 +1,7 @@
-//! The one message that another node can send to this one.
+//! The one message that another node can send to this node.
 //!
-//! The PubSub actor is the only actor of a node that others can reach, and its message type has one
-//! variant for their frames:
+//! The PubSub actor is the only actor of a node that other nodes can reach, and its message type
+//! has one variant for their frames:
 //!
 //! ```
 //! # use bytes::Bytes;

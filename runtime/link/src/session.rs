@@ -4,7 +4,7 @@
 //!
 //! - It always opens a port of its own, and handles the connections there one after the other. We
 //!   give it no certificate, and occupy it with a connection that never says anything.
-//! - An old session to a peer can win against a new one. So a session is stopped, and its end
+//! - An old session to a peer can win against a new session. So a session is stopped, and its end
 //!   awaited, before the next one starts.
 //! - Stopping a reference to a remote actor ends the whole session. So only a function to send
 //!   leaves this file.
@@ -80,7 +80,7 @@ impl Sessions {
         }
     }
 
-    /// Starts a session. The earlier one with the same peer must have ended.
+    /// Starts a session. The earlier session with the same peer must have ended.
     pub(crate) fn open(&self, stream: ClusterStream, is_server: bool) -> Session {
         let (sender, events) = unbounded_channel();
         let label = stream.label.clone();

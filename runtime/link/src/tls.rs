@@ -90,7 +90,8 @@ impl Tls {
         Arc::clone(&self.client)
     }
 
-    /// For one connection. `shown` receives the certificate of the client, also if it is refused.
+    /// The server settings for one connection. `shown` receives the certificate of the client, also
+    /// if it is refused.
     pub(crate) fn server(
         &self,
         shown: Arc<OnceLock<CertificateDer<'static>>>,
@@ -224,7 +225,8 @@ fn invalid(path: &Path, problem: &dyn std::fmt::Display) -> CertsError {
     CertsError::Invalid { path: path.to_owned(), problem: problem.to_string() }
 }
 
-/// For a listener that nobody may use: every handshake ends with the client's first message.
+/// An acceptor for a listener that no client may use: every handshake ends with the client's first
+/// message.
 pub(crate) fn refuse_everybody() -> TlsAcceptor {
     let config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])

@@ -28,7 +28,7 @@ impl Block {
 /// Result of [`Reader::read_tail`](crate::reader::Reader::read_tail).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TailRead {
-    /// Blocks in order; the first one contains the requested event.
+    /// Blocks in order; the first block contains the requested event.
     Hit(Vec<Block>),
     /// The events are on disk but no longer in memory.
     Miss,

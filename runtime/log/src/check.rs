@@ -36,7 +36,7 @@ pub struct SegmentReport {
     pub number: u64,
     /// First position in the segment.
     pub first: Position,
-    /// Number of intact frames before the first damaged one.
+    /// Number of intact frames before the first damaged frame.
     pub n_frames: u64,
     /// Position of the first damaged frame, if any.
     pub bad: Option<Position>,

@@ -74,14 +74,14 @@ fn digest(parts: &[&[u8]]) -> u64 {
     hasher.digest()
 }
 
-/// Writes a checkpoint durably and removes old ones. If it fails, the older checkpoints are
+/// Writes a checkpoint durably and removes old checkpoints. If it fails, the older checkpoints are
 /// unchanged.
 pub fn write(disk: &dyn Disk, checkpoint: &Checkpoint) -> io::Result<()> {
     write_keeping(disk, checkpoint, &[])
 }
 
-/// Like [`write()`], but also keeps the checkpoints of the entries `kept`: a log is purged up to one
-/// of its checkpoints, and new replicas start from that one.
+/// Like [`write()`], but also keeps the checkpoints of the entries `kept`: a log is purged up to
+/// one of its checkpoints, and new replicas start from that checkpoint.
 ///
 /// A failure to remove old checkpoints is only logged, because the next call tries again. If
 /// writing fails, the older checkpoints are unchanged.

@@ -1,4 +1,4 @@
-//! Power failures at any time: acknowledged entries must survive, and no others may appear.
+//! Power failures at any time: acknowledged entries must survive, and no other entries may appear.
 
 use proptest::prelude::*;
 use tidings_types::seam::{Rng, SplitMix};
@@ -83,7 +83,7 @@ fn recover(disk: &MemoryDisk, acked: &Acked) {
         "{last} was acknowledged, but the log ends at {last_acked:?}"
     );
     writer.prepare().unwrap();
-    // Purged events are gone; all others keep their offset.
+    // Purged events are gone; all other events keep their offset.
     let reader = log.reader();
     for (&topic, ids) in &model.ids {
         for (at, id) in ids.iter().enumerate() {
@@ -125,7 +125,7 @@ fn crash_at_every_change_loses_nothing_acknowledged() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Appends `n` entries of `bytes` each; replaces the last `back` ones.
+    /// Appends `n` entries of `bytes` each; replaces the last `back` entries.
     Append {
         n: u64,
         back: u64,

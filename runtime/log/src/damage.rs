@@ -69,7 +69,7 @@ impl Read {
 /// The reads that have failed and have not succeeded since.
 #[derive(Default)]
 pub(crate) struct FailedReads {
-    /// By the text of their error, which names the place of the damage.
+    /// The failed reads, by the text of their error, which names the place of the damage.
     reads: Mutex<BTreeMap<String, Read>>,
     /// Whether there are any. The replica asks at every heartbeat.
     is_damaged: AtomicBool,
@@ -166,7 +166,7 @@ mod tests {
         ReadError::Io { what: "reading".to_owned(), source: errno.into() }
     }
 
-    /// A node that is short of file descriptors must not be declared damaged, nor a damaged one
+    /// A node that is short of file descriptors must not be declared damaged, nor a damaged node
     /// healthy.
     #[test]
     fn a_lack_of_resources_neither_begins_nor_ends_damage() {

@@ -1,7 +1,7 @@
 //! Marks a data directory that contradicts its cluster, so that no node starts from it again.
 //!
-//! Its log may be intact, and only lack acknowledged entries or have other ones. Without the marker,
-//! a restarted node would not notice that and would vote again.
+//! The node's log may be intact, and only lack acknowledged entries or have different entries.
+//! Without the marker, a restarted node would not notice that and would vote again.
 
 use std::io;
 
@@ -13,10 +13,11 @@ use crate::small_file;
 /// Located next to IDENTITY. Contains the reason as text.
 pub(crate) const FILE: &str = "DAMAGED";
 
-/// Makes every later start refuse this directory. The node must be replaced by one with a new id.
+/// Makes every later start refuse this directory. The node must be replaced by a node with a new
+/// id.
 ///
 /// A full disk may have no space for the reason. Then IDENTITY is renamed to the marker, which
-/// needs none.
+/// needs no space.
 pub fn mark(disk: &dyn Disk, why: &str) -> io::Result<()> {
     small_file::replace(disk, "", FILE, &[why.as_bytes()]).or_else(|error| {
         tracing::warn!(%error, "disk full; cannot record the reason for the damage");

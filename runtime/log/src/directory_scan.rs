@@ -41,7 +41,7 @@ pub(crate) struct DirectoryScan {
     pub(crate) identity: Option<IdentityFile>,
     /// The segments with frames, without gaps.
     pub(crate) used: Vec<UsedSegment>,
-    /// The end of the last one; `None` if no segment has frames.
+    /// The end of the last frame; `None` if no segment has frames.
     pub(crate) log_end: Option<LogEnd>,
     /// Prepared segments directly after it.
     pub(crate) spare: Vec<Segment>,
@@ -183,7 +183,7 @@ fn read_segment_file(
     Ok(if n_bytes < segment.size { SegmentFile::Truncated } else { SegmentFile::Intact(segment) })
 }
 
-/// Separates the segments with frames from the prepared ones after them.
+/// Separates the segments with frames from the prepared segments after them.
 fn split_used(
     disk: &dyn Disk,
     mut segment_file: Vec<(u64, SegmentFile)>,

@@ -3,8 +3,8 @@
 //! Paths are relative to the data directory and use `/`. Contract for implementers: data is
 //! crash-safe once [`File::sync`] has returned `Ok`, and a file name once [`Disk::sync_dir`] has
 //! synced its directory. After a failed sync nothing is known about earlier writes; the log never
-//! retries one. Only a call that opens a file or directory may fail for lack of a file descriptor,
-//! and the log repeats such calls later.
+//! retries a sync. Only a call that opens a file or directory may fail for lack of a file
+//! descriptor, and the log repeats such calls later.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Reads entries by Raft index from disk, for followers that are too far behind for the tail.
 //!
-//! Segments are searched from the newest back, because an entry replaces all earlier ones with the
-//! same or a higher index. Index files contain the positions of entries. Segments without an index
-//! file are scanned once, and the result is cached.
+//! Segments are searched from the newest back, because an entry replaces all earlier entries with
+//! the same or a higher index. Index files contain the positions of entries. Segments without an
+//! index file are scanned once, and the result is cached.
 
 use std::sync::Arc;
 

@@ -22,7 +22,7 @@ impl EventTail {
         self.by_topic.entry(block.offset_range.topic).or_default().push_back(block);
     }
 
-    /// Removes the events of entries up to this one.
+    /// Removes the events of entries up to the given entry.
     pub(crate) fn evict(&mut self, through: LogIndex) {
         while let Some((_, topic)) = pop_front_if(&mut self.order, |(index, _)| *index <= through) {
             let blocks = self.by_topic.get_mut(&topic).expect("every topic in `order` has blocks");
@@ -33,7 +33,7 @@ impl EventTail {
         }
     }
 
-    /// The block that contains the offset, and later ones; `None` if it is not in memory.
+    /// The block that contains the offset, and later blocks; `None` if it is not in memory.
     pub(crate) fn read(
         &self,
         topic: TopicId,

@@ -211,7 +211,7 @@ fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
 }
 
 /// The last segment, IDENTITY or a checkpoint cannot be read at the start. The start must fail
-/// without changing anything, so that the next one can succeed.
+/// without changing anything, so that the next start can succeed.
 #[test]
 fn start_fails_if_a_file_is_unreadable() {
     let disk = MemoryDisk::new();

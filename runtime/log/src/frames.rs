@@ -1,4 +1,4 @@
-//! Reads the frames of one segment, and searches for intact frames after a damaged one.
+//! Reads the frames of one segment, and searches for intact frames after a damaged frame.
 
 use std::io;
 use std::sync::Arc;

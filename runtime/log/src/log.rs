@@ -112,7 +112,7 @@ impl Log {
     }
 
     /// Appends entries and the hard state after them. The entries are readable at once. An entry
-    /// replaces an existing one with the same index and all after it.
+    /// replaces an existing entry with the same index and all entries after it.
     ///
     /// # Panics
     /// If the entries leave a gap or replace an applied entry.
@@ -164,7 +164,7 @@ impl Log {
         self.tail.push_back(TailEntry { entry, position });
     }
 
-    /// Index of the first entry in the tail, or of the next one if it is empty.
+    /// Index of the first entry in the tail, or of the next entry if the tail is empty.
     fn tail_first(&self) -> LogIndex {
         self.tail.front().map_or(self.last_index().next(), |tail_entry| tail_entry.entry.index)
     }
@@ -206,8 +206,8 @@ impl Log {
         }
     }
 
-    /// Deletes the entries up to this one. A durable checkpoint must cover them. Segments without
-    /// other entries are removed once the job is persisted.
+    /// Deletes the entries up to the given entry. A durable checkpoint must cover them. Segments
+    /// without other entries are removed once the job is persisted.
     ///
     /// # Panics
     /// If the entry is not applied.
@@ -246,7 +246,8 @@ impl Log {
         self.queue_index_files();
     }
 
-    /// Entries up to this one are applied, and their events were passed to [`Log::accepted`].
+    /// Entries up to the given entry are applied, and their events were passed to
+    /// [`Log::accepted`].
     pub fn applied(&mut self, index: LogIndex) {
         assert!(index <= self.last_index(), "entry {index} is not in the log");
         self.applied = self.applied.max(index);
@@ -330,7 +331,7 @@ impl Log {
         self.tail_entry(index).map(|tail_entry| tail_entry.entry.clone())
     }
 
-    /// The term of an entry in the log, or of the last purged one.
+    /// The term of an entry in the log, or of the last purged entry.
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         self.terms.term(index)
     }
@@ -340,7 +341,7 @@ impl Log {
         self.purged().0.next()
     }
 
-    /// Index of the last entry, or of the last purged one if the log is empty.
+    /// Index of the last entry, or of the last purged entry if the log is empty.
     pub fn last_index(&self) -> LogIndex {
         self.terms.last()
     }

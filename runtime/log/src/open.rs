@@ -47,7 +47,7 @@ pub struct OpenedLog {
     pub hard_state: HardState,
     /// Index and term of the last purged entry.
     pub purged: (LogIndex, Term),
-    /// The entries after the checkpoint, or after the purged ones.
+    /// The entries after the checkpoint, or after the purged entries.
     pub replay: Replay,
 }
 
@@ -55,8 +55,8 @@ fn io_failed(what: &'static str) -> impl FnOnce(io::Error) -> OpenError {
     move |source| OpenError::Io { what: what.to_owned(), source }
 }
 
-/// Opens a data directory. An empty one is initialized with the identity `fresh`, except for its
-/// incarnation.
+/// Opens a data directory. An empty directory is initialized with the identity `fresh`, except for
+/// its incarnation.
 ///
 /// # Errors
 /// If the directory cannot be used; nothing in it is changed then.
@@ -122,8 +122,9 @@ fn record_start(
     write_identity(disk, file).map(|()| file.identity)
 }
 
-/// Lets an operator correct the settings of a first start, as long as the node has neither voted nor
-/// stored an entry. It never becomes a lone voter in this way, because that one would lead at once.
+/// Lets an operator correct the settings of a first start, as long as the node has neither voted
+/// nor stored an entry. The node never becomes a lone voter in this way, because a lone voter would
+/// lead at once.
 fn correct_first_voters(file: &mut IdentityFile, configured: &[NodeId], head: &SegmentHead) {
     let has_promised = head.hard_state != HardState::default() || head.last.0 != LogIndex::ZERO;
     if !has_promised && file.tail_cut.is_none() && configured.len() != 1 {

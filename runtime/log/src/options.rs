@@ -24,8 +24,8 @@ pub struct LogOptions {
     /// If set, a directory of another cluster is rejected.
     pub expect_cluster: Option<ClusterId>,
     /// The voters with which a new cluster begins, this node among them; none if the node joins a
-    /// cluster. A new directory stores them, and one with a vote or an entry keeps its own: see
-    /// [`Log::first_voters`](crate::log::Log::first_voters).
+    /// cluster. A new directory stores them, and a directory with a vote or an entry keeps its own
+    /// voters: see [`Log::first_voters`](crate::log::Log::first_voters).
     pub first_voters: Vec<NodeId>,
 }
 

@@ -1,4 +1,4 @@
-//! Reads events by topic and offset: the newest from memory, older ones from disk.
+//! Reads events by topic and offset: the newest from memory, older events from disk.
 
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ use crate::terms::Terms;
 
 /// Everything that is needed to start the log.
 pub(crate) struct RecoveryPlan {
-    /// The segments before the last one.
+    /// The segments before the last segment.
     pub(crate) earlier: Vec<EarlierSegment>,
     pub(crate) start: RecoveryStart,
     pub(crate) terms: Terms,
@@ -26,7 +26,7 @@ pub(crate) struct RecoveryPlan {
 }
 
 pub(crate) enum EarlierSegment {
-    /// With an index file.
+    /// A segment with an index file.
     Indexed(IndexHead),
     /// Without an index file, so all its frames were read.
     Unindexed(ClosedSegment),
@@ -144,8 +144,8 @@ pub(crate) fn plan_recovery(
     Ok(RecoveryPlan { earlier, start, terms, entries })
 }
 
-/// Checks that no segment before the first one is missing: it must be the first ever, or a purge
-/// must have removed the earlier ones.
+/// Checks that no segment before the first segment is missing: it must be the first ever, or a
+/// purge must have removed the earlier segments.
 fn check_first(used: &[UsedSegment], log_end: &LogEnd) -> Result<(), OpenError> {
     let Some(first) = used.first() else { return Ok(()) };
     let is_after_reset = first.segment.first <= log_end.head.reset_at;
@@ -169,7 +169,8 @@ fn collect_terms(used: &[UsedSegment], earlier: &[EarlierSegment], log_end: &Log
         }
         let Some((last, &(first, _))) = last.zip(runs.first()) else { continue };
         if first <= terms.base().0 {
-            // This segment replaced entries of a purged one. The terms after the purge are known.
+            // This segment replaced entries of a purged segment. The terms after the purge are
+            // known.
             terms = Terms::new((LogIndex::new(first.get() - 1), Term::ZERO));
         }
         terms.put_runs(&runs, last);
@@ -258,7 +259,8 @@ fn segment_without_index(
     missing.map(|(number, _)| number)
 }
 
-/// The entries after an index. Later entries replace earlier ones with the same or a higher index.
+/// The entries after an index. Later entries replace earlier entries with the same or a higher
+/// index.
 fn entries_after(
     disk: &dyn Disk,
     used: &[UsedSegment],

@@ -11,7 +11,7 @@ use crate::error::ReadError;
 use crate::frames::{Frames, SCAN_STEP_BYTES};
 use crate::segment::{self, Segment};
 
-/// Iterates over the entries after the checkpoint in order, without replaced ones.
+/// Iterates over the entries after the checkpoint in order, without replaced entries.
 pub struct Replay {
     disk: Arc<dyn Disk>,
     segments: Vec<Segment>,

@@ -28,7 +28,7 @@ pub(crate) struct SectionLocation {
     pub(crate) n_events: u32,
     /// Events that were not accepted.
     pub(crate) n_skipped: u32,
-    /// The latest stored time of this section and the earlier ones of its topic in the segment.
+    /// The latest stored time of this section and the earlier sections of its topic in the segment.
     /// Stored times can step back, but this maximum cannot, so it allows a binary search.
     pub(crate) newest_stored_ms: u64,
 }
@@ -78,7 +78,7 @@ impl SectionIndex {
         sections.push(section);
     }
 
-    /// The section that contains the offset, and later ones, up to `max_bytes`.
+    /// The section that contains the offset, and later sections, up to `max_bytes`.
     pub(crate) fn from(
         &self,
         topic: TopicId,

@@ -9,7 +9,7 @@
 //! A segment covers the positions `first .. first + size`, including its header. The file offset of
 //! a frame is therefore its position minus `first`. A segment gets its final name only when it is
 //! complete: zero-filled, with a header, and durable. So a crash can never cause a truncated
-//! segment or one without a valid header.
+//! segment or a segment without a valid header.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -80,8 +80,8 @@ impl Segment {
         self.first.plus(self.size)
     }
 
-    /// Size of the segment after this one. Segments grow from a small first one, so that the next one
-    /// is ready in time.
+    /// Size of the segment after this segment. Segments grow from a small first segment, so that
+    /// the next segment is ready in time.
     pub(crate) fn next_size(&self, max: u64) -> u64 {
         max.min(self.size * SEGMENT_GROWTH)
     }
@@ -137,7 +137,7 @@ impl Segment {
     }
 
     /// Creates the segment file: zero-filled, durable, under its final name. Replaces an unfinished
-    /// one.
+    /// file.
     pub(crate) fn prepare(
         &self,
         disk: &dyn Disk,
@@ -147,7 +147,7 @@ impl Segment {
         let fresh = format!("{path}.tmp");
         let made = self.fill(disk, &fresh, throttle);
         if made.is_err() {
-            // Others may be waiting for this disk space.
+            // Other writes may be waiting for this disk space.
             let _ = disk.remove(&fresh);
         }
         let file = made?;

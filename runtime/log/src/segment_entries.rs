@@ -1,7 +1,7 @@
 //! The entries of one segment after resolving replacements.
 //!
-//! An entry replaces all existing ones with the same or a higher index, also in earlier segments. A
-//! Reset replaces all earlier entries. The result describes the log from `first` on.
+//! An entry replaces all existing entries with the same or a higher index, also in earlier
+//! segments. A Reset replaces all earlier entries. The result describes the log from `first` on.
 
 use tidings_types::layout::frame::FrameKind;
 use tidings_types::offset::{LogIndex, Position, Term};
@@ -163,7 +163,7 @@ mod tests {
         entries.iter().map(|(index, term, _)| (index.get(), term.get())).collect()
     }
 
-    /// Each entry must replace all existing ones from its index on.
+    /// Each entry must replace all existing entries from its index on.
     #[test]
     fn entry_replaces_all_from_its_index_on() {
         assert_eq!(fold(&[(90, 1), (91, 1), (92, 1), (91, 2)]), [(90, 1), (91, 2)]);

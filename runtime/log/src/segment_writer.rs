@@ -170,7 +170,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Continues in the next segment; everything in this one must be durable.
+    /// Continues in the next segment; everything in the current segment must be durable.
     pub(crate) fn continue_in(&mut self, segment: Segment, file: Arc<dyn File>) {
         assert_eq!(self.durable, self.end, "the previous segment must be durable first");
         assert_eq!(segment.first, self.segment.end(), "segments must have no gap between them");

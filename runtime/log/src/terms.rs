@@ -28,7 +28,7 @@ impl Terms {
         self.last
     }
 
-    /// The term of an entry in the log, or of the last purged one.
+    /// The term of an entry in the log, or of the last purged entry.
     pub(crate) fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.0 {
             return Some(self.base.1);

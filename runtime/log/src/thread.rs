@@ -1,4 +1,4 @@
-//! The thread that writes the log, and a second one for maintenance tasks.
+//! The thread that writes the log, and a second thread for maintenance tasks.
 //!
 //! ```text
 //!   submit ──WriteJob──▶ writer thread ──MaintenanceTask──▶ maintenance thread

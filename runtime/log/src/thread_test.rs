@@ -21,7 +21,7 @@ fn options() -> LogOptions {
     LogOptions::small(SEGMENT)
 }
 
-/// Jobs must be confirmed in order, each after all earlier ones are durable, while segments are
+/// Jobs must be confirmed in order, each after all earlier jobs are durable, while segments are
 /// prepared in the background. A restart must find all entries.
 #[test]
 fn jobs_are_confirmed_in_order_and_survive_a_restart() {

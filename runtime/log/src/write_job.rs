@@ -58,7 +58,7 @@ pub struct Persisted {
     /// The log is durable up to this position.
     pub durable: Position,
     /// Duration of the write and its fdatasync. Zero without a
-    /// [`WriterThread`](crate::thread::WriterThread), because only that one has a clock.
+    /// [`WriterThread`](crate::thread::WriterThread), because only that thread has a clock.
     pub duration: Duration,
     pub(crate) entries: Vec<(LogIndex, Term, Position)>,
     /// Segments that accept no more frames.

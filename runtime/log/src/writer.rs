@@ -209,7 +209,7 @@ impl Writer {
         self.writer.put(frame)
     }
 
-    /// Closes the open segment and continues in the next one.
+    /// Closes the open segment and continues in the next segment.
     fn switch(&mut self) -> Result<(), WriteError> {
         self.writer.flush()?;
         if self.prepared.is_empty() {

@@ -170,7 +170,7 @@ pub struct NodeWorkersInfo {
 pub struct BlockedHandlerInfo {
     /// Such as `worker 3`.
     pub worker: String,
-    /// Its event, as `TOPIC@OFFSET`.
+    /// The event, as `TOPIC@OFFSET`.
     pub event: String,
     /// When it began to block, RFC 3339.
     pub since: String,
@@ -183,9 +183,9 @@ pub struct UndecodableInfo {
     pub kind: String,
     /// Number of events.
     pub events: u64,
-    /// Why the last one could not be decoded.
+    /// Why the last event could not be decoded.
     pub last_error: String,
-    /// When the first one failed, RFC 3339.
+    /// When the first event failed, RFC 3339.
     pub since: String,
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct BlockedWorkers {
 
 impl Blockage {
     /// For how long the service has been unable to take an event. One blocked worker beside healthy
-    /// ones does not count: its event would only block a thread of the next node too.
+    /// workers does not count: its event would only block a thread of the next node too.
     pub(crate) fn blocked_for(&self, group: &GroupName) -> Duration {
         let workers = self.groups.get(group).filter(|workers| workers.are_all);
         self.silent.max(workers.map_or(Duration::ZERO, |workers| workers.all_overdue))
@@ -49,8 +49,8 @@ impl Blockage {
         SERVICES_SILENT_MAX <= self.blocked_for(group)
     }
 
-    /// It becomes true seconds before [`Self::is_blocked`], so two nodes that block at the same time
-    /// never rely on each other.
+    /// This condition becomes true seconds before [`Self::is_blocked`], so two nodes that block at
+    /// the same time never rely on each other.
     pub(crate) fn is_stalling(&self, group: &GroupName) -> bool {
         HANDLER_BLOCKED_AFTER <= self.silent
             || self.groups.get(group).is_some_and(|workers| workers.are_all)

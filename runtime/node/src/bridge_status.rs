@@ -41,7 +41,7 @@ struct Report {
     samples: VecDeque<(u64, u64)>,
     /// The warnings by their cause.
     warnings: BTreeMap<&'static str, String>,
-    /// Failures before this time are recurrences of the last one.
+    /// Failures before this time are recurrences of the last failure.
     recurs_until_ms: u64,
     /// Something has succeeded since the last failure.
     has_succeeded: bool,
@@ -85,7 +85,7 @@ impl BridgeStatus {
         self.lock().set_error(reason, wall_ms);
     }
 
-    /// Shows a warning in place of the last one with the same cause. `None` withdraws it.
+    /// Shows a warning in place of the last warning with the same cause. `None` withdraws it.
     pub fn set_warning(&self, cause: &'static str, warning: Option<String>) {
         let mut report = self.lock();
         let Some(warning) = warning else {
@@ -98,7 +98,8 @@ impl BridgeStatus {
         report.warnings.insert(cause, warning);
     }
 
-    /// Counts copied events. `at` is the position of the last one at the broker, and its offset in the topic.
+    /// Counts copied events. `at` is the position of the last event at the broker, and its offset
+    /// in the topic.
     pub fn copied(&self, n_events: u64, at: (Option<String>, Option<u64>), wall_ms: u64) {
         let mut report = self.lock();
         report.succeed(wall_ms);
@@ -134,7 +135,8 @@ impl BridgeStatus {
         self.lock().info.lag = n_messages;
     }
 
-    /// Waits until an operator has paused it, or until none has.
+    /// Waits until an operator has paused the bridge or, if `is_paused` is false, until it is not
+    /// paused.
     pub async fn wait_until(&self, is_paused: bool) {
         let mut changes = self.is_paused.subscribe();
         changes

@@ -91,7 +91,7 @@ pub(crate) fn publish(
 /// Where the broker has an event whose copy is in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CopiedFrom {
-    /// A process gets a new one each time that it takes over a partition. Never reused.
+    /// A process gets a new session each time that it takes over a partition. Never reused.
     pub session: u64,
     pub position: EventPosition,
 }
@@ -141,12 +141,12 @@ pub fn fence_of(delivery: &Delivery) -> u64 {
 
 /// Decides which copied events a service may handle.
 pub trait EventSource: Send + Sync {
-    /// Called with `false` before the copies of an earlier start are skipped and when the service has
-    /// stopped, and with `true` when the group can take new ones.
+    /// Called with `false` before the copies of an earlier start are skipped and when the service
+    /// has stopped, and with `true` when the group can take new copies.
     fn set_joined(&self, is_joined: bool);
 
-    /// Whether a handler may start the event now. If not, another process gets it, or this one gets
-    /// it again as a new copy.
+    /// Whether a handler may start the event now. If not, another process gets it, or this process
+    /// gets it again as a new copy.
     fn try_start(&self, event: CopiedFrom) -> bool;
 
     /// The event becomes a dead letter.

@@ -14,7 +14,8 @@ const SINCE_BOOT: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
 const SINCE_BOOT: ClockId = ClockId::Monotonic;
 
-/// The system's clock. Its monotonic time includes suspend, because a lease must not outlive one.
+/// The system's clock. Its monotonic time includes suspend, because a lease must not outlive a
+/// suspend.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 

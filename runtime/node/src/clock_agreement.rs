@@ -53,13 +53,13 @@ struct PeerClock {
     /// Bounds of its origin: it was read between the question and the answer.
     low: i64,
     high: i64,
-    /// Its agreed time minus its clock.
+    /// The node's agreed time minus its clock.
     correction_ms: i64,
     evidence: Evidence,
 }
 
 impl PeerClock {
-    /// Its origin; the same as `own` if the measurement cannot tell them apart.
+    /// The peer's origin; the same as `own` if the measurement cannot tell them apart.
     fn origin(&self, own: i64) -> i64 {
         if (self.low..=self.high).contains(&own) { own } else { self.low.midpoint(self.high) }
     }
@@ -131,7 +131,7 @@ impl ClockAgreement {
         let dissent = self.peers.iter().find_map(|(&node, peer)| {
             let ahead_ms = peer.agreed_origin(own).saturating_sub(self.origin);
             let error_ms = peer.high.abs_diff(peer.low);
-            // A node with less evidence is about to take over the time of this one.
+            // A node with less evidence is about to take over the time of this node.
             let differs = self.evidence <= peer.evidence
                 && TOLERANCE_MS.saturating_add(error_ms) < ahead_ms.unsigned_abs();
             differs.then_some((node, ahead_ms))

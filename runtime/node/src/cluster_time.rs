@@ -1,6 +1,6 @@
 //! Cluster time as the replica last reported it, for readers on other threads.
 //!
-//! It is stored as its difference to the monotonic clock, so it advances between two reports.
+//! The time is stored as its difference to the monotonic clock, so it advances between two reports.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

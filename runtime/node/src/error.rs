@@ -191,7 +191,7 @@ pub enum MembershipError {
     /// The cluster could not go on without them.
     #[error(transparent)]
     Refused(#[from] RemovalRefused),
-    /// Only a node without a vote can take over one.
+    /// Only a node without a vote can take over a vote.
     #[error("{node} votes already, so it cannot take over the vote of another node; use a new one")]
     SuccessorVotes { node: NodeId },
     /// The node did not reply.

@@ -21,7 +21,8 @@ pub(crate) struct GroupProblems<'a> {
 }
 
 impl GroupProblems<'_> {
-    /// One problem for each cause. Lag is a problem of its own only if no other one explains it.
+    /// One problem for each cause. Lag is a problem of its own only if no other problem explains
+    /// it.
     pub(crate) fn all(&self) -> Vec<ProblemInfo> {
         let mut problems: Vec<_> = self.halted().into_iter().collect();
         if problems.is_empty() {
@@ -333,7 +334,7 @@ impl GroupProblems<'_> {
         self.problem(1, "limited", title, detail)
     }
 
-    /// Failed events with none behind them are only retrying.
+    /// Failed events with no events behind them are only retrying.
     fn blocked_key(&self) -> Option<ProblemInfo> {
         let key = self.backlog.keys.iter().find(|key| {
             1 < key.events

@@ -133,7 +133,7 @@ impl GroupTable {
         pauses.entry(group).or_default().insert(cause, pause);
     }
 
-    /// Removes one cause. The group stays paused while others remain.
+    /// Removes one cause. The group stays paused while other causes remain.
     pub(crate) fn remove_pause(&self, group: GroupId, cause: PauseCause) {
         let mut pauses = self.pauses.write().unwrap_or_else(PoisonError::into_inner);
         pauses.entry(group).or_default().remove(&cause);
@@ -233,7 +233,8 @@ mod tests {
         assert_eq!(groups.pause_of(group), Some((PauseCause::Operator, pause("maintenance"))));
     }
 
-    /// A poisoned event alone is no outage: it is retried while others succeed or none are published.
+    /// A poison event alone is no outage: it is retried while other events succeed or no events are
+    /// published.
     #[test]
     fn only_first_attempts_make_a_handler_look_broken() {
         let mut attempts = AttemptSummary::default();

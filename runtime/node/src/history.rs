@@ -1,7 +1,7 @@
 //! The last hour: how many events were published and handled, and how many were left.
 //!
-//! It is computed from samples of the replicated state. Only the leader knows how many events were
-//! handled, because the log does not tell them from ignored ones.
+//! The history is computed from samples of the replicated state. Only the leader knows how many
+//! events were handled, because the log does not tell them from ignored events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

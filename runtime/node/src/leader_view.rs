@@ -35,7 +35,7 @@ pub(crate) fn judge(views: &mut Views) {
     }
 }
 
-/// Whether the other nodes can go on without this one, and why.
+/// Whether the other nodes can go on without this node, and why.
 fn safe_to_stop(node: NodeId, views: &Views, leader: Option<&LeaderView<'_>>) -> (bool, String) {
     let member = views.get(&node).map_or("", |view| &view.node.member);
     match leader {

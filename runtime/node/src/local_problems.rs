@@ -1,7 +1,7 @@
 //! Problems that a node finds in itself.
 //!
-//! They are part of its view, so the status of every node shows them, and each one has a metric and
-//! log lines.
+//! The problems are part of the node's view, so the status of every node shows them, and each
+//! problem has a metric and log lines.
 
 use std::sync::PoisonError;
 use std::time::Duration;

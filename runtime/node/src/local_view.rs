@@ -24,11 +24,11 @@ use crate::shared::Shared;
 #[serde(default)]
 pub(crate) struct LocalView {
     pub(crate) node: NodeInfo,
-    /// By group.
+    /// The services, by group.
     pub(crate) services: BTreeMap<String, ServiceSummary>,
-    /// By topic.
+    /// The publishers, by topic.
     pub(crate) publishers: BTreeMap<String, BTreeSet<String>>,
-    /// By group. Only the leader knows all of it.
+    /// The deliveries, by group. Only the leader knows all of them.
     pub(crate) deliveries: BTreeMap<String, DeliverySummary>,
     pub(crate) bridges: Vec<BridgeInfo>,
     /// How each member of the cluster is doing. Only the leader knows that.
@@ -41,7 +41,7 @@ pub(crate) struct LocalView {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerView {
     pub(crate) view: LocalView,
-    /// Monotonic time of the last view, or of the first request for one.
+    /// Monotonic time of the last view, or of the first request for a view.
     pub(crate) since: Duration,
 }
 

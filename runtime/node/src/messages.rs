@@ -1,8 +1,8 @@
 //! Messages of the PubSub actor.
 //!
-//! Its mailbox is unbounded, so every sender needs another bound: publishers have the admitted
-//! bytes, workers their window, timers and the disk one message at a time, and each kind of message
-//! from another node a window at its sender.
+//! The actor's mailbox is unbounded, so every sender needs another bound: publishers have the
+//! admitted bytes, workers their window, timers and the disk one message at a time, and each kind
+//! of message from another node a window at its sender.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(crate) type Inspection = Box<dyn FnOnce(&Process<RpcReplyPort<CommandResult>
 
 /// A message to the PubSub actor.
 pub(crate) enum ToPubSub {
-    /// From another node: the only message that others can send.
+    /// From another node: the only message that other nodes can send.
     Frame(Bytes),
     /// A link to another node is up or down.
     Link(LinkEvent),
@@ -39,7 +39,7 @@ pub(crate) enum ToPubSub {
     AskPeer(NodeId, PeerRequest, RpcReplyPort<PeerResult>),
     /// Asks for a reply once this node has applied the log up to this entry.
     WaitUntilApplied(LogIndex, RpcReplyPort<()>),
-    /// Asks for a reply once no linked node needs this one to shut down.
+    /// Asks for a reply once no linked node needs this node to shut down.
     WaitForPeers(RpcReplyPort<()>),
     /// An input of the process.
     Input(Input<RpcReplyPort<CommandResult>>),

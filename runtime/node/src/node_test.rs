@@ -371,7 +371,7 @@ async fn causes_and_consequences_are_found() {
     assert_eq!((cause.id, cause.service), (first, "readers".to_owned()));
 }
 
-/// A search reads back from the newest event, and says from where the next one must continue.
+/// A search reads back from the newest event, and says from where the next search must continue.
 #[tokio::test(start_paused = true)]
 async fn searches_continue_where_the_last_one_ended() {
     let node = start_on(Arc::default(), &Journal::default(), 1).await;

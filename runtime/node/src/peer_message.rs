@@ -14,7 +14,7 @@ use crate::clock_agreement::ClockReading;
 /// Encoded with bincode, so variants may only be added at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerMessage {
-    /// From process to process.
+    /// A message from one process to another process.
     Process(Message),
     Request {
         /// Returned in the reply.

@@ -14,7 +14,8 @@ use crate::peer_message::PeerReply;
 pub(crate) type PeerResult = Result<PeerReply, CommandError>;
 
 pub(crate) struct Peers {
-    /// With the newest version of the messages between nodes that they understand.
+    /// The linked nodes, with the newest version of the messages between nodes that they
+    /// understand.
     pub(crate) linked: BTreeMap<NodeId, u16>,
     /// How many nodes were removed from the cluster when that was last looked at.
     pub(crate) n_removed: usize,
@@ -33,7 +34,7 @@ impl Peers {
         Self {
             linked: BTreeMap::new(),
             n_removed: 0,
-            // A late reply to the last process of this node must match no request of this one.
+            // A late reply to the last process of this node must match no request of this node.
             requests: PendingRequests {
                 n_sent: incarnation.get() << 32,
                 requests: BTreeMap::new(),

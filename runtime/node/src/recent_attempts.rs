@@ -23,7 +23,7 @@ pub(crate) struct AttemptRecord {
     pub(crate) at_ms: u64,
     pub(crate) duration: Duration,
     pub(crate) outcome: &'static str,
-    /// The error text. Only failures have one, so successful attempts allocate nothing.
+    /// The error text. Only failures have a text, so successful attempts allocate nothing.
     pub(crate) message: Option<Box<str>>,
 }
 

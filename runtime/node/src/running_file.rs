@@ -9,7 +9,7 @@
 //!   slot     (group u32 · topic u32 · offset u64 · crashes u32) × capacity      group 0: no event
 //! ```
 //!
-//! A worker gets its slot with its first batch, and a larger one when a batch does not fit. So the
+//! A worker gets its slot with its first batch, and a larger slot when a batch does not fit. So the
 //! file stays small with thousands of workers, although a batch can have a thousand events.
 
 use std::cmp::Reverse;

@@ -13,11 +13,11 @@ use crate::worker_inbox::WorkerInbox;
 /// State of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServiceState {
-    /// Its group is not committed yet.
+    /// The service's group is not committed yet.
     Starting,
-    /// It handles events.
+    /// The service handles events.
     Running,
-    /// It finishes the events in its inboxes.
+    /// The service finishes the events in its inboxes.
     Draining,
     /// A child exceeded its restart limit. Events queue up.
     Stopped,
@@ -86,7 +86,7 @@ pub(crate) struct ServiceStatus {
     pub(crate) kinds: Option<Vec<String>>,
     /// The event types that it acknowledges without a handler, on purpose.
     pub(crate) ignored: BTreeSet<String>,
-    /// In start order.
+    /// The children, in start order.
     pub(crate) children: Vec<ChildStatus>,
 }
 

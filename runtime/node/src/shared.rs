@@ -50,7 +50,7 @@ pub(crate) struct Shared {
     pub(crate) data: PathBuf,
     /// Whether `tidings up` has started this node, and so its whole cluster.
     pub(crate) is_launched: bool,
-    /// Its wall time is the time on which the nodes agree.
+    /// This clock's wall time is the time on which the nodes agree.
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) clock_status: Mutex<ClockStatus>,
     pub(crate) started: Duration,

@@ -16,15 +16,15 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A shortage has ended after so many checks without a sign of it.
+/// A shortage has ended after this many checks without a sign of it.
 const QUIET_CHECKS: u32 = 3;
-/// A blocking pool is exhausted if an empty task has waited there for so many checks.
+/// A blocking pool is exhausted if an empty task has waited there for this many checks.
 const WAITING_CHECKS: u32 = 3;
 
 /// The shortages that the monitor has seen lately.
 #[derive(Debug, Default)]
 pub(crate) struct Shortages {
-    /// Checks until each one has ended.
+    /// For each resource, the number of checks that remain until its shortage has ended.
     n_checks_left: Mutex<BTreeMap<Resource, u32>>,
 }
 
@@ -74,8 +74,8 @@ fn check_threads() {
 
 /// Sends empty tasks to the blocking pool of a runtime.
 ///
-/// They also keep one of its threads alive. Without one, `spawn_blocking` would panic while the system
-/// refuses new threads: in a handler, in a projection, or in `tokio::fs`.
+/// The tasks also keep one of its threads alive. Without a thread, `spawn_blocking` would panic
+/// while the system refuses new threads: in a handler, in a projection, or in `tokio::fs`.
 struct BlockingPool {
     runtime: Handle,
     /// The last task, and the number of checks at which it had not run yet.

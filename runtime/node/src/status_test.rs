@@ -240,8 +240,8 @@ async fn damage_is_a_problem_until_the_read_succeeds() {
     cluster.until_no_problem(leader).await;
 }
 
-/// Only a read for a new node finds the damage. Another node must send the log, and the damaged one
-/// must not lead again while a healthy one can.
+/// Only a read for a new node finds the damage. Another node must send the log, and the damaged
+/// node must not lead again while a healthy node can.
 #[tokio::test(start_paused = true)]
 async fn a_damaged_leader_hands_over_and_does_not_take_it_back() {
     let mut cluster = Cluster::start().await;
@@ -329,7 +329,7 @@ async fn a_checkpoint_that_cannot_be_written_is_a_problem() {
     cluster.until_no_problem(leader).await;
 }
 
-/// The middle node reaches both others, but the leader does not reach the third node.
+/// The middle node reaches both other nodes, but the leader does not reach the third node.
 #[tokio::test(start_paused = true)]
 async fn all_nodes_know_what_a_bridge_partition_means() {
     let cluster = Cluster::start().await;

@@ -12,16 +12,16 @@ use crate::shortages::Shortages;
 /// The threads stop when this is dropped. Their tasks are cancelled.
 #[derive(Debug)]
 pub(crate) struct NodeThreads {
-    /// For the PubSub actor and the links. They share one thread, because two threads would wake each
-    /// other for every message: this costs latency, and CPU time on an idle node.
+    /// The runtime for the PubSub actor and the links. They share one thread, because two threads
+    /// would wake each other for every message: this costs latency, and CPU time on an idle node.
     pub(crate) pubsub: Handle,
     _stop_pubsub: oneshot::Sender<()>,
-    /// Taken on drop, because dropping a runtime inside another one would block.
+    /// Taken on drop, because dropping a runtime inside another runtime would block.
     core: Option<Runtime>,
 }
 
 const CORE_THREADS: usize = 2;
-/// For reads of old events and for checkpoints.
+/// The threads for reads of old events and for checkpoints.
 const BLOCKING_THREADS_MAX: usize = 16;
 /// tokio panics if a blocking pool has no thread and the system refuses a new one. So threads that a
 /// pool once has are kept.
@@ -56,7 +56,7 @@ impl NodeThreads {
         self.core().spawn(shortages.monitor(runtimes));
     }
 
-    /// For HTTP, reads and everything else.
+    /// The runtime for HTTP, reads and everything else.
     pub(crate) fn core(&self) -> &Handle {
         self.core.as_ref().expect("taken only when dropped").handle()
     }

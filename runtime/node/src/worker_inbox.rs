@@ -38,7 +38,8 @@ impl WorkerInbox {
     /// Adds a batch and notifies the worker.
     pub(crate) fn post(&self, batch: BatchId, deliveries: Vec<Delivery>) {
         let actor = self.shared.post(|batches| batches.deliver(batch, deliveries));
-        // This fails if the worker has just ended. Then the batch is returned with the others.
+        // This fails if the worker has just ended. Then the batch is returned with the other
+        // batches.
         let _ = actor.map(|actor| actor.cast(InboxReady));
     }
 

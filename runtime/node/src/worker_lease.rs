@@ -1,7 +1,7 @@
 //! The lease of this process's workers: until when they may start events.
 //!
-//! Without it, a process that was suspended would handle events that the leader has given to others
-//! in the meantime.
+//! Without the lease, a process that was suspended would handle events that the leader has given to
+//! other processes in the meantime.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Set by the PubSub actor, checked by the workers before each event.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerLease {
-    /// By the monotonic clock.
+    /// The end of the lease, by the monotonic clock.
     end_us: AtomicU64,
 }
 

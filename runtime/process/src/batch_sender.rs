@@ -17,7 +17,7 @@ use crate::interface::PublishedBatch;
 #[derive(Debug)]
 pub(crate) struct BatchSender {
     batches: Arc<OpenBatches>,
-    /// Topics with an open batch, the next one first.
+    /// Topics with an open batch, the next topic first.
     ready: VecDeque<TopicId>,
     is_ready: BTreeSet<TopicId>,
     in_flight: BTreeMap<Token, Sent>,

@@ -1,4 +1,4 @@
-//! The processes that are connected to this one as their leader.
+//! The processes that are connected to this process as their leader.
 
 use std::collections::BTreeMap;
 

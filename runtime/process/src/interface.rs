@@ -121,7 +121,7 @@ pub enum Output<R> {
     CloseLink { peer: NodeId, reason: BadMessage },
     /// The replica has found damage: mark the data directory, and end the process.
     Damaged(Damage),
-    /// For logs, metrics and checks. Nothing depends on it.
+    /// A notice for logs, metrics and checks. Nothing depends on it.
     Note(Note),
 }
 

@@ -15,12 +15,12 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const JITTER_MS: u64 = 100;
 
-/// The process that leads, as far as this one knows.
+/// The process that leads, as far as this process knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leader {
     /// This process is looking for the leader.
     Unknown,
-    /// This process is connected to that one as its leader.
+    /// This process is connected to the given process, which is its leader.
     Peer(NodeId),
     /// This process.
     This,
@@ -29,7 +29,7 @@ pub enum Leader {
 #[derive(Debug)]
 pub(crate) struct LeaderSearch {
     leader: Leader,
-    /// Processes with a link to this one, and their versions.
+    /// Processes with a link to this process, and their versions.
     linked: BTreeMap<NodeId, u16>,
     asked: Option<NodeId>,
     ask_at: Duration,
@@ -84,7 +84,7 @@ impl LeaderSearch {
             .map(|peer| self.ask(now, peer))
     }
 
-    /// The process that was asked has named another one, which is asked next.
+    /// The process that was asked has named another process, which is asked next.
     pub(crate) fn redirected(
         &mut self,
         now: Duration,

@@ -165,7 +165,7 @@ impl<R> GroupMemberships<R> {
         }
     }
 
-    /// Whether an attempt to leave the group is due. If so, the next one is due after a pause.
+    /// Whether an attempt to leave the group is due. If so, the next attempt is due after a pause.
     pub(crate) fn tries_to_leave(&mut self, group: GroupId, now: Duration) -> bool {
         let state = self.0.get_mut(&group).map(|membership| &mut membership.state);
         match state {

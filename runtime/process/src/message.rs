@@ -77,7 +77,7 @@ pub enum Message {
 pub enum CommandFailure {
     /// The state machine refused it.
     Refused(Refused),
-    /// It is certainly not in the log.
+    /// The request is certainly not in the log.
     NotProposed,
     /// The leader changed before the reply. The command may or may not be applied.
     Unknown,

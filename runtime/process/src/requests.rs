@@ -7,7 +7,7 @@ use tidings_types::id::{GroupId, NodeId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::CALL_TIMEOUT;
 
-/// Maximum number of commands that wait for a leader. Further ones are refused at once.
+/// Maximum number of commands that wait for a leader. Further commands are refused at once.
 const WAITING_MAX: usize = 1_024;
 
 /// The receiver of the reply to a request.

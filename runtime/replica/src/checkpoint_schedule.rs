@@ -5,16 +5,17 @@
 //!   Purge entry ──applied──▶ requested ──▶ purged up to the newest local checkpoint before it
 //! ```
 //!
-//! A log is purged only up to one of its own checkpoints, and that one is kept. A new replica
-//! starts from it and gets every entry after it, so it has the same events as the others.
+//! A log is purged only up to one of its own checkpoints, and that checkpoint is kept. A new
+//! replica starts from it and gets every entry after it, so it has the same events as the other
+//! replicas.
 //!
 //! A replica writes one checkpoint at a time and ignores further entries meanwhile. So a slow disk
 //! never holds two copies of the state in memory. No checkpoint starts while a purge is being
-//! written either: the new one would replace the checkpoint of the previous purge, and a crash
-//! could undo the current purge.
+//! written either: the new checkpoint would replace the checkpoint of the previous purge, and a
+//! crash could undo the current purge.
 //!
-//! A checkpoint that cannot be written is given up. The next one follows by the same rules, after a
-//! pause.
+//! A checkpoint that cannot be written is given up. The next checkpoint follows by the same rules,
+//! after a pause.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,14 +34,15 @@ pub(crate) struct CheckpointSchedule {
     durable: BTreeSet<LogIndex>,
     writing: Option<LogIndex>,
     is_proposed: bool,
-    /// When the newest one was started, or this replica.
+    /// When the newest checkpoint was started or, before the first checkpoint, when this replica
+    /// was started.
     made_at: Duration,
     /// Nothing is proposed before this time, because the last write has failed.
     paused_until: Duration,
     requested_purge: Option<LogIndex>,
     /// The job of a purge that is not durable yet.
     purging: Option<u64>,
-    /// Checkpoints that the current write keeps, besides the newest ones.
+    /// Checkpoints that the current write keeps, besides the newest checkpoints.
     kept: Vec<LogIndex>,
     /// When a leader last looked for a purge that is due.
     retention_checked_at: Option<Duration>,
@@ -103,8 +105,8 @@ impl CheckpointSchedule {
         (self.retention_checked_at, self.proposed_purge) = (None, LogIndex::ZERO);
     }
 
-    /// A Checkpoint entry was applied. Returns whether this replica writes one, which then keeps
-    /// these older ones.
+    /// A Checkpoint entry was applied. Returns whether this replica writes a checkpoint, whose
+    /// write then keeps the older checkpoints in `kept`.
     pub(crate) fn start(&mut self, index: LogIndex, kept: Vec<LogIndex>, now: Duration) -> bool {
         self.is_proposed = false;
         self.retention_checked_at = None;
@@ -121,8 +123,8 @@ impl CheckpointSchedule {
         self.durable.last().copied().unwrap_or_default()
     }
 
-    /// The checkpoint is durable. Old ones were deleted, except for the one up to which the log is
-    /// purged.
+    /// The checkpoint is durable. Old checkpoints were deleted, except for the checkpoint up to
+    /// which the log is purged.
     pub(crate) fn written(&mut self, index: LogIndex, purged: LogIndex) {
         if self.writing == Some(index) {
             self.writing = None;
@@ -159,7 +161,7 @@ impl CheckpointSchedule {
         self.purging = Some(job);
     }
 
-    /// All jobs up to this one are durable.
+    /// All jobs up to the given job are durable.
     pub(crate) fn persisted(&mut self, job: u64) {
         self.purging = self.purging.filter(|&purging| job < purging);
     }
@@ -207,7 +209,7 @@ mod tests {
         assert!(checkpoints.is_due(index(14), CHECKPOINT_EVERY_BYTES, at(602)));
     }
 
-    /// One failed write must not end checkpoints, and must not lead to the next one at once.
+    /// One failed write must not end checkpoints, and must not lead to the next checkpoint at once.
     #[test]
     fn failed_checkpoint_is_followed_by_another_after_a_pause() {
         let at = |seconds| Duration::from_secs(seconds);
@@ -236,8 +238,8 @@ mod tests {
         assert!(checkpoints.start(index(15), Vec::new(), at(665)));
     }
 
-    /// While a checkpoint is written, older ones are deleted, except for the one of the last purge.
-    /// Another purge meanwhile would leave the log without its checkpoint.
+    /// While a checkpoint is written, older checkpoints are deleted, except for the checkpoint of
+    /// the last purge. Another purge meanwhile would leave the log without its checkpoint.
     #[test]
     fn nothing_is_purged_while_a_checkpoint_is_written() {
         let index = LogIndex::new;

@@ -6,9 +6,9 @@
 //! ```
 //!
 //! The leader's target is wall time. The target of the other replicas is the newest time in the
-//! log, plus the time since then. So a new leader continues where the old one has stopped. If
-//! followers used their own wall clocks, one could be hours ahead after a day. As a leader it would
-//! make the state machine forget all producers at once.
+//! log, plus the time since then. So a new leader continues where the old leader has stopped. If
+//! followers used their own wall clocks, a follower could be hours ahead after a day. As a leader
+//! it would make the state machine forget all producers at once.
 //!
 //! The gap is computed when the anchor is set, and not when the time is read. So a read changes
 //! nothing, and two reads are always in order, whatever wall time does in between.
@@ -27,8 +27,8 @@ pub(crate) struct ClusterClock {
     mono: Duration,
     /// The amount by which the target was ahead of `time` when the anchor was set.
     gap: i64,
-    /// The newest time in the log, and when it was first seen. Without one, the clock takes over
-    /// the first time that comes.
+    /// The newest time in the log, and when it was first seen. If the log has no time, the clock
+    /// takes over the first time that comes.
     newest: Option<(u64, Duration)>,
     is_leader: bool,
 }
@@ -167,7 +167,7 @@ mod tests {
             let behind =
                 follower.read_ms(skewed(end)).abs_diff(leader.read_ms(now(end * 1_000, wall(end))));
             assert!(behind <= 10, "{behind} ms apart");
-            // From here on it follows its own wall clock, slowly.
+            // From here on the follower follows its own wall clock, slowly.
             let hour_later = end + 3_600;
             let moved = follower.read_ms(skewed(hour_later)) - follower.read_ms(skewed(end));
             assert_eq!(moved, if skew_ms < 0 { HOUR_MS * 9 / 10 } else { HOUR_MS * 11 / 10 });

@@ -5,7 +5,7 @@ use tidings_types::seam::{Rng, SplitMix};
 
 use crate::options::{ReplicaOptions, TimeoutProfile};
 
-/// Draws election timeouts, a new one whenever the role, the term or the leader changes.
+/// Draws election timeouts, a new timeout whenever the role, the term or the leader changes.
 pub(crate) struct ElectionTimeouts {
     rng: SplitMix,
     timeouts: TimeoutProfile,

@@ -16,26 +16,26 @@ use crate::options::TimeoutProfile;
 const SILENT_MAX: Duration = Duration::from_secs(1);
 /// A follower that lacks older entries has not caught up. Times the timeout factor.
 const BEHIND_MAX: Duration = Duration::from_secs(2);
-/// A follower that is behind must come closer within this time, and a silent one must answer.
+/// A follower that is behind must come closer within this time, and a silent follower must answer.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// A round trip counts as too long if every one within this time was.
+/// A round trip counts as too long if every round trip within this time was too long.
 const SLOW_AFTER: Duration = Duration::from_secs(3);
 
 /// The leader's view of one member of the cluster, which can be the leader itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     pub node: NodeId,
-    /// It has answered within the last second, or three with relaxed timeouts.
+    /// The member has answered within the last second, or three with relaxed timeouts.
     pub responds: bool,
-    /// It has everything that was committed two seconds ago, or six with relaxed timeouts.
+    /// The member has everything that was committed two seconds ago, or six with relaxed timeouts.
     pub is_caught_up: bool,
-    /// For five seconds it has not answered, or has been behind without coming closer.
+    /// For five seconds the member has not answered, or has been behind without coming closer.
     pub is_stuck: bool,
     /// Committed entries that it has not acknowledged.
     pub entries_behind: u64,
     /// The round trip of heartbeats, if it has been too long for the timeouts for three seconds.
     pub long_round_trip: Option<Duration>,
-    /// Its disk is full.
+    /// The member's disk is full.
     pub is_full: bool,
     /// A read has found damage in its data.
     pub is_damaged: bool,
@@ -79,11 +79,11 @@ struct Follower {
     /// When the leader began to watch it.
     since: Duration,
     answered_at: Option<Duration>,
-    /// Since when all round trips were too long, and the newest one.
+    /// Since when all round trips were too long, and the newest round trip.
     slow: Option<(Duration, Duration)>,
     /// The commit index at an earlier time, which it has not reached yet.
     target: (u64, Duration),
-    /// It has everything that was committed at this time.
+    /// The member has everything that was committed at this time.
     caught_up_at: Option<Duration>,
     /// The most bytes of a snapshot that it has had. A transfer that starts over is no progress.
     snapshot_bytes: u64,
@@ -113,8 +113,8 @@ impl Followers {
         self.all.entry(node).or_insert_with(|| Follower { since: now, ..Follower::default() })
     }
 
-    /// A follower has answered in this term. `sent` is the send time of the heartbeat, if the answer
-    /// was to one.
+    /// A follower has answered in this term. `sent` is the send time of the heartbeat, if the
+    /// answer was to a heartbeat.
     pub(crate) fn answered(&mut self, of: (u64, u64), sent: Option<Duration>, now: Duration) {
         let round_trip_max = self.timeouts.round_trip_max();
         let follower = self.follower(of, now);
@@ -212,8 +212,8 @@ mod tests {
         (status.is_caught_up, status.is_stuck)
     }
 
-    /// Under load, no follower ever has the last entry, and a new one is far behind for long. Neither
-    /// is a problem.
+    /// Under load, no follower ever has the last entry, and a new follower is far behind for long.
+    /// Neither is a problem.
     #[test]
     fn a_follower_is_stuck_only_if_it_does_not_come_closer() {
         assert_eq!(after_load(|tick| 99_950 + 10 * tick, |_| 0), (true, false), "keeps up");

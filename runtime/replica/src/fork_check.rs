@@ -1,4 +1,4 @@
-//! Fork check: keeps a replica from working with one whose log has another history.
+//! Fork check: keeps a replica from working with a replica whose log has another history.
 //!
 //! Every message says how far its sender has committed, and on which timeline. So replicas with
 //! different committed entries never elect each other, and a leader does not count such a follower.
@@ -77,12 +77,12 @@ fn check_leader(
         return Err(forked(message, index));
     }
     match message.get_msg_type() {
-        // This replica has acknowledged the leader's entry, and now it has an older one there.
+        // This replica has acknowledged the leader's entry, and now it has an older entry there.
         MessageType::MsgHeartbeat if differs => {
             let (leader, known) = (wire::node(message.from), LogIndex::new(index));
             Err(MessageRejection::Damage(Damage::TailLost { leader, known }))
         }
-        // raft-rs takes entries with the same term for equal, and would append to this one.
+        // raft-rs takes entries with the same term for equal, and would append to this entry.
         MessageType::MsgAppend if history.term(index).unwrap_or(0) == message.log_term => {
             if differs { Err(forked(message, index)) } else { check_chain(history, message) }
         }
@@ -148,7 +148,7 @@ mod tests {
         assert!(halts(check(&committed(2), &own, &append(4, vec![data]), &Lineage::default())));
     }
 
-    /// An uncommitted entry of an earlier term is replaced as usual, but not a committed one.
+    /// An uncommitted entry of an earlier term is replaced as usual, but not a committed entry.
     #[test]
     fn only_a_committed_entry_conflicts_with_a_later_term() {
         let own = history_of(&[(2, None), (2, Some(1)), (2, Some(2)), (2, Some(3))]);

@@ -93,7 +93,7 @@ impl History {
         self.applied.0 + self.unapplied.len() as u64
     }
 
-    /// Adds an entry. It replaces the one with its index, and all later ones.
+    /// Adds an entry. It replaces the entry with its index, and all later entries.
     ///
     /// # Panics
     /// If it leaves a gap or replaces an applied entry.
@@ -111,7 +111,7 @@ impl History {
         }
     }
 
-    /// The entries up to this one are applied.
+    /// The entries up to the given entry are applied.
     pub(crate) fn applied(&mut self, index: u64) {
         let Some(checksum) = self.checksum(index) else { return };
         self.unapplied.drain(..(index - self.applied.0) as usize);
@@ -119,7 +119,7 @@ impl History {
         self.timelines.drain(..self.n_timelines_upto(index).saturating_sub(TIMELINES_MAX));
     }
 
-    /// The checksum of the last applied entry, or of a later one.
+    /// The checksum of the last applied entry, or of a later entry.
     pub(crate) fn checksum(&self, index: u64) -> Option<Checksum> {
         match index.checked_sub(self.applied.0)? {
             0 => Some(self.applied.1),

@@ -1,6 +1,7 @@
 //! Inputs and outputs of a replica.
 //!
-//! They contain no type of raft-rs, so that it can be replaced without a change in other crates.
+//! Inputs and outputs contain no type of raft-rs, so that raft-rs can be replaced without a change
+//! in other crates.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ pub enum Input {
     /// The checkpoint of [`Output::WriteCheckpoint`] is durable.
     CheckpointWritten { index: LogIndex },
     /// The checkpoint of [`Output::WriteCheckpoint`] could not be written. There will be another
-    /// one.
+    /// checkpoint.
     CheckpointFailed { index: LogIndex },
     /// The result of [`Output::ReadCheckpoint`].
     CheckpointRead {
@@ -94,7 +95,7 @@ pub struct Proposal {
     pub token: Token,
     pub kind: SectionKind,
     pub body: Bytes,
-    /// It may wait to share an entry with other sections, at most `OUTCOMES_DELAY_MAX`.
+    /// The section may wait to share an entry with other sections, at most `OUTCOMES_DELAY_MAX`.
     pub may_wait: bool,
 }
 
@@ -176,7 +177,7 @@ pub enum Output {
 /// Why a proposal was refused before it reached the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ProposeRefused {
-    /// Another replica leads, or none.
+    /// Another replica leads, or there is no leader.
     #[error("this replica does not lead")]
     NotLeader,
     /// Too many bytes are uncommitted.
@@ -188,7 +189,7 @@ pub enum ProposeRefused {
     /// The section does not fit into an entry.
     #[error("section of {n_bytes} bytes exceeds the limit of {ENTRY_BYTES_MAX}")]
     TooLarge { n_bytes: usize },
-    /// Another membership change is in progress, or this one is not valid now.
+    /// Another membership change is in progress, or this change is not valid now.
     #[error("another membership change is in progress, or this one is not valid now")]
     ChangeNotPossible,
 }
@@ -218,7 +219,8 @@ pub enum Damage {
         /// The last entry that the leader has seen.
         known: LogIndex,
     },
-    /// The log of the leader, or of another voter, has another history. Either of the two may be the original one.
+    /// The log of the leader, or of another voter, has another history. Either of the two may be
+    /// the original log.
     #[error(
         "the log of this node has another history than that of {peer}, at entry \
          {index} or before: data directories were restored from old copies, or nodes have lost \

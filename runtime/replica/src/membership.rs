@@ -41,11 +41,11 @@ pub struct MembershipChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum MembershipStep {
-    /// It votes.
+    /// The node votes.
     Voter = 1,
-    /// It receives the log and does not vote.
+    /// The node receives the log and does not vote.
     Learner = 2,
-    /// It is removed for good.
+    /// The node is removed for good.
     Gone = 3,
 }
 

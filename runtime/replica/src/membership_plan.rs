@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(growth(&seven, &[1, 2, 3, 10, 11], &[10, 11]), []);
     }
 
-    /// Nobody may stop the cluster by removing a node from it.
+    /// The removal of a node must never stop the cluster.
     #[test]
     fn removals_leave_a_majority() {
         let removed = BTreeSet::new();

@@ -30,7 +30,7 @@ pub(crate) struct LocalState {
     /// As of the last applied entry, or one of the first voters before that.
     pub(crate) is_voter: bool,
     pub(crate) has_voted: bool,
-    /// It started less than one minimum election timeout ago.
+    /// The replica started less than one minimum election timeout ago.
     pub(crate) is_new: bool,
     /// Sender, term and send time of the newest heartbeat.
     pub(crate) last_heartbeat: Option<(u64, u64, Duration)>,
@@ -39,11 +39,12 @@ pub(crate) struct LocalState {
 /// Why a message does not reach raft-rs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageRejection {
-    /// It is ignored.
+    /// The message is ignored.
     Drop(&'static str),
-    /// It is ignored, because its sender has committed an entry that this log will never have.
+    /// The message is ignored, because its sender has committed an entry that this log will never
+    /// have.
     Fork,
-    /// It proves that this replica has lost data, or has another history than its leader.
+    /// The message proves that this replica has lost data, or has another history than its leader.
     Damage(Damage),
 }
 
@@ -136,7 +137,7 @@ fn check_wiped(local_state: &LocalState, peer: NodeId, is_to_voter: bool) -> Res
     if local_state.last_index == 0 && is_wiped { Err(Damage::Wiped { peer }) } else { Ok(()) }
 }
 
-/// A replica with an empty log. If its cluster is new, there is no leader yet, and the first one
+/// A replica with an empty log. If its cluster is new, there is no leader yet, and the first leader
 /// needs its vote. If it was added later, it does not vote before it has entries. A peer that
 /// expects more of it has known it before its directory was wiped.
 fn check_empty(local_state: &LocalState, message: &Message) -> Result<(), MessageRejection> {

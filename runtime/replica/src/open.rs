@@ -53,7 +53,7 @@ pub enum OpenError {
         /// The last entry that is known to be committed.
         commit: LogIndex,
     },
-    /// An entry is intact, but was not appended after the previous one.
+    /// An entry is intact, but was not appended after the previous entry.
     #[error(
         "entry {index} does not continue the checksum chain of the log: the data directory has \
          files of different copies; replace this node"
@@ -224,7 +224,7 @@ mod tests {
         }
     }
 
-    /// Both entries are intact, but the second one was appended to another log.
+    /// Both entries are intact, but the second entry was appended to another log.
     #[test]
     fn entry_of_another_log_is_refused() {
         for (first_term, is_chained) in [(2, true), (1, false)] {

@@ -16,7 +16,8 @@ const APPLY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 #[derive(Clone, Debug)]
 pub struct ReplicaOptions {
     pub node: NodeId,
-    /// Seed of the election timeouts and of nonces. Each start of a node must have another one.
+    /// Seed of the election timeouts and of nonces. Each start of a node must have a different
+    /// seed.
     pub seed: u64,
     /// Heartbeat and election timeouts.
     pub timeouts: TimeoutProfile,

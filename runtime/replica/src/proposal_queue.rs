@@ -7,7 +7,7 @@
 //!                  └ leadership ends: refused, because they are certainly not in the log
 //! ```
 //!
-//! Entries need no timer: one is proposed as soon as fewer than two are in flight, with all
+//! Entries need no timer: an entry is proposed as soon as fewer than two are in flight, with all
 //! sections that have arrived meanwhile. Only acks without other sections wait a little. The queue
 //! keeps its order, because the log accepts the batches of a producer only in sequence.
 
@@ -69,9 +69,9 @@ struct InFlightEntry {
 /// All waiting and proposed sections when leadership ended.
 #[derive(Debug, Default)]
 pub(crate) struct LostProposals {
-    /// They may be in the log.
+    /// These sections may be in the log.
     pub(crate) unknown: Vec<ReplyTo>,
-    /// They are certainly not in the log.
+    /// These sections are certainly not in the log.
     pub(crate) refused: Vec<ReplyTo>,
 }
 
@@ -216,7 +216,7 @@ fn section_bytes(proposal: &Proposal) -> usize {
 }
 
 /// Events need free disk space. Other sections may use the prepared segments, except for the last
-/// one: it is reserved for commands that free space.
+/// segment, which is reserved for commands that free space.
 fn has_disk_space(proposal: &Proposal, space: DiskSpace) -> bool {
     match space {
         DiskSpace::Available => true,

@@ -199,14 +199,14 @@ impl Replica {
         self.clock.read_ms(now)
     }
 
-    /// Whether this replica leads and no other one can: a majority has replied to a heartbeat that
-    /// was sent less than 250 ms ago (times the timeout factor), and leadership is not being
+    /// Whether this replica leads and no other replica can: a majority has replied to a heartbeat
+    /// that was sent less than 250 ms ago (times the timeout factor), and leadership is not being
     /// transferred.
     pub fn has_leader_lease(&self, now: StepTime) -> bool {
         self.is_leader && self.consensus.has_leader_lease(now.mono)
     }
 
-    /// The best replica for [`Input::TransferLeadership`] that is not one of these, if this one
+    /// The best replica for [`Input::TransferLeadership`] that is not one of these, if this replica
     /// leads.
     pub fn successor(&self, except: &[NodeId]) -> Option<NodeId> {
         self.consensus.successor(except).filter(|_| self.is_leader)

@@ -77,7 +77,7 @@ impl SnapshotSender {
         is_open.then_some(self.next)
     }
 
-    /// A part was read. Returns whether it is the next one to send.
+    /// A part was read. Returns whether it is the next part to send.
     pub(crate) fn part_read(
         &mut self,
         at: u64,

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A snapshot is a checkpoint file of the leader. Its own digest covers all of it, so the parts
-//! have none.
+//! have no digest.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tidings_types::id::NodeId;

@@ -20,7 +20,8 @@ pub struct ReplicaStatus {
     pub last_index: LogIndex,
 }
 
-/// Identifies the committed entries of a replica, so that another one can check that it has them.
+/// Identifies the committed entries of a replica, so that another replica can check that it has
+/// them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitMark {
     /// The last committed entry.
@@ -32,12 +33,12 @@ pub struct CommitMark {
 /// The role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It follows a leader, or is looking for one.
+    /// The replica follows a leader, or is looking for one.
     Follower,
-    /// It asks for votes.
+    /// The replica asks for votes.
     Candidate,
-    /// It leads, and has applied everything that was committed before.
+    /// The replica leads, and has applied everything that was committed before.
     Leader,
-    /// It has found damage and has stopped.
+    /// The replica has found damage and has stopped.
     Halted,
 }

@@ -1,8 +1,8 @@
 //! Raft storage: gives raft-rs access to the log in memory and to the membership.
 //!
 //! raft-rs asks for entries within a step, so the storage never reads the disk. Entries that are
-//! not applied are always in memory. Older ones are needed only for a follower that is behind the
-//! log's tail. raft-rs then has to wait, and the driver reads the disk:
+//! not applied are always in memory. Older entries are needed only for a follower that is behind
+//! the log's tail. raft-rs then has to wait, and the driver reads the disk:
 //!
 //! ```text
 //!   request ─▶ Output::ReadEntries ─▶ disk ─▶ Input::EntriesRead ─▶ raft-rs repeats the request
@@ -62,7 +62,7 @@ pub(crate) struct RaftStorage {
     /// State that raft-rs needs after a restart. A new commit index alone is not worth a write: it
     /// is written with the next job.
     pub(crate) hard_state: HardState,
-    /// Entries that raft-rs needs from the disk: the first one, and the context of the request. A
+    /// Entries that raft-rs needs from the disk: the first entry, and the context of the request. A
     /// `RefCell`, because raft-rs asks through a shared reference.
     requests: RefCell<Vec<(LogIndex, GetEntriesContext)>>,
     /// Consecutive entries from the disk, kept until the next request.

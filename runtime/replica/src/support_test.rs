@@ -10,7 +10,7 @@ use crate::history::History;
 use crate::message_check::LocalState;
 use crate::wire;
 
-/// The entry after the last one. It has data if a time is given.
+/// The entry after the last entry. It has data if a time is given.
 pub(crate) fn next_entry(history: &History, term: u64, ts_ms: Option<u64>) -> Entry {
     let (index, previous) = (history.last() + 1, history.checksum(history.last()).unwrap());
     let data = ts_ms.map_or_else(Bytes::new, |ts_ms| {

@@ -1,9 +1,9 @@
 //! Tail recovery: when a replica that has cut off the end of its log may vote again.
 //!
-//! The cut may have removed entries or a vote that the replica had acknowledged. If it voted now, it
-//! could elect a leader without these entries although another node has them. So it asks the others
-//! how far their logs go, as in the recovery protocol of Viewstamped Replication (Liskov and Cowling,
-//! 2012, section 4.3):
+//! The cut may have removed entries or a vote that the replica had acknowledged. If it voted now,
+//! it could elect a leader without these entries although another node has them. So it asks the
+//! other nodes how far their logs go, as in the recovery protocol of Viewstamped Replication
+//! (Liskov and Cowling, 2012, section 4.3):
 //!
 //! ```text
 //!   asking ──▶ catching up ──▶ recovered

@@ -14,10 +14,10 @@
 //! offer, when the leader sent it, in microseconds of its own clock. A heartbeat's index is the
 //! last entry that its receiver has acknowledged.
 //!
-//! Indexes of entries are not sent: the first entry follows the message's index, and the others
-//! follow it. A message that would make raft-rs panic is refused here if the message alone shows
-//! it. `message_check` has the checks that need the state of the replica. Proposals, snapshots,
-//! reads and local messages of raft-rs have no number, so a peer cannot send them.
+//! Indexes of entries are not sent: the first entry follows the message's index, and the other
+//! entries follow it. A message that would make raft-rs panic is refused here if the message alone
+//! shows it. `message_check` has the checks that need the state of the replica. Proposals,
+//! snapshots, reads and local messages of raft-rs have no number, so a peer cannot send them.
 
 use std::time::Duration;
 

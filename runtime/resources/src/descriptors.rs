@@ -1,4 +1,4 @@
-//! Spare file descriptors, with which a node goes on after its services have taken all others.
+//! Spare file descriptors, with which a node goes on after its services have taken all the rest.
 //!
 //! A reserve holds `/dev/null` open several times. When a call fails for lack of a descriptor, the
 //! reserve closes one of them and repeats the call. It takes the descriptor back as soon as that is
@@ -14,11 +14,11 @@ use rustix::process::{self, getrlimit};
 
 use crate::shortage::Resource;
 
-/// For the files in the data directory.
+/// The reserve for the files in the data directory.
 pub static LOG: Reserve = Reserve::new();
-/// For HTTP connections.
+/// The reserve for HTTP connections.
 pub static HTTP: Reserve = Reserve::new();
-/// For connections between nodes.
+/// The reserve for connections between nodes.
 pub static LINKS: Reserve = Reserve::new();
 
 /// Each reserve has 1/16 of the limit of open files, within these bounds.
@@ -123,7 +123,7 @@ impl Reserve {
         Refill(self)
     }
 
-    /// How many spare descriptors it has now, and how many it has when it is full.
+    /// How many spare descriptors the reserve has now, and how many it has when it is full.
     pub fn level(&self) -> (usize, usize) {
         let spares = self.lock();
         (spares.files.len(), spares.size)

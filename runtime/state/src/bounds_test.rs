@@ -46,7 +46,7 @@ fn fill_and_redrive(mut state: StateMachine, n_fit: u64, section: &[u8], limit: 
     assert_eq!(redrive(&mut state, 3), Ok(CommandReply::Redriven(1)));
     assert!(is_full(&add_dead_letter(&mut state, n_fit, section)));
     assert_eq!(StateMachine::decode(&state.encode()).as_ref(), Ok(&state));
-    // A redriven event keeps its payload, so a longer one cannot exceed the quota.
+    // A redriven event keeps its payload, so a longer payload cannot exceed the quota.
     let longer = [section, &[0; 9]].concat();
     assert!(matches!(add_dead_letter(&mut state, 3, &longer), Effect::Settled { dead: true, .. }));
     assert_eq!(event_state(&state, 3), EventState::Dead);
@@ -110,13 +110,14 @@ fn dead_letters_of_one_group_leave_room_for_other_groups() {
     for name in names("large", 5) {
         assert_eq!(fill(&mut state, &name, &large).n_dead, 2);
     }
-    // A group that is removed releases its bytes, also while others are above the shared ones.
+    // A group that is removed releases its bytes, also while other groups are above the shared
+    // bytes.
     command(&mut state, Command::RemoveGroup { group: other.id }).unwrap();
     command(&mut state, Command::RemoveGroup { group: holder.id }).unwrap();
     assert!(state.groups().all(|group| group.dead_letter_limit.is_none()));
 }
 
-/// Even if a hundred groups take all that they get, the next one can store the largest event.
+/// Even if a hundred groups take all that they get, the next group can store the largest event.
 #[test]
 fn reserve_for_dead_letters_outlasts_many_groups() {
     let mut quota = Quota::default();

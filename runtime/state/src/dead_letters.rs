@@ -35,7 +35,7 @@ pub struct DeadLetterView {
     pub reason: DeadReason,
     /// The last error text.
     pub message: String,
-    /// Number of attempts, including the last one.
+    /// Number of attempts, including the last attempt.
     pub attempts: u32,
     /// When it became a dead letter, in milliseconds of wall time.
     pub dead_at_ms: u64,
@@ -258,14 +258,14 @@ impl DeadLetters {
         self.originals.remove(&event_ref);
     }
 
-    /// Number of dead letters of a topic from this offset on, including redriven ones.
+    /// Number of dead letters of a topic from this offset on, including redriven dead letters.
     pub(crate) fn n_from(&self, topic: TopicId, from: Offset) -> usize {
         let event_refs = (topic, from)..=(topic, Offset::new(u64::MAX));
         self.dead.range(event_refs.clone()).count() + self.redriven.range(event_refs).count()
     }
 
-    /// Deletes the dead letters from this offset on, also redriven ones, because a seek redelivers
-    /// their events from the log.
+    /// Deletes the dead letters from this offset on, including redriven dead letters, because a
+    /// seek redelivers their events from the log.
     pub(crate) fn forget_from(&mut self, topic: TopicId, from: Offset, quota: &mut Quota) {
         self.settle(topic, from..Offset::new(u64::MAX), quota);
         let event_refs = (topic, from)..=(topic, Offset::new(u64::MAX));

@@ -75,7 +75,7 @@ fn resent_batch_gets_the_same_offsets() {
     assert_eq!(answer, Err(Refused::ResultExpired { sequence: Sequence::new(0) }));
 }
 
-/// Path of one batch: how many later ones overtake it, how often it arrives, and whether its
+/// Path of one batch: how many later batches overtake it, how often it arrives, and whether its
 /// producer receives the result.
 type BatchPath = (u64, usize, bool);
 
@@ -99,7 +99,7 @@ fn arrivals(n_answered: u64, paths: Vec<BatchPath>) -> Vec<(u64, bool)> {
 
 proptest! {
     /// While leaders change, batches of a pipelining producer get lost, duplicated and reordered.
-    /// No batch may skip a missing one, be reported as stored without being in the log, or be
+    /// No batch may skip a missing batch, be reported as stored without being in the log, or be
     /// stored twice. Batches arrive in nearly any order over several leaders, which may restart
     /// from a checkpoint. The producer resends everything without a result.
     #[test]
@@ -162,8 +162,8 @@ fn start(state: &StateMachine) -> u64 {
 }
 
 /// A purge must never delete an event that a group has not settled, and must name that group. A
-/// refused purge changes nothing. The group first lags, then settles all events but one, then that
-/// one too. A group that is created later starts at the earliest event.
+/// refused purge changes nothing. The group first lags, then settles all events but one, then the
+/// last event too. A group that is created later starts at the earliest event.
 #[test]
 fn lagging_group_prevents_a_purge() {
     let mut state = with_events(10);

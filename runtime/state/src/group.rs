@@ -81,7 +81,7 @@ impl Group {
         left.map_or(0, |&(_, n_removals)| n_removals)
     }
 
-    /// Adds a member. `false`: it already was one.
+    /// Adds a member. Returns `false` if it was a member already.
     pub(crate) fn join(&mut self, node: NodeId, incarnation: Incarnation) -> bool {
         if self.members.insert(node, incarnation) == Some(incarnation) {
             return false;
@@ -90,7 +90,7 @@ impl Group {
         true
     }
 
-    /// Removes a member at this cluster time. `false`: it was not one.
+    /// Removes a member at this cluster time. Returns `false` if the node was not a member.
     pub(crate) fn leave(&mut self, node: NodeId, now_ms: u64) -> bool {
         let Some(incarnation) = self.members.remove(&node) else { return false };
         let n_removals = self.n_removals(node, incarnation).saturating_add(1);
@@ -155,8 +155,8 @@ impl Group {
         if is_current { Ok(()) } else { Err(OutcomeRefused::StaleEpoch) }
     }
 
-    /// Settles events that were handled, redriven ones too. A success always counts, even if it is
-    /// repeated or comes from a former member, because the work is done.
+    /// Settles events that were handled, including redriven events. A success always counts, even
+    /// if it is repeated or comes from a former member, because the work is done.
     ///
     /// # Errors
     /// If one of the events does not exist; then none is settled.

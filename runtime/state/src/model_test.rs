@@ -130,7 +130,7 @@ enum Op {
         events: Vec<(u32, u32, u64, u32)>,
     },
     Checkpoint,
-    /// Names one of the last checkpoints, or an entry that is not one.
+    /// Names one of the last checkpoints, or an entry that is not a checkpoint.
     Purge {
         n_back: usize,
     },
@@ -287,8 +287,8 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// An entry: the time since the last one (sometimes an hour), its sections, and whether one replica
-/// restarts after it.
+/// An entry: the time since the last entry (sometimes an hour), its sections, and whether one
+/// replica restarts after it.
 fn entry() -> impl Strategy<Value = (u64, Vec<Op>, bool)> {
     let step = prop_oneof![20 => 0_u64..1_000, 1 => 3_599_000_u64..3_602_000];
     let ops = prop::collection::vec(op(), 0..5);
@@ -702,7 +702,7 @@ fn random_entries_cause_every_kind_of_effect() {
 }
 
 /// The model must detect each planted bug of the state. A bug is planted for a whole process, so
-/// each one gets its own.
+/// each bug gets its own process.
 #[cfg(feature = "bugs")]
 #[test]
 #[expect(clippy::disallowed_methods, reason = "passes the name of the bug to the child process")]

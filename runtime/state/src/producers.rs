@@ -34,9 +34,9 @@ pub(crate) type AppendResult = Result<OffsetRange, Refused>;
 /// The next step for a batch, depending on its sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SequenceCheck {
-    /// It is the producer's next batch: apply it, then call [`Producers::record`].
+    /// The batch is the producer's next batch: apply it, then call [`Producers::record`].
     Next,
-    /// Its result is already known, for example because the batch was resent.
+    /// The batch's result is already known, for example because the batch was resent.
     Known(AppendResult),
 }
 

@@ -23,7 +23,7 @@ use tidings_types::offset::{LogIndex, Offset};
 
 use crate::topics::Topics;
 
-/// Checkpoint entries, oldest first: the newest ones, and a selection of the older ones.
+/// Checkpoint entries, oldest first: the newest entries, and a selection of the older entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgePoints(VecDeque<PurgePoint>);
 
@@ -48,7 +48,7 @@ pub(crate) struct PurgePointFacts {
     number: u64,
     /// Cluster time of the entry.
     pub(crate) ts_ms: u64,
-    /// Bytes of all entries up to this one.
+    /// Bytes of all entries up to the given entry.
     pub(crate) log_bytes: u64,
 }
 
@@ -69,8 +69,8 @@ impl PurgePoints {
         }
     }
 
-    /// Drops one of the older purge points so that the others stay evenly spread. The first one stays:
-    /// the log may start there.
+    /// Drops one of the older purge points so that the other points stay evenly spread. The first
+    /// point stays: the log may start there.
     fn thin_out(&mut self) {
         let number = |idx: usize| self.0.get(idx).map_or(0, |point| point.facts.number);
         let gap = |idx: &usize| number(idx + 1) - number(idx - 1);
@@ -124,8 +124,8 @@ impl PurgePoints {
 mod tests {
     use super::*;
 
-    /// A week of checkpoints must leave the newest ones, and others at even distances, so that the log
-    /// can be purged up to any age or size.
+    /// A week of checkpoints must leave the newest purge points, and older points at even
+    /// distances, so that the log can be purged up to any age or size.
     #[test]
     fn older_purge_points_are_thinned_out_evenly() {
         let mut purge_points = PurgePoints::default();

@@ -50,7 +50,7 @@ impl StateMachine {
         let points = self.purge_points.iter().rev();
         let mut points = points.skip_while(|point| wanted < point.0).take_while(|it| purged < it.0);
         let (mut index, _, mut ends) = points.next()?;
-        // The newest one with which no group loses events that it may not lose.
+        // The newest purge point with which no group loses events that it may not lose.
         for (group, found) in &self.groups {
             if idle.binary_search(group).is_ok() {
                 continue;
@@ -70,7 +70,7 @@ impl StateMachine {
         Some((index, groups))
     }
 
-    /// Since when a group has had no member. `None` if it has one, or does not exist.
+    /// Since when a group has had no member. `None` if it has a member, or does not exist.
     pub fn idle_since_ms(&self, group: GroupId) -> Option<u64> {
         let group = self.groups.get(&group)?;
         group.members.is_empty().then_some(group.idle_since_ms)

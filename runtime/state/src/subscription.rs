@@ -77,7 +77,7 @@ impl Subscription {
         quota.release_message(&failed.message);
     }
 
-    /// Moves the position: earlier events are settled, later ones are not. Deletes all failed
+    /// Moves the position: earlier events are settled, later events are not. Deletes all failed
     /// attempts.
     pub(crate) fn seek(&mut self, to: Offset, quota: &mut Quota) {
         self.failed.iter().for_each(|(_, failed)| quota.release_message(&failed.message));

@@ -47,7 +47,7 @@ pub struct GroupView {
     pub dead_letter_limit: Option<DeadLetterLimit>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
-    /// Cluster time since which it has no member; `None` if it has one.
+    /// Cluster time since which the group has no member; `None` if it has a member.
     pub idle_since_ms: Option<u64>,
 }
 
@@ -173,7 +173,8 @@ impl StateMachine {
         self.groups.get(&group)?.dead_letters.redriven_records(topic, offset)
     }
 
-    /// Number of a group's dead letters of a topic from this offset on, including redriven ones.
+    /// Number of a group's dead letters of a topic from this offset on, including redriven dead
+    /// letters.
     pub fn n_dead_letters_from(&self, group: GroupId, topic: TopicId, from: Offset) -> usize {
         self.groups.get(&group).map_or(0, |group| group.dead_letters.n_from(topic, from))
     }

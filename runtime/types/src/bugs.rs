@@ -1,9 +1,9 @@
-//! Deliberate bugs ("planted bugs") that prove that the tests find real ones.
+//! Deliberate bugs ("planted bugs") that prove that the tests find real bugs.
 //!
-//! Each one is a realistic mistake that loses, duplicates or reorders events. They exist only with
-//! the feature `bugs`, which no release enables. Without it [`is_planted`] is a constant `false`
-//! and the code behind it is not compiled. With it, one bug at a time is chosen at run time, for
-//! the whole process.
+//! Each planted bug is a realistic mistake that loses, duplicates or reorders events. They exist
+//! only with the feature `bugs`, which no release enables. Without it [`is_planted`] is a constant
+//! `false` and the code behind it is not compiled. With it, one bug at a time is chosen at run
+//! time, for the whole process.
 
 /// A bug that can be planted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -2,7 +2,7 @@
 //!
 //! The legacy layout has the same bytes as bincode 1 and wincode. Decoding has a size limit,
 //! because a corrupt length would otherwise be allocated before it is read. It must consume all
-//! bytes, because the bytes of a longer type could otherwise pass for a shorter one.
+//! bytes, because the bytes of a longer type could otherwise pass for a shorter type.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

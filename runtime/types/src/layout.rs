@@ -1,7 +1,7 @@
 //! Binary layouts of everything that is written to disk or sent to other nodes.
 //!
 //! All numbers are little-endian. The layouts are written by hand because files outlive codec
-//! libraries. Tests pin each one with golden bytes.
+//! libraries. Tests pin each layout with golden bytes.
 //!
 //! ```text
 //!   frame     header 48 B │ entry data

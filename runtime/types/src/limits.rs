@@ -1,7 +1,7 @@
 //! All limits and timeouts of the runtime, with the relations that must hold between them.
 //!
 //! Actor mailboxes are unbounded, so every sender enforces a limit itself. Each assert states why
-//! its relation must hold; breaking one is a compile error.
+//! its relation must hold; breaking a relation is a compile error.
 
 use std::time::Duration;
 
@@ -117,7 +117,7 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 pub const CHECKPOINT_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Number of the newest checkpoints that are kept on disk.
 pub const CHECKPOINTS_KEPT: usize = 4;
-/// Checkpoints that the log can be purged up to. Older ones than the newest are thinned out.
+/// Checkpoints that the log can be purged up to. Older checkpoints are thinned out.
 pub const PURGE_POINTS_MAX: usize = 24;
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -166,8 +166,8 @@ pub const BATCH_WORK: Duration = Duration::from_millis(1);
 pub const PREFETCH_WORK: Duration = Duration::from_millis(2);
 /// Batches for each worker that wait at its member.
 pub const PREFETCH_BATCHES_MAX: usize = 3;
-/// After this time in a member's queue or at a worker, the unstarted events of a batch return to the
-/// leader, and the finished ones are reported.
+/// After this time in a member's queue or at a worker, the unstarted events of a batch return to
+/// the leader, and the finished events are reported.
 pub const RETURN_AFTER: Duration = Duration::from_millis(20);
 /// Bytes of deliveries that are on their way to one member. One batch may exceed it.
 pub const MEMBER_UNRECEIVED_BYTES_MAX: usize = 4 * MIB;
@@ -200,7 +200,8 @@ pub const DEAD_LETTER_BYTES_MAX: usize = 112 * MIB;
 pub const DEAD_LETTER_RESERVE_SHARES: usize = 32;
 /// An event becomes a dead letter after this many processes have crashed while they handled it.
 pub const EVENT_CRASHES_MAX: u32 = 3;
-/// An event that is delivered alone does not hold back others of its kind for longer than this.
+/// An event that is delivered alone does not hold back other possible poison events for longer than
+/// this.
 pub const POISON_EVENT_ALONE_MAX: Duration = Duration::from_secs(60);
 /// Possible poison events of all groups: events that are delivered alone, because a process crashed
 /// while it handled them.
@@ -239,9 +240,9 @@ pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long after its first failure a handler may keep an event waiting, unless the service configures
 /// another time.
 pub const WAIT_LIMIT_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
-/// Timeout of a handler for one event, unless the service configures another one.
+/// Timeout of a handler for one event, unless the service configures another timeout.
 pub const HANDLER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
-/// A circuit breaker opens when so many different events have failed since the last success.
+/// A circuit breaker opens when this many different events have failed since the last success.
 pub const BREAKER_EVENTS: usize = 5;
 /// Pause between two probes of an open circuit breaker.
 pub const BREAKER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -277,14 +278,15 @@ const _: () = assert!(
 
 // Group members on several nodes: a removed member must have stopped starting events before.
 
-/// A leader knows that no other one can exist for this time after sending a heartbeat that a
+/// A leader knows that no other leader can exist for this time after sending a heartbeat that a
 /// majority answered.
 pub const LEADER_LEASE: Duration = Duration::from_millis(250);
 /// A member may start events for this time after sending a ping that the leader answered.
 pub const MEMBER_LEASE: Duration = Duration::from_millis(700);
-/// A member without pings for this time is removed from its groups, and others get its events.
+/// A member without pings for this time is removed from its groups, and other members get its
+/// events.
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval of a member's pings, and of the leader's check for missing ones.
+/// Interval of a member's pings, and of the leader's check for missing pings.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// If the leader's check for missing pings is delayed by more than this, the leader itself was
 /// suspended. It then cannot tell which members were silent.
@@ -317,7 +319,7 @@ const _: () = assert!(
 
 // Links between nodes. With relaxed timeouts, the durations are three times longer.
 
-/// From the first packet of a connection until messages can be sent.
+/// The longest time from the first packet of a connection until messages can be sent.
 pub const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A link that has sent nothing for this time sends a ping.
 pub const LINK_PING_INTERVAL: Duration = Duration::from_millis(250);
@@ -359,7 +361,7 @@ pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub const RESTARTS_MAX: u32 = 5;
 /// Period in which restarts are counted.
 pub const RESTART_WINDOW: Duration = Duration::from_secs(30);
-/// Delay before the first restart; it doubles with each further one.
+/// Delay before the first restart; it doubles with each further restart.
 pub const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Interval of the replica's Raft ticks.
 pub const TICK: Duration = Duration::from_millis(50);

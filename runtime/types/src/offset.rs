@@ -28,7 +28,7 @@ macro_rules! place {
                 self.0
             }
 
-            /// The next one.
+            /// The next value.
             pub const fn next(self) -> Self {
                 Self(self.0 + 1)
             }
@@ -68,7 +68,7 @@ place!(
     Offset(u64), "{}"
 );
 place!(
-    /// Byte position in this node's log, counted over all segments, deleted ones too.
+    /// Byte position in this node's log, counted over all segments, including deleted segments.
     Position(u64), "{}"
 );
 place!(

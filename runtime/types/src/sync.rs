@@ -1,6 +1,6 @@
 //! Data structures shared between threads, independent of any async runtime.
 //!
-//! Our own ones are checked with loom.
+//! Our own structures are checked with loom.
 //!
 //! The loom models need `--cfg tidings_loom`, because `--cfg loom` would also change tokio:
 //!

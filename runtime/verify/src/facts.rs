@@ -79,7 +79,7 @@ pub(crate) enum CallResult {
     Stored { line: usize, first: u64 },
     /// No event is stored.
     Refused { line: usize },
-    /// No result, or an inconclusive one.
+    /// No result, or an inconclusive response.
     Open,
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct Sent {
     pub(crate) key: Key,
     /// Line and offset of its first acknowledgement.
     pub(crate) acked: Option<(usize, u64)>,
-    /// Its first offset in the log, and the number of offsets that hold it.
+    /// The event's first offset in the log, and the number of offsets that hold it.
     pub(crate) place: Option<usize>,
     pub(crate) n_places: u32,
 }
@@ -149,7 +149,7 @@ pub(crate) struct SubscriptionFacts {
 /// How a group handled one event.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EventFacts {
-    /// The latest handling; each links to the one before it.
+    /// The latest handling; each links to the previous handling.
     pub(crate) last: Option<usize>,
     /// Line of the first success.
     pub(crate) done: Option<usize>,
@@ -211,9 +211,9 @@ pub(crate) struct KeyQueue {
 /// Why a handling no longer counts after a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Interruption {
-    /// Its worker or process ended.
+    /// The handler's worker or process ended.
     Gone,
-    /// Its member was removed from the group; the handler may still be running.
+    /// The handler's member was removed from the group; the handler may still be running.
     Removed,
 }
 
@@ -225,7 +225,7 @@ impl Handling {
         [end, interruption].into_iter().flatten().min()
     }
 
-    /// It was voided before it ended, so its outcome is refused.
+    /// Whether the handling was voided before it ended, so its outcome is refused.
     pub(crate) fn is_fenced(&self) -> bool {
         let Some((cut, Interruption::Removed)) = self.interruption else { return false };
         self.end.is_none_or(|(end, _)| cut < end)
@@ -252,7 +252,7 @@ pub(crate) struct Cuts {
     pub(crate) removed: BTreeMap<(u32, u32), Vec<usize>>,
 }
 
-/// A line without a matching earlier one; the history itself is unreliable.
+/// A line without a matching earlier line; the history itself is unreliable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OrphanLine {
     pub(crate) line: usize,
@@ -294,7 +294,7 @@ impl Facts<'_> {
         (subscription.group, topic, self.offset(subscription.topic, handling.place))
     }
 
-    /// A handling and the earlier ones of the same event by the same group, latest first.
+    /// A handling and the earlier handlings of the same event by the same group, latest first.
     pub(crate) fn chain(&self, last: Option<usize>) -> impl Iterator<Item = &Handling> {
         let at = |idx: Option<usize>| idx.and_then(|idx| self.handlings.get(idx));
         std::iter::successors(at(last), move |handling| at(handling.prev))

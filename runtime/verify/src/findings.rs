@@ -23,7 +23,7 @@ pub(crate) struct Findings<'a> {
     pub(crate) repeats: (u64, u64),
 }
 
-/// Counts the violations of one invariant and keeps the first one.
+/// Counts the violations of one invariant and keeps the first violation.
 #[derive(Debug, Default)]
 pub(crate) struct Breaks {
     n: u64,

@@ -1,7 +1,7 @@
 //! The history of a run: one line of JSON per observation, in order.
 //!
-//! It is written by one process with one monotonic clock, and never to a disk of the system under
-//! test. Names are numbers, so that a simulator can write millions of lines.
+//! The history is written by one process with one monotonic clock, and never to a disk of the
+//! system under test. Names are numbers, so that a simulator can write millions of lines.
 
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +48,7 @@ pub enum HistoryEvent {
     /// Result of a call: all its events are stored.
     Published {
         op: u64,
-        /// Offset of the first event; the others follow.
+        /// Offset of the first event; the other events follow.
         first: u64,
     },
     /// Result of a call: no event is stored.
@@ -57,7 +57,7 @@ pub enum HistoryEvent {
         /// Error code.
         error: String,
     },
-    /// Result of a call: no response, or an inconclusive one.
+    /// Result of a call: no response, or an inconclusive response.
     Unknown {
         op: u64,
         /// Error code.
@@ -159,7 +159,7 @@ pub enum HistoryEvent {
         /// Whether the payload is intact.
         is_whole: bool,
     },
-    /// A node's log was read completely; the `Read` lines before this one have its events.
+    /// A node's log was read completely; the `Read` lines before this line have its events.
     ReadThrough {
         node: u32,
         topic: u32,
@@ -263,9 +263,10 @@ pub struct RunInfo {
 #[serde(rename_all = "snake_case")]
 pub enum HandlerOutcome {
     Done,
-    /// It failed and will be retried.
+    /// The event failed and will be retried.
     Again,
-    /// It failed, and its worker gave the event up. An open circuit breaker can overrule that.
+    /// The event failed, and its worker gave the event up. An open circuit breaker can overrule
+    /// that.
     Dead,
     /// Unknown or void: its process ended first, or its batch made the event come again.
     Lost,
@@ -276,7 +277,7 @@ pub enum HandlerOutcome {
 #[serde(rename_all = "snake_case")]
 pub enum Installed {
     Yes,
-    /// It was skipped.
+    /// The event was skipped.
     Skipped,
     /// Unknown.
     Unclear,

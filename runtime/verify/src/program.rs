@@ -14,7 +14,7 @@ pub struct ProgramSummary {
     pub types: Vec<TypeSummary>,
     /// By name. The groups of a service that runs everywhere count as one.
     pub groups: BTreeMap<String, GroupSummary>,
-    /// By the name of a group.
+    /// The allowances, by the name of a group.
     pub allowed: BTreeMap<String, Allowance>,
 }
 
@@ -33,8 +33,8 @@ pub struct TypeSummary {
 pub struct GroupSummary {
     /// Topic and type of each of its handlers.
     pub handlers: Vec<(String, String)>,
-    /// It reads its topics again at each start. So its events are not in the history: they repeat on
-    /// purpose.
+    /// The service reads its topics again at each start. So its events are not in the history: they
+    /// repeat on purpose.
     pub replays: bool,
     /// Handlers that started.
     pub n_started: u64,

@@ -41,7 +41,8 @@ pub struct HistoryStats {
     pub missing: u64,
     /// Handlings that started before an earlier event of the same key was settled.
     pub out_of_order: u64,
-    /// Handlings beyond the first one per event and group, except for retries of failed attempts.
+    /// Handlings beyond the first handling per event and group, except for retries of failed
+    /// attempts.
     pub duplicates: u64,
     /// Upper bound of the duplicates: events in flight at each crash, and events taken from removed
     /// members.
@@ -102,7 +103,7 @@ impl HistoryStats {
         };
         let mut acked: Vec<(u64, u64)> = facts.calls.iter().filter_map(told).collect();
         acked.sort_unstable();
-        // From here on: the time at which the last of all calls up to this one had its result.
+        // From here on: the time at which the last of all calls up to this call had its result.
         let mut latest = 0;
         for (_, told) in &mut acked {
             latest = latest.max(*told);

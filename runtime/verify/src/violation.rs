@@ -109,7 +109,7 @@ pub struct Violation {
     pub invariant: Invariant,
     /// A description of the violation, in one or a few sentences.
     pub what: String,
-    /// Number of violations, including this one.
+    /// Number of violations, including this violation.
     pub n_places: u64,
     pub witness: Witness,
 }
@@ -125,9 +125,9 @@ pub struct NotChecked {
 /// The evidence for a violation, and nothing more.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Witness {
-    /// The event, if it is about one.
+    /// The event, if the violation concerns an event.
     pub event: Option<Event>,
-    /// Topic and offset, if it is about one.
+    /// Topic and offset, if the violation concerns an event.
     pub place: Option<(u32, u64)>,
     /// Relevant lines, in order; at most [`Witness::LINES_MAX`].
     pub lines: Vec<Quote>,

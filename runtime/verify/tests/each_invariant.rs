@@ -1,4 +1,4 @@
-//! For each invariant, a small history that violates it and no other one.
+//! For each invariant, a small history that violates it and no other invariant.
 
 #![allow(
     clippy::indexing_slicing,
@@ -162,7 +162,7 @@ fn i04_a_repeat_is_told_another_offset() {
     story.before(publish(199), HistoryEvent::Published { op: 102, first: 3 }).breaks(&[I4]);
 }
 
-/// The second call of a publisher is stored before its first one.
+/// The second call of a publisher is stored before its first call.
 #[test]
 fn i05_a_publisher_is_reordered() {
     let mut story = Story::begin(3);
@@ -245,7 +245,7 @@ fn i07_an_uncommitted_event_is_delivered() {
     story.breaks(&[I7]);
 }
 
-/// The next event of a key started while the earlier one was still running. The effects are in
+/// The next event of a key started while the earlier event was still running. The effects are in
 /// order, so I12 holds.
 #[test]
 fn i08_the_next_event_does_not_wait() {

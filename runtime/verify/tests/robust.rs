@@ -37,7 +37,7 @@ proptest! {
         prop_assert!(n_whole <= loaded.lines.len() && loaded.lines.len() <= n_whole + 1);
         prop_assert_eq!(&loaded.lines[..], &lines[..loaded.lines.len()]);
         let verdict = check(&loaded.lines);
-        // A truncated history is not treated as a complete one.
+        // A truncated history is not treated as a complete history.
         let is_whole = loaded.lines.len() == lines.len();
         prop_assert!(is_whole || verdict.judgement == Judgement::Unknown, "{verdict}");
     }
@@ -117,7 +117,7 @@ fn extreme_numbers_are_survived() {
     }
 }
 
-/// Invalid lines are reported with their number, and incomplete ones are distinguished from them.
+/// Invalid lines are reported with their number, and incomplete lines are distinguished from them.
 #[test]
 fn a_wrong_line_is_named() {
     let good = text(&Story::healthy().lines()[..2]);

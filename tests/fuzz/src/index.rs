@@ -1,4 +1,4 @@
-//! Index files of a segment: damaged ones, and malicious ones with a valid checksum.
+//! Index files of a segment: damaged files, and malicious files with a valid checksum.
 
 use super::node::{Node, directory};
 

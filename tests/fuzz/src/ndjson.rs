@@ -4,7 +4,7 @@ use tidings_gateway::fuzz;
 
 use super::http_event::stored;
 
-/// Any bytes get a result; all lines are accepted or none, and accepted ones are stored unchanged.
+/// Any bytes get a result; all lines are accepted or none, and accepted lines are stored unchanged.
 pub fn run(bytes: &[u8]) {
     let mut n_events = 0;
     let taken = fuzz::read_lines(bytes, |event| {

@@ -55,7 +55,7 @@ pub(crate) enum SimEvent {
 /// An event for one process.
 #[derive(Debug)]
 pub(crate) enum ProcessEvent {
-    /// Its timer fires.
+    /// The process's timer fires.
     Wake,
     /// Postponed delivery continues.
     Deliver,
@@ -75,7 +75,7 @@ pub(crate) enum ProcessEvent {
     Link { link: u64, message: Message },
     /// The process notices that a link is broken.
     LinkDown { link: u64 },
-    /// Its services join their groups.
+    /// The process's services join their groups.
     Join,
     /// A worker is notified, because its process has a lease again.
     Notify { worker: WorkerKey },

@@ -25,13 +25,13 @@ pub(crate) enum FaultTarget {
 /// Form of a network partition. The nodes are chosen when it happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cut {
-    /// A node is cut off from all others, in both directions.
+    /// A node is cut off from all other nodes, in both directions.
     Alone(FaultTarget),
     /// A node receives nothing.
     Deaf(FaultTarget),
     /// Nothing that a node sends arrives.
     Mute(FaultTarget),
-    /// Two nodes, one of them the leader, are cut off from each other. The others reach both.
+    /// Two nodes, one of them the leader, are cut off from each other. The other nodes reach both.
     Bridge,
     /// Messages from one node to another are lost.
     OneWay,
@@ -74,8 +74,8 @@ pub(crate) enum Fault {
     WriteFails(FaultTarget, u64),
     /// Power failure, after which a bit in the log is flipped. The node restarts after this time.
     Flip(FaultTarget, u64),
-    /// One follower is cut off. Right after another one has acknowledged events, a bit of its log is
-    /// flipped, and the leader with the only good copy is cut off.
+    /// One follower is cut off. Right after another follower has acknowledged events, a bit of its
+    /// log is flipped, and the leader with the only good copy is cut off.
     FlipAfterAck,
     /// Copies the disk, like a backup.
     Copy(FaultTarget),
@@ -130,8 +130,8 @@ pub(crate) fn schedule(rng: &mut SimRng, n_stores: usize, load_us: u64) -> Vec<(
     faults
 }
 
-/// One disk is restored from a copy. The other nodes must be reachable when it starts, because one of
-/// them may be the only one with an event. So there are no other faults.
+/// One disk is restored from a copy. The other nodes must be reachable when it starts, because one
+/// of them may be the only node with an event. So there are no other faults.
 pub(crate) fn one_rollback(rng: &mut SimRng, load_us: u64) -> Vec<(u64, Fault)> {
     let target =
         rng.pick(&[FaultTarget::Leader, FaultTarget::Follower]).unwrap_or(FaultTarget::Any);

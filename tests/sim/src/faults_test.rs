@@ -71,8 +71,8 @@ fn all_are_killed_at_once() {
     }
 }
 
-/// The leader is paused for 0.3, 2 and 5 s. Afterwards it must acknowledge nothing that the others
-/// do not have, and its workers must settle no events that were reassigned.
+/// The leader is paused for 0.3, 2 and 5 s. Afterwards it must acknowledge nothing that the other
+/// nodes do not have, and its workers must settle no events that were reassigned.
 #[test]
 fn leader_is_paused() {
     let pause = |at, for_us| (at, Fault::Pause(FaultTarget::Leader, for_us));
@@ -112,7 +112,7 @@ fn all_nodes_lose_power() {
     }
 }
 
-/// Two of five nodes are paused, another one with the newest entries loses power, and then the
+/// Two of five nodes are paused, another node with the newest entries loses power, and then the
 /// other two are paused. Events acknowledged by three nodes must survive in every majority.
 #[test]
 fn pause_two_power_off_one_pause_two() {
@@ -128,7 +128,7 @@ fn pause_two_power_off_one_pause_two() {
     assert!(stats.pauses == 16 && stats.powercuts == 4, "{stats:?}");
 }
 
-/// The leader is cut off. It must acknowledge nothing, and the others must elect a new leader.
+/// The leader is cut off. It must acknowledge nothing, and the other nodes must elect a new leader.
 #[test]
 fn leader_is_cut_off() {
     let faults =
@@ -261,7 +261,7 @@ fn membership_changes_under_load() {
 #[test]
 fn snapshot_is_installed_despite_purges_and_crashes() {
     let mut faults = vec![(4 * SECOND, Fault::Replace(FaultTarget::Follower))];
-    // The new node has the last index, after three replicas and a node without one.
+    // The new node has the last index, after three replicas and a node without a replica.
     faults.extend(
         (1..12).map(|n| (4 * SECOND + n * 60 * MS, Fault::Power(FaultTarget::Node(4), 30 * MS))),
     );

@@ -14,7 +14,7 @@ pub(crate) struct Link {
     ends: [ProcessKey; 2],
     /// Arrival time of the newest message from each end.
     arrives_us: [u64; 2],
-    /// Whether a message from this end was lost. Then all later ones are lost, too.
+    /// Whether a message from this end was lost. Then all later messages are lost, too.
     is_lost: [bool; 2],
     /// Whether each end considers the link open.
     is_open: [bool; 2],
@@ -52,7 +52,7 @@ impl Link {
     }
 
     /// Arrival time of a message from this end, which needs until `at_us` if no earlier message
-    /// delays it. `None` if an earlier one was lost.
+    /// delays it. `None` if an earlier message was lost.
     pub(crate) fn arrival(&mut self, end: usize, at_us: u64) -> Option<u64> {
         if self.is_lost.get(end).copied().unwrap_or_default() {
             return None;

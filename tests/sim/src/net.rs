@@ -7,17 +7,17 @@ const MS: u64 = 1_000;
 /// A network partition. Nodes are identified by their index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// This node is cut off from all others, in both directions.
+    /// This node is cut off from all other nodes, in both directions.
     Alone(usize),
     /// This node receives nothing.
     Deaf(usize),
     /// Nothing that this node sends arrives.
     Mute(usize),
-    /// These two nodes are cut off from each other. The others reach both.
+    /// These two nodes are cut off from each other. The other nodes reach both.
     Bridge(usize, usize),
     /// Messages from the first node to the second are lost.
     OneWay(usize, usize),
-    /// Nodes whose bit is set are cut off from the others.
+    /// Nodes whose bit is set are cut off from the other nodes.
     Split(u64),
 }
 

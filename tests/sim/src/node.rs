@@ -38,7 +38,7 @@ pub(crate) struct Node {
     /// Entry and hash of the batches that the replica knows to be committed, by their first event.
     pub(crate) batches: BTreeMap<(TopicId, Offset), (LogIndex, u64)>,
     pub(crate) running: Option<Running>,
-    /// Number of the current or next start. Events for an earlier one are ignored.
+    /// Number of the current or next start. Events for an earlier start are ignored.
     pub(crate) start: u32,
     /// End of the current pause.
     pub(crate) paused_until: u64,

@@ -39,10 +39,10 @@ impl Worker {
 /// How a handler will end.
 #[derive(Clone, Debug)]
 pub(crate) enum HandlerEnding {
-    /// It returns this result.
+    /// The handler returns this result.
     Returns(DeliveryResult),
-    /// It panics, or hangs until its timeout.
+    /// The handler panics, or hangs until its timeout.
     Crashes,
-    /// It crashes the whole process.
+    /// The handler crashes the whole process.
     EndsProcess,
 }

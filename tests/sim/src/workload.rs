@@ -45,9 +45,9 @@ impl EventType {
 /// The version of the services that a process runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Version {
-    /// It does not know [`EventType::Added`].
+    /// This version does not know [`EventType::Added`].
     Old,
-    /// It ignores that type on purpose.
+    /// This version ignores that type on purpose.
     Ignoring,
     New,
 }
@@ -89,7 +89,7 @@ pub(crate) struct Workload {
     pub(crate) hot_percent: u64,
     /// Percentage of calls with dozens of events.
     pub(crate) burst_percent: u64,
-    /// Each behaviour other than the healthy one, with its percentage of the keys.
+    /// Each behaviour other than the healthy behaviour, with its percentage of the keys.
     behaviours: Vec<(KeyBehaviour, u64)>,
     has_several_types: bool,
     has_mixed_versions: bool,
@@ -232,7 +232,7 @@ fn random_limit(rng: &mut SimRng, concurrency_max: u64, rate_min: u64) -> Limit 
     Limit { concurrency: some(1, concurrency_max), per_second: some(rate_min, 2 * rate_min) }
 }
 
-/// The tenant of a key. Events without a key share one.
+/// The tenant of a key. Events without a key share one tenant.
 pub(crate) const fn tenant(key: u64) -> u64 {
     if key < KEYLESS { key % N_TENANTS } else { N_TENANTS }
 }

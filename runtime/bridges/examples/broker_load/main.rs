@@ -44,7 +44,7 @@ const HEADERS: [(&str, &str); 7] = [
     ("ce_partitionkey", "k100"),
     ("ce_datacontenttype", "application/json"),
 ];
-/// No more messages come if there is none for so long.
+/// The program expects no more messages after a silence of this length.
 const SILENCE: Duration = Duration::from_secs(3);
 
 /// The broker's own client, used as its documentation advises.

@@ -1,7 +1,7 @@
 //! Partitions of a topic that Kafka stores. Its consumer groups share them out.
 //!
-//! A thread of its own polls the client, because that blocks. When another process should get partitions,
-//! the client waits until this one has released them.
+//! A thread of its own polls the client, because that blocks. When another process should get
+//! partitions, the client waits until this process has released them.
 
 use std::mem;
 use std::sync::Arc;
@@ -97,7 +97,7 @@ struct Poller<'a> {
     is_paused: bool,
     /// Partitions that another process should get, and since when.
     leaving: Option<(TopicPartitionList, Instant)>,
-    /// It gives all partitions back, and leaves the group.
+    /// The consumer gives all partitions back, and leaves the group.
     is_ending: bool,
     /// When it polled last.
     polled: Instant,
@@ -192,7 +192,7 @@ impl<'a> Poller<'a> {
                     };
                     self.buffer.start_session(partition, session);
                 }
-                // The client keeps partitions paused when it gets others.
+                // The client keeps partitions paused when it gets other partitions.
                 let owned = self.consumer.assignment().map_err(unreachable)?;
                 self.consumer.resume(&owned).map_err(unreachable)?;
                 info!(
@@ -305,7 +305,7 @@ impl<'a> Poller<'a> {
 
     fn poll(&mut self) -> Result<(), BrokerError> {
         let mut wait = POLL_TIMEOUT;
-        // At least once: that also answers the coordinator.
+        // Polls at least once, because polling also answers the coordinator.
         loop {
             match self.consumer.poll(wait) {
                 Some(Ok(message)) => {

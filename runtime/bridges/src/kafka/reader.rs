@@ -24,7 +24,8 @@ use super::{
 use crate::broker::{Bridge, BrokerError, Reader};
 use crate::message::{HeaderStyle, Message};
 
-/// Less than `session.timeout.ms`: if this process was suspended for longer, another one has its messages.
+/// Less than `session.timeout.ms`: if this process was suspended for longer, another process has
+/// its messages.
 const READ_AHEAD_MAX: Duration = Duration::from_secs(5);
 /// Batches that are read ahead.
 const BATCHES_MAX: usize = 2;
@@ -155,7 +156,8 @@ fn store_offsets(consumer: &BaseConsumer<Reports>, topic: &str, positions: &[Mes
         let added = offsets.add_partition_offset(topic, partition, Offset::Offset(offset + 1));
         added.expect("it is not negative");
     }
-    // It fails for a partition that another node has taken over. That node reads these messages again.
+    // Storing fails for a partition that another node has taken over. That node reads these
+    // messages again.
     if let Err(error) = consumer.store_offsets(&offsets) {
         debug!(%error, "positions are not stored");
     }

@@ -87,7 +87,8 @@ impl Reports {
             return Err(BrokerError::Unreachable(self.explain(error)));
         }
         match error.rdkafka_error_code() {
-            // Brokers close idle connections. The statistics tell whether one is missed.
+            // Brokers close idle connections. The statistics tell whether a needed connection is
+            // missing.
             Some(Code::BrokerTransportFailure | Code::AllBrokersDown | Code::Resolve) => {
                 debug!(%error, "consumer is interrupted");
             }

@@ -28,7 +28,8 @@ use crate::broker::{
 use crate::message::{HeaderStyle, Message};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
-/// For a producer that sends one message at a time. It needs no sequence numbers, and so it outlives a refusal.
+/// Settings for a producer that sends one message at a time. It needs no sequence numbers, and so
+/// it outlives a refusal.
 const ALONE: [(&str, &str); 3] =
     [("enable.idempotence", "false"), ("enable.gapless.guarantee", "false"), ("linger.ms", "0")];
 
@@ -177,7 +178,7 @@ impl KafkaWriter {
         self.producer().send_result(record).map_err(|(error, _)| self.end(self.classify(&error)))
     }
 
-    /// The result of a message that may have shared its request with others.
+    /// The result of a message that may have shared its request with other messages.
     async fn confirmed(
         &self,
         enqueued: Result<DeliveryFuture, BrokerError>,
@@ -230,7 +231,7 @@ impl KafkaWriter {
                 | Code::TopicAuthorizationFailed
                 | Code::PolicyViolation,
             ) => BrokerError::Retryable(reason),
-            // After the others, such as fatal ones, only a new producer can continue.
+            // After other errors, such as fatal errors, only a new producer can continue.
             _ => BrokerError::Unreachable(self.reports.explain(reason)),
         }
     }
@@ -257,7 +258,7 @@ async fn batch_bytes_max(bridge: &Bridge, topic: &str) -> Option<String> {
         client_config(&bridge.config, &[]).create().ok()?;
     let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
     let found = admin.describe_configs(&[ResourceSpecifier::Topic(topic)], &options).await;
-    // It waits for its thread.
+    // Dropping the client waits for its thread.
     spawn_blocking(move || drop(admin));
     let found = found.ok()?.into_iter().next()?.ok()?;
     found.get("max.message.bytes")?.value.clone()

@@ -22,11 +22,11 @@ pub(super) struct Source {
     /// Empty: all.
     pub(super) subjects: String,
     pub(super) starts_at_end: bool,
-    /// The server deletes the consumer if nobody has used it for so long; zero: never.
+    /// The server deletes the consumer if no reader has used it for this long; zero: never.
     pub(super) inactive_max: Duration,
     pub(super) pin_timeout: Duration,
     pub(super) is_out_of_order: bool,
-    /// The server sends no further message while so many are not acknowledged.
+    /// The server sends no further message while this many are not acknowledged.
     pub(super) unacked_max: usize,
 }
 
@@ -91,8 +91,8 @@ pub(super) async fn find_consumer(
     Ok((stream, consumer))
 }
 
-/// Where a new group starts that only wants new events: partitions that are added later start where the first
-/// one did.
+/// Where a new group starts that only wants new events: partitions that are added later start where
+/// the first partition did.
 async fn start_of(
     stream: &Stream,
     consumer: &str,

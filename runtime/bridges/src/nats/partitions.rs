@@ -147,8 +147,8 @@ async fn hold(
     feed.bridge.status.connected(wall_ms());
     let copied = copy(copier, partition, n_partitions, &mut reader).await;
     if copied.is_err() && reader.is_pinned() {
-        // Otherwise the server would wait for this reader.
-        // If this fails, too, the first error is the one to report.
+        // Otherwise the server would wait for this reader. If this fails, too, the first error is
+        // reported.
         return copied.and(reader.unpin().await);
     }
     copied
@@ -239,7 +239,8 @@ impl NatsReader {
     }
 }
 
-/// Whether other processes wait for partitions, and this one holds more of them than each would get.
+/// Whether other processes wait for partitions, and this process holds more of them than each would
+/// get.
 fn has_more_than_its_share(
     copier: &Copier<NatsPartitions>,
     reader: &NatsReader,

@@ -1,6 +1,7 @@
 //! Settings of a stream with which a bridge would lose or repeat messages. No I/O.
 //!
-//! A bridge never changes a stream. It refuses a setting with which it would do harm itself, and warns of the others.
+//! A bridge never changes a stream. It refuses a setting with which it would do harm itself, and
+//! warns of other risky settings.
 
 use std::time::Duration;
 

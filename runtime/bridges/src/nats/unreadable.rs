@@ -90,7 +90,7 @@ fn message_of(response: &Value) -> Result<Option<&Value>, BrokerError> {
     }
 }
 
-/// As the client does it.
+/// Parses the headers as the client does.
 fn parse(headers: &[u8]) -> Result<Vec<(String, String)>, String> {
     let text = str::from_utf8(headers).map_err(|_| "headers are not UTF-8".to_owned())?;
     let mut parsed: Vec<(String, String)> = Vec::new();

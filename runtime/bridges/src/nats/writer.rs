@@ -26,7 +26,7 @@ use super::{EVENT_ID, HEADERS, ID};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
 use crate::message::{HeaderStyle, Message, escape};
 
-/// The server stores the messages with one batch id once the last one says that it is complete.
+/// The server stores the messages with one batch id once the last message says that it is complete.
 const BATCH_ID: &str = "Nats-Batch-Id";
 const BATCH_SEQUENCE: &str = "Nats-Batch-Sequence";
 const SOURCE: &str = "ce-source";

@@ -1,7 +1,7 @@
 //! Copies a topic of the broker into the log, for one group.
 //!
-//! Only events that are handled, and whose consequences the broker has, are acknowledged to it. So the
-//! data of this process can be lost at any time.
+//! An event is acknowledged to the broker only after it was handled and the broker has stored the
+//! events that its handler emitted. So the data of this process can be lost at any time.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -59,7 +59,8 @@ pub(crate) struct Feed<P: PartitionReader + ?Sized> {
     pub(crate) bridge: Bridge,
     /// Whether a new group starts at the newest event.
     pub(crate) starts_at_end: bool,
-    /// Where the broker stores dead letters. It must exist before the first one, or nothing would be committed.
+    /// Where the broker stores dead letters. The place must exist before the first dead letter, or
+    /// nothing would be committed.
     pub(crate) dead_letters: String,
     group: GroupName,
     pub(crate) is_everywhere: bool,
@@ -82,7 +83,7 @@ enum Phase {
     Reading,
     /// The process is about to stop.
     Stopping,
-    /// It can stop.
+    /// The feed can stop.
     HandedOver,
 }
 
@@ -294,7 +295,7 @@ pub(crate) struct Copier<P: PartitionReader + ?Sized> {
 
 impl<P: PartitionReader> Copier<P> {
     async fn copy(self) -> Result<(), Failure> {
-        // They must exist before the first event can become a dead letter.
+        // These topics must exist before the first event can become a dead letter.
         for (_, topic) in &self.feed.emitted {
             self.env.publisher.topic(topic).await?;
         }

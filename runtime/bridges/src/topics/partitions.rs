@@ -17,14 +17,15 @@ use tidings_node::broker_topics::CopiedFrom;
 use tidings_node::handle::Progress;
 use tidings_types::offset::{EventPosition, Offset};
 
-/// The window of a partition: no further event is read while so many are unsettled. The copies wait in
-/// the log, so each one costs only a few hundred bytes of memory.
+/// The window of a partition: no further event is read while this many are unsettled. The copies
+/// wait in the log, so each one costs only a few hundred bytes of memory.
 pub(crate) const OPEN_EVENTS_MAX: usize = 50_000;
 
 /// The partitions of one topic. `R` acknowledges an event at the broker.
 #[derive(Debug)]
 pub(crate) struct Partitions<R> {
-    /// Its sessions begin with it. No other feed has the same, in this process or an earlier one.
+    /// The number with which the feed's sessions begin. No other feed has the same number, in this
+    /// process or in an earlier process.
     feed: u32,
     n_sessions: u32,
     owned: BTreeMap<u32, Partition<R>>,
@@ -56,7 +57,7 @@ struct Partition<R> {
     end: Offset,
     /// The highest event that was started.
     started: Option<Offset>,
-    /// Their copies may be settled, but no handler got them.
+    /// Events whose copies may be settled although no handler got them.
     left_out: BTreeSet<Offset>,
     /// The receipts that acknowledge the events which can be committed.
     confirmed: Vec<R>,
@@ -67,8 +68,8 @@ struct Partition<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Owned,
-    /// Another process waits for it. Only events below the highest started one are finished: then the
-    /// next owner repeats none.
+    /// Another process waits for the partition. Only events below the highest started event are
+    /// finished, so that the next owner repeats no event.
     Leaving,
     /// An event was left out although this process still owns the partition. It has to be read again.
     Interrupted,
@@ -231,7 +232,8 @@ impl<R> Partitions<R> {
 
     /// Takes out the events that the group has settled.
     pub(crate) fn settle(&mut self, progress: &Progress) -> Settled<R> {
-        // It looks only between the unsettled ranges, because most of a backlog is inside them.
+        // The search looks only between the unsettled ranges, because most of a backlog is inside
+        // them.
         let (mut copies, mut start) = (Vec::new(), Offset::ZERO);
         let unsettled =
             progress.unsettled.iter().map(|it| (it.start, it.start.plus(it.len.into())));
@@ -291,7 +293,7 @@ impl<R> Partitions<R> {
             let highest = owned.started.unwrap_or_default();
             let is_settled =
                 owned.started.is_none() || owned.open.range(..=highest).next().is_none();
-            // The position moves when the last one is confirmed.
+            // The position moves when the last event is confirmed.
             is_settled && owned.position.is_none_or(|position| owned.started < Some(position))
         })
     }

@@ -10,7 +10,8 @@ const N_WORKERS: usize = 1_024;
 /// Unsettled events of one partition that a process reads.
 const WINDOW: usize = 50_000;
 
-/// The key `waits` never succeeds. Keys that begin with `slow` end only when all workers run one.
+/// The key `waits` never succeeds. Keys that begin with `slow` end only when all workers run such a
+/// key.
 #[derive(Clone)]
 struct Crowd {
     all_busy: Arc<Barrier>,

@@ -53,7 +53,7 @@ impl Handle<Placed> for Shop {
     }
 }
 
-/// It does not let clients create topics.
+/// The mock cluster does not let clients create topics.
 fn cluster(n_partitions: i32) -> MockCluster<'static, DefaultProducerContext> {
     let cluster = MockCluster::new(1).expect("a port is free");
     for topic in ["orders", "orders.shop.dead", "source"] {
@@ -62,7 +62,7 @@ fn cluster(n_partitions: i32) -> MockCluster<'static, DefaultProducerContext> {
     cluster
 }
 
-/// A process without any data from earlier ones.
+/// A process without any data from earlier processes.
 fn node(dir: &TempDir, brokers: &str) -> Node {
     Node::with(config(dir, brokers))
 }

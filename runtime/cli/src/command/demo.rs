@@ -36,7 +36,7 @@ const SHOW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the services may take to handle the remaining sign-ups at the end.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// If other processes share the work: none is left here when no mail was sent for so long.
+/// If other processes share the work: no work is left here when no mail was sent for this long.
 const SHARED_SILENCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]

@@ -31,12 +31,12 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let cluster = args.cluster.open()?;
     let nodes = cluster.nodes();
     let began = Instant::now();
-    // All at once: a node that stops waits for the others to confirm its last outcomes.
+    // All at once: a node that stops waits for the other nodes to confirm its last outcomes.
     let mut terminated = Vec::new();
     for node in &nodes {
         terminated.push(node.signal(Signal::TERM)?.is_some());
     }
-    // A paused node hears no signal but this one.
+    // A paused node reacts to no other signal until it gets this signal.
     for node in &nodes {
         node.signal(Signal::CONT)?;
     }

@@ -59,7 +59,7 @@ pub(crate) async fn pause(context: &Context, names: NodeNames) -> Result<(), Cli
     show(context, &cluster, &rows)
 }
 
-/// Continues paused nodes, starts others again, and waits until they are ready.
+/// Continues paused nodes, starts stopped nodes again, and waits until they are ready.
 pub(crate) async fn revive(context: &Context, names: NodeNames) -> Result<(), CliError> {
     let (cluster, nodes) = names.open()?;
     let (mut rows, mut started) = (Vec::new(), Vec::new());

@@ -17,11 +17,11 @@ use crate::error::CliError;
 use crate::launcher::node_lock::is_paused;
 use crate::output::table;
 
-/// How long a new node may take to receive the log before it can replace another one.
+/// How long a new node may take to receive the log before it can replace another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long running handlers may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the others may take to forget a removed node.
+/// How long the other nodes may take to forget a removed node.
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -231,7 +231,7 @@ fn may_be_done(cause: &CliError) -> bool {
     }
 }
 
-/// Converts the line number in the request to the one in the file.
+/// Converts the line number in the request to the line number in the file.
 fn in_file(lines: &[u64], cause: CliError) -> CliError {
     let CliError::Refused(mut problem) = cause else { return cause };
     let Some(of_request) = problem.line else { return CliError::Refused(problem) };
@@ -292,7 +292,7 @@ mod tests {
     }
 
     /// After a failure users publish the rest of the file. So events that may be stored are not
-    /// reported as lost, and stored ones are not ignored.
+    /// reported as lost, and stored events are not ignored.
     #[test]
     fn what_is_stored_is_told() {
         let lost = || CliError::Lost { server: "http://x".to_owned(), reason: "reset".to_owned() };

@@ -36,7 +36,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         let began = Instant::now();
         let with_bridges = Node::with(config).bridges().map_err(process::not_started)?;
         let running = with_bridges.start().await.map_err(process::not_started)?;
-        // In a new cluster it waits for the other nodes, however long they take.
+        // In a new cluster the node waits for the other nodes, however long they take.
         let is_ready = tokio::select! {
             () = process::ready(&running) => true,
             () = signal.wait() => false,

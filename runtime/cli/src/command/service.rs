@@ -107,7 +107,7 @@ fn of_child(child: &ChildInfo) -> String {
     parts.join("   ")
 }
 
-/// In whole seconds from one second on.
+/// Formats a duration, in whole seconds from one second on.
 fn shown(ms: u64) -> String {
     let ms = if ms < 1_000 { ms } else { ms / 1_000 * 1_000 };
     show_duration(Duration::from_millis(ms))

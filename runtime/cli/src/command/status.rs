@@ -15,7 +15,7 @@ const PROBLEMS_SHOWN: usize = 3;
 /// Interval at which `--until-healthy` asks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// For a terminal.
+/// The escape sequence that clears a terminal.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -123,7 +123,7 @@ fn show(status: &StatusInfo) -> String {
     lines.join("\n")
 }
 
-/// The problem in one line, and the error behind it in another one.
+/// The problem in one line, and the error behind it in a second line.
 fn problem_lines(problem: &ProblemInfo) -> Vec<String> {
     let ProblemInfo { severity, title, detail, error, .. } = problem;
     let mark = if *severity > 2 { "PROBLEM" } else { "note   " };

@@ -96,7 +96,7 @@ fn open_or_create(output: &Output, args: &Args) -> Result<Cluster, CliError> {
         return Err(CliError::Usage { what, help });
     }
     while cluster.nodes().len() < n_wanted {
-        // The others add it when it starts.
+        // The other nodes add it when it starts.
         cluster.add_node(None)?;
     }
     let nodes = cluster.nodes();
@@ -110,7 +110,8 @@ fn open_or_create(output: &Output, args: &Args) -> Result<Cluster, CliError> {
     Ok(cluster)
 }
 
-/// A new cluster. If there is data of a lone node, that node is the first, and the others join it.
+/// A new cluster. If there is data of a lone node, that node is the first, and the other nodes join
+/// it.
 fn create(output: &Output, args: &Args) -> Result<Cluster, CliError> {
     let (dir, port) = (&args.cluster.dir, args.port.unwrap_or(HTTP_PORT_DEFAULT));
     let ports = ports::choose(port, args.nodes.unwrap_or(NODES_DEFAULT))?;

@@ -28,7 +28,7 @@ const FILE_HEAD: &str =
     "# Written by `tidings up`. `tidings down --wipe` removes the cluster with its data.\n";
 const SETTINGS_HEAD: &str =
     "# Written by `tidings up`, which keeps changes except to ids, paths and ports.\n";
-/// In a program's place: this very binary.
+/// In the place of a program, this name stands for the running binary.
 const OWN_NAME: &str = "tidings";
 /// Settings that differ between the nodes, so variables must not set them for all.
 const OWN_KEYS: [&str; 7] = [
@@ -57,7 +57,8 @@ struct ClusterFile {
     work_dir: PathBuf,
     /// HTTP port of each node. The next port is for the other nodes.
     ports: BTreeMap<String, u16>,
-    /// The nodes that join the others if they have no data. The rest create the cluster together.
+    /// The nodes that join the other nodes if they have no data. The rest create the cluster
+    /// together.
     #[serde(default)]
     joined: BTreeSet<String>,
     /// The largest id that was ever given to a node.
@@ -116,7 +117,7 @@ impl Cluster {
         ids.map(|id| ClusterNode { id, dir: self.dir.join(id.to_string()) }).collect()
     }
 
-    /// Adds a node that will join the others, with this id or a larger one.
+    /// Adds a node that will join the other nodes, with this id or a larger one.
     pub(crate) fn add_node(&mut self, id: Option<NodeId>) -> Result<ClusterNode, CliError> {
         let known = self.nodes().into_iter().map(|node| node.id.get()).max().unwrap_or_default();
         let next = known.max(self.file.newest) + 1;
@@ -242,7 +243,7 @@ impl Cluster {
             let path = self.dir.join(name);
             removed(&path, fs::remove_file(&path))?;
         }
-        // It fails if there are other files.
+        // The removal fails if there are other files.
         let _ = fs::remove_dir(&self.dir);
         Ok(())
     }
@@ -302,7 +303,8 @@ fn write_private_file(path: &Path, text: &str) -> Result<(), CliError> {
 mod tests {
     use super::*;
 
-    /// After the replacement of a first node, two first ones are left, which could not create a cluster.
+    /// After the replacement of a first node, two first nodes are left, which could not create a
+    /// cluster.
     #[test]
     fn a_changed_cluster_can_start_again() {
         let dir = tempfile::tempdir().unwrap();

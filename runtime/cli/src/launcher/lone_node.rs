@@ -23,8 +23,8 @@ pub(crate) struct LoneNode {
 }
 
 impl LoneNode {
-    /// The stopped node that owns the directory of the cluster, or the one around it. By default that
-    /// is `.tidings`, where `tidings serve` keeps its data.
+    /// The stopped node that owns the directory of the cluster, or its parent directory. By default
+    /// that is `.tidings`, where `tidings serve` keeps its data.
     pub(crate) fn find(cluster_dir: &Path) -> Result<Option<Self>, CliError> {
         let dirs = [Some(cluster_dir), cluster_dir.parent()].into_iter().flatten();
         let Some(dir) = dirs.into_iter().find(|dir| dir.join(IDENTITY).exists()) else {

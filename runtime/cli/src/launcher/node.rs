@@ -23,7 +23,7 @@ const EXIT_MARGIN: Duration = Duration::from_secs(5);
 /// Longer logs are not searched for their last lines.
 const TAIL_BYTES_MAX: u64 = 1 << 20;
 
-/// Its data directory, in the directory of the node.
+/// The node's data directory, in the directory of the node.
 pub(crate) const DATA: &str = "data";
 
 /// A node that may or may not run.
@@ -62,7 +62,7 @@ impl ClusterNode {
         self.data_dir().join(IDENTITY).exists()
     }
 
-    /// Its settings, with itself as the only server of clients.
+    /// The node's settings, with the node as the only server of clients.
     pub(crate) fn config(&self) -> Result<Config, CliError> {
         let options = Options::with_file(Some(self.settings_file()));
         let mut config = load_from(&options, &[])?.config;
@@ -75,7 +75,7 @@ impl ClusterNode {
         self.dir.join("pid")
     }
 
-    /// Its process, if it runs.
+    /// The node's process, if it runs.
     pub(crate) fn process(&self) -> Option<Pid> {
         self.node_process().or_else(|| node_lock::owner(&self.log_file(), &self.pid_file()))
     }
@@ -90,7 +90,7 @@ impl ClusterNode {
     pub(crate) fn signal(&self, signal: Signal) -> Result<Option<Pid>, CliError> {
         let Some(pid) = self.process() else { return Ok(None) };
         match kill_process(pid, signal) {
-            // It ended at this moment.
+            // The process ended at this moment.
             Err(rustix::io::Errno::SRCH) => Ok(None),
             Err(error) => Err(CliError::Node {
                 exit: 1,

@@ -1,4 +1,4 @@
-//! Which process runs a node: a lock says that there is one, and a file names it.
+//! Which process runs a node: a lock says that there is such a process, and a file names it.
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Ports and addresses of nodes on this machine.
 //!
-//! Each node has a port for HTTP, and the next one for other nodes.
+//! Each node has a port for HTTP, and the next port for other nodes.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -14,13 +14,13 @@ use crate::error::CliError;
 
 /// Distance between the HTTP ports of two nodes.
 const STEP: u16 = 10;
-/// Where free ports are looked for. Systems give higher ones to outgoing connections, which could take
-/// the port of a node while it is down.
+/// Where free ports are looked for. Systems give higher ports to outgoing connections, which could
+/// take the port of a node while it is down.
 const FREE_PORTS: Range<u16> = 10_000..32_000;
 /// Few ports are taken.
 const ATTEMPTS: usize = 100;
 
-/// HTTP ports for this many nodes, from `first` on; 0 chooses free ones.
+/// HTTP ports for this many nodes, from `first` on; 0 chooses free ports.
 pub(crate) fn choose(first: u16, n_nodes: u16) -> Result<Vec<u16>, CliError> {
     // Open until all are chosen, so that no port is chosen twice.
     let mut open = Vec::new();

@@ -44,7 +44,7 @@ pub(crate) struct NodeReport {
 pub(crate) enum NodeState {
     Ready,
     NotReady,
-    /// By SIGSTOP.
+    /// Paused by SIGSTOP.
     Paused,
     Stopped,
 }

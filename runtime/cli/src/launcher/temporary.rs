@@ -11,9 +11,9 @@ use tidings_types::id::NodeId;
 use crate::error::CliError;
 use crate::launcher::ports;
 
-/// The HTTP port of each node, and how it finds the others. Makes certificates in this directory, and
-/// chooses free ports. A single node is a lone one. The first ones start together, and the others join
-/// them later.
+/// The HTTP port of each node, and how it finds the other nodes. Makes certificates in this
+/// directory, and chooses free ports. A single node is a lone node. The first nodes start together,
+/// and the other nodes join them later.
 pub(crate) fn nodes(
     dir: &Path,
     (n_first, n_later): (u16, u16),
@@ -57,7 +57,7 @@ pub(crate) fn variables<const N: usize>(settings: [(&str, String); N]) -> Vec<(S
 mod tests {
     use super::*;
 
-    /// Nodes that were replaced cannot help another one to join.
+    /// Nodes that were replaced cannot help another node to join.
     #[test]
     fn later_nodes_know_all_others() {
         let dir = tempfile::tempdir().unwrap();

@@ -219,7 +219,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // It fails if the browser has already ended.
+        // The kill fails if the browser has already ended.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -183,7 +183,7 @@ fn enter_on_a_key_opens_its_events() {
             browser.press(&["Enter"]);
         };
         demo.run(&["topic", "create", "parcels"]);
-        // One looks like an id, one is a part of other names, and one needs escaping.
+        // One key looks like an id, one is a part of other names, and one needs escaping.
         for key in [USER, "s", "Shop/7 #ä%"] {
             publish(demo, "parcels", "parcel.booked.v1", key, "{}");
             let id = publish(demo, "users", "user.seen.v1", key, "{}");

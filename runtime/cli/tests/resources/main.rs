@@ -1,7 +1,7 @@
 //! A node that runs out of file descriptors, connections or threads degrades and recovers.
 //!
-//! It must say so, answer its probes, and lose nothing. The nodes are processes with real limits.
-//! Only Linux can change the limits of a running process.
+//! The node must report that, answer its probes, and lose nothing. The nodes are processes with
+//! real limits. Only Linux can change the limits of a running process.
 
 #![cfg(target_os = "linux")]
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "helpers of tests")]
@@ -50,8 +50,8 @@ fn a_handler_that_leaks_all_descriptors_stops_neither_the_log_nor_http() {
     assert_eq!(n_stored(&mut Process::start_alone(dir.path()).client()), 22);
 }
 
-/// With a limit below every descriptor, not even spare ones help. Then publishing pauses as on a
-/// full disk, but nobody is sent to look for a full or damaged one.
+/// With a limit below every descriptor, not even spare descriptors help. Then publishing pauses as
+/// on a full disk, but the operator is not told that the disk is full or damaged.
 #[test]
 fn without_any_descriptor_publishing_pauses_and_resumes() {
     let dir = tempfile::tempdir().unwrap();

@@ -29,7 +29,7 @@ use crate::dispatcher::event_types::TypeId;
 /// An event, by its place in the log.
 pub(super) type EventRef = (TopicId, Offset);
 
-/// The circuit breakers of one group. A type has one from its first failure on.
+/// The circuit breakers of one group. A type has a breaker from its first failure on.
 #[derive(Debug, Default)]
 pub(super) struct CircuitBreakers {
     breakers: BTreeMap<TypeId, Breaker>,
@@ -117,7 +117,7 @@ impl CircuitBreakers {
         self.breakers.get(&event_type).is_some_and(|breaker| breaker.probe == Some(event))
     }
 
-    /// When the next probe may start. `None` while there is one.
+    /// When the next probe may start. `None` while a probe is running.
     pub(super) fn next_probe_ms(&self, event_type: TypeId) -> Option<u64> {
         let breaker = self.breakers.get(&event_type)?;
         breaker.probe.is_none().then_some(breaker.next_probe_ms)

@@ -1,8 +1,8 @@
 //! Budget: the share of the dispatcher's memory that one group may use.
 //!
-//! All groups share two pools: one of payload bytes and one of tracked events. A group may grow while
-//! it holds less than the pool has free. So a lone group gets half of a pool, and no group can take
-//! everything from the others.
+//! All groups share two pools: one of payload bytes and one of tracked events. A group may grow
+//! while it holds less than the pool has free. So a lone group gets half of a pool, and no group
+//! can take everything from the other groups.
 
 use std::ops::{Add, Sub};
 

@@ -1,8 +1,8 @@
 //! Test driver of a dispatcher, with the log, members, workers and leaders around it.
 //!
-//! It uses the real state machine, members, failure detector and worker batches. For each delivered
-//! batch and each started event it checks the guarantees of delivery against the state and the
-//! reported outcomes.
+//! The driver uses the real state machine, members, failure detector and worker batches. For each
+//! delivered batch and each started event it checks the guarantees of delivery against the state
+//! and the reported outcomes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(super) struct Proposal {
 pub(super) struct TestWorker {
     pub(super) batches: WorkerBatches,
     is_up: bool,
-    /// On their way to the member.
+    /// The reports that are on their way to the member.
     reports: VecDeque<BatchReport>,
 }
 
@@ -329,7 +329,7 @@ impl World {
         self.command(Command::LeaveGroup { group, node, incarnation });
     }
 
-    /// The epoch changes: the only member leaves, another one joins, and
+    /// The epoch changes: the only member leaves, another member joins, and then the two change
     /// back.
     pub(super) fn move_away_and_back(&mut self, group: GroupId) {
         let other = NodeId::new(2);
@@ -872,7 +872,7 @@ impl World {
             self.n_leads += 1;
             self.dispatcher = self.new_dispatcher(Token::new(self.n_leads << 20));
         }
-        // The log takes the first proposals at once, some of the next ones late, and loses the
+        // The log takes the first proposals at once, some of the next proposals late, and loses the
         // rest.
         let n_applied = self.rng.below(4) as usize;
         let n_late = self.rng.below(4) as usize;
@@ -982,8 +982,8 @@ impl World {
         }
     }
 
-    /// No event may run at two members at the same time, unless one was removed after its lease had
-    /// expired.
+    /// No event may run at two members at the same time, unless one of them was removed after its
+    /// lease had expired.
     fn started(&mut self, node: NodeId, group: GroupId, delivery: &Delivery) {
         let seen = (group, delivery.topic, delivery.offset);
         let running = self.running.entry(seen).or_default();

@@ -75,15 +75,16 @@ impl EventTypes {
         }
     }
 
-    /// The restriction that applies to an event, if any. There is none outside of a deploy.
+    /// The restriction that applies to an event, if any. There is no restriction outside of a
+    /// deploy.
     pub(super) fn restriction(&self, event: &Event) -> Option<TypeId> {
         if self.restricted.is_empty() { None } else { self.restriction_of_type(event.kind()) }
     }
 
     /// The restriction that applies to events of this type, if any.
     ///
-    /// A version that nobody has declared follows a declared version of its type. So it becomes a
-    /// dead letter of a member that knows the type, and an older member does not skip it.
+    /// A version that no member has declared follows a declared version of its type. So it becomes
+    /// a dead letter of a member that knows the type, and an older member does not skip it.
     fn restriction_of_type(&self, name: &str) -> Option<TypeId> {
         if self.declared.contains(name) {
             self.ids.get(name).copied().filter(|id| self.restricted.contains_key(id))

@@ -116,7 +116,7 @@ impl GroupDispatcher {
                 OutcomeRefused::AlreadySettled | OutcomeRefused::NoSuchEvent => {
                     self.settle(topic, offset..offset.next());
                 }
-                // It is proposed again with the new epoch.
+                // The outcome is proposed again with the new epoch.
                 OutcomeRefused::StaleEpoch => {}
                 OutcomeRefused::DeadLettersFull => self.outcome_queue.dead_letter_refused(step),
             },
@@ -225,7 +225,8 @@ impl GroupDispatcher {
             }
             self.give_poison_events_their_turn(may_deliver, step);
             let has_delivered = may_deliver && self.deliver(step);
-            // A key that was found at a closed gate may have given up a turn that another one needs.
+            // A key that was found at a closed gate may have given up a turn that another key
+            // needs.
             if !(has_scanned || has_delivered || (is_served && self.scheduler.open_gates())) {
                 break;
             }

@@ -36,7 +36,7 @@ struct InFlightBatch {
     is_dirty: bool,
 }
 
-/// The batches of one member that occupy a worker, or wait for one.
+/// The batches of one member that occupy a worker, or wait for a worker.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Running {
     pub(super) n_batches: usize,
@@ -88,7 +88,7 @@ impl InFlightBatches {
         self.running.get(&member).copied().unwrap_or_default()
     }
 
-    /// Batches of all members that occupy a worker, or wait for one.
+    /// Batches of all members that occupy a worker, or wait for a worker.
     pub(super) fn n_running(&self) -> usize {
         self.reporting.len()
     }

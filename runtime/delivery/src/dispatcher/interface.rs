@@ -32,7 +32,7 @@ pub enum Input<'a> {
     },
     /// The link to a member is closed. No more messages of this session will come.
     MemberDisconnected { member: NodeId, session: SessionId },
-    /// The reply to [`Output::Read`]. Each read has exactly one.
+    /// The reply to [`Output::Read`]. Each read has exactly one reply.
     ReadDone {
         group: GroupId,
         topic: TopicId,
@@ -59,11 +59,11 @@ pub enum Input<'a> {
 /// The result of a read.
 #[derive(Clone, Debug)]
 pub enum ReadResult {
-    /// Consecutive blocks. The first one starts at or before the requested offset.
+    /// Consecutive blocks. The first block starts at or before the requested offset.
     Blocks(Vec<ReadBlock>),
     /// There is no event at or after the requested offset.
     End,
-    /// With the error text.
+    /// The read failed, with this error text.
     Failed(String),
 }
 
@@ -109,12 +109,12 @@ pub enum Output {
         token: Token,
         kind: SectionKind,
         body: Bytes,
-        /// It may wait a few milliseconds to share an entry with others.
+        /// The proposal may wait a few milliseconds to share an entry with other proposals.
         may_wait: bool,
     },
     /// Send [`Input::Wake`] at this cluster time.
     WakeAt(Duration),
-    /// For logs, metrics and the delivery history. Nothing depends on it.
+    /// A notice for logs, metrics and the delivery history. Nothing depends on it.
     Notify(Notice),
 }
 

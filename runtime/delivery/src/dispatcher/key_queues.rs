@@ -1,7 +1,7 @@
 //! Key queues: the keys of a group, sorted by the reason why their next event waits.
 //!
-//! A key is in one queue at most. It is in none while one of its events is at a member, or while
-//! the failure of its next event is not committed.
+//! A key is in one queue at most. It is in no queue while one of its events is at a member, or
+//! while the failure of its next event is not committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeFrom;
@@ -26,13 +26,13 @@ pub(super) enum Queue {
     ReadyAt(MemberIdx),
     /// A free worker of a member that accepts this restricted type.
     ReadyFor(TypeId),
-    /// Its payload.
+    /// The payload of the event.
     Load(AttemptKind),
     /// The end of its back-off.
     BackOff,
     /// An operator.
     Paused,
-    /// Its turn to become a dead letter.
+    /// The event's turn to become a dead letter.
     GivenUp,
     /// Its turn among the possible poison events.
     PoisonEvent,

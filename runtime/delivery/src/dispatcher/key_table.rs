@@ -34,7 +34,7 @@ use crate::dispatcher::tracked_events::{
 const LARGE_KEY_EVENTS: u32 = 16;
 /// How much of a key is kept to show it.
 const NAME_BYTES_MAX: usize = 96;
-/// Redriven events have lower orders, all others have higher ones.
+/// Redriven events have lower orders, and all other events have higher orders.
 const FIRST_READ_ORDER: u64 = 1 << 48;
 
 /// A key with tracked events.
@@ -56,7 +56,8 @@ pub(super) struct Key {
     name: Option<Box<str>>,
     /// The member that got the key last.
     pub(super) member: MemberIdx,
-    /// `None` if the group has no limit per tenant, or no payload was read since it has one.
+    /// `None` if the group has no limit per tenant, or no payload was read since the group got that
+    /// limit.
     pub(super) tenant: Option<TenantId>,
     pub(super) has_permit: bool,
 }
@@ -236,7 +237,7 @@ impl KeyTable {
         key.first_deferred = first_deferred;
     }
 
-    /// Defers the cached events of a key that has none in flight.
+    /// Defers the cached events of a key that has no event in flight.
     pub(super) fn evict(&mut self, key: KeyId) {
         let found = self.key(key);
         let first = found.last_redriven.map_or(found.first, |id| self.events.get(id).next);
@@ -275,7 +276,7 @@ impl KeyTable {
         self.key_mut(key).name.get_or_insert_with(|| name_of(event));
     }
 
-    /// Moves a key to another queue, or to none.
+    /// Moves a key to another queue, or out of all queues.
     pub(super) fn move_to(&mut self, key: KeyId, place: Option<Place>) {
         let found = self.key_mut(key);
         let (before, n_events) = (std::mem::replace(&mut found.place, place), found.n_queued());
@@ -317,7 +318,7 @@ impl KeyTable {
         self.resize(key, self.key(key).n_queued + 1);
     }
 
-    /// Takes an event out of its queue. It is nearly always the first one.
+    /// Takes an event out of its queue. It is nearly always the first event of the queue.
     fn unlink(&mut self, id: TrackedId) {
         self.drop_payload(id);
         let tracked = self.events.get_mut(id);

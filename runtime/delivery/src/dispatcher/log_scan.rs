@@ -25,7 +25,7 @@ const READS_IN_FLIGHT_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct LogScan {
     subscriptions: BTreeMap<TopicId, SubscriptionReader>,
-    /// Subscriptions with fetched events, by the place of the next one in the log.
+    /// Subscriptions with fetched events, by the place of the next event in the log.
     fetched: BTreeSet<(LogOrder, TopicId)>,
     /// Subscriptions whose next event must be read first.
     behind: BTreeSet<TopicId>,

@@ -197,14 +197,14 @@ impl Dispatcher {
         }
     }
 
-    /// Ends the member's session. It can resume in this or a later one.
+    /// Ends the member's session. It can resume in this session or in a later session.
     pub(super) fn disconnect(&mut self, member: NodeId, session: SessionId) {
         self.member_sessions.insert(member, MemberSession { session, ..MemberSession::default() });
         self.sessions.remove(&member);
     }
 }
 
-/// Adds a batch, or the next piece of the last one.
+/// Adds a batch, or the next piece of the last batch.
 fn add_batch(batches: &mut Vec<ResumeBatch>, next: ResumeBatch) {
     match batches.last_mut() {
         Some(last) if last.is_same_batch(&next) => last.events.extend(next.events),

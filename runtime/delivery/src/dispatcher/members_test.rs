@@ -35,7 +35,7 @@ fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
 }
 
 /// A member is suspended during an event, for longer than its lease. It must be removed, the event
-/// must be delivered to the other member, and only one completion may count. Then the first one
+/// must be delivered to the other member, and only one completion may count. Then the first member
 /// continues and ends the event.
 #[test]
 fn paused_member_past_its_lease_is_fenced() {
@@ -69,7 +69,7 @@ fn paused_member_past_its_lease_is_fenced() {
 
 /// The join command of a member arrives again after its removal, of which it does not know. It
 /// holds an event that another member has handled meanwhile. The next leader learns of that only
-/// when the other member resumes. Until then the first one must start nothing, although it would
+/// when the other member resumes. Until then the first member must start nothing, although it would
 /// have a lease as a member.
 #[test]
 fn late_join_does_not_undo_a_removal() {
@@ -294,7 +294,7 @@ fn poison_event_keeps_its_attempts_across_leaders() {
     world.finish();
 }
 
-/// A panic must cost an attempt of the running event, and of no other one, with a full window
+/// A panic must cost an attempt of the running event, and of no other event, with a full window
 /// queued behind it.
 #[test]
 fn panic_with_many_queued_loses_nothing_else() {
@@ -356,9 +356,9 @@ fn outcome_of_an_earlier_redrive_does_not_count() {
     world.finish();
 }
 
-/// After a seek back, later events must run again, in order, and no others. After a seek forward,
-/// earlier events must be skipped. An event that is in flight meanwhile must not run twice at the
-/// same time.
+/// After a seek back, later events must run again, in order, and no other events. After a seek
+/// forward, earlier events must be skipped. An event that is in flight meanwhile must not run twice
+/// at the same time.
 #[test]
 fn seek_moves_the_group_position() {
     let mut world = World::new(7, 1);
@@ -443,7 +443,7 @@ impl InvalidPeer {
         Self { world, n_sessions: 1_000 }
     }
 
-    /// Sends the messages in a new session, and returns why one was refused.
+    /// Sends the messages in a new session, and returns why a message was refused.
     fn send(&mut self, messages: Vec<ToLeader>) -> Option<BadMessage> {
         self.n_sessions += 1;
         let session = SessionId { incarnation: Incarnation::new(1), number: self.n_sessions };

@@ -1,7 +1,7 @@
 //! Offset index: finds the tracked events of a group by topic and offset.
 //!
-//! Events are read in the order of their offsets, so a sorted list needs no insertions. It costs the
-//! same for each event, however many settled events lie between two tracked ones.
+//! Events are read in the order of their offsets, so a sorted list needs no insertions. It costs
+//! the same for each event, however many settled events lie between two tracked events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -27,7 +27,7 @@ struct SortedOffsets {
 }
 
 impl OffsetIndex {
-    /// Adds an event that was read after all others of its topic.
+    /// Adds an event that was read after all other events of its topic.
     pub(super) fn push(&mut self, (topic, offset): (TopicId, Offset), id: TrackedId) {
         self.read.entry(topic).or_default().entries.push_back((offset, Some(id)));
     }

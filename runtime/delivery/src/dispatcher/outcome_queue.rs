@@ -45,7 +45,7 @@ const DEAD_LETTER_PAUSE_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct OutcomeQueue {
     acks: BTreeMap<TopicId, PendingAcks>,
-    /// In the order of their numbers.
+    /// The transactions, in the order of their numbers.
     transactions: VecDeque<PendingTransaction>,
     dead_letters: VecDeque<PendingDeadLetter>,
     /// The epoch with which the log accepts outcomes.
@@ -170,7 +170,8 @@ impl OutcomeQueue {
         let pending =
             PendingDeadLetter { id, delivery_id: tracked.delivery_id, dead_letter, emitted };
         match tracked.redrive() {
-            // It has its part of the quota, and must not wait behind dead letters that have none.
+            // This dead letter has its part of the quota, and must not wait behind dead letters
+            // that have no quota.
             Some(_) => self.dead_letters.push_front(pending),
             None => self.dead_letters.push_back(pending),
         }
@@ -185,8 +186,9 @@ impl OutcomeQueue {
     }
 
     /// While the quota is used up, dead letters must not hold the memory that other keys need. The
-    /// first one stays, to find out when there is quota again, and so do the few events whose service
-    /// has reacted. All others are given up in the log, and wait for their turn.
+    /// first dead letter stays, to find out when there is quota again, and so do the few events
+    /// whose service has reacted. All other events are given up in the log, and wait for their
+    /// turn.
     fn park_dead_letters(&mut self, scheduler: &mut Scheduler) {
         for pending in mem::take(&mut self.dead_letters) {
             if !scheduler.events().awaits_commit(pending.id, pending.delivery_id) {
@@ -323,7 +325,7 @@ impl OutcomeQueue {
             {
                 if pending.transaction.epoch == self.epoch {
                     // The emitted events cannot be published, and another attempt would emit the
-                    // same ones.
+                    // same events.
                     let reason = (DeadReason::Fatal, "the emitted events cannot be published");
                     self.dead_letter(pending.id, reason, Vec::new(), scheduler, step);
                 } else {

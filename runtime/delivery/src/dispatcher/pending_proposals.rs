@@ -63,7 +63,7 @@ impl BatchIds {
         Self { next: first.get() }
     }
 
-    /// Skips all ids up to this one.
+    /// Skips all ids up to `newest`.
     pub(super) fn skip_to(&mut self, newest: BatchId) {
         self.next = self.next.max(newest.get() + 1);
     }

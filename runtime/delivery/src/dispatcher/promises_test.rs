@@ -23,7 +23,7 @@ impl Drop for Seed {
 
 const N_WORKERS: u32 = 3;
 
-/// Faults in addition to the usual ones.
+/// Faults in addition to the usual faults.
 #[derive(Clone, Copy)]
 struct Faults {
     leader_changes: bool,
@@ -172,7 +172,7 @@ fn changes_of_the_epoch_lose_nothing() {
     assert!(100 < n_seeks, "there were only {n_seeks} seeks");
 }
 
-/// If clocks differ, a wake-up can be early. It must not be the last one. The test wakes the
+/// If clocks differ, a wake-up can be early. It must not be the last wake-up. The test wakes the
 /// dispatcher during a back-off.
 #[test]
 fn early_wake_is_requested_again() {
@@ -233,7 +233,7 @@ fn transactions_keep_their_order_when_the_epoch_changes() {
 }
 
 /// If the ack of a later event were committed first, a crash would repeat only the earlier event of
-/// the key, and its effect would be the last one. The ack of a third event is in flight.
+/// the key, and its effect would be the last effect. The ack of a third event is in flight.
 #[test]
 fn acks_of_two_topics_are_proposed_together() {
     let (mut world, group, topic, worker) = one_emitting_group();
@@ -248,9 +248,9 @@ fn acks_of_two_topics_are_proposed_together() {
     world.finish();
 }
 
-/// The reply to a proposal belongs to the attempts in it, and not to a later one. An event without
-/// back-off fails again before the reply arrives. That failure must be counted before the event
-/// runs a third time.
+/// The reply to a proposal belongs to the attempts in it, and not to a later attempt. An event
+/// without back-off fails again before the reply arrives. That failure must be counted before the
+/// event runs a third time.
 #[test]
 fn reply_to_an_earlier_failure_does_not_affect_a_later_one() {
     let mut world = World::new(7, 1);
@@ -275,8 +275,8 @@ fn reply_to_an_earlier_failure_does_not_affect_a_later_one() {
     world.finish();
 }
 
-/// If a probe returns without an outcome, another one must follow. The test opens the breaker, and
-/// the worker stops during the probe.
+/// If a probe returns without an outcome, another probe must follow. The test opens the breaker,
+/// and the worker stops during the probe.
 #[test]
 fn probe_that_did_not_start_is_replaced() {
     let mut world = World::new(7, 1);
@@ -327,7 +327,7 @@ fn read_of_an_earlier_term_is_ignored() {
     world.finish();
 }
 
-/// Faults of members, in addition to the usual ones.
+/// Faults of members, in addition to the usual faults.
 #[derive(Clone, Copy, Debug)]
 struct MemberFaults {
     /// More members join.

@@ -1,7 +1,7 @@
 //! Resume: compares a member's events with the leader's records, and continues from there.
 //!
 //! First, all events that the leader has in flight at the member return. So resuming with the same
-//! leader and with a new one work alike. Then each event of the resume has one of these results:
+//! leader and with a new leader work alike. Then each event of the resume has one of these results:
 //!
 //! - The member still holds it, it is not settled, and no other batch has its key: it is in flight
 //!   there.
@@ -40,9 +40,9 @@ pub(super) struct GroupResume {
 enum ResumeAction {
     /// The member holds it, or has a new outcome for it.
     New(TrackedId),
-    /// Its outcome is known.
+    /// The event's outcome is known.
     Known(TrackedId),
-    /// It is settled, or was delivered elsewhere.
+    /// The event is settled, or was delivered elsewhere.
     Stale,
 }
 
@@ -168,7 +168,7 @@ impl GroupDispatcher {
         let tracked = self.scheduler.get(id);
         let counts = event.counts_after(tracked.attempts())
             && self.scheduler.key_hash(id) == event.key_hash
-            // It may have become a dead letter since, and been redriven again.
+            // The event may have become a dead letter since, and been redriven again.
             && tracked.redrive() == event.redrive
             && tracked.position.is_none()
             && !earlier.contains(&Some(id));

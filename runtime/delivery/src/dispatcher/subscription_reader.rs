@@ -116,7 +116,7 @@ impl SubscriptionReader {
         self.sections.is_empty() && self.fetched < self.end
     }
 
-    /// Events that are not scanned yet, settled ones too.
+    /// Events that are not scanned yet, including settled events.
     pub(super) const fn n_unread(&self) -> u64 {
         self.end.since(self.next)
     }

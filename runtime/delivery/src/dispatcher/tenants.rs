@@ -64,7 +64,7 @@ impl Tenants {
         Some(TenantId(key_hash(prefix(key, self.separator()?), "")))
     }
 
-    /// Gives a permit, if the limit allows another one.
+    /// Gives a permit, if the limit allows another permit.
     pub(super) fn try_permit(&mut self, tenant: TenantId, now_ms: u64) -> bool {
         let (concurrency, has_token) = (self.limit().concurrency, self.has_token(tenant, now_ms));
         let usage = self.usage.entry(tenant).or_default();

@@ -1,6 +1,7 @@
 //! Token bucket: limits how many attempts start in a second.
 //!
-//! It stores only the time of its next token, as the generic cell rate algorithm does (ITU-T I.371).
+//! The bucket stores only the time of its next token, as the generic cell rate algorithm does
+//! (ITU-T I.371).
 
 use std::num::NonZeroU32;
 
@@ -40,7 +41,7 @@ impl TokenBucket {
         (span_ns <= BURST_NS).then(|| self.next_ns.saturating_add(span_ns).div_ceil(NS_PER_MS))
     }
 
-    /// From this time on, the bucket is as good as a new one.
+    /// From this time on, the bucket is as good as a new bucket.
     pub(super) const fn full_ms(self) -> u64 {
         self.next_ns.saturating_add(BURST_NS).div_ceil(NS_PER_MS)
     }

@@ -69,13 +69,13 @@ impl BatchPosition {
 /// The stage of an event between its read and its settlement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// In the queue of its key.
+    /// The event is in the queue of its key.
     Waiting,
-    /// At a member.
+    /// The event is at a member.
     InFlight,
-    /// It succeeded. The ack is not committed yet.
+    /// The event succeeded. The ack is not committed yet.
     Done,
-    /// It becomes a dead letter, which is not committed yet.
+    /// The event becomes a dead letter, which is not committed yet.
     DeadLettering,
     /// An attempt failed, which is not committed yet.
     Failing,
@@ -96,12 +96,13 @@ pub(super) struct TrackedEvent {
     pub(super) next: Option<TrackedId>,
     pub(super) history: Option<Box<EventHistory>>,
     /// Number of the last delivery in this group. It tells the outcome of this delivery from the
-    /// outcome of an earlier one: an event can fail again before the reply to a proposal arrives.
+    /// outcome of an earlier delivery: an event can fail again before the reply to a proposal
+    /// arrives.
     pub(super) delivery_id: u32,
     /// Position in the batch of the last delivery, until the outcome is committed or can no longer
     /// count.
     pub(super) position: Option<BatchPosition>,
-    /// It was settled while it was in flight, and is removed when it returns.
+    /// The event was settled while it was in flight, and is removed when it returns.
     pub(super) is_settled: bool,
     payload: Option<PayloadId>,
     /// The bytes that the payload counts for. A redriven event shares the memory of its dead letter.

@@ -59,7 +59,7 @@ impl Member {
         }
     }
 
-    /// Returns the unstarted events of a batch. Only its worker knows which ones they are.
+    /// Returns the unstarted events of a batch. Only its worker knows which events are unstarted.
     pub(super) fn recall(
         &mut self,
         now: Duration,

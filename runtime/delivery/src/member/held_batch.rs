@@ -13,7 +13,7 @@ use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
 pub(super) struct HeldBatch {
     /// `None` while the batch is in the queue.
     pub(super) worker: Option<WorkerId>,
-    /// When its unstarted events return to the leader. `None` if it has none.
+    /// When its unstarted events return to the leader. `None` if it has no unstarted events.
     pub(super) return_at: Option<Duration>,
     events: Vec<HeldEvent>,
     /// Position and redrive number of events that were dead letters before.
@@ -53,7 +53,7 @@ impl HeldBatch {
         }
     }
 
-    /// Adds reported outcomes. An event that was not started has none to keep.
+    /// Adds reported outcomes. An event that was not started has no outcome to keep.
     ///
     /// # Panics
     /// If there are more outcomes than events. Only a bug in our own worker can cause that.
@@ -87,7 +87,7 @@ impl HeldBatch {
         !self.is_running() && self.n_unconfirmed == 0
     }
 
-    /// Whether it is at a worker, or waits for one.
+    /// Whether the batch is at a worker, or waits for a worker.
     pub(super) const fn is_running(&self) -> bool {
         0 < self.n_unreported()
     }

@@ -125,7 +125,7 @@ impl Harness {
 }
 
 /// A worker may start an event only if a ping that was sent less than a lease ago has a reply. The
-/// test sends a late reply, one for another session, and one from the future.
+/// test sends a late reply, a reply for another session, and a reply from the future.
 #[test]
 fn lease_runs_from_when_the_ping_was_sent() {
     let mut harness = Harness::new();
@@ -151,8 +151,8 @@ fn lease_runs_from_when_the_ping_was_sent() {
 }
 
 /// A service whose join is confirmed while the process is stopping must get no events. One service
-/// is running when the process drains, another one starts, the first one starts again, and a new
-/// leader is found.
+/// is running when the process drains, another service starts, the first service starts again, and
+/// a new leader is found.
 #[test]
 fn services_that_start_during_a_drain_get_no_events() {
     let mut harness = Harness::new();
@@ -218,7 +218,8 @@ fn batches_of_earlier_sessions_are_not_delivered() {
     assert!(harness.member.is_idle());
 }
 
-/// A batch must go to the first worker that is idle, and back to the leader if none is for long.
+/// A batch must go to the first worker that is idle, and back to the leader if no worker is idle
+/// for long.
 #[test]
 fn workers_share_one_queue() {
     let mut harness = Harness::new();

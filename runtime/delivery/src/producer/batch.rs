@@ -21,15 +21,15 @@ use tidings_types::layout::records::{RecordsBuilder, renumber};
 pub(super) struct ProducerBatch {
     /// Identifies the batch for the driver.
     pub(super) token: Token,
-    /// Its callers get a result by then.
+    /// The batch's callers get a result by then.
     pub(super) deadline: Duration,
-    /// Its number in the producer's order, from the first proposal on.
+    /// The batch's number in the producer's order, from the first proposal on.
     pub(super) number: Option<Sequence>,
     /// The proposal that has no reply yet.
     pub(super) proposal: Option<Token>,
     /// An earlier proposal may be in the log, or on its way there.
     pub(super) is_possibly_stored: bool,
-    /// Its callers have their result.
+    /// The batch's callers have their result.
     pub(super) is_reported: bool,
     /// The last proposal was refused because the disk is full.
     pub(super) is_disk_full: bool,

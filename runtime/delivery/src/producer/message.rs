@@ -49,7 +49,7 @@ pub enum Input {
 pub enum NotProposed {
     /// This replica does not lead.
     NotLeader,
-    /// It has too many uncommitted bytes.
+    /// The leader has too many uncommitted bytes.
     Busy,
     /// The disk is full.
     StorageFull,
@@ -70,7 +70,7 @@ pub enum Output {
     Done {
         /// As in [`Input::Send`].
         token: Token,
-        /// The offsets of its events, or why there are none.
+        /// The offsets of the batch's events, or why there are none.
         result: Result<OffsetRange, PublishError>,
     },
     /// Send [`Input::Wake`] at this time. Replaces an earlier request.

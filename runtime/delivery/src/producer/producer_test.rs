@@ -201,8 +201,8 @@ impl World {
         }
     }
 
-    /// The rule of the log: it accepts the next number, returns the result of a remembered one, and
-    /// refuses all others.
+    /// The rule of the log: it accepts the next number, returns the result of a remembered number,
+    /// and refuses all other numbers.
     fn apply(&mut self) {
         let Some(sent) = self.log.pop_front() else { return };
         let sequence = sent.sequence;
@@ -280,7 +280,7 @@ impl World {
     }
 
     /// The log forgets the producer, but not while sequence number 0 is in flight: it could not
-    /// detect a repeat of that one. This is why it remembers producers for an hour.
+    /// detect a repeat of that batch. This is why it remembers producers for an hour.
     fn expire(&mut self) {
         let producer = self.producer.producer;
         let is_first = |sent: &Sent| sent.producer == producer && sent.sequence == Sequence::new(0);
@@ -434,8 +434,8 @@ fn batch_is_proposed_and_answered() {
     assert_eq!(world.producer.n_in_flight(), 0);
 }
 
-/// While two batches are in flight, the next one must wait and grow, unless it is full. The ninth
-/// must wait in any case, and for the reply to the oldest one.
+/// While two batches are in flight, the next batch must wait and grow, unless it is full. The ninth
+/// must wait in any case, and for the reply to the oldest batch.
 #[test]
 fn batches_in_flight_are_limited() {
     let mut world = World::new();
@@ -568,7 +568,7 @@ fn full_disk_is_reported_at_once() {
     assert_eq!(world.sequences_on_wire(), [0]);
 }
 
-/// A refused batch must not give its number to a later one while that one is in the log.
+/// A refused batch must not give its number to a later batch while the later batch is in the log.
 #[test]
 fn refused_batch_keeps_its_number_beside_a_later_one() {
     let mut world = World::led();

@@ -169,7 +169,7 @@ fn used_up_restart_budget_stops_the_service() {
     assert!(world.supervision.is_over() && world.up.is_empty());
 }
 
-/// A child that crashes while others are stopping must join their restart, and not start
+/// A child that crashes while other children are stopping must join their restart, and not start
 /// separately. A start that was due must be dropped.
 #[test]
 fn crashes_during_a_joint_restart_join_it() {

@@ -52,15 +52,16 @@ impl fmt::Display for FinalError {
 /// The result of a delivery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeliveryResult {
-    /// It succeeded.
+    /// The event succeeded.
     Done,
-    /// It succeeded, and these events are published in one transaction with its ack.
+    /// The event succeeded, and these events are published in one transaction with its ack.
     ///
     /// Each item is a records section without a producer, one per topic.
     DoneEmitting(Vec<Bytes>),
     /// The handler found that there was nothing to do. It counts as a success.
     Skipped { reason: String },
-    /// The service has no handler for the type of the event, so none ran. It settles the event.
+    /// The service has no handler for the type of the event, so no handler ran. This result settles
+    /// the event.
     Ignored,
     /// The attempt failed, and the event is retried.
     Retry {

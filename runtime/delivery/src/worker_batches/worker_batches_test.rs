@@ -123,8 +123,8 @@ fn long_error_fits_into_a_report() {
     }
 }
 
-/// A crash must blame the running event and no other one. The worker crashes in the second of three
-/// events.
+/// A crash must blame the running event and no other event. The worker crashes in the second of
+/// three events.
 #[test]
 fn crash_blames_the_running_event() {
     let mut batches = WorkerBatches::new();
@@ -140,7 +140,7 @@ fn crash_blames_the_running_event() {
 }
 
 /// A handler that takes several events at once may succeed with a later event of a key whose
-/// earlier event failed. The later one must be retried after the earlier one.
+/// earlier event failed. The later event must be retried after the earlier event.
 #[test]
 fn later_event_of_a_failed_key_counts_as_not_started() {
     let mut batches = WorkerBatches::new();
@@ -186,7 +186,7 @@ fn event_that_was_given_up_is_started_alone() {
     }
 }
 
-/// After `close` no event may start, and the others must return.
+/// After `close` no event may start, and the unstarted events must return.
 #[test]
 fn closed_worker_returns_all_events() {
     let mut batches = WorkerBatches::new();

@@ -35,7 +35,7 @@ pub(crate) struct DeadLetterQuery {
     limit: Option<usize>,
 }
 
-/// `GET /v1/dead`: dead letters of all groups, or of one.
+/// `GET /v1/dead`: dead letters of all groups, or of one group.
 pub(crate) async fn list(
     State(api): State<Api>,
     QueryParams(query): QueryParams<DeadLetterQuery>,
@@ -90,7 +90,7 @@ fn parse_after(text: &str) -> Result<(TopicName, EventPosition), Problem> {
     Ok((topic(name.to_owned())?, position(at)?))
 }
 
-/// One page of dead letters, and the number of matching ones that are not on it.
+/// One page of dead letters, and the number of matching dead letters that are not on it.
 #[derive(Serialize)]
 struct DeadLetterList<'a> {
     dead_letters: &'a [DeadLetterInfo],

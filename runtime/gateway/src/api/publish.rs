@@ -29,7 +29,7 @@ use crate::limits::{ADMISSION_TIMEOUT, BODY_BYTES_MAX, REQUEST_ENCODED_BYTES_MAX
 use crate::params::{PathParams, PublishFormat, publish_content, topic};
 use crate::problem::Problem;
 
-/// The publisher has its own deadline; this one only guards against a defect in it.
+/// The publisher has its own deadline; this timeout only guards against a defect in the publisher.
 const ANSWER_TIMEOUT: Duration = PUBLISH_TIMEOUT.saturating_add(Duration::from_secs(2));
 
 #[derive(Serialize)]
@@ -84,7 +84,7 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
     if let Some(topic) = api.publisher().known_topic(name).filter(|_| name.copied().is_none()) {
         return Ok(topic);
     }
-    // It may be new, and this node may not have applied that yet.
+    // The topic may be new, and this node may not have applied that yet.
     api.handle().catch_up().await?;
     match api.handle().topic(name).await {
         Ok(_) => Ok(api.publisher().topic(name).await?),
@@ -176,7 +176,7 @@ async fn schedule(
     answer.unwrap_or(Err(PublishError::Unknown))
 }
 
-/// Checks the size of each event, to name the line of the first bad one, and of the whole batch.
+/// Checks the size of each event, to name the line of the first bad event, and of the whole batch.
 fn check_all(request: &[EventRequest<'_>], events: &[NewEvent<'_>]) -> Result<(), Problem> {
     let is_scheduled = |event: &&EventRequest<'_>| event.deliver_at.is_some();
     let n_scheduled = request.iter().filter(is_scheduled).count();

@@ -32,7 +32,7 @@ struct ScheduledList {
     more: usize,
 }
 
-/// Lists scheduled events, the next one first.
+/// Lists scheduled events, the next event first.
 pub(crate) async fn list(
     State(api): State<Api>,
     QueryParams(Query { topic: name, limit }): QueryParams<Query>,

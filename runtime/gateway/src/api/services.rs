@@ -9,7 +9,7 @@ pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
     ok(&api.handle().services())
 }
 
-/// The service that runs for a group, on this node or else on another one.
+/// The service that runs for a group, on this node or else on another node.
 pub(crate) async fn show(
     State(api): State<Api>,
     PathParams(name): PathParams<String>,

@@ -1,4 +1,4 @@
-//! Every node of a cluster answers every request, and nobody can tell which one leads.
+//! Every node of a cluster answers every request, and no client can tell which node leads.
 
 use std::io::{BufRead, BufReader, Write};
 

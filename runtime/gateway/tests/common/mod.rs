@@ -37,7 +37,7 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// Starts one with these routes of a service. It is ready when this returns.
+    /// Starts a node with these routes of a service. It is ready when this returns.
     pub(crate) fn start(routes: Router, token: Option<&str>) -> Self {
         Self::start_with(Vec::new(), routes, token)
     }
@@ -57,7 +57,7 @@ impl Served {
         served
     }
 
-    /// Starts one in memory, which takes every command. It is ready when this returns.
+    /// Starts a node in memory, which takes every command. It is ready when this returns.
     pub(crate) fn start_in_memory() -> Self {
         Self::start_nodes(1, None, &[]).swap_remove(0)
     }
@@ -85,7 +85,7 @@ impl Served {
             let core = services_runtime.block_on(start).unwrap();
             (services_runtime, data, core)
         };
-        // All must run before one is ready.
+        // All nodes must run before any of them is ready.
         let started: Vec<_> = (1..=n_nodes).map(start).collect();
         let serve = |(services_runtime, data, core): (_, _, TestCore)| {
             let handle = core.handle.clone();
@@ -179,7 +179,7 @@ fn ground() -> (Runtime, TempDir) {
     (services_runtime.unwrap(), tempfile::tempdir().unwrap())
 }
 
-/// Lets others run for a moment; `false`, for use in a chain.
+/// Lets other threads run for a moment; `false`, for use in a chain.
 pub(crate) fn pause() -> bool {
     let (_never, ended) = std::sync::mpsc::channel::<()>();
     ended.recv_timeout(Duration::from_millis(5)).is_ok()

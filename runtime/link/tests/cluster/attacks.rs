@@ -1,6 +1,6 @@
 //! Attacks on the cluster port.
 //!
-//! Each one is refused within 2 s, and the healthy link does not notice.
+//! Each attack is refused within 2 s, and the healthy link does not notice.
 
 use std::io;
 use std::path::Path;

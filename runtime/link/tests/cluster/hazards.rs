@@ -11,8 +11,8 @@ use tidings_link::{LinkError, Links};
 
 use crate::process::{Cluster, Node};
 
-/// Its queues have no limit, and a session that is stopped while it writes leaves its task, its
-/// buffer and its socket behind.
+/// ractor_cluster's queues have no limit, and a session that is stopped while it writes leaves its
+/// task, its buffer and its socket behind.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn a_peer_that_does_not_read_costs_little_and_leaves_nothing_behind() {
@@ -37,7 +37,7 @@ fn a_peer_that_does_not_read_costs_little_and_leaves_nothing_behind() {
     assert_eq!(nodes[0].n_open_files(), n_open_files);
 }
 
-/// An old session to the same peer can win against the new one, which is then closed.
+/// An old session to the same peer can win against the new session, which is then closed.
 #[test]
 fn a_closed_link_comes_back_each_time() {
     let mut nodes = Cluster::new(2).start_all();
@@ -59,8 +59,8 @@ fn a_message_that_is_too_long_is_not_sent() {
     nodes[1].ask_until("received 1", |n| n == "1");
 }
 
-/// It tells peers of every actor whose messages can be serialized, numbers and strings included,
-/// and lets them send to it.
+/// ractor_cluster tells peers of every actor whose messages can be serialized, numbers and strings
+/// included, and lets them send to it.
 #[test]
 fn one_actor_is_advertised() {
     let mut nodes = Cluster::new(2).start_all();

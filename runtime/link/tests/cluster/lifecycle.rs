@@ -61,7 +61,7 @@ fn a_paused_node_is_given_up_and_linked_again() {
 }
 
 /// A machine that was suspended: afterwards no node may take its own pause for the silence of the
-/// others.
+/// other nodes.
 #[test]
 fn nodes_that_are_paused_together_stay_linked() {
     let mut nodes = Cluster::new(2).start_all();

@@ -1,7 +1,7 @@
 //! One node of a test: links below an actor that stands for the PubSub actor.
 //!
-//! It takes commands from standard input and ends with it. Each line that it prints begins with `>`,
-//! because the test harness prints lines of its own.
+//! The node takes commands from standard input and ends when the input ends. Each line that it
+//! prints begins with `>`, because the test harness prints lines of its own.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;

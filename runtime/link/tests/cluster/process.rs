@@ -118,7 +118,7 @@ impl Node {
             .unwrap_or_else(|| next().expect("the node is running and says something"))
     }
 
-    /// Skips lines until this one, and says how long it took.
+    /// Skips lines until the given line, and says how long it took.
     pub(crate) fn wait_for(&mut self, line: &str) -> Duration {
         let start = Instant::now();
         while self.next_line() != line {
@@ -149,7 +149,7 @@ impl Node {
         }
     }
 
-    /// Asks until the answer is the expected one.
+    /// Asks until the answer is the expected answer.
     pub(crate) fn ask_until(
         &mut self,
         command: &str,
@@ -183,7 +183,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have ended by itself.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

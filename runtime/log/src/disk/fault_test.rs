@@ -94,8 +94,8 @@ fn last_write_is_torn_at_a_given_byte() {
     }
 }
 
-/// Each change of a directory must be lost or kept independently: a created file, one renamed over
-/// another, and a removed one.
+/// Each change of a directory must be lost or kept independently: a created file, a file that was
+/// renamed over another, and a removed file.
 #[test]
 fn directory_changes_are_lost_independently() {
     let mut seen = BTreeSet::new();
@@ -209,7 +209,7 @@ fn read_only_disk_refuses_every_change() {
     disk.remove("a").unwrap();
 }
 
-/// Handles of a crashed process must not work in the next one.
+/// Handles of a crashed process must not work in the next process.
 #[test]
 fn handles_fail_after_their_process_ended() {
     let disk = MemoryDisk::new();

@@ -169,7 +169,7 @@ impl MemoryDisk {
         self.set_read_only(false);
     }
 
-    /// From here on every change fails, as after a remount, or none for that reason.
+    /// Makes every later change fail, as after a read-only remount, or ends that state.
     pub fn set_read_only(&self, is_read_only: bool) {
         self.state.faults.is_read_only.store(is_read_only, Ordering::Relaxed);
     }
@@ -189,8 +189,8 @@ impl MemoryDisk {
         self.fail_after_torn(n_changes, 0);
     }
 
-    /// As [`MemoryDisk::fail_after`]; and if it is a write that fails, `torn` of its bytes are
-    /// written all the same, counted around if there are fewer.
+    /// As [`MemoryDisk::fail_after`]. If the change that fails is a write, `torn` of its bytes are
+    /// written all the same, modulo its length plus one.
     pub fn fail_after_torn(&self, n_changes: u64, torn: u64) {
         self.state.faults.torn.store(torn, Ordering::Relaxed);
         self.state.faults.changes_left.store(n_changes, Ordering::Relaxed);

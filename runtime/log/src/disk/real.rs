@@ -44,8 +44,8 @@ fn fsync_dir(path: &Path) -> io::Result<()> {
     RealFile::open(OpenOptions::new().read(true), path)?.sync_as_dir()
 }
 
-/// Creates directories below `base` and syncs each parent. Existing ones are synced too, because
-/// the process that created them may have been killed before its sync.
+/// Creates directories below `base` and syncs each parent. Existing directories are synced too,
+/// because the process that created them may have been killed before its sync.
 fn make_dirs(
     base: &Path,
     path: &Path,

@@ -1,4 +1,4 @@
-//! Which jobs are written next, and which ones wait for disk space.
+//! Which jobs are written next, and which jobs wait for disk space.
 
 use std::collections::VecDeque;
 

@@ -10,7 +10,7 @@ use crate::text::printable;
 pub struct BacklogInfo {
     /// Number of these events.
     pub events: u64,
-    /// The reading limit: the leader reads no further event while so many are unsettled.
+    /// The reading limit: the leader reads no further event while this many are unsettled.
     pub events_max: u64,
     /// Whether the leader has stopped reading because of the reading limit.
     pub is_full: bool,
@@ -96,7 +96,7 @@ pub struct WaitingKeyInfo {
     pub waits_for: WaitInfo,
     /// The topic of that event.
     pub topic: String,
-    /// Its offset; `None` if another broker stores the topic.
+    /// The event's offset; `None` if another broker stores the topic.
     pub offset: Option<u64>,
 }
 

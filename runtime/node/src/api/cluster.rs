@@ -45,13 +45,13 @@ pub struct NodeInfo {
     pub uptime_ms: u64,
     /// Index of the last log entry that it has applied.
     pub applied_index: u64,
-    /// Log entries that others have applied and it has not.
+    /// Log entries that other nodes have applied and this node has not.
     pub entries_behind: u64,
-    /// To the node that was asked; `None` for that node itself.
+    /// The round-trip time to the node that was asked; `None` for that node itself.
     pub round_trip_us: Option<u64>,
     /// Sent to it and not confirmed yet.
     pub bytes_in_flight: u64,
-    /// Why there is no link to it, or why the last one ended.
+    /// Why there is no link to it, or why the last link ended.
     pub link_error: Option<String>,
     /// Why it has halted for good, if it could tell the node that was asked.
     pub halt_reason: Option<String>,
@@ -150,9 +150,9 @@ pub struct StatusInfo {
     pub problems: Vec<ProblemInfo>,
     /// `leader`, `follower` or `candidate`.
     pub role: String,
-    /// The node that leads, as far as this one knows.
+    /// The node that leads, as far as this node knows.
     pub leader: Option<String>,
-    /// All nodes of the cluster, this one included.
+    /// All nodes of the cluster, including this node.
     #[serde(default)]
     pub nodes: Vec<NodeInfo>,
     /// A name for a new node. The names of removed nodes are never used again.
@@ -181,7 +181,7 @@ pub struct StatusInfo {
 pub struct CheckInfo {
     pub check: String,
     pub ok: bool,
-    /// It works only partly: a bridge cannot reach its broker.
+    /// The checked part works only partly: a bridge cannot reach its broker.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_degraded: bool,
     /// Why it fails, or the current value.

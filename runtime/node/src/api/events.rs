@@ -110,7 +110,7 @@ pub struct DeadLetterInfo {
     pub attempts: u32,
     /// When it became a dead letter, RFC 3339.
     pub dead_at: String,
-    /// With the payload that a redrive delivers.
+    /// The event, with the payload that a redrive delivers.
     pub event: EventInfo,
     /// The event as published, if an operator has edited the payload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -176,7 +176,7 @@ pub struct DeliveryHistoryInfo {
     pub event: EventInfo,
     /// When the log stored the event, RFC 3339. Its `time` is the time that the publisher chose.
     pub stored_at: String,
-    /// The event whose handler emitted this one.
+    /// The event whose handler emitted this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<RelatedEventInfo>,
     /// One for each group that subscribes to the topic.
@@ -185,7 +185,7 @@ pub struct DeliveryHistoryInfo {
     pub note: String,
 }
 
-/// An event that another one caused, or that caused it.
+/// An event that was caused by the inspected event, or that caused it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelatedEventInfo {
     pub topic: String,
@@ -256,7 +256,7 @@ pub enum SettledAs {
 pub struct AttemptInfo {
     /// When it ended, RFC 3339.
     pub at: String,
-    /// From 1.
+    /// The number of the attempt, counted from 1.
     pub attempt: u32,
     /// The node that ran the handler.
     #[serde(default)]

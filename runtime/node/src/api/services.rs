@@ -43,7 +43,7 @@ pub struct ChildInfo {
     pub state: String,
     /// Time in this state, in milliseconds.
     pub since_ms: u64,
-    /// Since the node started.
+    /// The number of restarts since the node started.
     pub restarts: u64,
     /// Why it last crashed.
     pub last_reason: Option<String>,

@@ -16,7 +16,8 @@ use crate::messages::ToPubSub;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl NodeHandle {
-    /// Leaves and joins groups until the node stops. A lone node has nobody to leave them to.
+    /// Leaves and joins groups until the node stops. A lone node has no other node to leave them
+    /// to.
     pub(crate) async fn leave_while_blocked(self) {
         let mut graces = BTreeMap::<GroupName, GracePeriod>::new();
         let mut left = BTreeMap::<GroupName, GroupId>::new();

@@ -31,7 +31,7 @@ impl NodeHandle {
     }
 }
 
-/// One description of each bridge. `of_nodes` has one for each node that runs it.
+/// One description of each bridge. `of_nodes` has a description for each node that runs it.
 pub(super) fn merge(
     of_nodes: impl Iterator<Item = BridgeInfo>,
     groups: &[GroupInfo],
@@ -56,7 +56,7 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
         (Some(one), Some(other)) => Some(add(one, other)),
         (one, other) => one.or(other),
     };
-    // Nodes can share the partitions of Kafka, and each one tells how long a queue of RabbitMQ is.
+    // Nodes can share the partitions of Kafka, and each node tells how long a queue of RabbitMQ is.
     let add_lags = if newer.url.starts_with("amqp") { u64::max } else { u64::saturating_add };
     // One node that reaches the broker can read everything. But each node has its own share of events to write.
     let rank = |bridge: &BridgeInfo| match bridge.state.as_str() {
@@ -119,7 +119,7 @@ mod tests {
         }
     }
 
-    /// Each node runs the bridge, and one of them copies: that one tells the position.
+    /// Each node runs the bridge, and one of them copies: that node reports the position.
     #[test]
     fn nodes_add_up_to_one_bridge() {
         let nodes = || {
@@ -136,7 +136,8 @@ mod tests {
         assert_eq!(merge(nodes().into_iter(), &[group])[0].state, "paused");
     }
 
-    /// Events that one node cannot send, or that the broker does not take, wait while others are copied.
+    /// Events that one node cannot send, or that the broker does not take, wait while other events
+    /// are copied.
     #[test]
     fn a_bridge_that_writes_only_some_events_is_failing() {
         let writing = |node, state| BridgeInfo {

@@ -64,8 +64,8 @@ impl DeadLetterFilter {
     }
 }
 
-/// The topic and position by which users identify a dead letter. An event at a broker can be a dead letter twice,
-/// if it was read twice; its position then refers to the older one.
+/// The topic and position by which users identify a dead letter. An event at a broker can be a dead
+/// letter twice, if it was read twice; its position then refers to the older dead letter.
 pub(super) fn locate(
     state: &StateMachine,
     dead_letter: &DeadLetterView,
@@ -88,7 +88,8 @@ mod tests {
 
     use super::*;
 
-    /// Each condition alone must exclude a dead letter, and all conditions together must match one.
+    /// Each condition alone must exclude a dead letter, and all conditions together must match a
+    /// dead letter.
     #[test]
     fn every_condition_must_hold() {
         let dead_letter = DeadLetterView {

@@ -20,7 +20,7 @@ use crate::handle::dead_letter_filter::{
 };
 use crate::handle::{NodeHandle, topic_of};
 
-/// A page of dead letters, and the number of further ones.
+/// A page of dead letters, and the number of further dead letters.
 pub type DeadLetterPage = (Vec<DeadLetterInfo>, usize);
 
 impl NodeHandle {

@@ -22,8 +22,8 @@ pub(super) const LOOKUP_MAX: Duration = Duration::from_secs(3);
 /// How far the stored time is from the time in the id: for nearly all events, and for events that
 /// had to wait or come from a machine with another clock.
 const HINT_SLACKS_MS: [u64; 2] = [500, 60_000];
-/// How long one topic is read before the next one has its turn. A large topic must not use up the time
-/// of the others.
+/// How long one topic is read before the next topic has its turn. A large topic must not use up the
+/// time of the other topics.
 const TURN: Duration = Duration::from_millis(20);
 /// The clock is read once for this many events.
 const EVENTS_PER_CHECK: u64 = 256;
@@ -62,7 +62,7 @@ impl NodeHandle {
                 return Err(FindError::Incomplete { what: format!("event {id}"), limit });
             }
             let page = match self.search_back(span, |event| event.id() == id, 1, now + TURN).await {
-                // Retention has just deleted the oldest events. The others are still unread.
+                // Retention has just deleted the oldest events. The other events are still unread.
                 Err(ReadError::BelowStart { start, .. }) => {
                     let start = Offset::new(start).max(span.start.next());
                     unread.extend((start < span.end).then_some(Span { start, ..span }));

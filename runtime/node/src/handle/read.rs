@@ -1,4 +1,4 @@
-//! Reads events of a topic from any offset or stored time: new ones from memory, older ones from disk.
+//! Reads a topic from any offset or stored time: new events from memory, older events from disk.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -24,7 +24,7 @@ const SEARCH_MAX: Duration = Duration::from_millis(500);
 const EMITTED_EVENTS_MAX: usize = 100;
 
 impl NodeHandle {
-    /// The event whose handler emitted this one.
+    /// The event whose handler emitted this event.
     pub(super) async fn cause_of(
         &self,
         event: &Event,
@@ -38,8 +38,8 @@ impl NodeHandle {
         }
     }
 
-    /// Adds to each group the events that its handler emitted for this one. Returns `false` if the
-    /// time was up before all topics were searched.
+    /// Adds to each group the events that its handler emitted for this event. Returns `false` if
+    /// the time was up before all topics were searched.
     pub(super) async fn add_consequences(
         &self,
         cause: &StoredEvent,
@@ -99,7 +99,7 @@ impl NodeHandle {
     }
 }
 
-/// The id of the event that caused this one, and the group that emitted it.
+/// The id of the event that caused this event, and the group that emitted it.
 fn cause_and_group(event: &Event) -> Option<(&str, &str)> {
     if event.headers().is_empty() {
         return None;

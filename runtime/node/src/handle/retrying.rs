@@ -28,8 +28,8 @@ pub enum RetrySelection {
 }
 
 impl NodeHandle {
-    /// The retrying events of a group, including paused ones, by topic and offset. Returns at most
-    /// `max` of them and their total number.
+    /// The retrying events of a group, including paused events, by topic and offset. Returns at
+    /// most `max` of them and their total number.
     ///
     /// # Errors
     /// If the group does not exist, or the node does not reply.

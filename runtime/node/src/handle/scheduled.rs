@@ -13,8 +13,8 @@ use crate::error::{CommandError, FindError, ReadError};
 use crate::handle::{NodeHandle, first_and_count};
 
 impl NodeHandle {
-    /// The events that are appended to their topic later, the next one first. Returns at most `max`
-    /// of them and their total number.
+    /// The events that are appended to their topic later, the next event first. Returns at most
+    /// `max` of them and their total number.
     ///
     /// # Errors
     /// If the topic does not exist, the node does not reply, or the log cannot be read.

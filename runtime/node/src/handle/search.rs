@@ -35,8 +35,8 @@ pub struct EventFilter {
 pub struct SearchPage {
     /// The newest first.
     pub events: Vec<(Offset, Event)>,
-    /// All events from this one on were searched. Older ones may match too, unless it is the start
-    /// of the topic.
+    /// All events from this offset on were searched. Older events may match too, unless it is the
+    /// start of the topic.
     pub searched_to: Offset,
 }
 
@@ -98,7 +98,7 @@ impl NodeHandle {
                     n_bytes += event.encoded_bytes();
                     found.push_back((offset, event));
                 }
-                // The newest ones are wanted, and they come last.
+                // The newest events are wanted, and they come last.
                 let is_too_much = |n_found, n_bytes| {
                     1 < n_found && (limit < events.len() + n_found || FOUND_BYTES_MAX < n_bytes)
                 };

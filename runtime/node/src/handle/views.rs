@@ -29,7 +29,7 @@ use crate::peer_message::{PeerReply, PeerRequest};
 const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest round trip that is waited for in addition.
 const ROUND_TRIP_WAIT_MAX: Duration = Duration::from_secs(1);
-/// A linked node that has sent no view for so long does not respond.
+/// A linked node that has sent no view for this long does not respond.
 const SILENT_MAX: Duration = Duration::from_secs(3);
 
 /// The views of all nodes, by node.

@@ -27,7 +27,7 @@ impl NodeHandle {
         for key in &backlog.keys {
             let mut wait = wait_info(&key.reason);
             if (key.topic, key.offset) == (found.topic, found.offset) {
-                // The oldest event of a key has no earlier one, so it is running.
+                // The oldest event of a key has no earlier event, so it is running.
                 return Some(wait).filter(|wait| wait.reason != WaitReason::EarlierEvent);
             }
             // The backlog has only the start of each key.

@@ -1,4 +1,4 @@
-//! Compares the clocks of the linked nodes, and sets the agreed time of this one.
+//! Compares the clocks of the linked nodes, and sets the agreed time of this node.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl PubSubActor {
         }
     }
 
-    /// This is the first message on a new link. So a node knows the clock of another one before it
+    /// This is the first message on a new link. So a node knows the clock of another node before it
     /// gets its vote or its events.
     pub(super) fn ask_for_time(&self, peer: NodeId) {
         self.shared.send(peer, &PeerMessage::AskTime { asked: self.shared.clock.now() });

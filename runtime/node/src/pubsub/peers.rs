@@ -170,7 +170,7 @@ impl PubSubActor {
         }
     }
 
-    /// This node was removed, so nobody sends it events any more. It must not start again either.
+    /// This node was removed, so no node sends it events any more. It must not start again either.
     fn removed(&self, from: NodeId) {
         let node = self.shared.identity.node;
         let why = format!(

@@ -1,6 +1,6 @@
 //! Detects handlers that block their thread.
 //!
-//! It runs on the core's threads, so blocked handlers cannot stop it.
+//! The check runs on the core's threads, so blocked handlers cannot stop it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Checks all workers of this process once a second.
 pub(crate) struct BlockedHandlerMonitor {
     shared: Weak<Shared>,
-    /// For the timeouts of handlers.
+    /// The policies, which give the timeouts of handlers.
     policies: BTreeMap<GroupName, PolicyLookup>,
     /// The workers that were reported already, with the time since when they are blocked.
     reported: BTreeMap<(GroupName, String), Duration>,
@@ -50,8 +50,8 @@ impl BlockedHandlerMonitor {
     pub(crate) async fn run(mut self) {
         let (mut probe, mut unanswered) = (None, Duration::ZERO);
         while let Some(shared) = self.shared.upgrade() {
-            // It counts checks instead of reading the clock, because a process that was suspended has
-            // no blocked handlers.
+            // The monitor counts checks instead of reading the clock, because a process that was
+            // suspended has no blocked handlers.
             if probe.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
                 probe = Some(shared.services_runtime.spawn(async {}));
                 unanswered = Duration::ZERO;

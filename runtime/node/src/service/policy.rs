@@ -28,7 +28,7 @@ pub enum OnMaxAttempts {
     /// events of its key are delivered.
     #[default]
     DeadLetter,
-    /// The key is paused: the event and all later ones with the same key are blocked until an
+    /// The key is paused: the event and all later events with the same key are blocked until an
     /// operator retries it. Choose this if order matters more than progress.
     ///
     /// Other keys are not affected until 1,000,000 events of the group wait; then the group reads no

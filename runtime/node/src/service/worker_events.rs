@@ -28,7 +28,7 @@ use crate::worker_lease::WorkerLease;
 
 /// Shortest delay that a handler can ask for. Such retries use no attempt, so without it they could spin.
 const RETRY_IN_MIN: Duration = Duration::from_millis(100);
-/// Longest delay that a handler can ask for. An endless one would mean a paused key.
+/// Longest delay that a handler can ask for. An endless delay would mean a paused key.
 const RETRY_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// The parts that a worker needs to handle and report events; shared with its supervisor.
@@ -44,7 +44,7 @@ pub(crate) struct WorkerParts {
     pub(crate) decode_failures: Arc<DecodeFailures>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) publisher: RawPublisher,
-    /// For retry jitter. A mutex, because the supervisor also uses it after a crash.
+    /// The generator for retry jitter. A mutex, because the supervisor also uses it after a crash.
     pub(crate) rng: Arc<Mutex<SplitMix>>,
     /// Set if events can be copies of a broker's events.
     pub(crate) source: Option<Arc<dyn EventSource>>,
@@ -138,7 +138,7 @@ impl WorkerParts {
         copied.is_none_or(|(source, copied)| source.try_start(copied))
     }
 
-    /// While others run, no event can be left out: results keep the order of delivery.
+    /// While other events run, no event can be left out: results keep the order of delivery.
     fn must_wait(&self, batches: &mut WorkerBatches) -> bool {
         self.source.is_some()
             && batches.running().is_some()
@@ -164,7 +164,7 @@ impl WorkerParts {
             DeliveryResult::DeadLetter { reason, message } if copied.is_some() => {
                 match delivery.given_up {
                     Some(_) => DeliveryResult::Reacted(Vec::new()),
-                    // It becomes a dead letter when it is redelivered.
+                    // The event becomes a dead letter when it is redelivered.
                     None => DeliveryResult::GiveUp { reason, class: FailureClass::Error, message },
                 }
             }
@@ -188,7 +188,7 @@ pub struct WorkerEvents {
     parts: WorkerParts,
     /// The note of the last batch, to reuse its memory.
     note: Vec<u8>,
-    /// The batch has ended. The next one comes with its own message, and gets its own deadline.
+    /// The batch has ended. The next batch comes with its own message, and gets its own deadline.
     has_ended: bool,
 }
 
@@ -202,7 +202,7 @@ impl WorkerEvents {
     }
 
     /// Starts the next event. Returns `None` if there is none left, or if this process has no lease
-    /// from the leader. Then the worker is notified once it has one.
+    /// from the leader. Then the worker is notified once it has a lease.
     ///
     /// After a failed event, later events of its key in the same batch are left out. They are
     /// redelivered after it.
@@ -211,7 +211,7 @@ impl WorkerEvents {
         self.start_next(None)
     }
 
-    /// Finishes the running event, and starts the next one as [`WorkerEvents::next`] does.
+    /// Finishes the running event, and starts the next event as [`WorkerEvents::next`] does.
     #[must_use = "the next event has started"]
     pub fn finish(&mut self, result: DeliveryResult) -> Option<Delivery> {
         self.start_next(Some(result))

@@ -18,7 +18,7 @@ use crate::messages::ToPubSub;
 /// Connects the nodes of a test. Messages take no time, unless the test sets a delay.
 #[derive(Clone)]
 pub struct TestNetwork {
-    /// The nodes that start together. Later ones join them.
+    /// The nodes that start together. Later nodes join them.
     first_nodes: Arc<[NodeId]>,
     state: Arc<Mutex<State>>,
     /// The right time. It starts with the first node, when the test has paused its clock.
@@ -39,7 +39,7 @@ struct State {
 }
 
 impl TestNetwork {
-    /// The network of nodes 1 to `n_nodes`, which start together. Others can join them later.
+    /// The network of nodes 1 to `n_nodes`, which start together. Other nodes can join them later.
     pub fn new(n_nodes: u16) -> Self {
         let first_nodes = (1..=n_nodes).map(|id| NodeId::new(id.into())).collect();
         Self { first_nodes, state: Arc::default(), clock: Arc::default() }

@@ -17,8 +17,8 @@ use crate::message::{CommandFailure, CommandResult, Message};
 use crate::process::{Drain, Process, Work};
 use crate::requests::Requester;
 
-/// Version of the messages between nodes from which on nodes can be added and removed. Older ones
-/// cannot read these changes.
+/// Version of the messages between nodes from which on nodes can be added and removed. Older
+/// versions cannot read these changes.
 const CHANGES_SINCE: u16 = 2;
 
 impl<R> Process<R> {
@@ -55,7 +55,7 @@ impl<R> Process<R> {
         token
     }
 
-    /// There is a leader: sends the commands that have waited for one.
+    /// There is a leader: sends the commands that have waited for a leader.
     pub(super) fn send_waiting(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         self.refuse_expired(now, out);
         for (_, command, reply) in self.requests.take_waiting() {
@@ -92,7 +92,7 @@ impl<R> Process<R> {
         };
         match self.leader() {
             Leader::This => {
-                // It is repeated until it is applied.
+                // The change is repeated until it is applied.
                 if let Some(change) = replica.growth(&self.joining) {
                     let token = self.requests.issue();
                     self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out);
@@ -140,8 +140,8 @@ impl<R> Process<R> {
             Requester::PeerCommand(to, id) => {
                 out.push(Output::Send { to, message: Message::CommandReply { id, result } });
             }
-            // Batches are answered by an effect. Only a malformed section has none, and ours are
-            // valid.
+            // Batches are answered by an effect. Only a malformed section has no effect, and our
+            // sections are valid.
             Requester::PeerBatch(..) => {}
         }
     }
@@ -175,7 +175,7 @@ impl<R> Process<R> {
         }
     }
 
-    /// Removes the last process of this node from the groups that this one has not joined.
+    /// Removes the last process of this node from the groups that this process has not joined.
     pub(super) fn leave_former_groups(&mut self, now: StepTime) {
         let is_due = self.leave_former_at.is_some_and(|at| at <= now.mono);
         let Some(replica) = self.replica.as_ref().filter(|_| is_due) else { return };

@@ -226,7 +226,7 @@ impl<R> Process<R> {
         }
     }
 
-    /// The newest events are in memory. The driver reads older ones.
+    /// The newest events are in memory. The driver reads older events.
     fn read(
         &mut self,
         (group, topic): (GroupId, TopicId),

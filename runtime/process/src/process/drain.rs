@@ -1,7 +1,7 @@
 //! Hands over the work of services that have stopped, and of a process that is about to stop.
 //!
 //! When the outcomes of its events are committed, a process leaves its groups and gives up
-//! leadership. Then others continue at once, and repeat nothing.
+//! leadership. Then other processes continue at once, and repeat nothing.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::leader::Leader;
 use crate::process::{Drain, Process, Work};
 use crate::requests::Requester;
 
-/// How long a drained process tries to hand over. The others also continue without, after a second
-/// of silence.
+/// How long a drained process tries to hand over. The other processes also continue without a
+/// hand-over, after a second of silence.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<R> Process<R> {

@@ -257,8 +257,9 @@ fn restarted_worker_gets_nothing_of_its_earlier_start() {
     assert_eq!(n_after, 1, "the event is delivered once to the new start: {:?}", node.outputs);
 }
 
-/// A busy process has not yet told its member that a service runs, when it drains. It must not leave the
-/// group before that: it would still get events, and others would handle them again.
+/// A busy process has not yet told its member that a service runs, when it drains. It must not
+/// leave the group before that: it would still get events, and other processes would handle them
+/// again.
 #[test]
 fn busy_process_leaves_no_group_early() {
     let mut node = Node::with(None, None);

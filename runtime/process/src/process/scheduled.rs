@@ -1,4 +1,4 @@
-//! Scheduled events: while this process leads, it appends each one to its topic at its time.
+//! Scheduled events: while this process leads, it appends each event to its topic at its time.
 //!
 //! One batch at a time is read from the log, proposed and applied. The state machine takes each event
 //! out of the schedule in the same transaction, so repeating a batch changes nothing.
@@ -21,7 +21,7 @@ use crate::scheduler::{RETRY_AFTER, Scheduler, next_events};
 use crate::task::{ReadScheduled, Task};
 
 impl<R> Process<R> {
-    /// Reads the next events whose time has come, unless others are being appended.
+    /// Reads the next events whose time has come, unless other events are being appended.
     pub(super) fn append_scheduled(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         let Some(replica) = self.replica.as_deref() else { return };
         let Scheduler { is_busy, paused_until } = self.scheduler;
@@ -57,7 +57,7 @@ impl<R> Process<R> {
             let mut records = RecordsBuilder::with_capacity(event.encoded_bytes());
             records.push(&event.as_new());
             if now.wall_ms < event.time_ms {
-                // It is only written again, because a purge is about to delete it.
+                // The event is only written again, because a purge is about to delete it.
                 records.mark_scheduled();
             }
             let section = records.finish(topic, ProducerId::NONE, Sequence::new(0));

@@ -55,8 +55,8 @@ impl Consensus {
         let Some(successor) = self.successor(&[]).and_then(|node| self.member(node)) else {
             return;
         };
-        // A damaged leader still stores new events. It could not send old ones to a successor that is
-        // behind, and refuses proposals while it tries.
+        // A damaged leader still stores new events. It could not send old events to a successor
+        // that is behind, and refuses proposals while it tries.
         let is_better = cannot_write || !successor.is_damaged && successor.is_caught_up;
         if is_better && !successor.is_full {
             let why = if cannot_write { "takes no more entries or stalls" } else { "is damaged" };
@@ -65,8 +65,8 @@ impl Consensus {
         }
     }
 
-    /// Whether this tick must not count towards an election. A damaged replica lets the others try
-    /// twice before it campaigns. It still votes as soon as any other replica would.
+    /// Whether this tick must not count towards an election. A damaged replica lets the other
+    /// replicas try twice before it campaigns. It still votes as soon as any other replica would.
     pub(super) fn defers_election(&mut self) -> bool {
         let is_overdue = !self.is_leader()
             && self.timeouts.election_ticks_min() <= self.raft.raft.election_elapsed

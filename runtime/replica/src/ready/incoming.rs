@@ -134,7 +134,7 @@ impl Consensus {
     }
 
     /// A pre-vote can commit entries without changing the term. They may have been committed in the
-    /// candidate's term, and the leader of an earlier one would take them for a fork.
+    /// candidate's term, and the leader of an earlier term would take them for a fork.
     fn step_pre_vote(&mut self, request: Message) {
         let (committed, candidate_term) = (self.committed(), request.term - 1);
         self.step(request);

@@ -179,7 +179,7 @@ impl Consensus {
         others.filter(|&&node| self.responds(node)).max_by_key(rank).copied().map(wire::node)
     }
 
-    /// Transfers leadership, if this node leads and the other one is a voter that responds. An
+    /// Transfers leadership, if this node leads and the other node is a voter that responds. An
     /// offer without a reply would suspend the leader lease for a while.
     pub(crate) fn transfer(&mut self, to: NodeId) {
         let to = u64::from(to.get());

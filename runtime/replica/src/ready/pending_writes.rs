@@ -2,9 +2,9 @@
 //!
 //! Jobs are written in order, so a Ready is durable with its job, and so is everything before it.
 //! But raft-rs identifies an entry only by index and term. If another leader replaces an entry and
-//! the first one is written again later, raft-rs would take the first write for the second. That
-//! one is not durable, while the replacement may be. So a Ready is held back while a pending one
-//! rewrites any of its entries.
+//! the first entry is written again later, raft-rs would take the first write for the second. The
+//! second write is not durable, while the replacement may be. So a Ready is held back while a
+//! pending Ready rewrites any of its entries.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(super) struct PendingWrite {
 /// The progress that can be reported to raft-rs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Durable {
-    /// All Readies up to this one.
+    /// All Readies up to this number.
     pub(super) number: u64,
     /// The snapshot among them.
     pub(super) restored: Option<LogIndex>,
@@ -77,8 +77,8 @@ impl PendingWrites {
         self.pending.iter().any(|pending| pending.entries.is_some() || pending.restored.is_some())
     }
 
-    /// All jobs up to this one are synced. Returns the messages of the oldest one; to be called
-    /// until `None`.
+    /// All jobs up to the given job are synced. Returns the messages of the oldest job; to be
+    /// called until `None`.
     pub(super) fn written(&mut self, job: u64) -> Option<Vec<Message>> {
         self.pending.front().filter(|pending| pending.job <= job)?;
         let pending = self.pending.pop_front()?;
@@ -135,8 +135,8 @@ mod tests {
     }
 
     /// Another leader replaces entry 5, and then the first leader writes it again. Its first write
-    /// must not count for the last one: after a crash the disk could have the replacement, although
-    /// the entry was applied and is part of a checkpoint.
+    /// must not count for the last write: after a crash the disk could have the replacement,
+    /// although the entry was applied and is part of a checkpoint.
     #[test]
     fn rewritten_entry_is_durable_with_its_last_write() {
         let mut writes = PendingWrites::default();

@@ -51,7 +51,7 @@ impl Consensus {
         self.n_ticks < START_TIMEOUTS * self.timeouts.election_ticks_min()
     }
 
-    /// Whether this replica may help to elect one whose log ends here.
+    /// Whether this replica may help to elect a candidate whose log ends here.
     fn may_elect(&self, end: LogEnd) -> bool {
         match &self.recovery {
             Some(recovery) => recovery.target().is_some_and(|target| target <= end),
@@ -87,8 +87,8 @@ impl Consensus {
         }
     }
 
-    /// A tick that starts no election. A silent leader is forgotten as usual, because raft-rs ignores
-    /// candidates while it has one.
+    /// A tick that starts no election. A silent leader is forgotten as usual, because raft-rs
+    /// ignores candidates while it has a leader.
     pub(super) fn tick_without_election(&mut self) {
         let raft = &mut self.raft.raft;
         raft.election_elapsed += 1;
@@ -105,7 +105,7 @@ impl Consensus {
             Ok(RecoveryMessage::Ask { nonce }) => {
                 send(from, &RecoveryMessage::Report { nonce, report: self.report() }, out);
             }
-            // It was meant for an earlier start, and may be older than the lost entries.
+            // The report was meant for an earlier start, and may be older than the lost entries.
             Ok(RecoveryMessage::Report { nonce, .. }) if nonce != self.nonce => {}
             // The sender is a copy from before the cluster grew.
             Ok(RecoveryMessage::Report { report, .. })

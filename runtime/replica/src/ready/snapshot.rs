@@ -72,7 +72,7 @@ impl Consensus {
 
     /// The log already has the entry of the snapshot, so the replica only learns that it is
     /// committed. raft-rs then tells the leader how far the log goes. It requires this node among
-    /// the members, and ignores the others.
+    /// the members, and ignores the other members.
     pub(crate) fn commit_known_snapshot(&mut self, leader: (u64, u64), position: (LogIndex, Term)) {
         let conf = membership::with_learner(&ConfState::default(), self.node);
         self.step_snapshot(leader, position, conf, Bytes::new());

@@ -19,8 +19,8 @@ impl Replica {
         is_member(self.consensus.conf(), self.node)
     }
 
-    /// The members of the cluster as far as this replica knows, and whether each one votes. During a
-    /// change, these are the voters before it.
+    /// The members of the cluster as far as this replica knows, and whether each member votes.
+    /// During a change, these are the voters before it.
     pub fn members(&self) -> BTreeMap<NodeId, bool> {
         let conf = self.consensus.conf();
         let is_changing = !conf.voters_outgoing.is_empty();
@@ -112,7 +112,7 @@ impl Replica {
         }
     }
 
-    /// Replies to a membership change as soon as the new voters can do without the old ones.
+    /// Replies to a membership change as soon as the new voters can do without the old voters.
     pub(super) fn settle_change(&mut self, out: &mut Vec<Output>) {
         let applied = self.applier.applied().0;
         let is_over = |&mut (index, ..): &mut (LogIndex, Term, Token)| {

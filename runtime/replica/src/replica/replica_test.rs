@@ -608,7 +608,7 @@ impl World {
                 self.after(delay, SimEvent::Restart(idx));
             }
             SimEvent::Restart(idx) => self.start(idx),
-            // It was meant for a process that is no longer running.
+            // The input was meant for a process that is no longer running.
             _ => {}
         }
     }
@@ -854,8 +854,8 @@ fn membership_grows_and_shrinks() {
     );
     assert_eq!(change(&mut world, 903, &[(MembershipStep::Gone, 1)]), Some(false), "it leads");
 
-    // The first node goes down. The others continue, and all start again with the membership in the
-    // log.
+    // The first node goes down. The other nodes continue, and all start again with the membership
+    // in the log.
     world.crash(0);
     world.run_for(3_000 * MS);
     let leader = world.leader().expect("two of three can elect a leader");
@@ -873,8 +873,8 @@ fn membership_grows_and_shrinks() {
     assert_eq!(world.clients[0].results.len(), stored(world.replica(1)).len());
 }
 
-/// The last node of a cluster must not need the votes of removed ones when it starts again, not even if it
-/// has written nothing since.
+/// The last node of a cluster must not need the votes of removed nodes when it starts again, not
+/// even if it has written nothing since.
 #[test]
 fn the_last_voter_starts_again() {
     for seed in 0..20 {
@@ -917,7 +917,7 @@ fn checkpoint_is_made_after_a_change_and_used_at_the_next_start() {
     assert_eq!(world.replica(0).state().topics().count(), 1);
 }
 
-/// A checkpoint that cannot be written must be followed by another one, but not at once.
+/// A checkpoint that cannot be written must be followed by another checkpoint, but not at once.
 #[test]
 fn failed_checkpoint_is_followed_by_another() {
     let mut world = World::new(6, 1, &[1]);

@@ -230,8 +230,8 @@ fn forget_type(
     Ok(CommandReply::Done)
 }
 
-/// A node's newest incarnation is remembered for all groups, because commands of older ones may
-/// arrive late.
+/// A node's newest incarnation is remembered for all groups, because commands of older incarnations
+/// may arrive late.
 fn join(
     state: &mut StateMachine,
     group: GroupId,

@@ -89,7 +89,7 @@ pub enum Refused {
     /// An edit changed more than the payload.
     #[error("only the payload of a dead letter can be edited")]
     NotOnlyPayload,
-    /// The quota has no room for the edited payload beside the original one.
+    /// The quota has no room for the edited payload beside the original payload.
     #[error(
         "dead-letter limit reached: {DEAD_LETTER_SHARED_BYTES} bytes over all groups and the \
          group's reserve; redrive or discard some"

@@ -21,8 +21,8 @@ pub enum VersionedCommand {
 pub enum Command {
     /// Creates a topic if it does not exist.
     CreateTopic { name: TopicName },
-    /// Creates a group, or adds topics to an existing one and changes its event types. Missing topics
-    /// are created.
+    /// Creates a group, or adds topics to an existing group and changes its event types. Missing
+    /// topics are created.
     CreateGroup {
         name: GroupName,
         /// The topics to subscribe to.
@@ -44,7 +44,7 @@ pub enum Command {
     /// Delivers dead letters again, ahead of queued events with the same key.
     Redrive {
         group: GroupId,
-        /// Unknown ones are ignored.
+        /// Unknown dead letters are ignored.
         dead_letters: Vec<(TopicId, Offset)>,
     },
     /// Every replica writes a checkpoint at this entry.
@@ -67,8 +67,8 @@ pub enum Command {
         /// How many removals the process knows of; 0 for a plain join.
         n_removals: u32,
     },
-    /// Retries events now instead of after their back-off, paused ones too. Each gets one more
-    /// attempt, even if all were used.
+    /// Retries events now instead of after their back-off, including paused events. Each gets one
+    /// more attempt, even if all were used.
     RetryNow {
         group: GroupId,
         /// Events that are not waiting for a retry are ignored.
@@ -77,7 +77,7 @@ pub enum Command {
     /// Deletes dead letters and their payloads permanently.
     DiscardDeadLetters {
         group: GroupId,
-        /// Unknown ones are ignored.
+        /// Unknown dead letters are ignored.
         dead_letters: Vec<(TopicId, Offset)>,
     },
     /// Replaces the payload of a dead letter for its next redrive. The original payload is kept
@@ -91,7 +91,7 @@ pub enum Command {
     },
     /// Pauses or resumes delivery to a group. Events in flight are not affected.
     SetPaused { group: GroupId, is_paused: bool },
-    /// Moves a group's position on a topic. Earlier events are marked settled, later ones are
+    /// Moves a group's position on a topic. Earlier events are marked settled, later events are
     /// redelivered even if they were settled. Attempts and dead letters from `to` on are forgotten.
     /// The caller must make sure that no event of the group is in flight.
     Seek {
@@ -142,7 +142,7 @@ pub enum Command {
     },
     /// Deletes scheduled events.
     CancelScheduled {
-        /// Ids of events. Unknown ones are ignored.
+        /// Ids of events. Unknown ids are ignored.
         ids: Vec<String>,
     },
     /// Removes an event type from the types that a group remembers. Its events then no longer wait
@@ -231,7 +231,7 @@ pub struct DeadLetter {
     pub reason: DeadReason,
     /// The last error text.
     pub message: String,
-    /// Number of attempts, including the last one.
+    /// Number of attempts, including the last attempt.
     pub attempts: u32,
     /// A records section with only this event.
     pub records: Vec<u8>,

@@ -11,7 +11,7 @@ use super::byte_reader::Malformed;
 use crate::event::BadEvent;
 use crate::limits::HEADERS_BYTES_MAX;
 
-/// Header with the id of the event whose handler emitted this one. Named as in CloudEvents.
+/// Header with the id of the event whose handler emitted this event. Named as in CloudEvents.
 pub const CAUSE: &str = "causationid";
 /// Header with the group whose handler emitted the event. Named as in CloudEvents.
 pub const SOURCE: &str = "source";

@@ -282,7 +282,7 @@ fn frame_header() -> impl Strategy<Value = (FrameHeader, Vec<u8>)> {
     )
 }
 
-/// Checks that neither a truncated input nor one with a trailing byte is accepted.
+/// Checks that neither a truncated input nor an input with a trailing byte is accepted.
 fn only_whole<T>(
     whole: &[u8],
     cut: usize,

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The crc is computed when a batch is encoded and checked by every reader. The crc of a frame
-//! protects only one disk; this one protects the events end to end.
+//! protects only one disk; this crc protects the events end to end.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::Error;
@@ -179,7 +179,7 @@ impl Records {
         }
     }
 
-    /// Iterates over the events without copying them. Stops after the first malformed one.
+    /// Iterates over the events without copying them. Stops after the first malformed event.
     pub fn events(&self) -> Events {
         Events { reader: ByteReader::new("event", self.events.clone()), has_failed: false }
     }
@@ -323,7 +323,8 @@ impl Event {
     }
 }
 
-// As one string of bytes. The derived implementations would handle each byte by itself.
+// Serializes the event as one string of bytes. The derived implementations would handle each byte
+// by itself.
 impl Serialize for Event {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut builder =

@@ -1,6 +1,6 @@
 //! A transaction section: the ack of one event and the events that its handler emitted.
 //!
-//! It is applied completely or not at all.
+//! A transaction is applied completely or not at all.
 //!
 //! ```text
 //!   group u32 · topic u32 · offset u64 · epoch u32 · n u32

@@ -5,7 +5,7 @@
 //! lock, because a woken task may take it immediately.
 //!
 //! tokio's `SetOnce` needs 3.5 times as many instructions per event (860 instead of 250): its
-//! future borrows, so every receipt would have to box one.
+//! future borrows, so every receipt would have to box a future.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Admission by bytes: bounds the events that callers publish before they are queued.
 //!
-//! tokio's semaphore serves its waiters in order, so small events never starve a large one.
+//! tokio's semaphore serves its waiters in order, so small events never starve a large event.
 
 use std::sync::Arc;
 

@@ -9,8 +9,8 @@
 //! address and work: otherwise work could be posted between the check of the address and the exit,
 //! and be lost.
 //!
-//! Each incarnation has its own inbox. With a reused one, work could go to the new worker and still
-//! be taken back.
+//! Each incarnation has its own inbox. With a reused inbox, work could go to the new worker and
+//! still be taken back.
 
 use super::primitives::{Mutex, MutexGuard};
 

@@ -2,7 +2,7 @@
 //!
 //! An event is encoded in place, once, under one short lock. Only the growth of the batch allocates
 //! memory. New events go into the last batch until it is full, so batches grow under load while
-//! earlier ones are in flight. The events of one request are never split: a batch becomes one
+//! earlier batches are in flight. The events of one request are never split: a batch becomes one
 //! records section, which the log accepts completely or not at all.
 //!
 //! A caller must notify the producer if it makes the queue non-empty or completes a batch.
@@ -32,9 +32,9 @@ pub struct OpenBatch<T> {
 
 #[derive(Debug)]
 struct State<T> {
-    /// Oldest first. Only the last one accepts more events.
+    /// Oldest first. Only the last batch accepts more events.
     batches: VecDeque<SealedBatch<T>>,
-    /// Size of the last batch that was taken; the next one is probably similar.
+    /// Size of the last batch that was taken; the next batch is probably similar.
     capacity: usize,
 }
 
@@ -154,7 +154,7 @@ impl<T> State<T> {
         last.is_full
     }
 
-    /// The last batch, or a new one if that is full.
+    /// The last batch, or a new batch if the last batch is full.
     fn last_with(&mut self, permit: Permit, now: Duration) -> &mut SealedBatch<T> {
         if self.batches.back().is_some_and(|last| !last.is_full) {
             let last = self.batches.back_mut().expect("just checked");
@@ -232,7 +232,7 @@ mod tests {
     }
 
     /// An event that would exceed the limit must start a new batch. The producer must be notified
-    /// of a batch that is complete, because it may send that one at once.
+    /// of a batch that is complete, because it may send that batch at once.
     #[test]
     fn completed_batches_notify_the_producer() {
         let fixture = Fixture::new();

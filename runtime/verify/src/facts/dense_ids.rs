@@ -59,7 +59,7 @@ impl DenseIds {
         self.numbers.get(idx).copied().unwrap_or_default()
     }
 
-    /// Position of the first number that is not less than this one.
+    /// Position of the first number that is not less than `number`.
     pub(crate) fn lower_bound(&self, number: u64) -> usize {
         match self.idx(number) {
             Some(idx) => idx,

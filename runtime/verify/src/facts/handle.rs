@@ -227,8 +227,9 @@ impl Builder<'_> {
                     }
                     _ => false,
                 };
-                // With a broker, a process that lost its data can give up an event that was given up
-                // before. Without one, an attempt that another one follows has not ended the event.
+                // With a broker, a process that lost its data can give up an event that was given
+                // up before. Without a broker, an attempt that is followed by another attempt has
+                // not ended the event.
                 let chain = std::iter::successors(last, |later| handling(later.prev));
                 let first = chain.filter(|it| has_broker && gives_up(it)).last().or(last);
                 event_facts.given_up = match (event_facts.dead_letter, first) {

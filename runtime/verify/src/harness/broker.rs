@@ -1,6 +1,6 @@
 //! Ends a run whose topics a broker stores.
 //!
-//! Nobody can read them here, and killed processes have lost their data.
+//! The topics cannot be read here, and killed processes have lost their data.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub const DEAD_LETTERS: &str = "dead-letters";
 /// The group whose handlers fail on purpose.
 pub const FAILING_GROUP: &str = "verify-flaky";
 
-/// Waits until no handler starts any more, or until none has finished an event for `timeout`.
+/// Waits until no handler starts any more, or until no handler has finished an event for `timeout`.
 pub(super) async fn wait_until_quiet(journal: &Journal, timeout: Duration) {
     let (mut started_at, mut n_started) = (Instant::now(), journal.n_started());
     let (mut finished_at, mut n_finished) = (Instant::now(), journal.n_finished());

@@ -8,8 +8,8 @@ use crate::harness::key_class::KeyClass;
 
 /// Attempts per event.
 pub const ATTEMPTS_MAX: u32 = 5;
-/// Only one in so many events of the hot key can fail. With more back-offs, its backlog would grow
-/// throughout a run, and no process could hand over its partition of a broker in time.
+/// Only one in this many events of the hot key can fail. With more back-offs, its backlog would
+/// grow throughout a run, and no process could hand over its partition of a broker in time.
 const HOT_EVENTS_PER_SCRIPTED: u64 = 8;
 /// Approximate number of dead letters of ordinary keys in a run, and their size. Failing keys have as
 /// many. The node lists at most a thousand at a time, and 4 MiB.
@@ -22,7 +22,8 @@ const DEAD_EVERY_MIN: u64 = 250;
 /// attempt did not count, and accepts that only after several events have failed.
 const LONG_WAITS_FROM: u64 = 200;
 
-/// One event in this many has a failing key, and of the others one in this many becomes a dead letter.
+/// One event in this many has a failing key, and one in this many of the other events becomes a
+/// dead letter.
 pub fn dead_every(n_events: u64, event_bytes: u64) -> u64 {
     let dead_letters = DEAD_LETTERS_BYTES_AIM / (event_bytes + DEAD_LETTER_BYTES);
     (n_events / dead_letters.clamp(1, DEAD_LETTERS_AIM)).max(DEAD_EVERY_MIN)

@@ -225,7 +225,7 @@ mod tests {
     }
 
     /// Inconclusive responses count as unknown: as a refusal they would make a stored event look
-    /// made up, and as an acknowledgement they would make a missing one look lost.
+    /// made up, and as an acknowledgement they would make a missing event look lost.
     #[test]
     fn only_plain_words_are_believed() {
         let of = |status, body: &'static str| {

@@ -63,7 +63,8 @@ impl InFlight {
 mod tests {
     use super::*;
 
-    /// Node 1 starts the even offsets below 100; the odd ones are events that its service emitted.
+    /// Node 1 starts the even offsets below 100; the odd offsets are events that its service
+    /// emitted.
     fn bound(position: Position) -> u64 {
         let mut in_flight = InFlight::default();
         (0..100).step_by(2).for_each(|offset| in_flight.start(1, (1, 1), offset));

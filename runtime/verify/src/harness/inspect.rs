@@ -57,7 +57,7 @@ impl Inspector {
     /// Queries status and floors repeatedly. Never returns.
     pub(super) async fn watch(mut self) {
         loop {
-            // A killed node does not respond; the restarted one will.
+            // A killed node does not respond; the restarted node will.
             let _ = self.status().await;
             let _ = self.groups().await;
             sleep(POLL_INTERVAL).await;
@@ -68,7 +68,7 @@ impl Inspector {
     pub(super) async fn groups(&mut self) -> Result<Vec<GroupInfo>, NoAnswer> {
         let incarnation = self.journal.address(self.node).incarnation;
         let mut groups: Vec<GroupInfo> = self.get("/v1/groups").await?;
-        // They copy events that a broker stores.
+        // These groups copy events that a broker stores.
         groups.retain(|group| !group.name.starts_with("bridge."));
         let names = self.journal.names();
         for group in &groups {
@@ -85,7 +85,7 @@ impl Inspector {
         Ok(groups)
     }
 
-    /// Records term, commit and applied index of the replica, and returns the last one.
+    /// Records term, commit and applied index of the replica, and returns the applied index.
     pub(super) async fn status(&mut self) -> Result<u64, NoAnswer> {
         let incarnation = self.journal.address(self.node).incarnation;
         let status: StatusInfo = self.get("/v1/status").await?;

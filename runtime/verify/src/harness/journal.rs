@@ -173,7 +173,7 @@ impl Journal {
         self.set_address(node, Address { incarnation, port: None });
     }
 
-    /// It is ready, at this HTTP port.
+    /// The node is ready, at this HTTP port.
     pub(super) fn ready(&self, node: u32, port: u16) {
         self.set_address(node, Address { port: Some(port), ..self.address(node) });
     }
@@ -298,8 +298,8 @@ impl Inner {
         (self.in_flight.end_process(node), (n_before - self.running.len()) as u64)
     }
 
-    /// Adds a line to the history. Groups that joined later, and events that others have published,
-    /// are left out.
+    /// Adds a line to the history. Groups that joined later, and events that other publishers have
+    /// published, are left out.
     fn record(&mut self, node: u32, process: u64, entry: &JournalEntry) {
         let JournalEntry { at_us, worker: number, offset, .. } = *entry;
         if let HandlerStep::Start { id, .. } = &entry.step {
@@ -389,7 +389,7 @@ mod tests {
     use super::*;
 
     /// After a crash in the middle of a line, all complete lines are in the history before the
-    /// crash, the incomplete one is not, and events that may be redelivered are counted.
+    /// crash, the incomplete line is not, and events that may be redelivered are counted.
     #[test]
     fn a_journal_is_read_to_its_last_whole_line() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The keys that make trouble in a run of our own services: a hot one, slow ones and failing ones.
+//! The keys that make trouble in a run of our own services: a hot key, slow keys and failing keys.
 
 use tidings_types::seam::Rng;
 
@@ -17,7 +17,7 @@ const SLOW_RATE_MAX: u64 = 25;
 pub enum KeyClass {
     /// Each event has its own fate.
     Ordinary,
-    /// It has many events. Few of them fail, so that one handler keeps up.
+    /// The key has many events. Few of them fail, so that one handler keeps up.
     Hot,
     /// The slow group takes long for every event.
     Slow,

@@ -65,7 +65,7 @@ struct Node {
     port: u16,
     data: PathBuf,
     process: Option<NodeProcess>,
-    /// It has joined the cluster, and was not replaced.
+    /// The node has joined the cluster, and was not replaced.
     is_member: bool,
 }
 
@@ -75,7 +75,7 @@ impl Nemesis {
         Self { journal, recorder, nodes: Vec::new(), n_started: 0, loses_data }
     }
 
-    /// Adds the nodes, and listens to their handlers. The first ones are members from the start.
+    /// Adds the nodes, and listens to their handlers. The first nodes are members from the start.
     pub(super) fn add(&mut self, setups: Vec<NodeSetup>, n_first: u16) -> io::Result<()> {
         for (node, NodeSetup { command, port, journal, data }) in (1..).zip(setups) {
             self.journal.listen(node, &journal)?;
@@ -290,7 +290,7 @@ impl Nemesis {
         let of_node = self.nodes.get_mut(node as usize - 1).expect("it exists");
         if let Some(mut process) = of_node.process.take() {
             process.kill()?;
-            // It has none if it was killed during its first start.
+            // The node has no data directory if it was killed during its first start.
             if self.loses_data && of_node.data.exists() {
                 fs::remove_dir_all(&of_node.data)?;
             }

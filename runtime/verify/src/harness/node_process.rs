@@ -31,7 +31,7 @@ pub struct NodeSetup {
     pub port: u16,
     /// The socket of its `log.handlers`.
     pub journal: PathBuf,
-    /// Its data directory.
+    /// The node's data directory.
     pub data: PathBuf,
 }
 
@@ -109,7 +109,7 @@ impl NodeProcess {
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        // It fails if the process has already exited.
+        // The kill fails if the process has already exited.
         let _ = self.kill();
     }
 }

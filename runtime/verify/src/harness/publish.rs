@@ -17,7 +17,8 @@ use crate::harness::workload::{PlannedEvent, Workload, id_of};
 use crate::history::HistoryEvent;
 
 const PUBLISHERS: u32 = 48;
-/// For a broker, which takes longer to confirm. Fewer publishers would not reach the requested rate.
+/// The number of publishers for a broker, which takes longer to confirm. Fewer publishers would not
+/// reach the requested rate.
 const PUBLISHERS_WITHOUT_BATCHES: u32 = 256;
 /// On average one publish in 16 is a batch.
 const BATCH_EVERY: u64 = 16;

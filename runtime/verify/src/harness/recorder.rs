@@ -48,7 +48,7 @@ impl Recorder {
         self.record_at(now_us(), seen);
     }
 
-    /// Adds the first line of the history, which is known only after others.
+    /// Adds the first line of the history, which is known only after other lines.
     pub(super) fn record_first(&self, seen: HistoryEvent) {
         self.record_at(self.began_us, seen);
     }
@@ -65,7 +65,7 @@ impl Recorder {
 }
 
 impl Writing {
-    /// Writes all recorded lines. Later ones are dropped.
+    /// Writes all recorded lines. Later lines are dropped.
     pub(super) fn end(self) -> io::Result<()> {
         self.recorder.lines.lock().unwrap_or_else(PoisonError::into_inner).take();
         self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the writer panicked")))

@@ -44,7 +44,7 @@ pub struct RunPlan {
     pub planned: Vec<ScheduledFault>,
     /// Node 1 is the first.
     pub nodes: Vec<NodeSetup>,
-    /// How many of them start together. The others join later.
+    /// How many nodes start together. The other nodes join later.
     pub n_first: u16,
     /// Attempts before an event becomes a dead letter; 0 if the services decide.
     pub attempts_max: u32,
@@ -339,7 +339,7 @@ async fn agree(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
     }
 }
 
-/// All nodes must vote, and no others: a membership change that never ended would show here.
+/// All nodes must vote, and no other nodes: a membership change that never ended would show here.
 async fn has_settled(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
     let wanted: BTreeSet<_> = inspectors.iter().map(|it| format!("n{}", it.node)).collect();
     let deadline = Instant::now() + AGREE_TIMEOUT;

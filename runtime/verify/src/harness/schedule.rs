@@ -41,7 +41,7 @@ pub enum Fault {
 /// A fault and its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScheduledFault {
-    /// Since the start of the load.
+    /// The time since the start of the load.
     pub at: Duration,
     pub fault: Fault,
     pub victim: Victim,
@@ -90,7 +90,7 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
     let mut rng = SplitMix::new(seed);
     let mut planned = Vec::new();
     for at in moments(&mut rng, wall, kill_interval) {
-        // A lone node is needed at once. In a cluster, the others continue meanwhile.
+        // A lone node is needed at once. In a cluster, the other nodes continue meanwhile.
         let down_max = if n_nodes == 1 { Duration::ZERO } else { DOWN_MAX.min(kill_interval / 4) };
         let down = between(&mut rng, Duration::ZERO, down_max);
         let fault = match rng.below(10) {

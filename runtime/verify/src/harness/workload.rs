@@ -160,7 +160,7 @@ impl Workload {
     }
 
     /// The number of a stored event, and whether it is as it was published. `None` for events that
-    /// others have published.
+    /// other publishers have published.
     pub(super) fn recognise(&self, info: &EventInfo) -> Option<(u64, bool)> {
         let number = number_of(&info.id)?;
         let PlannedEvent { stream, key_text, data, .. } = self.event(number);

@@ -1,7 +1,7 @@
 //! Reads and writes a history as JSON lines.
 //!
 //! A run may be cut short, by a full disk or by its user. The lines written until then are still
-//! useful, so an incomplete last line is distinguished from an invalid one.
+//! useful, so an incomplete last line is distinguished from an invalid line.
 
 use std::io::{self, BufRead, Write};
 
@@ -82,13 +82,13 @@ impl<R: BufRead> Iterator for Lines<R> {
 /// A history in memory.
 #[derive(Debug)]
 pub struct Loaded {
-    /// Its complete lines.
+    /// The history's complete lines.
     pub lines: Vec<Line>,
     /// Whether an incomplete line followed.
     pub is_cut_short: bool,
 }
 
-/// Reads a whole history. A truncated one is returned up to its end; it has no
+/// Reads a whole history. A truncated history is returned up to its end; it has no
 /// [`End`](crate::history::HistoryEvent::End), so its verdict is at best unknown.
 ///
 /// # Errors
@@ -102,7 +102,7 @@ pub fn load(source: impl BufRead) -> Result<Loaded, ReadError> {
             Err(error) => return Err(error),
         }
     }
-    // Several processes write it, so a line can come after a later one.
+    // Several processes write the history, so a line can come after a later line.
     loaded.lines.sort_by_key(|line| line.at_us);
     Ok(loaded)
 }

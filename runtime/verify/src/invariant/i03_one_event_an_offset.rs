@@ -1,7 +1,7 @@
 //! I3: an offset holds the same event on all nodes and for ever.
 //!
-//! For a user: an offset never changes its meaning. A cursor, link or dead letter that refers to
-//! one means the same event tomorrow, and on every node.
+//! For a user: an offset never changes its meaning. A cursor, link or dead letter that refers to an
+//! offset means the same event tomorrow, and on every node.
 //!
 //! Logs are compared with each other. Handlers are compared with each other only where no log shows
 //! the event; elsewhere I7 compares them with the log.

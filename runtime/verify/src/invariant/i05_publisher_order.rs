@@ -4,7 +4,7 @@
 //! even if it does not wait for results and batches are resent.
 //!
 //! Only calls with a sequence number are checked, acknowledged or not, as far as their offsets are
-//! known. A restarted publisher counts as a new one. An earlier acknowledged call that is not
+//! known. A restarted publisher counts as a new publisher. An earlier acknowledged call that is not
 //! stored is reported by I1.
 
 use crate::facts::{Call, CallResult, Facts};

@@ -5,11 +5,11 @@
 //! Handlers need no lock against each other. This holds across the topics of a group, in the order of
 //! the log, unless a broker stores them. It is checked wherever the history shows that order.
 //!
-//! There are two documented exceptions. A handler that was running when its member was removed cannot
-//! be stopped remotely. From then on it does not block others, and its success does not release the
-//! next event. A handler that *starts* after the removal is a violation. Handlers end with their
-//! worker and process. And the handler of an event that an operator gives up does not block others:
-//! perhaps it hangs.
+//! There are two documented exceptions. A handler that was running when its member was removed
+//! cannot be stopped remotely. From then on it does not block other handlers, and its success does
+//! not release the next event. A handler that *starts* after the removal is a violation. Handlers
+//! end with their worker and process. And the handler of an event that an operator gives up does
+//! not block other handlers: perhaps it hangs.
 //!
 //! A handler can also take several events as one batch, which has them in their order.
 //!

@@ -1,8 +1,8 @@
 //! I10: attempts are counted, and an event is dead-lettered once and for a reason.
 //!
 //! For a user: `attempts(20)` means twenty, across crashes and changes of leader. A poison event
-//! becomes one dead letter, and no event becomes one before its attempts are used up or its handler
-//! returned a fatal error.
+//! becomes one dead letter, and no event becomes a dead letter before its attempts are used up or
+//! its handler returned a fatal error.
 //!
 //! The first attempt is 1. The next number is used only after the attempt before it failed or was
 //! cut off by a crash of its worker. A number is reused only if the outcome of its attempt may have
@@ -10,10 +10,10 @@
 //! crashed is dead-lettered before its attempts are used up, and one on which fewer crashed may get
 //! as many attempts more.
 //!
-//! Every attempt has a number, but a failure does not count if the handler asked to wait or a circuit
-//! breaker was open. A history that shows commits names these failures, and the others must add up
-//! to the maximum exactly. In any other history, an event may exceed the maximum only after enough
-//! events of its group have failed to open a breaker.
+//! Every attempt has a number, but a failure does not count if the handler asked to wait or a
+//! circuit breaker was open. A history that shows commits names these failures, and the other
+//! failures must add up to the maximum exactly. In any other history, an event may exceed the
+//! maximum only after enough events of its group have failed to open a breaker.
 
 use std::collections::{BTreeMap, BTreeSet};
 

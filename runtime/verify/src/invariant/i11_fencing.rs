@@ -2,7 +2,7 @@
 //!
 //! For a user: when events are reassigned because a process was paused or cut off, the old process
 //! can no longer settle them, however late it resumes. Its success does not hide a failure of the
-//! new one, and it starts no handler for a key after the new one has.
+//! new process, and it starts no handler for a key after the new process has.
 //!
 //! Needs lines that show commits, and epochs as far as handlers know them.
 

@@ -68,7 +68,7 @@ struct Stand {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Node {
-    /// Since the node started.
+    /// The newest values since the node started.
     newest: Option<Stand>,
     /// A term that must be on its disk, and the line that shows it.
     durable_term: Option<(u64, usize)>,

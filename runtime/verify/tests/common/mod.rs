@@ -1,4 +1,4 @@
-//! Histories for the tests: a small one to modify by hand, and a model that generates long ones.
+//! Test histories: a small history to modify by hand, and a model that generates long histories.
 
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses a part of it")]
 

@@ -33,7 +33,7 @@ enum State {
         node: u32,
         worker: u64,
     },
-    /// Its handler ended; the outcome is not committed.
+    /// The event's handler ended; the outcome is not committed.
     Reported {
         node: u32,
         worker: u64,

@@ -25,12 +25,12 @@ pub(crate) struct Unsettled {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// It may start from this time on, as far as the event itself is concerned.
+    /// The event may start from this time on, as far as the event itself is concerned.
     Due {
         at_us: u64,
     },
     Running,
-    /// It has succeeded on this node, so the next event of its key may start.
+    /// The event has succeeded on this node, so the next event of its key may start.
     Done {
         node: u32,
     },
@@ -94,7 +94,7 @@ pub(crate) struct Results {
 /// One group.
 #[derive(Debug, Default)]
 pub(crate) struct GroupModel {
-    /// By a number that follows the order of the log.
+    /// The unsettled events, by a number that follows the order of the log.
     pub(crate) unsettled: BTreeMap<u64, Unsettled>,
     numbers: BTreeMap<Place, u64>,
     n_events: u64,

@@ -86,8 +86,8 @@ impl Moment<'_> {
     /// to wait now.
     fn memory_free_us(&self, event: &Unsettled) -> Option<u64> {
         let size = |n_bytes: usize| n_bytes + EVENT_OVERHEAD_BYTES;
-        // Another group takes half of the pool, and beyond it one event in flight and one in its cache.
-        // This group gets half of the rest, of which a quarter is for the cache.
+        // Another group takes half of the pool, and beyond it one event in flight and one event in
+        // its cache. This group gets half of the rest, of which a quarter is for the cache.
         let rest = (self.workload.payload_bytes / 2).saturating_sub(2 * size(self.largest_bytes));
         let n_bytes_max = rest / 8 * 3;
         let n_running: usize = self.model.running.iter().map(|it| size(it.n_bytes)).sum();

@@ -15,7 +15,7 @@ use crate::crash::unsynced::UnsyncedBytes;
 /// Steps of a complete run.
 const STEPS: u64 = 64;
 /// Entry size that makes a frame 1 KiB long. So frames of an unfinished batch start where frames of
-/// the next one end.
+/// the next batch end.
 const BODY: usize = 1024 - 48;
 
 /// Runs a log and compares it with a model after each crash.
@@ -73,7 +73,7 @@ impl CrashSubject for LogSubject {
         self.n_restarts += 1;
         let n_restarts = self.n_restarts;
         let mut running = self.start(disk)?;
-        // Starts with frames of equal size, which may end where an old one starts.
+        // Starts with frames of equal size, which may end where an old frame starts.
         let n_entries = 1 + running.subject.rng.below(3);
         for _ in 0..n_entries {
             running.append(1, BODY);
@@ -235,7 +235,8 @@ impl Running<'_> {
         let Some(term) = self.next.term(index) else { return Ok(()) };
         let made = self.checkpoint_of(index, term);
         if checkpoint::write(self.disk, &made).is_err() {
-            // The node continues without this checkpoint, so the previous one stays the newest.
+            // The node continues without this checkpoint, so the previous checkpoint stays the
+            // newest.
             return Ok(());
         }
         self.log.checkpointed(index);

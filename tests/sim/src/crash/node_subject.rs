@@ -72,7 +72,7 @@ impl NodeSubject {
     }
 }
 
-/// Checks that the state equals the remembered one plus the entries after it.
+/// Checks that the state equals the remembered state plus the entries after it.
 fn compare(node: &Node<'_>, mut expected: StateMachine) -> Result<(), Stop> {
     let status = node.replica().status();
     if status.term < node.promises.term {

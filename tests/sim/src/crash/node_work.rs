@@ -43,7 +43,7 @@ fn producer(number: u8) -> ProducerId {
     ProducerId::new([number; 16])
 }
 
-/// Resends batches without a result, and the last acknowledged one, which must be recognised.
+/// Resends batches without a result, and the last acknowledged batch, which must be recognised.
 pub(crate) fn resend(node: &mut Node<'_>) -> Result<(), Stop> {
     for number in 1..=N_PRODUCERS {
         let of_producer = (producer(number), 0)..=(producer(number), u64::MAX);

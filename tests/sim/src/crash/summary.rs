@@ -29,7 +29,7 @@ pub struct Summary {
     pub n_runs: u64,
     /// Number of flipped bits.
     pub n_flips: u64,
-    /// Descriptions of all violations. Only the first ones are printed.
+    /// Descriptions of all violations. Only the first violations are printed.
     pub violations: Vec<String>,
     /// One summary line per subject.
     pub lines: Vec<String>,

@@ -19,7 +19,7 @@ use crate::workload::EventType;
 #[derive(Clone, Debug)]
 pub(crate) enum AdminRequest {
     Command(Command),
-    /// Removes nodes. Another one may take over their vote.
+    /// Removes nodes. Another node may take over their vote.
     Remove(Vec<NodeId>, Option<NodeId>),
 }
 

@@ -199,7 +199,7 @@ impl Simulation {
         self.fail_open_calls(at);
         self.close_links(at, noticed_us);
         let node = self.node_mut(at);
-        // Events for this start must not reach the next one.
+        // Events for this start must not reach the next start.
         node.start += 1;
         node.deferred.clear();
         node.paused_until = 0;

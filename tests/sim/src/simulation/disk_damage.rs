@@ -1,8 +1,8 @@
 //! Disks that change behind a node's back: flipped bits, and old copies that are restored.
 //!
 //! One damaged disk must lose nothing. After a rollback of a majority, acknowledged events may be
-//! lost, so the checker does not judge such a run. Instead, every node that has applied a lost event
-//! must halt, and all others must agree.
+//! lost, so the checker does not judge such a run. Instead, every node that has applied a lost
+//! event must halt, and all other nodes must agree.
 
 use tidings_log::Disk;
 use tidings_process::Input;
@@ -117,7 +117,7 @@ impl Simulation {
         }
     }
 
-    /// Records a batch that a node has applied. It must never apply another one in its place.
+    /// Records a batch that a node has applied. It must never apply another batch in its place.
     pub(crate) fn remember_batch(&mut self, at: usize, accepted: &Accepted, hash: u64) {
         let place = (accepted.offset_range.topic, accepted.offset_range.first);
         let earlier = self.node_mut(at).batches.insert(place, (accepted.index, hash));

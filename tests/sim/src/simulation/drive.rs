@@ -56,7 +56,7 @@ impl Simulation {
         }
     }
 
-    /// Workers that have found the lease expired are notified once there is a new one.
+    /// Workers that have found the lease expired are notified once there is a new lease.
     fn update_lease(&mut self, at: usize) {
         let now = self.mono(at);
         let Some(running) = self.running_mut(at) else { return };
@@ -199,7 +199,7 @@ impl Simulation {
         }
     }
 
-    /// Writes a mark if the log thread has been idle, as a real one does.
+    /// Writes a mark if the log thread has been idle, as a real log thread does.
     pub(crate) fn write_mark(&mut self, at: usize) {
         self.schedule(at, TICK.as_micros() as u64, ProcessEvent::Mark);
         if let Some(store) = self.node_mut(at).store_mut()

@@ -14,7 +14,7 @@ use crate::simulation::admin::AdminRequest;
 const EVENTS_MAX: usize = 5;
 
 impl Simulation {
-    /// Sends a random command from time to time, when no other one is pending.
+    /// Sends a random command from time to time, when no other command is pending.
     pub(crate) fn operate_groups(&mut self) {
         if self.is_steady() || !self.admin.is_idle() || !self.rng.percent(2) {
             return;

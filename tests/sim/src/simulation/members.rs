@@ -13,7 +13,7 @@ use crate::simulation::Simulation;
 use crate::simulation::admin::AdminRequest;
 
 impl Simulation {
-    /// Destroys a node's disk and replaces the node by a new one with a new id.
+    /// Destroys a node's disk and replaces the node by a new node with a new id.
     pub(crate) fn replace(&mut self, at: usize) {
         // Skipped before the first election, which needs every voter, and while another change is
         // running, because two lost disks can be a majority.
@@ -68,7 +68,7 @@ impl Simulation {
         new.into_iter().filter_map(|node| self.node_index(node)).collect()
     }
 
-    /// Removes a replica and another one. They stop once the change is committed.
+    /// Removes two replicas. They stop once the change is committed.
     pub(crate) fn shrink(&mut self, at: usize) {
         let is_store = self.node(at).disk.is_some() && !self.node(at).is_gone;
         let others: Vec<usize> = self.stores().into_iter().filter(|other| *other != at).collect();
@@ -79,7 +79,7 @@ impl Simulation {
         }
     }
 
-    /// Adds a node, unless one is becoming a member already.
+    /// Adds a node, unless another node is becoming a member already.
     pub(crate) fn add_spare(&mut self) {
         let is_learner = |at: &usize| {
             let replica = self.node(*at).replica();
@@ -101,7 +101,7 @@ impl Simulation {
         new
     }
 
-    /// Runs the workers of a removed node on the newest one instead.
+    /// Runs the workers of a removed node on the newest node instead.
     fn move_workers(&mut self, removed: usize) {
         let Some(&newest) = self.stores().last() else { return };
         for nodes in self.plan.serving.iter_mut().filter(|nodes| nodes.contains(&removed)) {
@@ -126,7 +126,7 @@ impl Simulation {
         }
     }
 
-    /// Requests a checkpoint at regular intervals, and a purge up to an earlier one.
+    /// Requests a checkpoint at regular intervals, and a purge up to an earlier checkpoint.
     pub(crate) fn request_checkpoint(&mut self) {
         if self.is_calm || !self.admin.is_idle() || self.now_us < self.next_checkpoint_us {
             return;

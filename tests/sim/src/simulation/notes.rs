@@ -92,7 +92,7 @@ impl Simulation {
         let agrees = self.agreement.applied(node, position, hash);
         self.require(agrees);
         self.remember_batch(at, accepted, hash);
-        // The checker knows only topics, and the events of this one are in no topic yet.
+        // The checker knows only topics, and the events of this section are in no topic yet.
         if !records.is_scheduled() {
             self.check_appended(accepted, &events);
             self.events_appended(accepted, &records);

@@ -20,7 +20,7 @@ const DELAY_MS_MAX: u64 = 8_000;
 pub(crate) struct ScheduledEvents {
     /// Not in their topic yet, with their time.
     waiting: BTreeMap<u64, u64>,
-    /// Topic and offset of the others.
+    /// Topic and offset of the scheduled events that are published.
     published: BTreeMap<u64, (u32, u64)>,
     cancelled: BTreeSet<u64>,
     /// The event that the operator is cancelling.
@@ -38,7 +38,8 @@ impl Simulation {
         self.wall_ms() + self.rng.below(DELAY_MS_MAX)
     }
 
-    /// Stores an event that is published later. Nobody repeats this, so it can be refused or lost.
+    /// Stores an event that is published later. The request is not repeated, so it can be refused
+    /// or lost.
     pub(crate) fn schedule_event(&mut self, at: usize) {
         let later_ms = self.later_ms();
         let (event, section) = self.unanswered_event(Some(later_ms));

@@ -57,7 +57,7 @@ impl Simulation {
         report.into_iter().for_each(|report| self.send_report(at, key, report));
     }
 
-    /// Notifies a worker. It starts its next event, unless one is running.
+    /// Notifies a worker. It starts its next event, unless an event is running.
     pub(crate) fn notify(&mut self, at: usize, key: WorkerKey) {
         let now = self.mono(at);
         let Some(running) = self.running_mut(at) else { return };
@@ -94,7 +94,7 @@ impl Simulation {
         self.finish_event(at, key, DeliveryResult::Reacted(emitted));
     }
 
-    /// Ends the running event. The worker continues with the next one.
+    /// Ends the running event. The worker continues with the next event.
     fn finish_event(&mut self, at: usize, key: WorkerKey, result: DeliveryResult) {
         let now = self.mono(at);
         let Some(worker) = self.worker(at, key) else { return };
@@ -295,7 +295,7 @@ impl Simulation {
     }
 
     /// A handler crashes its process. Each node may do that three times for one event: twice before
-    /// the others know, and once alone.
+    /// the other nodes know, and once alone.
     fn process_crashed(&mut self, at: usize, group: GroupId, culprit: &Delivery) {
         self.trace.line(self.now_us, || format!("a handler crashes node {at}"));
         self.stats.kills += 1;

@@ -97,7 +97,8 @@ mod tests {
 
     use super::*;
 
-    /// Failing events are before the measured ones, and a follower may not have the last ones yet.
+    /// Failing events are before the measured events, and a follower may not have the last events
+    /// yet.
     #[test]
     fn only_settled_events_of_the_run_count() {
         let range = |start, len| AckRange { start: Offset::new(start), len };

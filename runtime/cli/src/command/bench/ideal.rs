@@ -12,7 +12,7 @@ pub(super) struct Work {
     pub(super) n_events: u64,
     /// Events of the hottest key.
     pub(super) n_hottest: u64,
-    /// On all nodes.
+    /// The number of workers on all nodes.
     pub(super) n_workers: u64,
     /// The handler time that was asked for.
     pub(super) nominal: Duration,

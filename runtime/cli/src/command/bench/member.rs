@@ -31,7 +31,7 @@ pub(crate) fn run(args: Args) -> Result<(), CliError> {
         let mut signal = ShutdownSignal::listen(EXIT_TIMEOUT)?;
         let (node, tally) = (Node::with(loaded.config), SharedTally::default());
         let path = tally_path(&node.data_dir());
-        // It does not stop gracefully, because the last nodes have no majority for that.
+        // The process does not stop gracefully, because the last nodes have no majority for that.
         let _running = process::start(sink::add(node, &args.handlers, &tally)).await?;
         signal.wait().await;
         let text = serde_json::to_vec(&tally.take()).expect("it has only numbers");

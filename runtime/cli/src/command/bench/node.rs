@@ -1,4 +1,4 @@
-//! The node under test is in this process, and the others of its cluster are processes of their own.
+//! The node under test is in this process, and each other node of its cluster has its own process.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,14 +43,14 @@ pub(super) struct BenchNode {
     n_nodes: u16,
     /// Whether the other nodes run the services, too.
     are_others_members: bool,
-    /// With their data directories. They are killed when they are dropped.
+    /// The other nodes, with their data directories. They are killed when they are dropped.
     others: Vec<(NodeProcess, PathBuf)>,
     tally: SharedTally,
     dir: Dir,
 }
 
 impl BenchNode {
-    /// Starts the nodes. Slow handlers run on all of them, and others only in this process.
+    /// Starts the nodes. Slow handlers run on all of them, and other handlers only in this process.
     pub(super) async fn start(
         context: &Context,
         args: BenchLocation,

@@ -117,7 +117,7 @@ impl Tally {
 pub(super) struct SharedTally(Arc<Mutex<Tally>>);
 
 impl SharedTally {
-    /// Slow handlers record at once, and the others at the latest when their worker stops.
+    /// Slow handlers record at once, and other handlers at the latest when their worker stops.
     pub(super) fn take(&self) -> Tally {
         std::mem::take(&mut self.lock())
     }

@@ -17,7 +17,7 @@ use crate::error::CliError;
 #[derive(Deserialize)]
 pub(super) struct DeadLetterList {
     pub(super) dead_letters: Vec<DeadLetterInfo>,
-    /// Number of matching ones that are not on this page.
+    /// Number of matching dead letters that are not on this page.
     #[serde(default)]
     pub(super) more: usize,
 }
@@ -50,7 +50,7 @@ pub(super) async fn each(
 /// Redrives dead letters, at most `rate` per second, and returns their number.
 ///
 /// # Errors
-/// If a request fails. Earlier ones stay redriven.
+/// If a request fails. The dead letters of earlier requests stay redriven.
 pub(super) async fn redrive_at(
     context: &Context,
     group: &str,

@@ -82,7 +82,7 @@ impl Traffic {
     }
 
     /// Stops sending and waits for the responses in flight. Then it looks in the topic for the
-    /// sign-ups that have none.
+    /// sign-ups that have no response.
     pub(crate) async fn stop(mut self, client: &NodeClient) -> Result<Counts, CliError> {
         self.shared.is_over.store(true, Ordering::Relaxed);
         while self.task.join_next().await.is_some() {}

@@ -93,7 +93,8 @@ fn median_and_max_ms(mut times_us: Vec<u64>) -> Option<(f64, f64)> {
 mod tests {
     use super::*;
 
-    /// The pause that a kill causes counts, also if the next kill comes soon, and not an earlier one.
+    /// The pause that a kill causes counts, also if the next kill comes soon, and not an earlier
+    /// pause.
     #[test]
     fn outages_are_the_longest_pauses_after_kills() {
         let times = [0, 5_000, 6_000, 7_000, 9_500, 9_600, 10_000, 13_000, 13_100];

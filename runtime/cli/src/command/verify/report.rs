@@ -34,7 +34,7 @@ pub(super) struct VerifyReport {
     tally: HistoryStats,
     /// Number of faults by kind: kills, pauses and so on.
     faults: BTreeMap<String, u64>,
-    /// From a kill to the first acknowledgement after it, in milliseconds.
+    /// The longest time from a kill to the first acknowledgement after it, in milliseconds.
     slowest_recovery_ms: Option<f64>,
     /// How long publishing and delivery stood still.
     outages: Option<Outages>,

@@ -45,8 +45,8 @@ pub(super) struct Broker {
     pub(super) topics: String,
 }
 
-/// How each node is started. The first ones start together, and the others join them later. If a broker
-/// stores the topics, they do not know each other.
+/// How each node is started. The first nodes start together, and the other nodes join them later.
+/// If a broker stores the topics, they do not know each other.
 pub(super) fn nodes(
     (n_first, n_later): (u16, u16),
     broker: Option<&Broker>,

@@ -172,7 +172,8 @@ impl Scheduler {
             BatchSize::Adaptive(n_events) => {
                 (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(per_second, self.mono_ms))
             }
-            // It may take the tokens of a whole second in advance. The next batch waits longer.
+            // The batch may take the tokens of a whole second in advance. The next batch waits
+            // longer.
             BatchSize::Fixed(Batching { size, .. }) => {
                 let n_tokens = per_second.map_or(u64::MAX, |rate| rate.get().into());
                 (size, BATCH_HANDLER_BYTES_MAX, n_tokens)

@@ -37,7 +37,7 @@ impl Scheduler {
             match (queue, self.table.key(key).first()) {
                 (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
                 (Queue::PoisonEvent, _) | (_, None) => {}
-                // It may wait for days, and must not keep other events from their turn.
+                // The event may wait for days, and must not keep other events from their turn.
                 (_, Some(first)) => self.end_turns(first),
             }
         }
@@ -139,7 +139,7 @@ impl Scheduler {
             && self.payload(id).is_none_or(|it| self.types.has_handler(it.kind()))
     }
 
-    /// Whether no other key is ahead of this one in a queue.
+    /// Whether no other key is ahead of this key in a queue.
     fn is_next(&self, queue: Queue, key: KeyId) -> bool {
         self.table.queues().first(queue).is_none_or(|(_, first)| first == key)
     }

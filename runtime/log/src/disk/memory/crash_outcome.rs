@@ -21,7 +21,8 @@ pub enum Survivors {
     Torn,
 }
 
-/// A fate: the same one does the same to the same disk.
+/// Decides which unsynced data survives a crash. The same outcome has the same effect on the same
+/// disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashOutcome {
     /// The survivors among bytes that were written and not synced, and among changes of length.

@@ -23,7 +23,7 @@ impl DiskCall {
 }
 
 /// A plan for some calls to fail. A failed sync leaves the pages clean and not durable, as Linux
-/// does; the next one is `Ok`.
+/// does; the next sync is `Ok`.
 ///
 /// ```
 /// use tidings_log::disk::{DiskCall, Fault, MemoryDisk};
@@ -81,13 +81,13 @@ impl Fault {
         self
     }
 
-    /// They fail until [`MemoryDisk::heal`](super::MemoryDisk::heal).
+    /// The calls fail until [`MemoryDisk::heal`](super::MemoryDisk::heal).
     #[must_use]
     pub fn for_ever(self) -> Self {
         self.times(u64::MAX)
     }
 
-    /// A write that fails has written so many bytes before.
+    /// A write that fails has written this many bytes before it fails.
     #[must_use]
     pub fn having_written(mut self, n_bytes: u64) -> Self {
         self.kept = n_bytes;
@@ -109,7 +109,8 @@ pub(super) struct Faults {
     plans: Mutex<Vec<Fault>>,
     pub(super) n_changes: AtomicU64,
     pub(super) is_read_only: AtomicBool,
-    /// Changes that still succeed; then none does until the power went.
+    /// The number of changes that still succeed. After them, every change fails until the next
+    /// power failure.
     pub(super) changes_left: AtomicU64,
     /// If the change that fails then is a write, this many of its bytes are written, modulo its
     /// length plus one.
@@ -167,7 +168,7 @@ impl Faults {
             return Ok(());
         }
         let Some(less) = left.checked_sub(1) else {
-            // Only the first one is torn: then the power is gone.
+            // Only the first change is torn: then the power is gone.
             let torn = self.torn.swap(0, Ordering::Relaxed);
             let kept = if call == DiskCall::Write { torn % (n_bytes + 1) } else { 0 };
             return Err(InjectedFailure {

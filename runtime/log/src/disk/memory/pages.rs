@@ -43,7 +43,8 @@ impl CrashPolicy for Durable {}
 
 struct Shadow {
     durable: Option<Bytes>,
-    /// A sync takes it along. After a failed one it is not: the page is called clean.
+    /// Whether the next sync writes the page. After a failed sync this is false: the page counts as
+    /// clean.
     is_dirty: bool,
 }
 
@@ -135,7 +136,8 @@ impl Pages {
         self.durable_len = self.len;
     }
 
-    /// As Linux does it: the pages are clean then, readable, and not on the disk.
+    /// Fails a sync as Linux does: afterwards the pages are clean and readable, but not on the
+    /// disk.
     pub(super) fn fail_sync(&mut self) {
         self.shadows.values_mut().for_each(|shadow| shadow.is_dirty = false);
     }
@@ -166,7 +168,7 @@ impl Pages {
         self.durable_len = len;
     }
 
-    /// As the disk holds it.
+    /// A copy with only the content that the disk holds.
     pub(super) fn durable_copy(&self) -> Self {
         let mut pages = self.pages.clone();
         for (&number, shadow) in &self.shadows {

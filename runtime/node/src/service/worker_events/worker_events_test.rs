@@ -1,4 +1,4 @@
-//! Tests of worker events: which ones start, and when.
+//! Tests of worker events: which events start, and when.
 
 use std::pin::Pin;
 use std::sync::atomic::AtomicU32;
@@ -54,7 +54,7 @@ fn worker_events(node: &TestCore, source: Option<Arc<dyn EventSource>>) -> Worke
     })
 }
 
-/// Permits so many starts, then none: the partition moves to another process.
+/// Permits this many starts and no more: the partition moves to another process.
 struct Permits(AtomicU32);
 
 impl EventSource for Permits {
@@ -71,8 +71,8 @@ impl EventSource for Permits {
     }
 }
 
-/// If a partition moves while a handler takes several events, none may be settled that it has not
-/// seen, and none twice.
+/// If a partition moves while a handler takes several events, no event may be settled that the
+/// handler has not seen, and no event may be settled twice.
 #[tokio::test(start_paused = true)]
 async fn partition_moves_while_a_batch_starts() {
     let node = TestCore::start(Vec::new(), "nowhere").await.unwrap();

@@ -1,4 +1,4 @@
-//! Faults of the fault matrix, by their numbers.
+//! Tests of replicas under faults: pauses, partitions, power failures and lost disks.
 
 use super::*;
 use crate::membership_plan::RemovalRefused;
@@ -57,7 +57,7 @@ fn resumed_leader_acknowledges_nothing() {
     }
 }
 
-/// A leader that is cut off must acknowledge nothing, and the others must continue.
+/// A leader that is cut off must acknowledge nothing, and the other nodes must continue.
 #[test]
 fn minority_acknowledges_nothing() {
     for seed in seeds(10) {
@@ -131,7 +131,7 @@ fn pauses_around_a_power_cut_split_nothing() {
     }
 }
 
-/// The membership changes while links break and nodes crash. One voter is removed, another one is
+/// The membership changes while links break and nodes crash. One voter is removed, another voter is
 /// replaced by a new node, and in the end there must be no joint membership.
 #[test]
 fn membership_changes_under_partition() {
@@ -379,8 +379,8 @@ fn transfer_hands_leadership_over() {
     }
 }
 
-/// On a calm network a leader must have a lease all the time. Two leaders must never both have one:
-/// every step of every test here checks that.
+/// On a calm network a leader must have a lease all the time. Two leaders must never both have a
+/// lease: every step of every test here checks that.
 #[test]
 fn leader_has_a_lease_on_a_calm_network() {
     let mut world = loaded_world(3, 3, &[1, 2, 3]);

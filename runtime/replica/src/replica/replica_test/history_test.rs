@@ -181,7 +181,8 @@ fn assert_only_halted(world: &World, node: usize) {
     check(world, &[0, 1]);
 }
 
-/// Whichever log is longer, the node with the other history must halt, and the others must go on.
+/// Whichever log is longer, the node with the other history must halt, and the other nodes must go
+/// on.
 #[test]
 fn node_with_another_history_halts() {
     for seed in seeds(5) {
@@ -223,7 +224,7 @@ fn snapshot_does_not_replace_another_history() {
     }
 }
 
-/// One node of each history is running. Neither may become leader, and one must say why.
+/// One node of each history is running. Neither may become leader, and one of them must say why.
 #[test]
 fn nodes_with_different_histories_elect_no_leader() {
     for seed in seeds(5) {

@@ -42,7 +42,7 @@ fn purged_world(seed: u64) -> World {
 }
 
 /// A new node that needs purged entries must get a snapshot, and end with the same state as the
-/// others. Meanwhile publishers continue, and the leader purges again and again.
+/// other nodes. Meanwhile publishers continue, and the leader purges again and again.
 #[test]
 fn new_node_gets_a_snapshot_under_load_and_purges() {
     let (mut n_restored, mut n_parts) = (0, 0);
@@ -78,7 +78,7 @@ fn new_node_gets_a_snapshot_under_load_and_purges() {
 
 /// An incomplete snapshot must have no effect. The installation is interrupted at each step, by a
 /// crash, a failed write or a damaged part, on an unreliable network. The new node must still end
-/// with the same state as the others.
+/// with the same state as the other nodes.
 #[test]
 fn incomplete_snapshot_has_no_effect() {
     let mut n_restored = 0;
@@ -113,9 +113,9 @@ const ALL: [Disturbance; 7] = [
     Disturbance::BadPart,
 ];
 
-/// A leader that is cut off has entries that no other node has. The others continue and purge, so
-/// it needs a snapshot when it comes back. None of its own entries may survive that, at whichever
-/// step of the installation it crashes.
+/// A leader that is cut off has entries that no other node has. The other nodes continue and purge,
+/// so it needs a snapshot when it comes back. None of its own entries may survive that, at
+/// whichever step of the installation it crashes.
 #[test]
 fn entries_after_a_reset_do_not_come_back() {
     let mut n_restored = 0;

@@ -35,8 +35,8 @@ impl Nemesis {
         Ok(format!("stopped after {stopped:.0?}, ready again after {:.0?}", began.elapsed()))
     }
 
-    /// Starts the next node, which joins the cluster or takes over the vote of another one. Returns it
-    /// once it is a member.
+    /// Starts the next node, which joins the cluster or takes over the vote of another node.
+    /// Returns it once it is a member.
     pub(super) async fn join(
         &mut self,
         replaced: Option<u32>,
@@ -70,7 +70,7 @@ impl Nemesis {
         Err(NodeFailure::NotReady(node))
     }
 
-    /// A node is lost with its data, and a new one replaces it.
+    /// A node is lost with its data, and a new node replaces it.
     pub(super) async fn replace(&mut self, node: u32) -> Result<(u32, Duration), NodeFailure> {
         self.kill(node, "loss of the disk")?;
         if let Some(lost) = self.nodes.get_mut(node as usize - 1) {
