@@ -180,7 +180,7 @@ fn files_are_short() {
     tell(&summary, &wrong);
 }
 
-/// ARCHITECTURE.md must match the code: every path that it names exists, and it names every crate.
+/// `ARCHITECTURE.md` must match the code: each path that it names exists, and it names every crate.
 #[test]
 fn architecture_names_what_exists() {
     let text = read("ARCHITECTURE.md");

@@ -58,7 +58,7 @@ macro_rules! event_type {
 }
 
 event_type!(
-    /// Every version handles it.
+    /// Every version handles this event.
     Ordered, "orders", "order.placed.v1"
 );
 event_type!(

@@ -148,7 +148,7 @@ pub struct ClientConfig {
 pub struct BrokerConfig {
     /// The broker's servers, separated by commas; empty if there is no broker.
     pub url: String,
-    /// Topics that it stores, each with its name there.
+    /// Topics that the broker stores, each with its name at the broker.
     pub topics: BTreeMap<String, String>,
     /// Partitions of the topics that tidings creates there.
     pub partitions: u16,

@@ -14,7 +14,7 @@ const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const RETENTION_AGE_MIN: Duration = Duration::from_secs(60);
 const PARTITIONS_MAX: u16 = 256;
-/// A group caches waiting events in an eighth of it, and the largest event must fit there.
+/// A group caches waiting events in an eighth of the pool, and the largest event must fit there.
 const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
 /// Only whole segments are deleted, and never the last two.
 const RETENTION_BYTES_MIN: u64 = 4 * SEGMENT_BYTES;
@@ -98,7 +98,7 @@ fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, b
         let error = TopicName::new(topic).err();
         let reason = error.map_or_else(String::new, |error| format!("{topic:?}: {error}"));
         check("broker.topics", reason.is_empty(), reason);
-        // Groups and partitions are appended to it.
+        // Groups and partitions are appended to the name.
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         let is_name = there.bytes().all(is_allowed) && !there.split('.').any(str::is_empty);
         check("broker.topics", is_name, format!("{there:?} is not a name that brokers allow"));

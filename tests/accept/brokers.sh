@@ -7,7 +7,7 @@
 # topics or queues whose names begin with tidings-test.
 #
 # BINARY is the program to test, by default target/release/tidings. Build it with `--features brokers` first.
-# FEATURES are those of the program that fills the broker, by default brokers. "brokers,kafka-tls" also tests
+# FEATURES are the features of the program that fills the broker, by default brokers. "brokers,kafka-tls" also tests
 # Kafka with TLS; BINARY then needs kafka-tls, too. FULL=1 sends 300,000 messages and takes half an hour.
 broker=$1
 shift

@@ -131,7 +131,7 @@ pub(crate) fn check(config: &BridgeConfig) -> Result<(), String> {
     })
 }
 
-/// Creates a topic unless it exists: the user may not have the right to.
+/// Creates a topic unless it exists: the user may not have the right to create topics.
 async fn create_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
     let config = &bridge.config;
     let reports = Reports::new(bridge);
@@ -218,7 +218,7 @@ fn to_message(message: &BorrowedMessage<'_>) -> Message {
         time_ms: message.timestamp().to_millis().and_then(|ms| ms.try_into().ok()).unwrap_or(0),
         headers,
         payload: message.payload().unwrap_or_default().to_vec().into(),
-        // The broker does not know.
+        // The broker does not know whether the message was delivered before.
         is_repeated: false,
         error,
         is_instruction: false,

@@ -13,7 +13,7 @@ use tidings_types::layout::records::Event;
 /// How the attributes of CloudEvents are written as headers of a broker.
 #[derive(Debug)]
 pub(crate) struct HeaderStyle {
-    /// Names begin with it: `ce-` in `ce-id`.
+    /// The prefix of header names: `ce-` in `ce-id`.
     pub(crate) prefix: &'static str,
     /// The whole name of `datacontenttype`.
     pub(crate) content_type: &'static str,
@@ -62,9 +62,9 @@ pub(crate) struct Message {
     pub(crate) time_ms: u64,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) payload: Bytes,
-    /// The broker has delivered it before, so it may have been copied before.
+    /// The broker has delivered the message before, so it may have been copied before.
     pub(crate) is_repeated: bool,
-    /// Why it cannot become an event, if the client has found a reason.
+    /// Why the message cannot become an event, if the client has found a reason.
     pub(crate) error: Option<String>,
     /// The message is meant for the broker, such as a schedule. It is acknowledged, and becomes no
     /// event.

@@ -56,7 +56,8 @@ const PIN: &str = "Nats-Pin-Id";
 const SCHEDULE: &str = "Nats-Schedule";
 /// On such a copy: when the next copy is due, or `purge` if this is the only copy.
 const SCHEDULE_NEXT: &str = "Nats-Schedule-Next";
-/// The server has written this empty message, because it has deleted the last one of the subject.
+/// The server has written this empty message, because it has deleted the last message of the
+/// subject.
 const MARKER: &str = "Nats-Marker-Reason";
 /// Readers that share a consumer are one group.
 const PRIORITY_GROUP: &str = "tidings";
@@ -95,7 +96,7 @@ pub(crate) struct NatsReader {
     /// The next messages, if the client cannot read them.
     unreadable: Vec<(Message, u64)>,
     incidents: Arc<Incidents>,
-    /// How many there were when it started.
+    /// The number of interruptions of the connection when this reader started.
     n_interruptions: u32,
     messages: ReadyChunks<pull::Stream>,
     /// The pin that this reader had last.

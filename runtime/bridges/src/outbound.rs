@@ -71,7 +71,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     }
 }
 
-/// The client of one worker, or of all.
+/// The client of one worker, or of all workers.
 pub(crate) struct Connection<W> {
     /// The client, or the last error and its time.
     writer: Mutex<Result<Arc<W>, (BrokerError, Instant)>>,

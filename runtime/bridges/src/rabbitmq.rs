@@ -218,7 +218,8 @@ pub(crate) struct RabbitReader {
     /// Begins the position of each message. The broker only numbers them for each connection.
     position: String,
     queue: ShortString,
-    /// When it asked how long the queue is. `None` until this reader, and no other, gets messages.
+    /// When the reader asked how long the queue is. `None` until this reader, and no other, gets
+    /// messages.
     measured: Option<Instant>,
     status: Arc<BridgeStatus>,
 }

@@ -29,7 +29,7 @@ pub(crate) mod partitions;
 
 mod publisher;
 
-/// Names of the bridges that are made here begin with it.
+/// The prefix of the names of the bridges that are created here.
 const PREFIX: &str = "broker";
 
 /// Stores the configured topics at the broker.

@@ -112,7 +112,7 @@ fn nodes_are_killed_and_revived() {
     );
 }
 
-/// The most common mistake is in the user's own program, so its last words are shown.
+/// The most common mistake is in the user's own program, so the last lines of its output are shown.
 #[test]
 fn program_that_does_not_start_is_named_with_its_log() {
     let cluster = Cluster::new();

@@ -25,9 +25,9 @@ use crate::problem::Problem;
 /// The node that answers the requests of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AnsweredBy {
-    /// The node that gets them.
+    /// The node that gets the request.
     AnyNode,
-    /// The node that gets them, once it has applied everything that was committed before.
+    /// The node that gets the request, once it has applied everything that was committed before.
     UpToDateNode,
     /// The leader, which alone knows which events are being delivered.
     Leader,

@@ -105,7 +105,7 @@ async fn send_ticks(shared: Arc<Shared>) {
         }
         if shared.tick.receiver_count() == 0 {
             *phase = Phase::Idle;
-            // The next viewer must not see it as current.
+            // The next viewer must not see the last tick as current.
             shared.tick.send_replace(Bytes::new());
             return;
         }

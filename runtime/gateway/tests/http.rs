@@ -1,4 +1,4 @@
-//! The gateway as its clients see it, over real sockets, before a real node.
+//! The gateway as its clients see it, over real sockets, in front of a real node.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
 
 mod cluster;
@@ -158,13 +158,13 @@ fn bodies_are_bounded() {
              {length}\r\n\r\n"
         )
     };
-    // Declared: answered although not a byte of it was sent.
+    // The length is declared, so the request is answered before any byte of the body is sent.
     let mut stream = served.connect();
     stream.write_all(head("content-length: 1073741824").as_bytes()).unwrap();
     let answer = Answer::read(&mut stream);
     assert_eq!((answer.status, &*answer.code()), (413, "T0205"));
 
-    // Not declared, and sent to the end without looking for an answer.
+    // The length is not declared, and the client sends the whole body before it reads the response.
     let mut stream = served.connect();
     stream.write_all(head("transfer-encoding: chunked").as_bytes()).unwrap();
     let chunk = format!("{:x}\r\n{}\r\n", 1 << 20, "x".repeat(1 << 20));
@@ -247,7 +247,7 @@ fn routes_answer() {
     assert!(metrics.text().ends_with("# EOF\n"));
 }
 
-/// Does as each event says.
+/// A handler that behaves as each event says.
 struct Obedient {
     released: watch::Receiver<bool>,
 }
@@ -413,7 +413,8 @@ fn metrics_have_their_names_and_are_current() {
     }
 }
 
-/// A group that is paused hands nothing out and says why; resumed it goes on where it was.
+/// A paused group delivers nothing and shows the reason. After a resume it continues where it
+/// stopped.
 #[test]
 fn paused_group_waits() {
     const DONE: &str = r#"tidings_attempts_total{group="readers",outcome="done"}"#;
@@ -464,8 +465,7 @@ fn paused_group_waits() {
     assert_eq!(value(served.get("/metrics").text(), DONE), 11.0);
 }
 
-/// Dead letters are a workplace: they are found, edited and sent back over HTTP, and a dry run does
-/// nothing.
+/// Dead letters can be found, edited and redriven over HTTP, and a dry run changes nothing.
 #[test]
 fn dead_letters_are_worked_on() {
     let (_release, released) = watch::channel(true);

@@ -51,12 +51,12 @@ pub trait Carrier: Send + Sync + 'static {
 /// The certificates that a node uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateStatus {
-    /// Where they are read from.
+    /// Where the certificates are read from.
     pub dir: PathBuf,
     /// When `tls.crt` expires, in milliseconds since 1970. If it has intermediate certificates, the
     /// earliest time of all.
     pub own_expires_ms: u64,
-    /// When the authority in `ca.crt` that has issued it expires.
+    /// When the authority in `ca.crt` that has issued `tls.crt` expires.
     pub authority_expires_ms: u64,
     /// Why the node could not start with the files as they are now.
     pub error: Option<String>,

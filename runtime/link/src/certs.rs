@@ -30,7 +30,7 @@ pub const AUTHORITY_KEY: &str = "ca.key";
 pub const CERTIFICATE: &str = "tls.crt";
 pub const KEY: &str = "tls.key";
 
-/// Starts the first line of an authority that is younger than its cluster.
+/// The prefix of the first line of an authority that is younger than its cluster.
 pub(crate) const CLUSTER_LABEL: &str = "tidings cluster ";
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -120,8 +120,8 @@ pub fn cluster_id(dir: &Path) -> Result<ClusterId, CertsError> {
     Ok(ClusterId::new(hash_start(&certificate)))
 }
 
-/// The same for each call with this key, because issuing needs it again. The name has the key's
-/// hash, so that a certificate of another authority is recognised as such.
+/// The parameters are the same for each call with this key, because issuing needs them again. The
+/// name has the key's hash, so that a certificate of another authority is recognised as such.
 fn authority_params(key: &KeyPair) -> CertificateParams {
     let mut params = valid_from_now(CertificateParams::default());
     let id = ClusterId::new(hash_start(key.der_bytes()));

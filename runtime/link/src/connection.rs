@@ -28,7 +28,7 @@ pub(crate) struct Connection {
     /// The hello that this node has sent, or will send as soon as it accepts the connection.
     pub(crate) own: Hello,
     pub(crate) peer: Hello,
-    /// When messages must flow.
+    /// The time by which messages must flow.
     pub(crate) deadline: Instant,
 }
 

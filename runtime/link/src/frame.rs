@@ -72,7 +72,7 @@ mod tests {
         assert_eq!(Frame::decode(Bytes::from_static(b"\0\0\0\0\0\0\0\0\x09")), None);
     }
 
-    /// 100 MB/s pass through here.
+    /// A link carries 100 MB/s, so a body must not be copied without need.
     #[test]
     fn a_body_with_room_behind_it_is_not_copied() {
         let mut body = Vec::with_capacity(100);

@@ -40,7 +40,7 @@ pub(crate) struct Hello {
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }
 
-/// The same for all links of a process.
+/// The identity of a process. It is the same for all links of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) versions: (u16, u16),

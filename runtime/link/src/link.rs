@@ -77,7 +77,7 @@ impl Link {
         self.was_up() && self.end_reason.is_none()
     }
 
-    /// Whether it was up at any time.
+    /// Whether the link was up at any time.
     pub(crate) fn was_up(&self) -> bool {
         self.outlet.is_some() && self.is_peer_up
     }
@@ -228,7 +228,7 @@ mod tests {
     /// Two ends of one connection. Frames arrive when a test says so.
     struct Pair {
         links: [Link; 2],
-        /// Sent by each end and not delivered.
+        /// The frames that each end has sent and that are not delivered yet.
         sent: [Arc<Mutex<Vec<Vec<u8>>>>; 2],
     }
 

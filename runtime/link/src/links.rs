@@ -36,8 +36,8 @@ pub struct Links {
     address: String,
     credentials: Arc<Credentials>,
     peers: Arc<Peers>,
-    /// Bound, so that a wrong address stops the start early. It listens when messages can be
-    /// handled.
+    /// The socket is bound at once, so that a wrong address stops the start early. It listens when
+    /// messages can be handled.
     socket: Mutex<Option<TcpSocket>>,
     running: Mutex<Option<Running>>,
 }
@@ -78,8 +78,8 @@ impl Links {
     /// without blocking or calling these links.
     ///
     /// # Errors
-    /// If the process already has links, if another process listens on the port, or if it is not
-    /// exactly one actor that accepts messages from other nodes.
+    /// If the process already has links, if another process listens on the port, or unless exactly
+    /// one actor accepts messages from other nodes.
     ///
     /// # Panics
     /// If these links were started before.
@@ -213,7 +213,7 @@ impl Drop for OnlyLinks {
 }
 
 /// Binds the port at this address. Behind address translation, and in most containers, the address
-/// is not one of this machine; then at all addresses.
+/// is not one of this machine; then the port is bound at all addresses.
 async fn bind(address: &str) -> io::Result<TcpSocket> {
     let resolved = match lookup_host(address).await {
         Ok(mut found) => found.next(),

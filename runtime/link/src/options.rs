@@ -20,7 +20,8 @@ pub struct LinkOptions {
     pub is_relaxed: bool,
     /// Where this node listens, as other nodes reach it: `host:port`.
     pub address: String,
-    /// Addresses of other nodes. One is enough: it knows the rest.
+    /// Addresses of other nodes. One address is enough, because that node knows the other
+    /// addresses.
     pub peers: BTreeMap<NodeId, String>,
     /// File that keeps the addresses that other nodes have announced.
     pub peers_file: Option<PathBuf>,

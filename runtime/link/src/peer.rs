@@ -40,7 +40,7 @@ struct State {
     link: Option<Link>,
     /// Since when there is no link.
     down_since: Instant,
-    /// The newest process that was admitted, and when it was last.
+    /// The newest process that was admitted, and when it was last admitted.
     newest_process: Option<(Identity, Instant)>,
     last_error: Option<String>,
     /// When `last_error` was logged.

@@ -37,7 +37,7 @@ pub(crate) struct Peers {
 #[derive(Clone)]
 struct Known {
     peer: Arc<Peer>,
-    /// Takes its connections, if it dials this node.
+    /// Takes the peer's connections, if the peer dials this node.
     arrivals: mpsc::Sender<Connection>,
 }
 

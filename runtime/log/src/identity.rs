@@ -68,7 +68,7 @@ pub struct TailCut {
     pub incarnation: Incarnation,
     /// The last entry that was kept.
     pub last: LogIndex,
-    /// Whether the replica has yet to make up for it; see
+    /// Whether the replica has yet to recover from the cut; see
     /// [`Log::tail_recovered`](crate::log::Log::tail_recovered).
     pub is_pending: bool,
 }

@@ -40,16 +40,16 @@ pub struct TopicInfo {
     pub start: u64,
     /// The offset of the next event.
     pub end: u64,
-    /// Address of the broker that stores it. Then it has no offsets here.
+    /// Address of the broker that stores the topic. Then the topic has no offsets here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
     /// How retention treats events that a group has not settled: `keep` or `drop`.
     #[serde(default)]
     pub overrun: String,
-    /// Groups that subscribe to it.
+    /// Groups that subscribe to the topic.
     pub groups: Vec<String>,
-    /// Services that have published to it since their nodes started, and `http` for clients of the
-    /// HTTP API.
+    /// Services that have published to the topic since their nodes started, and `http` for clients
+    /// of the HTTP API.
     #[serde(default)]
     pub publishers: Vec<String>,
     /// Over about 10 s.
@@ -68,11 +68,11 @@ pub struct GroupInfo {
     pub node: Option<String>,
     /// `starting`, `running`, `paused`, `draining`, `stopped` or `not_running`.
     pub state: String,
-    /// Why it is paused or stopped.
+    /// Why the group is paused or stopped.
     pub reason: Option<String>,
     /// `operator` or `read_error`.
     pub paused_by: Option<String>,
-    /// When it was paused, stopped or began to fail, RFC 3339.
+    /// When the group was paused, stopped or began to fail, RFC 3339.
     pub state_since: Option<String>,
     /// First attempts that have failed since the last success.
     pub consecutive_failures: u32,
@@ -120,9 +120,9 @@ pub struct GroupInfo {
 pub struct EventTypeInfo {
     #[serde(rename = "type")]
     pub kind: String,
-    /// The running nodes that have a handler for it.
+    /// The running nodes that have a handler for the type.
     pub handled_by: Vec<String>,
-    /// The running nodes that acknowledge it without a handler, on purpose.
+    /// The running nodes that acknowledge the type without a handler, on purpose.
     pub ignored_by: Vec<String>,
 }
 

@@ -14,7 +14,7 @@ const RATE_INTERVAL_MS: u64 = 1_000;
 /// Failures that are closer than this have the same cause. It is longer than the pause between two attempts.
 const RECURRENCE_MS: u64 = 10_000;
 
-/// Groups of bridges begin with it.
+/// The prefix of the group names of bridges.
 const PREFIX: &str = "bridge.";
 
 /// The group of a bridge. Operators pause it like any other.

@@ -97,7 +97,8 @@ pub struct CopiedFrom {
 }
 
 impl CopiedFrom {
-    /// Adds it to the headers of the copy. `since_ms` is when the session began, as wall time.
+    /// Adds this position to the headers of the copy. `since_ms` is when the session began, as wall
+    /// time.
     pub fn put(&self, target: &mut Vec<u8>, since_ms: u64) {
         let Self { session, position: EventPosition { partition, offset } } = self;
         let text = format!("{session} {partition} {} {since_ms}", offset.get());

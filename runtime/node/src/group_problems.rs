@@ -6,7 +6,8 @@ use crate::text::{count, printable, quoted, shell_quote};
 /// Consecutive failed first attempts after which a group is failing, even if no single event type has
 /// enough of them to open its circuit breaker.
 const FAILURES_MIN: u32 = 5;
-/// A service is too slow if more than this many events wait, one of them for longer than that.
+/// A service is too slow if more than this many events wait, and one of them has waited for longer
+/// than `BEHIND_MS`.
 const BEHIND_EVENTS: u64 = 20;
 const BEHIND_MS: u64 = 10_000;
 /// Keys or tenants that a problem names.
@@ -351,7 +352,7 @@ impl GroupProblems<'_> {
         Some(ProblemInfo { command, ..self.problem(2, "blocked_key", title, detail) })
     }
 
-    /// A sentence for each of the keys with the most events, of one reason or of all.
+    /// A sentence for each of the keys with the most events, for one reason or for all reasons.
     fn largest_keys(&self, reason: Option<WaitReason>) -> String {
         let keys = self.backlog.keys.iter();
         let keys = keys.filter(|key| reason.is_none_or(|reason| key.waits_for.reason == reason));

@@ -99,7 +99,8 @@ pub enum Output<R> {
     Published(PublishedBatch),
     /// Reply to a caller.
     Reply { reply: R, result: CommandResult },
-    /// The log has [`Parts::poison_events`](crate::Parts::poison_events). The driver can forget them.
+    /// The log has [`Parts::poison_events`](crate::Parts::poison_events). The driver can forget
+    /// them.
     CrashReported,
     /// From now on, deliveries to this worker are for its latest start. Deliveries for an earlier
     /// start must not reach it. Comes once for each [`member::Input::WorkerUp`].

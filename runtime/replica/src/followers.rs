@@ -12,7 +12,8 @@ use tidings_types::limits::LEADER_LEASE;
 
 use crate::options::TimeoutProfile;
 
-/// A follower that was silent for longer does not respond. Times the timeout factor.
+/// A follower that was silent for longer does not respond. The value is multiplied by the timeout
+/// factor.
 const SILENT_MAX: Duration = Duration::from_secs(1);
 /// A follower that lacks older entries has not caught up. Times the timeout factor.
 const BEHIND_MAX: Duration = Duration::from_secs(2);

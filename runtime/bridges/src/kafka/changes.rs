@@ -25,7 +25,7 @@ pub(super) struct Changes {
 #[derive(Debug)]
 pub(super) enum Change {
     Gained(TopicPartitionList),
-    /// Another process should get them, or has them already.
+    /// Another process should get these partitions, or has them already.
     Revoked {
         partitions: TopicPartitionList,
         is_lost: bool,

@@ -90,7 +90,7 @@ struct Poller<'a> {
     consumer: BaseConsumer<Changes>,
     feed: &'a Feed<KafkaPartitions>,
     batches: mpsc::Sender<Batch>,
-    /// Read, and not yet taken by the task that stores them.
+    /// Messages that were read, and not yet taken by the task that stores them.
     buffer: Buffer,
     /// When the buffer or a partition became full.
     full_since: Option<Instant>,
@@ -99,7 +99,7 @@ struct Poller<'a> {
     leaving: Option<(TopicPartitionList, Instant)>,
     /// The consumer gives all partitions back, and leaves the group.
     is_ending: bool,
-    /// When it polled last.
+    /// When the consumer polled last.
     polled: Instant,
     /// Since when the consumer waits to join the group; `None` if it is a member.
     joining: Option<Instant>,
@@ -207,7 +207,7 @@ impl<'a> Poller<'a> {
                 self.leaving = None;
                 log_refused(self.consumer.incremental_unassign(&partitions));
             }
-            // If it leaves the group, it gives back all partitions anyway.
+            // If the consumer leaves the group, it gives back all partitions anyway.
             Change::Revoked { .. } if self.is_ending => {}
             Change::Revoked { partitions, is_lost: false } => self.leave(partitions),
         }
@@ -259,7 +259,7 @@ impl<'a> Poller<'a> {
         let positions = self.positions(numbers(partitions));
         if 0 < positions.count() {
             let committed = self.consumer.commit(&positions, CommitMode::Sync);
-            // The coordinator refuses it while members join.
+            // The coordinator refuses the commit while members join.
             if let Err(error) = committed
                 && !is_late
             {

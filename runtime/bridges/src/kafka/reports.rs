@@ -32,7 +32,7 @@ const UNSAFE_OPTIONS: [(&str, &[&str]); 8] = [
 /// Receives the reports of a client.
 #[derive(Clone)]
 pub(super) struct Reports {
-    /// Empty if it works. The client recovers by itself from most errors.
+    /// Empty if the client works. The client recovers by itself from most errors.
     last_error: Arc<Mutex<String>>,
     /// Messages that were taken from the client, and whose positions are not stored yet.
     pub(super) n_open: Arc<AtomicUsize>,

@@ -30,7 +30,7 @@ pub(super) struct Connection {
 /// The incidents that the client reports apart from the results of requests.
 #[derive(Default)]
 pub(super) struct Incidents {
-    /// The client reconnects by itself. Here it counts how often.
+    /// The client reconnects by itself. This counts its reconnections.
     pub(super) n_interruptions: AtomicU32,
     server_error: Mutex<Option<String>>,
 }

@@ -27,10 +27,10 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// After giving a partition back: long enough for another process to be pinned.
 const REST: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// After so long, the server forgets a process that read all events by itself.
+/// After this long, the server forgets a process that read all events by itself.
 const INACTIVE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 const INACTIVE_REPLAY_MAX: Duration = Duration::from_secs(3_600);
-/// How often it counts the partitions.
+/// How often the reader counts the partitions.
 const COUNT_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The number of partitions of a topic; 0 if its stream has other subjects.

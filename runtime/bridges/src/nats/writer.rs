@@ -47,7 +47,7 @@ pub(crate) struct NatsWriter {
     context: Context,
     incidents: Arc<Incidents>,
     target: Mutex<Target>,
-    /// Subjects begin with it.
+    /// The prefix of the subjects.
     subject: String,
     is_atomic: bool,
     /// 0: the subjects have no partition.
@@ -98,7 +98,8 @@ impl Writer for NatsWriter {
                 {
                     return vec![Err(error); messages.len()];
                 }
-                // One of them may be stored already, or is not valid. Alone, each gets its own result.
+                // One of the messages may be stored already, or is not valid. Alone, each gets its
+                // own result.
                 Err(reason) => debug!(%reason, "batch is refused; sending its events one by one"),
             }
         }

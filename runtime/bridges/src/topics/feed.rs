@@ -34,7 +34,7 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(60);
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
 /// This many uncommitted events are a backlog.
 const BACKLOG_EVENTS: usize = 5_000;
-/// How often it says that it waits for another bridge.
+/// How often the feed says that it waits for another bridge.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Operators are told once the window has been used up for this time. Fast handlers empty it sooner.
 const WINDOW_WARNING_AFTER: Duration = Duration::from_secs(5);
@@ -113,7 +113,7 @@ impl<P: PartitionReader> Feed<P> {
         }
     }
 
-    /// The service that runs it. It is shown like a bridge.
+    /// The service that runs the feed. The service is shown like a bridge.
     pub(crate) fn spec(self: &Arc<Self>) -> ServiceSpec {
         let feed = Arc::clone(self);
         let run = Arc::new(move |env: &ServiceEnv| {
@@ -165,7 +165,7 @@ impl<P: PartitionReader> Feed<P> {
         phase.wait_for(|phase| *phase == wanted).await.expect("it sends as long as it lives");
     }
 
-    /// Whether it should read, or go on reading.
+    /// Whether the feed should read, or go on reading.
     pub(crate) fn is_wanted(&self) -> bool {
         let is_reading = *self.phase.borrow() == Phase::Reading;
         is_reading && !self.must_restart.load(Ordering::Relaxed) && !self.bridge.status.is_paused()

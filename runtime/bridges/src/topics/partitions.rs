@@ -46,14 +46,14 @@ pub(crate) struct Partitions<R> {
 #[derive(Debug)]
 struct Partition<R> {
     session: u64,
-    /// When it began, as wall time.
+    /// When the session began, as wall time.
     since_ms: u64,
     state: State,
     /// This process may start events until then.
     expires: Instant,
-    /// Read and not settled.
+    /// Events that were read and are not settled.
     open: BTreeMap<Offset, R>,
-    /// After the last event that was read.
+    /// The offset after the last event that was read.
     end: Offset,
     /// The highest event that was started.
     started: Option<Offset>,
@@ -61,7 +61,7 @@ struct Partition<R> {
     left_out: BTreeSet<Offset>,
     /// The receipts that acknowledge the events which can be committed.
     confirmed: Vec<R>,
-    /// All events below it are confirmed.
+    /// All events below this position are confirmed.
     position: Option<Offset>,
 }
 
@@ -75,7 +75,7 @@ enum State {
     Interrupted,
 }
 
-/// Settled events whose consequences may still be on their way to the broker.
+/// Settled events whose emitted events may still be on their way to the broker.
 #[derive(Debug)]
 pub(crate) struct Settled<R>(Vec<(CopiedFrom, R)>);
 
@@ -158,8 +158,9 @@ impl<R> Partitions<R> {
         self.owned.keys().copied()
     }
 
-    /// Notes events that were read in a session, before they are copied. Returns when it began, or `None` if
-    /// it is over: then they are for another process, or come again.
+    /// Notes events that were read in a session, before they are copied. Returns the time at which
+    /// the session began, or `None` if the session is over: then the events are for another
+    /// process, or come again.
     pub(crate) fn read(
         &mut self,
         (partition, session): (u32, u64),
@@ -281,7 +282,7 @@ impl<R> Partitions<R> {
         self.owned.get_mut(&partition).map_or_else(Vec::new, |it| mem::take(&mut it.confirmed))
     }
 
-    /// All events below it are confirmed.
+    /// All events below this position are confirmed.
     #[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "NATS acknowledges each event"))]
     pub(crate) fn position(&self, partition: u32) -> Option<Offset> {
         self.owned.get(&partition)?.position

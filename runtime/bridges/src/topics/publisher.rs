@@ -58,7 +58,7 @@ async fn publish<W: Writer>(sender: &mut Sender<W>, batches: Vec<BrokerBatch>) {
     let mut results = send(sender, &events).await.into_iter();
     for BrokerBatch { events, reply, .. } in batches {
         let published = result_of(results.by_ref().take(events.len()).collect());
-        // The publisher may not wait any more.
+        // The publisher may have stopped waiting.
         let _ = reply.send(published);
     }
 }

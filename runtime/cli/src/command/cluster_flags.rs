@@ -70,7 +70,7 @@ pub(super) fn show(output: &Output, reports: &[NodeReport]) -> Result<(), CliErr
     })
 }
 
-/// Parses a number of nodes. An even one only adds costs.
+/// Parses a number of nodes. An even number only adds costs.
 pub(crate) fn parse_n_nodes(text: &str) -> Result<u16, String> {
     match text.parse() {
         Ok(n_nodes @ (1 | 3 | 5 | 7 | 9)) => Ok(n_nodes),

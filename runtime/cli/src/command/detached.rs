@@ -19,7 +19,7 @@ pub(crate) struct Args {
 
 /// Returns only if the program cannot be started.
 pub(crate) fn run(args: Args) -> Result<(), CliError> {
-    // A session of its own has no terminal, whose end could end it.
+    // A session of its own has no terminal, so closing a terminal cannot end the program.
     become_program(args, rustix::process::setsid().map(drop))
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct Stopped {
     node: String,
-    /// How it ended; nothing if it did not run.
+    /// How the node ended; `None` if it did not run.
     #[serde(skip_serializing_if = "Option::is_none")]
     signal: Option<&'static str>,
     duration_ms: u64,

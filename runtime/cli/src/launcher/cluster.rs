@@ -238,7 +238,8 @@ impl Cluster {
         for dir in self.nodes().into_iter().map(|node| node.dir).chain(former) {
             removed(&dir, fs::remove_dir_all(&dir))?;
         }
-        // Last the file by which the cluster is found, so that a failed wipe can be repeated.
+        // The file by which the cluster is found is removed last, so that a failed wipe can be
+        // repeated.
         for name in [AUTHORITY, AUTHORITY_KEY, FILE] {
             let path = self.dir.join(name);
             removed(&path, fs::remove_file(&path))?;

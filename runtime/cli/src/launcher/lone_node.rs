@@ -11,7 +11,7 @@ use crate::launcher::node_lock;
 
 /// The file that makes a directory a data directory.
 pub(crate) const IDENTITY: &str = "IDENTITY";
-/// Everything that a node writes, the file that makes it a data directory last.
+/// Everything that a node writes. The file that marks a data directory comes last.
 const PARTS: [&str; 9] =
     ["log", "ckpt", "services", "outbox.jsonl", "running", "peers", "DAMAGED", "LOCK", IDENTITY];
 

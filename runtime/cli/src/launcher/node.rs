@@ -30,7 +30,7 @@ pub(crate) const DATA: &str = "data";
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterNode {
     pub(crate) id: NodeId,
-    /// Has its settings, certificate, log and data.
+    /// The directory with the node's settings, certificate, log and data.
     pub(crate) dir: PathBuf,
 }
 
@@ -57,7 +57,7 @@ impl ClusterNode {
         self.dir.join(DATA)
     }
 
-    /// Whether it has started before.
+    /// Whether the node has started before.
     pub(crate) fn has_data(&self) -> bool {
         self.data_dir().join(IDENTITY).exists()
     }
@@ -102,7 +102,8 @@ impl ClusterNode {
         }
     }
 
-    /// SIGKILL, and waits until the process is gone. Returns it, if the node was running.
+    /// Sends SIGKILL, and waits until the process is gone. Returns the process if the node was
+    /// running.
     pub(crate) async fn kill(&self) -> Result<Option<Pid>, CliError> {
         let Some(pid) = self.signal(Signal::KILL)? else { return Ok(None) };
         let deadline = Instant::now() + KILL_TIMEOUT;

@@ -22,7 +22,7 @@ const ATTEMPTS: usize = 100;
 
 /// HTTP ports for this many nodes, from `first` on; 0 chooses free ports.
 pub(crate) fn choose(first: u16, n_nodes: u16) -> Result<Vec<u16>, CliError> {
-    // Open until all are chosen, so that no port is chosen twice.
+    // The ports stay open until all are chosen, so that no port is chosen twice.
     let mut open = Vec::new();
     if first == 0 {
         return (0..n_nodes).map(|_| free_pair(&mut open)).collect();

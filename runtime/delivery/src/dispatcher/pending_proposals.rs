@@ -142,7 +142,7 @@ impl PendingProposals {
         Self { next: first.get(), in_flight: BTreeMap::new() }
     }
 
-    /// Takes the proposal that a reply belongs to; `None` if it had one before.
+    /// Takes the proposal that a reply belongs to; `None` if the proposal already had a reply.
     pub(super) fn take(&mut self, token: Token) -> Option<(GroupId, PendingProposal)> {
         self.in_flight.remove(&token)
     }

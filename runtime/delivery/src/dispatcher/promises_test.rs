@@ -84,7 +84,7 @@ fn one_step(world: &mut World, faults: Faults) {
     }
 }
 
-/// An operator moves a group back, once nothing of it is in flight.
+/// An operator moves a group back, once no event of the group is in flight.
 fn seek_back(world: &mut World, group: GroupId, topic: TopicId) {
     let observed = world.dispatcher.observe(group).unwrap_or_default();
     let is_busy = 0 < observed.n_in_flight + observed.n_uncommitted;

@@ -23,7 +23,7 @@ impl GroupDispatcher {
     /// Applies a report.
     ///
     /// # Errors
-    /// If it does not continue its batch. Then nothing of it is applied.
+    /// If the report does not continue its batch. Then no part of the report is applied.
     pub(super) fn report(
         &mut self,
         (member_idx, worker): (MemberIdx, WorkerId),

@@ -44,7 +44,7 @@ pub enum Input {
     Stop,
 }
 
-/// Why a proposal was not made. Nothing of it is stored.
+/// Why a proposal was not made. No part of the batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotProposed {
     /// This replica does not lead.

@@ -75,7 +75,7 @@ fn any_node_shows_the_tree_of_a_service() {
     }
 }
 
-/// Each node must show the whole cluster, and the same of it as `/v1/live`.
+/// Each node must show the whole cluster, with the same data as `/v1/live`.
 #[test]
 fn nodes_answer_for_each_other() {
     let nodes = Served::start_cluster();

@@ -42,7 +42,7 @@ impl Served {
         Self::start_with(Vec::new(), routes, token)
     }
 
-    /// The same with services.
+    /// Starts a node with services.
     pub(crate) fn start_with(
         services: Vec<ServiceSpec>,
         routes: Router,
@@ -62,12 +62,12 @@ impl Served {
         Self::start_nodes(1, None, &[]).swap_remove(0)
     }
 
-    /// Starts three in memory that form a cluster.
+    /// Starts three nodes in memory that form a cluster.
     pub(crate) fn start_cluster() -> Vec<Self> {
         Self::start_cluster_with(&[])
     }
 
-    /// The same with services that only the first node runs.
+    /// Starts a cluster with services that only the first node runs.
     pub(crate) fn start_cluster_with(services: &[ServiceSpec]) -> Vec<Self> {
         Self::start_nodes(3, Some(&TestNetwork::new(3)), services)
     }
@@ -134,7 +134,7 @@ impl Served {
         self.ask("POST", path, "content-type: application/x-ndjson\r\n", body)
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a connection of its own.
     pub(crate) fn ask(&self, method: &str, path: &str, headers: &str, body: &str) -> Answer {
         let n_bytes = body.len();
         let request = format!(
@@ -212,7 +212,7 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("{self:?} is not JSON"))
     }
 
-    /// The code of a problem, which all errors must be.
+    /// The code of the problem in the response. Every error must be a problem.
     #[track_caller]
     pub(crate) fn code(&self) -> String {
         assert!(self.status >= 400, "{self:?}");

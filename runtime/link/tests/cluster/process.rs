@@ -77,7 +77,7 @@ pub(crate) fn free_port() -> u16 {
 pub(crate) struct Node {
     child: Child,
     lines: Receiver<String>,
-    /// Lines that came before it had started: on a fast machine, a link is up by then.
+    /// Lines that came before the node had started: on a fast machine, a link is up by then.
     early: VecDeque<String>,
 }
 

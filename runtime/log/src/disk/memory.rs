@@ -41,7 +41,7 @@ pub struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// An empty directory on a disk without an end.
+    /// An empty directory on a disk of unlimited size.
     pub fn new() -> Self {
         Self::default()
     }
@@ -78,7 +78,7 @@ impl MemoryDisk {
         self.state.generation.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Files may grow by so much from here on.
+    /// Files may grow by this many bytes from here on.
     pub fn set_free_bytes(&self, n_bytes: u64) {
         self.state.free_bytes.store(n_bytes, Ordering::Relaxed);
     }
@@ -102,7 +102,7 @@ impl MemoryDisk {
         Some(bytes)
     }
 
-    /// Puts bytes where they are durable at once, as rot or a person with an editor would.
+    /// Writes bytes that are durable at once, as bit rot or a person with an editor would.
     pub fn put(&self, path: &str, at: u64, bytes: &[u8]) {
         let inode = {
             let mut dir_entries = lock(&self.dir_entries);
@@ -174,7 +174,8 @@ impl MemoryDisk {
         self.state.faults.is_read_only.store(is_read_only, Ordering::Relaxed);
     }
 
-    /// The next sync fails once; the pages it was to take are called clean and are not durable.
+    /// Makes the next sync fail once. The pages that it should have written then count as clean,
+    /// but are not durable.
     pub fn fail_next_sync(&self) {
         self.plan(Fault::on(DiskCall::Sync));
     }
@@ -184,7 +185,8 @@ impl MemoryDisk {
         self.plan(Fault::on(DiskCall::Write));
     }
 
-    /// So many changes succeed and no more, until a crash: for a crash at each of them.
+    /// Lets this many changes succeed, and fails all later changes until a crash. With it, a test
+    /// can crash at each change.
     pub fn fail_after(&self, n_changes: u64) {
         self.fail_after_torn(n_changes, 0);
     }
@@ -196,7 +198,7 @@ impl MemoryDisk {
         self.state.faults.changes_left.store(n_changes, Ordering::Relaxed);
     }
 
-    /// How many changes were asked for: each call but reads.
+    /// The number of changes that were requested. Every call except a read is a change.
     pub fn n_changes(&self) -> u64 {
         self.state.faults.n_changes.load(Ordering::Relaxed)
     }

@@ -49,7 +49,7 @@ pub struct NodeInfo {
     pub entries_behind: u64,
     /// The round-trip time to the node that was asked; `None` for that node itself.
     pub round_trip_us: Option<u64>,
-    /// Sent to it and not confirmed yet.
+    /// Bytes that were sent to the node and are not confirmed yet.
     pub bytes_in_flight: u64,
     /// Why there is no link to it, or why the last link ended.
     pub link_error: Option<String>,

@@ -199,7 +199,7 @@ pub struct RelatedEventInfo {
     pub kind: String,
     /// RFC 3339.
     pub time: String,
-    /// The service that emitted the later one of the two.
+    /// The service that emitted the later of the two events.
     pub service: String,
 }
 

@@ -184,7 +184,7 @@ impl NodeHandle {
         // A service that has stopped needs a restart first, so its own reason takes precedence.
         let is_stopped = info.state == "stopped";
         if group.is_paused && !is_stopped {
-            // The leader may not know since when: it can be younger than the pause.
+            // The leader may not know when the pause began, because it may have been elected later.
             let pause = operator_pause(&info.name);
             (info.paused_by, info.reason) = (Some("operator".to_owned()), Some(pause));
         } else if delivery.paused_by.is_some() && has_events && !is_stopped {

@@ -25,7 +25,7 @@ use crate::local_view::{LocalView, PeerView, ServiceSummary, role_text};
 use crate::messages::ToPubSub;
 use crate::peer_message::{PeerReply, PeerRequest};
 
-/// A node that needs longer is shown as it was.
+/// A node that needs longer is shown with its last known state.
 const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest round trip that is waited for in addition.
 const ROUND_TRIP_WAIT_MAX: Duration = Duration::from_secs(1);

@@ -1,8 +1,8 @@
 //! Recovery in the consensus: how a replica that may have lost entries treats messages.
 //!
-//! After a cut of its log, it waits as [`TailRecovery`] says. But any start may be that of an old copy
-//! of the directory, which leaves no trace. So every replica asks for reports in its first seconds, and
-//! meanwhile helps to elect only the most up-to-date voter that has answered.
+//! After a cut of its log, a replica waits as [`TailRecovery`] says. But any start may use an old
+//! copy of the directory, which leaves no trace. So every replica asks for reports in its first
+//! seconds, and meanwhile helps to elect only the most up-to-date voter that has answered.
 
 use std::collections::BTreeSet;
 

@@ -1065,7 +1065,8 @@ fn messages_of_peers_never_cause_a_panic() {
                 1 => world.run_for(3 * MS),
                 2 => world.run_for(1_000 * MS),
                 3 => world.step(0, Input::Propose(vec![create_topic(Token::new(1))])),
-                // Correct peers from time to time, otherwise it never leads.
+                // Peers behave correctly from time to time, because otherwise the replica never
+                // leads.
                 4 => {
                     world.run_for(1_100 * MS);
                     elect(&mut world);

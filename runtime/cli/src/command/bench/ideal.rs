@@ -16,7 +16,8 @@ pub(super) struct Work {
     pub(super) n_workers: u64,
     /// The handler time that was asked for.
     pub(super) nominal: Duration,
-    /// The mean time that handlers took. It is longer, because timers are late.
+    /// The mean time that handlers took. It is longer than the requested time, because timers are
+    /// late.
     pub(super) measured: Duration,
 }
 
@@ -27,7 +28,7 @@ pub(super) struct Ideal {
     measured_handler_time_ms: f64,
     /// The larger of all handler time divided by the workers, and the hottest key's handler time.
     ideal_s: f64,
-    /// Which of the two it is: `workers` or `hottest key`.
+    /// The limit of the ideal rate: `workers` or `hottest key`.
     ideal_limited_by: &'static str,
     ideal_events_per_s: f64,
     /// From 0 to 1.

@@ -28,7 +28,7 @@ pub(super) struct InjectedFailure {
     pub(super) error: io::Error,
     /// Bytes that were written all the same.
     pub(super) kept: u64,
-    /// The power goes before anything comes of the call.
+    /// The power fails before the call has any effect.
     pub(super) is_end: bool,
 }
 

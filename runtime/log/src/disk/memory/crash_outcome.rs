@@ -4,18 +4,19 @@ use tidings_types::seam::{Rng, SplitMix};
 
 use super::pages::{CrashPolicy, PAGE, Page, ZEROS};
 
-/// A disk writes these whole or not at all; bytes are torn all the same, to be on the safe side.
+/// A disk writes a sector completely or not at all. Writes are also torn at any byte, to be on the
+/// safe side.
 const SECTOR: usize = 512;
 const SECTORS: usize = PAGE / SECTOR;
 
-/// How much stays.
+/// How much of the unsynced data survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Survivors {
     /// Nothing.
     Nothing,
-    /// All of it: the disk was quick.
+    /// Everything, because the disk was quick.
     All,
-    /// Each page, or each change of a folder, by the toss of a coin.
+    /// Each page, or each change of a folder, survives at random.
     Some,
     /// As `Some`, but a page may also be torn: at any byte, or into any of its sectors.
     Torn,
@@ -47,13 +48,13 @@ impl CrashOutcome {
 enum PageSurvival {
     Nothing,
     All,
-    /// So many bytes from its begin on.
+    /// This many bytes from the start of the page.
     Bytes(usize),
     /// One bit for each sector.
     Sectors(u8),
 }
 
-/// Tosses for a fate.
+/// Decides at random which data survives.
 pub(super) struct RandomPolicy {
     outcome: CrashOutcome,
     rng: SplitMix,

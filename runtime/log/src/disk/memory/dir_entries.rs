@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::pages::CrashPolicy;
 
-/// A change of a folder that no sync of it has made durable.
+/// A change of a folder that is not durable yet, because the folder was not synced.
 enum Change<T> {
     Made(String, Arc<T>),
     Renamed(String, String, Arc<T>),
@@ -41,7 +41,7 @@ fn not_found() -> io::Error {
 }
 
 impl<T> Change<T> {
-    /// The name that it is about.
+    /// The path that the change concerns.
     fn path(&self) -> &str {
         match self {
             Self::Made(path, _) | Self::Renamed(_, path, _) | Self::Removed(path) => path,
@@ -125,7 +125,7 @@ impl<T> DirEntries<T> {
         self.dirs.contains(path)
     }
 
-    /// Folders are durable at once, as the contract has it.
+    /// Folders are durable at once, as the contract of the disk says.
     pub(super) fn make_dir(&mut self, path: &str) {
         self.dirs.insert(path.to_owned());
     }
@@ -137,7 +137,7 @@ impl<T> DirEntries<T> {
         names.map(str::to_owned).collect()
     }
 
-    /// The power goes.
+    /// Simulates a power failure.
     pub(super) fn crash(&mut self, policy: &mut dyn CrashPolicy) {
         for change in std::mem::take(&mut self.changes) {
             if policy.name() {

@@ -38,8 +38,8 @@ impl DiskState {
         self.observer.get().map(|observer| &**observer)
     }
 
-    /// Takes room for a file to grow by so much; if there is less, all of that, which comes with the
-    /// error.
+    /// Takes the space for a file to grow by this many bytes. If less is free, it takes all free
+    /// space, and returns that amount with the error.
     pub(super) fn take_space(&self, n_bytes: u64) -> (u64, Result<(), InjectedFailure>) {
         let free = self.free_bytes.load(Ordering::Relaxed);
         let taken = free.min(n_bytes);

@@ -53,7 +53,7 @@ impl Fault {
         Self { call: None, path, range, skipped: 0, times: 1, kept: 0, kind }
     }
 
-    /// Only calls whose path holds this text.
+    /// Only calls whose path contains this text.
     #[must_use]
     pub fn of(mut self, path: &str) -> Self {
         path.clone_into(&mut self.path);
@@ -67,14 +67,14 @@ impl Fault {
         self
     }
 
-    /// So many of them succeed before.
+    /// This many matching calls succeed before the first call fails.
     #[must_use]
     pub fn after(mut self, n_calls: u64) -> Self {
         self.skipped = n_calls;
         self
     }
 
-    /// So many fail, one after the other.
+    /// This many calls fail, one after the other.
     #[must_use]
     pub fn times(mut self, n_calls: u64) -> Self {
         self.times = n_calls;
@@ -104,7 +104,7 @@ impl Fault {
 
 /// The planned failures of a disk.
 pub(super) struct Faults {
-    /// So that a disk without any pays nothing.
+    /// Whether any fault is planned, so that a disk without faults skips the checks.
     is_any: AtomicBool,
     plans: Mutex<Vec<Fault>>,
     pub(super) n_changes: AtomicU64,

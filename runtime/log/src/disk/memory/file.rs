@@ -16,7 +16,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// A file, independent of its name.
 pub(super) struct Inode {
     pub(super) pages: Mutex<Pages>,
-    /// The name that it has now, or had last.
+    /// The name that the file has now, or had last.
     path: Mutex<Arc<str>>,
 }
 
@@ -34,7 +34,7 @@ impl Inode {
     }
 }
 
-/// A handle; it is of no use any more after a crash.
+/// A file handle, which no longer works after a crash.
 pub(super) struct MemoryFile {
     inode: Arc<Inode>,
     state: Arc<DiskState>,

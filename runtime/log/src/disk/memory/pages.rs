@@ -11,7 +11,7 @@ pub(super) const PAGE: usize = 4096;
 const SPARE_MAX: usize = 16;
 
 type Bytes = Box<[u8; PAGE]>;
-/// Missing if nothing else than zeros was written to it.
+/// A page is `None` if only zeros were written to it.
 pub(super) type Page = Option<Bytes>;
 pub(super) static ZEROS: [u8; PAGE] = [0; PAGE];
 
@@ -30,7 +30,7 @@ pub(super) trait CrashPolicy {
         false
     }
 
-    /// Whether a file is as long as the pages that stay say, or only as long as is durable.
+    /// Whether a file keeps the length of its surviving pages, or only its durable length.
     fn length(&mut self) -> bool {
         false
     }
@@ -81,7 +81,7 @@ impl Pages {
     fn write_page(&mut self, number: u64, start: usize, part: &[u8]) {
         let idx = idx_of(number);
         let known = self.pages.get(idx).and_then(Option::as_ref);
-        // Zeros where there is no page change nothing: prepared space takes no memory.
+        // Writing zeros to a missing page changes nothing, so prepared space takes no memory.
         if known.is_none() && part == ZEROS.split_at(part.len()).0 {
             return;
         }
@@ -106,7 +106,7 @@ impl Pages {
         target.split_at_mut(part.len()).0.copy_from_slice(part);
     }
 
-    /// Reads until the buffer is full or the file ends; says how much.
+    /// Reads until the buffer is full or the file ends; returns the number of bytes.
     pub(super) fn read(&self, buffer: &mut [u8], at: u64) -> usize {
         let n_bytes = usize::try_from(self.len.saturating_sub(at)).unwrap_or(usize::MAX);
         let n_bytes = n_bytes.min(buffer.len());
@@ -142,7 +142,7 @@ impl Pages {
         self.shadows.values_mut().for_each(|shadow| shadow.is_dirty = false);
     }
 
-    /// The power goes.
+    /// Simulates a power failure.
     pub(super) fn crash(&mut self, path: &str, policy: &mut dyn CrashPolicy) {
         let mut reaches = self.durable_len;
         for (number, Shadow { durable, .. }) in std::mem::take(&mut self.shadows) {
