@@ -3,11 +3,11 @@
 #
 #   tests/accept/brokers.sh nats|kafka|rabbitmq [--url URL] [CHECK…]     CHECK is the name of a function below
 #
-# With --url, it uses a broker that runs already, and leaves out what needs to stop it. It creates streams,
+# With --url, it uses a broker that runs already, and leaves out the checks that need to stop it. It creates streams,
 # topics or queues whose names begin with tidings-test.
 #
 # BINARY is the program to test, by default target/release/tidings. Build it with `--features brokers` first.
-# FEATURES are those of the program that fills the broker, by default brokers. "brokers,kafka-tls" also tests
+# FEATURES are the features of the program that fills the broker, by default brokers. "brokers,kafka-tls" also tests
 # Kafka with TLS; BINARY then needs kafka-tls, too. FULL=1 sends 300,000 messages and takes half an hour.
 broker=$1
 shift
@@ -29,7 +29,7 @@ fi
 duplicates_per_fault=10000
 # Where the messages are read from and written to; other names for each check.
 n_checks=0 in="" out=""
-# Settings of the bridges for a broker that asks who they are.
+# Settings of the bridges for a broker that requires authentication.
 access=""
 node_pid=""
 load=$(cargo build --quiet "${profile[@]}" -p tidings-bridges --features "${FEATURES:-brokers}" --example broker_load --message-format=json |
@@ -69,7 +69,7 @@ broker_is_away() {
     begin in out
     wait_for_progress n_in
     end_with "$signal" "$server_pid"
-    # The events that wait for the broker must not be blamed for these deaths.
+    # The events that wait for the broker must not be blamed for these crashes.
     for _ in 1 2 3 4; do
         sleep 2
         restart_node
@@ -83,7 +83,7 @@ broker_is_away() {
     expect "broker is back" "both bridges continue within $ms ms" "$ms <= 15000"
 }
 
-# A suspended reader wakes up with old messages. It must not reset the consumer that another one has taken over.
+# A suspended reader wakes up with old messages. It must not reset the consumer that another reader has taken over.
 reader_is_suspended() {
     if [ "$broker" != nats ] || [ -n "$given_url" ]; then return; fi
     local n_messages=0 suspended_pid held before after
@@ -99,7 +99,7 @@ reader_is_suspended() {
     wait_for "$server_pid" has_read_all
     before=$(delivered_since_reset)
     kill -CONT "$suspended_pid"
-    # A reader reports a lag of null once it knows that another one is pinned.
+    # A reader reports a lag of null once it knows that another reader is pinned.
     servers=http://127.0.0.1:$((port + 1)) wait_for "$suspended_pid" lag_is null
     "$load" fill "$url" "$in" 100 >/dev/null
     n_messages=200 wait_for "$server_pid" has_read_all
@@ -121,7 +121,7 @@ new_group_replays() {
     finish replay "a new group reads what another one has acknowledged" 0
 }
 
-# Neither messages that cannot become events nor a target that does not exist delay the others.
+# Neither messages that cannot become events nor a target that does not exist delay the other messages.
 messages_are_refused() {
     local n_refused
     begin
@@ -198,7 +198,7 @@ three_nodes() {
     expect takeover "after the death of a node, the next one reads within $slowest ms" "$slowest < $limit"
     "$binary" down --wipe --dir "$dir" -o none 2>/dev/null
 }
-silence() { # until new events come; those under way at the death arrive within 300 ms
+silence() { # until new events come; events under way at the crash arrive within 300 ms
     local began before
     began=$(now_ms)
     sleep 0.3
@@ -225,16 +225,16 @@ nodes_are_restarted() {
     "$binary" down --wipe --dir "$dir" -o none 2>/dev/null
 }
 
-# The broker stores the topic, and three processes share its events. Killed ones lose their data.
+# The broker stores the topic, and three processes share its events. Killed processes lose their data.
 topics_at_broker() {
     if [ "$broker" = rabbitmq ]; then return; fi
     verify_broker "processes die" --kill-every "$kill_every"
     verify_broker "processes are suspended" --pause-every "$pause_every"
     verify_broker "processes come and go" --join-every "$join_every"
     expect "handover" "graceful starts and stops repeat $duplicates events" "$duplicates == 0"
-    # Nobody takes over what it has lost. With NATS, this is the same as above.
+    # No other process takes over the partitions that it has lost. With NATS, this is the same as above.
     if [ "$broker" = kafka ]; then verify_broker "the only process is suspended" --processes 1 --kill-every 0s --pause-every "$pause_every"; fi
-    # It exists already, and has no partitions.
+    # The stream exists already, and has no partitions.
     if [ "$broker" = nats ]; then
         name_places
         start_server

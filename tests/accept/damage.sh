@@ -2,7 +2,7 @@
 # Acceptance of three nodes whose disks stall or fill up, and whose handlers end the process: one line a
 # check.
 #
-#   tests/accept/damage.sh [BINARY]          what CI runs
+#   tests/accept/damage.sh [BINARY]          as in CI
 #
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"
@@ -54,7 +54,8 @@ handlers_that_abort() {
     "$binary" down --wipe --dir "$dir" -o none 2>/dev/null
 }
 
-# One fdatasync of the leader takes 10 s. The others have what it could not write, and one of them leads.
+# One fdatasync of the leader takes 10 s. The other nodes have the entries that the leader could not write, and one of
+# them leads.
 a_leader_whose_disk_stalls() {
     local old new pid began stored=0 slowest=0 took
     cluster up -n 3 --port 0
@@ -113,9 +114,9 @@ disks_that_are_full() {
     if [ "$one$n_full$safe$two$freed$(n_running)" = stored1norefusedyes3 ]; then ok "full disks" "$line"; else bad "full disks" "$line $(tail -n 3 "$work/err")"; fi
 }
 
-# A new node is killed three times while it receives a snapshot. Then it is killed at its first rename of a
-# file, after a restart at the second, and so on. The others purge their logs meanwhile. In the end it must
-# join, with all events that are retained.
+# A new node is killed three times while it receives a snapshot. Then it is killed at its first rename of a file, after
+# a restart at the second, and so on. The other nodes purge their logs meanwhile. In the end it must join, with all
+# events that are retained.
 a_new_node_that_crashes() {
     local new n status crashes=0 half=0 joined=no events expected
     local -x TIDINGS_RETENTION__BYTES=512MiB

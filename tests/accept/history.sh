@@ -2,7 +2,7 @@
 # Acceptance of three nodes after operators' mistakes and damaged disks: one line a check. No node may
 # serve a history that contradicts its cluster.
 #
-#   tests/accept/history.sh [BINARY]          what CI runs
+#   tests/accept/history.sh [BINARY]          as in CI
 #
 # shellcheck source=tests/accept/common.bash
 . "$(dirname "$0")/common.bash" "$@"
@@ -52,7 +52,7 @@ judge() { # name, found, expected, line
     crash n1 n2 n3
 }
 
-# Starts a cluster with one event, and sets $first to its leader, $second and $third to the others.
+# Starts a cluster with one event, and sets $first to its leader, $second and $third to the other nodes.
 new_cluster() {
     rm -rf "$dir" "$work"/*.log
     cluster up -n 3 --port 0

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Plants each bug and reports what finds it: simulator, crash enumeration or `tidings verify`.
+# Plants each bug and reports which tool finds it: simulator, crash enumeration or `tidings verify`.
 #
 #   tests/sim/bugs.sh [SECONDS [BUG…]]    SECONDS is the length of each run of `tidings verify`
 #
-# Builds with the feature `bugs` into its own target folder. Takes 45 minutes on two cores.
-# Prints a Markdown table. Exit code 0 if each bug was found by at least one of them, except for the one
-# that only the property test of `runtime/state` finds.
+# Builds with the feature `bugs` into its own target folder. Takes 45 minutes on two cores. Prints a Markdown table.
+# Exit code 0 if each bug was found by at least one of them, except for the bug that only the property test of
+# `runtime/state` finds.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -35,7 +35,7 @@ verify() { # bug, number of nodes: prints the table cell for `tidings verify`
 echo "| planted bug | simulator, 1 node | simulator, 3 nodes | crash enumeration | verify | verify, 3 nodes |"
 echo "|---|---|---|---|---|---|"
 for bug in $bugs; do
-    # It fails if it does not find the bug. Then another tool may.
+    # The simulator fails if it does not find the bug. Then another tool may find it.
     row=$({ "$bin/tidings-sim" bugs --only "$bug" --crashes || true; } | tail -n 1)
     cells="$(verify "$bug" 1) | $(verify "$bug" 3)"
     echo "$row $cells |"

@@ -122,8 +122,8 @@ async fn copy<R: Reader>(
 /// Messages that were read together, and how much of them is stored.
 struct Batch {
     events: Vec<Received>,
-    /// Messages that cannot become events, each with the reason. They must not stop the others, and
-    /// must not disappear.
+    /// Messages that cannot become events, each with the reason. They must not stop the other
+    /// messages, and must not disappear.
     refused: Vec<(String, Received)>,
     n_stored: usize,
     /// Offset of the last stored event.
@@ -153,7 +153,7 @@ impl Batch {
         batch
     }
 
-    /// Stores what is not stored yet, in order and in as few requests as possible.
+    /// Stores the messages that are not stored yet, in order and in as few requests as possible.
     async fn store(
         &mut self,
         bridge: &Bridge,

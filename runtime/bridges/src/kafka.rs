@@ -1,4 +1,4 @@
-//! Kafka, and brokers that speak its protocol: settings, and what readers and writers share.
+//! Kafka and compatible brokers: settings, and the code that readers and writers share.
 
 use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
@@ -44,7 +44,7 @@ const BATCH_MESSAGES: usize = 2_000;
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Settings that keep events in order and lose none. Those of the user come last.
+/// Settings that keep events in order and lose none. The user's settings come last.
 const COMMON: [(&str, &str); 2] =
     [("client.id", "tidings"), ("topic.metadata.refresh.interval.ms", "30000")];
 const CONSUMER: [(&str, &str); 11] = [
@@ -56,7 +56,7 @@ const CONSUMER: [(&str, &str); 11] = [
     ("auto.commit.interval.ms", "20"),
     ("session.timeout.ms", "6000"),
     ("heartbeat.interval.ms", "1000"),
-    // A node that cannot store events for so long leaves them to others.
+    // A node that cannot store events for this long leaves them to other nodes.
     ("max.poll.interval.ms", "30000"),
     ("queued.max.messages.kbytes", "16384"),
     // After that much was read ahead, the client would wait a second before it reads more.
@@ -71,10 +71,10 @@ const PRODUCER: [(&str, &str); 8] = [
     ("enable.gapless.guarantee", "true"),
     // Java producers choose the same partition for the same key.
     ("partitioner", "murmur2_random"),
-    // It never gives up by itself.
+    // The client never gives up by itself.
     ("message.timeout.ms", "0"),
     ("linger.ms", "2"),
-    // More than the largest event. The broker decides what is too large.
+    // More than the largest event. The broker decides which messages are too large.
     ("message.max.bytes", "2000000"),
     // A topic that the brokers still do not know after this time counts as missing.
     ("topic.metadata.propagation.max.ms", "5000"),
@@ -131,7 +131,7 @@ pub(crate) fn check(config: &BridgeConfig) -> Result<(), String> {
     })
 }
 
-/// Creates a topic unless it exists: the user may not have the right to.
+/// Creates a topic unless it exists: the user may not have the right to create topics.
 async fn create_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
     let config = &bridge.config;
     let reports = Reports::new(bridge);
@@ -218,7 +218,7 @@ fn to_message(message: &BorrowedMessage<'_>) -> Message {
         time_ms: message.timestamp().to_millis().and_then(|ms| ms.try_into().ok()).unwrap_or(0),
         headers,
         payload: message.payload().unwrap_or_default().to_vec().into(),
-        // The broker does not know.
+        // The broker does not know whether the message was delivered before.
         is_repeated: false,
         error,
         is_instruction: false,

@@ -13,7 +13,7 @@ use tidings_types::layout::records::Event;
 /// How the attributes of CloudEvents are written as headers of a broker.
 #[derive(Debug)]
 pub(crate) struct HeaderStyle {
-    /// Names begin with it: `ce-` in `ce-id`.
+    /// The prefix of header names: `ce-` in `ce-id`.
     pub(crate) prefix: &'static str,
     /// The whole name of `datacontenttype`.
     pub(crate) content_type: &'static str,
@@ -38,7 +38,7 @@ impl HeaderStyle {
         start.eq_ignore_ascii_case(self.prefix).then(|| rest.to_ascii_lowercase())
     }
 
-    /// Escapes what a header cannot have, as CloudEvents does over HTTP.
+    /// Escapes the characters that a header cannot contain, as CloudEvents does over HTTP.
     fn encode(&self, text: &str) -> String {
         if self.is_ascii { escape(text, |byte| byte != b'"') } else { text.to_owned() }
     }
@@ -51,7 +51,8 @@ impl HeaderStyle {
 /// A message as a broker stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Message {
-    /// Its place at the broker, which is its id if it has no other: `nats:ORDERS:1234`.
+    /// The place of the message at the broker, which is its id if it has no other id:
+    /// `nats:ORDERS:1234`.
     pub(crate) position: String,
     /// The id by which the broker recognizes duplicates.
     pub(crate) id: Option<String>,
@@ -61,11 +62,12 @@ pub(crate) struct Message {
     pub(crate) time_ms: u64,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) payload: Bytes,
-    /// The broker has delivered it before, so it may have been copied before.
+    /// The broker has delivered the message before, so it may have been copied before.
     pub(crate) is_repeated: bool,
-    /// Why it cannot become an event, if the client has found a reason.
+    /// Why the message cannot become an event, if the client has found a reason.
     pub(crate) error: Option<String>,
-    /// It is meant for the broker, such as a schedule. It is acknowledged, and becomes no event.
+    /// The message is meant for the broker, such as a schedule. It is acknowledged, and becomes no
+    /// event.
     pub(crate) is_instruction: bool,
 }
 
@@ -90,7 +92,7 @@ impl Message {
     }
 }
 
-/// What an event gets from a message. [`NewEvent`] borrows all of it.
+/// The fields that an event gets from a message. [`NewEvent`] borrows all of them.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Received {
     /// As in [`Message::position`].
@@ -105,8 +107,9 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    /// A message without a type gets `kind`, and one without a source gets `source`: its id is only unique among
-    /// the messages that come from the same place. An empty id, type or source counts as none.
+    /// A message without a type gets `kind`, and a message without a source gets `source`: its id
+    /// is only unique among the messages that come from the same place. An empty id, type or source
+    /// counts as missing.
     pub(crate) fn new(message: Message, style: &HeaderStyle, (kind, source): (&str, &str)) -> Self {
         let Message { position, id, key, time_ms, headers, payload, error, .. } = message;
         let mut event = Self {
@@ -232,7 +235,8 @@ const ID_ENCODING: &str = "idencoding";
 const TYPE_ENCODING: &str = "typeencoding";
 const PERCENT: &str = "percent";
 
-/// Whether a header of an event can be an attribute. Those that an event has anyway keep their meaning.
+/// Whether a header of an event can be an attribute. The attributes that every event has keep their
+/// meaning.
 fn is_attribute(name: &str) -> bool {
     let is_own = ["specversion", "id", "type", "time", "partitionkey"].contains(&name);
     !is_own
@@ -350,8 +354,8 @@ mod tests {
         }
     }
 
-    /// The header tells a process whether it still owns the event's partition. With that of another process,
-    /// the event would be handled after the partition has moved.
+    /// The header tells a process whether it still owns the event's partition. With the header of
+    /// another process, the event would be handled after the partition has moved.
     #[test]
     fn the_header_of_a_local_copy_is_neither_sent_nor_received() {
         let mut own = Vec::new();
@@ -366,8 +370,8 @@ mod tests {
         assert_eq!(headers::parse(&received.headers).unwrap(), [("source", "bridge.in")]);
     }
 
-    /// Messages of programs that know no CloudEvents are complete events, too. If one is read twice, it
-    /// has the same id twice.
+    /// Messages of programs that know no CloudEvents are complete events, too. If such a message is
+    /// read twice, it has the same id twice.
     #[test]
     fn plain_messages_get_what_they_lack() {
         let message = Message {

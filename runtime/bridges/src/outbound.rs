@@ -1,9 +1,9 @@
 //! From a topic to a broker: a consumer group whose handler sends events and waits for confirmation.
 //!
-//! Retries, dead letters, lag, pause and seek are those of every group. Only an unreachable broker
-//! does not count as a failed attempt: the event returns as not started, and is delivered again. A broker
-//! that refuses everything, as with a full stream, slows the bridge down, because the circuit breaker holds
-//! back only retries.
+//! Retries, dead letters, lag, pause and seek work as in every other group. Only an unreachable
+//! broker does not count as a failed attempt: the event returns as not started, and is delivered
+//! again. A broker that refuses everything, as with a full stream, slows the bridge down, because
+//! the circuit breaker holds back only retries.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,19 +27,22 @@ use tracing::info;
 use crate::broker::{Backoff, Bridge, BrokerError, InFlight, Stored, Writer, wall_ms};
 use crate::message::Message;
 
-/// For one batch: longer than connecting, waiting for all confirmations, and the longest pause.
+/// The timeout for one batch: longer than connecting, waiting for all confirmations, and the
+/// longest pause.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// After a first attempt that took longer, there may be no time for a second one. It exceeds the timeout of a NATS
-/// request, because a message that makes that server close the connection only times out.
+/// After a first attempt that took longer, there may be no time for a second attempt. It exceeds
+/// the timeout of a NATS request, because a message that makes that server close the connection
+/// only times out.
 const SEARCH_WITHIN: Duration = Duration::from_secs(8);
 
-/// After so many refused batches in a row, only the first event of a further one fails.
+/// After this many refused batches in a row, only the first event of a further batch fails.
 const REFUSED_BATCHES_MAX: u32 = 4;
 
 /// The group that copies events.
 pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     let policy = HandlerPolicy {
-        // What the target does not accept now is no fault of the event. Later events of its key wait.
+        // If the target does not accept an event now, that is not the event's fault. Later events
+        // of its key wait.
         retry: RetryPolicy { attempts: u32::MAX, ..RetryPolicy::default() },
         timeout: TIMEOUT,
         wait_limit: Duration::MAX,
@@ -61,14 +64,14 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         new_handler: new_handler(move || Sender::<W>::new(Arc::clone(&bridge), connection())),
         policy: Arc::new(move |_| policy),
         bridge: Some(status),
-        // It takes every type in batches, however long the broker takes to confirm one.
+        // The bridge takes every type in batches, however long the broker takes to confirm a batch.
         declaration: Declaration { batched: ["*".to_owned()].into(), ..Declaration::default() },
         pausing_topics: Vec::new(),
         source: None,
     }
 }
 
-/// The client of one worker, or of all.
+/// The client of one worker, or of all workers.
 pub(crate) struct Connection<W> {
     /// The client, or the last error and its time.
     writer: Mutex<Result<Arc<W>, (BrokerError, Instant)>>,
@@ -226,8 +229,8 @@ impl<W: Writer> Sender<W> {
         let began = Instant::now();
         let in_flight = std::mem::replace(&mut self.in_flight, InFlight::OnePerKey);
         let mut sent = self.attempt(&messages, in_flight).await;
-        // The search for a refused event begins at once, because another worker may get the events next. But no
-        // event may overtake one that waits for its retry.
+        // The search for a refused event begins at once, because another worker may get the events
+        // next. But no event may overtake an event that waits for its retry.
         let has_retry = sent.iter().any(|sent| matches!(sent, Err(BrokerError::Retryable(_))));
         if (in_flight, self.in_flight) == (InFlight::OnePerKey, InFlight::One)
             && !has_retry
@@ -379,7 +382,8 @@ mod tests {
         records.events().map(|event| event.expect("it is valid")).collect()
     }
 
-    /// One event that the broker does not like must cost the others no attempt, and is found.
+    /// An event that the broker refuses must be found, and must not cost the other events an
+    /// attempt.
     #[tokio::test(start_paused = true)]
     async fn one_bad_event_fails_alone() {
         let bridge = Arc::new(Bridge::new("mail".to_owned(), BridgeConfig::default()));

@@ -1,11 +1,11 @@
-//! What each broker guarantees. The table in `docs/bridges.md` and the acceptance checks follow from it.
+//! The guarantees of each broker, from which `docs/bridges.md` and the acceptance checks follow.
 
 /// The guarantees in which brokers differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokerProperties {
     /// Several nodes read in order per key, regardless of how the source is configured.
     pub order: bool,
-    /// A new consumer gets the messages that others have acknowledged.
+    /// A new consumer gets the messages that other consumers have acknowledged.
     pub replay: bool,
     /// The broker drops a message whose id it has seen recently.
     pub deduplication: bool,

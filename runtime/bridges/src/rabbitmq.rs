@@ -1,7 +1,7 @@
 //! RabbitMQ: reads a queue, and writes to an exchange.
 //!
-//! A connection is used until something fails. Then the bridge makes a new one, and the broker returns
-//! everything that was not acknowledged, in order.
+//! A connection is used until something fails. Then the bridge makes a new connection, and the
+//! broker returns everything that was not acknowledged, in order.
 
 use std::hash::{BuildHasher, RandomState};
 use std::mem::ManuallyDrop;
@@ -39,7 +39,7 @@ mod properties;
 use confirms::Confirm;
 use properties::{HEADERS, ID, SOURCE, properties_of, routing_key_of, text_header, to_message};
 
-/// A reader that misses two or three heartbeats loses the queue to the next one.
+/// A reader that misses two or three heartbeats loses the queue to the next reader.
 const HEARTBEAT_SECS: u16 = 5;
 /// Read and not yet acknowledged. After a crash, at most this many are read twice.
 const UNACKED_MAX: u16 = 2_000;
@@ -47,10 +47,10 @@ const BATCH_MESSAGES: usize = 1_000;
 /// How often the length of the queue is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// From version 4 on, a quorum queue drops a message that was returned 20 times, unless it has another limit. -1
-/// means none there, but version 3 drops each returned message then.
+/// From version 4 on, a quorum queue drops a message that was returned 20 times, unless it has
+/// another limit. -1 means no limit there, but version 3 drops each returned message then.
 const DELIVERY_LIMIT: i32 = i32::MAX;
-/// From so many returns on, it warns of that limit.
+/// From this many returns on, the bridge warns of that limit.
 const N_RETURNS_NOTED: u64 = 5;
 
 /// Whether trying again with the same connection could help.
@@ -110,7 +110,7 @@ async fn open(bridge: &Bridge, url: &str) -> Result<(Connection, Channel), Strin
     let mut uri: AMQPUri = url.parse()?;
     uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
     if uri.vhost.is_empty() {
-        // Of `amqp://host/`, where other clients use the default one, too.
+        // The URL is like `amqp://host/`. Other clients use the default virtual host for it, too.
         "/".clone_into(&mut uri.vhost);
     }
     if !user.is_empty() {
@@ -134,7 +134,7 @@ async fn open(bridge: &Bridge, url: &str) -> Result<(Connection, Channel), Strin
 }
 
 async fn close(connection: &Connection) {
-    // It may be closed already.
+    // The connection may be closed already.
     let _ = within(connection.close(REPLY_SUCCESS, "".into())).await;
 }
 
@@ -193,8 +193,8 @@ async fn has_own_queue(connection: &Connection, name: &ShortString) -> Result<bo
     }
 }
 
-/// An exchange with a queue that gets all messages. An existing exchange only changes if a bridge has created the
-/// queue: that bridge may have died before it could bind it.
+/// An exchange with a queue that gets all messages. An existing exchange only changes if a bridge
+/// has created the queue: that bridge may have crashed before it could bind it.
 async fn create_exchange(connection: &Connection, name: &ShortString) -> Result<(), Error> {
     let (topic, none) = (ExchangeKind::Topic, FieldTable::default);
     let options = ExchangeDeclareOptions { passive: true, ..Default::default() };
@@ -218,7 +218,8 @@ pub(crate) struct RabbitReader {
     /// Begins the position of each message. The broker only numbers them for each connection.
     position: String,
     queue: ShortString,
-    /// When it asked how long the queue is. `None` until this reader, and no other, gets messages.
+    /// When the reader asked how long the queue is. `None` until this reader, and no other, gets
+    /// messages.
     measured: Option<Instant>,
     status: Arc<BridgeStatus>,
 }
@@ -237,7 +238,8 @@ impl Reader for RabbitReader {
             if *create {
                 create_queue(&connection, &queue).await?;
             }
-            // A message that cannot be read then returns alone. A queue drops what returns too often.
+            // A message that cannot be read then returns alone. A queue drops a message that
+            // returns too often.
             let comes_alone = bridge.needs_small_batches.load(Ordering::Relaxed);
             let n_unacked = if comes_alone { 1 } else { UNACKED_MAX };
             channel.basic_qos(n_unacked, BasicQosOptions::default()).await?;
@@ -247,8 +249,8 @@ impl Reader for RabbitReader {
         };
         let consumer = within(consume).await;
         if consumer.is_err() {
-            // A request without an answer keeps a dropped connection open. If it succeeded later, that
-            // consumer would be the active one, and nobody would read its messages.
+            // A request without an answer keeps a dropped connection open. If it succeeded later,
+            // that consumer would be the active consumer, and its messages would never be read.
             close(&connection).await;
         }
         let messages = consumer?.ready_chunks(BATCH_MESSAGES);
@@ -329,8 +331,9 @@ impl RabbitReader {
 }
 
 impl Drop for RabbitReader {
-    /// Ends the connection before the subscription. The other way round, the next reader would get later messages
-    /// first: the broker returns what this one has not acknowledged when the connection ends.
+    /// Ends the connection before the subscription. The other way round, the next reader would get
+    /// later messages first: the broker returns the messages that this reader has not acknowledged
+    /// when the connection ends.
     fn drop(&mut self) {
         let (connection, messages) = self.subscription.take().expect("it is dropped once");
         // If this process ends before the task, so does the connection.

@@ -95,7 +95,7 @@ impl Demo {
 
 impl Drop for Demo {
     fn drop(&mut self) {
-        // It fails if the demo has already ended.
+        // The kill fails if the demo has already ended.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -127,7 +127,7 @@ fn pictures_of_pages(browser: &mut Browser, demo: &Demo, state: &str) {
     }
 }
 
-/// Those in `docs/images`, with some events in the list and a failure in the charts.
+/// The pictures in `docs/images`, with some events in the list and a failure in the charts.
 fn pictures_of_the_readme(browser: &mut Browser, demo: &Demo) {
     if std::env::var_os("SCREENSHOTS").is_none() {
         return;
@@ -140,7 +140,8 @@ fn pictures_of_the_readme(browser: &mut Browser, demo: &Demo) {
     }
 }
 
-/// The checks of one node follow each other, because each needs the state that the last one left.
+/// The checks of one node follow each other, because each needs the state that the previous check
+/// left.
 #[test]
 fn one_node_can_be_understood_and_operated() {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -249,7 +250,7 @@ fn dialogs_do_what_they_say(browser: &mut Browser, demo: &Demo) {
     passed!("commands are carried out by clicks, and search results open");
 }
 
-/// The page changes every second, and must leave alone what a person is typing.
+/// The page changes every second, and must leave alone the text that a person is typing.
 fn typed_text_survives_updates(browser: &mut Browser, demo: &Demo) {
     browser.open(&demo.page("/topics/users"), WIDE);
     browser.fill("input[type=search]", "user-1");
@@ -334,8 +335,8 @@ fn pages_fit_a_phone(browser: &mut Browser, demo: &Demo) {
     passed!("no page scrolls sideways at 400 pixels");
 }
 
-/// A cluster in which one node was killed: the others say so, and go on.
-/// Answers the next removal as the leader does while the new node does not have the log yet.
+/// A cluster in which one node was killed: the other nodes say so, and go on. Answers the next
+/// removal as the leader does while the new node does not have the log yet.
 const REFUSE_ONCE: &str = "{
     const send = window.fetch;
     window.fetch = (path, options) => {
@@ -370,7 +371,7 @@ fn a_dead_node_is_named_by_the_others() {
         browser.wait_for_text("Not safe to stop: only 1 of 3 nodes would remain");
         browser.wait_for_text("n3 is unreachable");
         picture(&mut browser, "node-down-cluster");
-        // A new node takes over the vote of the one that is down.
+        // A new node takes over the vote of the node that is down.
         run(dir.path(), &["node", "add"]);
         run(dir.path(), &["revive", "n4"]);
         browser.wait_for_text("learner");

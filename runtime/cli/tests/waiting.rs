@@ -1,4 +1,4 @@
-//! Commands, metrics and the dashboard of three real nodes say what waits, and end a rollback.
+//! Commands, metrics and the dashboard of three real nodes show waiting events, and end a rollback.
 //!
 //! The nodes run the ignored function of this file. Without Chromium the dashboard is left out.
 //! With `SCREENSHOTS=DIR` the test saves pictures of it.
@@ -157,7 +157,7 @@ fn event(kind: &str, key: &str) -> Value {
 const SHOW: [&str; 3] = ["group", "show", "dispatch"];
 const FORGET: [&str; 5] = ["group", "forget", "dispatch", "--type", REROUTED];
 
-/// The steps follow each other, because each needs the state that the last one left.
+/// The steps follow each other, because each needs the state that the previous step left.
 #[test]
 fn operators_see_what_waits_and_end_a_rollback() {
     let cluster = Cluster::start();

@@ -1,6 +1,7 @@
 //! Dispatcher: delivers the events of the log to the workers of each group, in order per key.
 //!
-//! It runs beside the leading replica. These modules handle an event from the log to its ack:
+//! The dispatcher runs beside the leading replica. These modules handle an event from the log to
+//! its ack:
 //!
 //! ```text
 //!   1 read      log_scan              taken from the log, in its order across all topics
@@ -13,8 +14,8 @@
 //! ```
 //!
 //! The dispatcher has no durable state and keeps nothing from one term to the next. A new leader
-//! starts with a [`GroupSnapshot`] of each group, and members report what they hold when they
-//! resume.
+//! starts with a [`GroupSnapshot`] of each group, and members report the events that they hold when
+//! they resume.
 //!
 //! Guarantees, if the driver keeps the rules of [`Input`]:
 //! - Every event of a subscription is delivered until an outcome settles it. An outcome is kept
@@ -91,8 +92,8 @@ pub struct Dispatcher {
     sessions: Sessions,
     proposals: PendingProposals,
     batch_ids: BatchIds,
-    /// The group whose suspects have their turn.
-    suspects_of: Option<GroupId>,
+    /// The group whose possible poison events have their turn.
+    poison_turn: Option<GroupId>,
     /// The memory that all groups share, and how much of it they use.
     pools: Budget,
     used: Budget,
@@ -114,7 +115,7 @@ pub struct GroupCounts {
     /// Read, and waiting for a worker or for an earlier event of its key.
     pub n_queued: usize,
     pub n_in_flight: usize,
-    /// Its key waits for something else, such as a retry or a limit.
+    /// The number of events whose key waits for something else, such as a retry or a limit.
     pub n_blocked: usize,
     /// Reported by a worker, but the outcome is not committed. A drained service may stop when this
     /// and `n_in_flight` are 0.
@@ -123,8 +124,8 @@ pub struct GroupCounts {
 
 impl Dispatcher {
     /// A dispatcher that does not lead. Its tokens and batch ids count up from `first`. A
-    /// dispatcher that replaces another one in the same process must start above it, so that late
-    /// replies to the other one match nothing.
+    /// dispatcher that replaces another dispatcher in the same process must start above it, so that
+    /// late replies to the old dispatcher match nothing.
     pub fn new(first: Token) -> Self {
         Self {
             is_leading: false,
@@ -134,7 +135,7 @@ impl Dispatcher {
             sessions: BTreeMap::new(),
             proposals: PendingProposals::new(first),
             batch_ids: BatchIds::new(first),
-            suspects_of: None,
+            poison_turn: None,
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
             wall_ms: 0,
@@ -172,7 +173,7 @@ impl Dispatcher {
         self.mono_ms = Some(millis(mono));
     }
 
-    /// Takes an input at the given cluster time, and appends what to do.
+    /// Takes an input at the given cluster time, and appends the resulting outputs.
     pub fn step(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
         let now_ms = millis(now);
         match input {
@@ -183,7 +184,7 @@ impl Dispatcher {
                     self.apply_effect(effect, now_ms, out);
                 }
             }
-            // The next snapshot contains what was applied under another leader.
+            // The next snapshot contains the entries that were applied under another leader.
             Input::Effects(_) => {}
             Input::MemberMessage { member, session, message } => {
                 self.on_member_message((member, session), message, now_ms, out);
@@ -233,7 +234,7 @@ impl Dispatcher {
         })
     }
 
-    /// Which events of a group wait, and for what; `None` if the group is unknown.
+    /// Which events of a group wait, and why; `None` if the group is unknown.
     pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
         self.groups.get(&group).map(GroupDispatcher::backlog)
     }
@@ -256,7 +257,7 @@ impl Dispatcher {
         self.member_sessions.clear();
         self.sessions.clear();
         self.proposals.clear();
-        self.suspects_of = None;
+        self.poison_turn = None;
         self.used = Budget::default();
         self.dirty.clear();
         self.wakes.clear();
@@ -292,8 +293,8 @@ impl Dispatcher {
         });
     }
 
-    /// A seek has moved the group. All its state is dropped, and members report what they
-    /// hold, as to a new leader.
+    /// A seek has moved the group. All its state is dropped, and members report the events that
+    /// they hold, as to a new leader.
     fn restart_group(&mut self, snapshot: &GroupSnapshot, now_ms: u64, out: &mut Vec<Output>) {
         self.remove_group(snapshot.group);
         self.proposals.remove_group(snapshot.group);
@@ -313,14 +314,14 @@ impl Dispatcher {
         if let Some(removed) = self.groups.remove(&group) {
             self.used = self.used - removed.scheduler.usage();
         }
-        if self.suspects_of.take_if(|of| *of == group).is_some() {
-            self.wake_suspects();
+        if self.poison_turn.take_if(|of| *of == group).is_some() {
+            self.wake_poison_events();
         }
     }
 
-    /// Suspects of other groups may have waited for their turn.
-    fn wake_suspects(&mut self) {
-        let waiting = self.groups.iter().filter(|(_, it)| it.scheduler.has_waiting_suspects());
+    /// Possible poison events of other groups may have waited for their turn.
+    fn wake_poison_events(&mut self) {
+        let waiting = self.groups.iter().filter(|(_, it)| it.scheduler.has_waiting_poison_events());
         for group in waiting.map(|(&group, _)| group).collect::<Vec<_>>() {
             self.mark_dirty(group);
         }
@@ -350,7 +351,7 @@ impl Dispatcher {
             Effect::MembersChanged { group, .. }
             | Effect::Settled { group, .. }
             | Effect::Failed { group, .. }
-            | Effect::Suspected { group, .. }
+            | Effect::CrashCounted { group, .. }
             | Effect::OutcomeRefused { group, .. }
             | Effect::Redriven { group, .. }
             | Effect::RetryNow { group, .. }
@@ -385,7 +386,7 @@ impl Dispatcher {
         step_group: impl FnOnce(&mut GroupDispatcher, &mut StepContext<'_>) -> R,
     ) -> R {
         self.mark_dirty(group);
-        let Self { groups, proposals, batch_ids, sessions, suspects_of, .. } = self;
+        let Self { groups, proposals, batch_ids, sessions, poison_turn, .. } = self;
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
         let (budget, wall_ms) = (self.pools.share(others), self.wall_ms);
@@ -398,7 +399,7 @@ impl Dispatcher {
             batch_ids,
             sessions,
             budget,
-            suspects_of,
+            poison_turn,
             out,
         };
         let result = step_group(found, &mut step);
@@ -417,10 +418,10 @@ impl Dispatcher {
                 self.mark_dirty(group);
             }
         }
-        let had_suspects = self.suspects_of.is_some();
+        let had_poison_events = self.poison_turn.is_some();
         self.advance_dirty(now_ms, out);
-        if had_suspects && self.suspects_of.is_none() {
-            self.wake_suspects();
+        if had_poison_events && self.poison_turn.is_none() {
+            self.wake_poison_events();
             self.advance_dirty(now_ms, out);
         }
         self.request_wake(now_ms, out);

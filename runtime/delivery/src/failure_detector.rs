@@ -1,9 +1,9 @@
 //! Failure detector: removes group members that stop sending pings.
 //!
-//! It runs beside the dispatcher of the leader, on the node's monotonic clock. A member without a
-//! ping for [`MEMBER_TIMEOUT`] is removed by a command. By then its lease has expired: it starts
-//! events only for [`MEMBER_LEASE`](tidings_types::limits::MEMBER_LEASE) after it sent a ping that
-//! got a reply, and pings get replies only while the leader lease is valid.
+//! The detector runs beside the dispatcher of the leader, on the node's monotonic clock. A member
+//! without a ping for [`MEMBER_TIMEOUT`] is removed by a command. By then its lease has expired: it
+//! starts events only for [`MEMBER_LEASE`](tidings_types::limits::MEMBER_LEASE) after it sent a
+//! ping that got a reply, and pings get replies only while the leader lease is valid.
 //!
 //! ```text
 //!   old leader:   heartbeat ─ 250 ms ─▶ last reply
@@ -24,7 +24,7 @@ use tidings_types::limits::{CHECK_DELAYED_AFTER, MEMBER_TIMEOUT, PING_INTERVAL};
 
 use crate::message::SessionId;
 
-/// What happened.
+/// An input of the failure detector.
 #[derive(Clone, Debug)]
 pub enum Input<'a> {
     /// This node leads. With the same groups and at the same time as for the dispatcher.
@@ -47,7 +47,7 @@ pub enum Input<'a> {
     Wake,
 }
 
-/// What to do.
+/// An action that the failure detector requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Send [`ToMember::Pong`](crate::message::ToMember::Pong) to the member, after all earlier
@@ -70,8 +70,8 @@ pub struct FailureDetector {
     timeout_factor: u32,
     is_leading: bool,
     groups: BTreeMap<GroupId, Vec<(NodeId, Incarnation)>>,
-    /// By process: pings of a restarted node say nothing about its earlier incarnation, which may
-    /// still be a member.
+    /// The members, by process, because pings of a restarted node say nothing about its earlier
+    /// incarnation, which may still be a member.
     members: BTreeMap<(NodeId, Incarnation), MemberHeartbeat>,
     checked_at: Duration,
 }
@@ -99,7 +99,7 @@ impl FailureDetector {
         }
     }
 
-    /// Takes an input at the given monotonic time, and appends what to do.
+    /// Takes an input at the given monotonic time, and appends the resulting outputs.
     pub fn step(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
         match input {
             Input::Lead(snapshots) => {
@@ -253,7 +253,7 @@ mod tests {
             !self.step(Input::Pinged { member, session, sent, has_leader_lease }).is_empty()
         }
 
-        /// Looks each 100 ms while the member pings, and gives what is asked for.
+        /// Steps the detector every 100 ms while the member pings, and returns its outputs.
         fn pass(&mut self, millis: u64, member: NodeId, has_leader_lease: bool) -> Vec<Output> {
             let mut out = Vec::new();
             for _ in 0..millis / 100 {
@@ -288,7 +288,7 @@ mod tests {
     }
 
     /// Pings of a restarted node must not keep its earlier incarnation in the group. Otherwise the
-    /// keys of that one would be blocked as long as the node runs.
+    /// keys of the earlier incarnation would be blocked as long as the node runs.
     #[test]
     fn pings_count_for_one_incarnation_only() {
         let mut harness = Harness::new();

@@ -7,8 +7,9 @@
 //! ```
 //!
 //! It keeps the events that its workers hold, and each outcome until the leader confirms it. This
-//! state survives sessions, links and leaders: without a leader the workers finish what they hold,
-//! and the next leader gets the outcomes. It is lost with the process, and so are the workers.
+//! state survives sessions, links and leaders: without a leader the workers finish the events that
+//! they hold, and the next leader gets the outcomes. The state is lost with the process, and so are
+//! the workers.
 //!
 //! The lease: a worker starts an event only before [`Member::lease_end`]. The leader removes a
 //! silent member only when that lease has long expired.
@@ -41,7 +42,7 @@ use crate::member::worker_pool::WorkerPool;
 use crate::message::{MemberService, Resume, SessionId, ToLeader, ToMember};
 use crate::worker_batches::{BatchId, BatchReport, Delivery, Recall};
 
-/// What happened.
+/// An input of the group member.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The process is connected to a leader. Opens a new session, also if the same node leads again
@@ -67,9 +68,9 @@ pub enum Input {
     },
     /// A service is stopping. Its unstarted events return, but reports of its workers are still accepted.
     ServiceDraining { group: GroupId },
-    /// The process is stopping. All its services drain, also those that start later.
+    /// The process is stopping. All its services drain, including services that start later.
     Drain,
-    /// A worker is ready for batches. A restarted worker counts as a new one. Comes after
+    /// A worker is ready for batches. A restarted worker counts as a new worker. Comes after
     /// [`Input::ServiceUp`].
     WorkerUp { group: GroupId, worker: WorkerId },
     /// A worker has stopped. Its last reports must come before this. Events without an outcome were
@@ -81,7 +82,7 @@ pub enum Input {
     Wake,
 }
 
-/// What to do, in this order.
+/// An action that the member requests. Actions must be carried out in order.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send a message to the leader. Drop it if the connection is closed.
@@ -135,7 +136,7 @@ pub struct Member {
 struct Service {
     /// `None` until the service is up.
     declaration: Option<Declaration>,
-    /// Since when it gets no more events.
+    /// Since when the service gets no more events.
     drains_since: Option<Duration>,
     pool: WorkerPool,
     batches: BTreeMap<BatchId, HeldBatch>,
@@ -199,14 +200,14 @@ impl Member {
         })
     }
 
-    /// The batches that are at a worker or wait for one.
+    /// The batches that are at a worker or wait for a worker.
     #[cfg(test)]
     pub(crate) fn running_batches(&self) -> Vec<BatchId> {
         let batches = self.groups.values().flat_map(|service| &service.batches);
         batches.filter(|(_, held)| held.is_running()).map(|(&batch, _)| batch).collect()
     }
 
-    /// Takes an input at the given monotonic time, and appends what to do.
+    /// Takes an input at the given monotonic time, and appends the resulting outputs.
     ///
     /// # Panics
     /// If a worker reports on more events than were delivered to it.
@@ -252,7 +253,7 @@ impl Member {
         }
     }
 
-    /// The service takes no more events, and gives up those that it has not started.
+    /// The service takes no more events, and gives up the events that it has not started.
     fn drain(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output>) {
         self.groups.entry(group).or_default().drains_since = Some(now);
         self.send(ToLeader::ServiceDraining { group }, out);

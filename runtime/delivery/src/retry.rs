@@ -16,7 +16,7 @@ pub struct RetryPolicy {
     pub min: Duration,
     /// Limit of all delays.
     pub max: Duration,
-    /// Maximum number of attempts. After the last one the event becomes a dead letter.
+    /// Maximum number of attempts. After the last attempt the event becomes a dead letter.
     pub attempts: u32,
 }
 
@@ -26,7 +26,7 @@ impl Default for RetryPolicy {
     }
 }
 
-/// What happens after a failed attempt.
+/// The decision about a retry after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryDecision {
     /// The event is retried.

@@ -6,9 +6,9 @@
 //!   rest for one    a   b†  c†  d†     b and all after it restart, in order
 //! ```
 //!
-//! The decision is pure: time is passed in. Children that must restart with another one are stopped
-//! first, and none of them starts before all have exited. So two incarnations of a child never
-//! overlap.
+//! The decision is pure: time is passed in. Children that must restart with another child are
+//! stopped first, and none of them starts before all have exited. So two incarnations of a child
+//! never overlap.
 //!
 //! A crash with an event to blame costs that event an attempt, and no restart. Any other crash
 //! counts against the child's own [`RestartBudget`]. When that is used up, the whole service stops.
@@ -20,12 +20,12 @@ use crate::restart::{RestartBudget, RestartDecision};
 /// Which other children restart when one child restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strategy {
-    /// None.
+    /// No other child.
     #[default]
     OneForOne,
-    /// All others.
+    /// All other children.
     OneForAll,
-    /// Those that were started after it.
+    /// The children that were started after the child that exited.
     RestForOne,
 }
 
@@ -44,15 +44,15 @@ pub enum Restart {
 /// Why a child exited without being asked to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitReason {
-    /// It had finished.
+    /// The child had finished.
     Done,
-    /// It crashed because of an event. The event is charged with a failed attempt.
+    /// The child crashed because of an event. The event is charged with a failed attempt.
     OverEvent,
-    /// It crashed.
-    Died,
+    /// The child crashed.
+    Crashed,
 }
 
-/// What the supervisor must do.
+/// An action that the supervisor must carry out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SupervisorAction {
     /// Ask this child to stop, and report its exit.
@@ -82,14 +82,14 @@ pub enum SupervisorAction {
 ///     assert!(supervision.starts(idx, ticket));
 /// }
 /// // The second child crashes: the third one must stop before both restart.
-/// supervision.ended(1, ExitReason::Died, Duration::ZERO, &mut actions);
+/// supervision.ended(1, ExitReason::Crashed, Duration::ZERO, &mut actions);
 /// assert_eq!(actions, [SupervisorAction::Stop(2)]);
 /// ```
 #[derive(Clone, Debug)]
 pub struct Supervision {
     strategy: Strategy,
     children: Vec<Child>,
-    /// A child and the others that restart with it, while some of them have not exited.
+    /// A child and the other children that restart with it, while some of them have not exited.
     joint_restart: Option<JointRestart>,
     /// Children that were asked to stop and have not exited. Counted, because there can be thousands.
     n_stopping: usize,
@@ -106,14 +106,14 @@ struct Child {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChildPhase {
-    /// It is about to start, with this ticket.
+    /// The child is about to start, with this ticket.
     Starting(u64),
     Running,
-    /// It was asked to stop.
+    /// The child was asked to stop.
     Stopping,
-    /// It waits until others have exited.
+    /// The child waits until other children have exited.
     Waiting,
-    /// It does not restart.
+    /// The child does not restart.
     Stopped,
 }
 
@@ -189,7 +189,7 @@ impl Supervision {
         }
         let after = match exit_reason {
             ExitReason::OverEvent => Duration::ZERO,
-            ExitReason::Done | ExitReason::Died => match child.restarts.on_crash(now) {
+            ExitReason::Done | ExitReason::Crashed => match child.restarts.on_crash(now) {
                 RestartDecision::RestartAfter(after) => after,
                 RestartDecision::GiveUp => return self.give_up(idx, actions),
             },
@@ -197,7 +197,8 @@ impl Supervision {
         self.restart(idx, after, actions);
     }
 
-    /// Restarts all children, also those that have stopped for good, and resets their restart limits.
+    /// Restarts all children, including children that have stopped for good, and resets their
+    /// restart limits.
     pub fn restart_all(&mut self, actions: &mut Vec<SupervisorAction>) {
         self.has_given_up = false;
         for child in &mut self.children {

@@ -1,7 +1,7 @@
 //! Worker batches: which events of its batch a worker runs, and which outcomes it has to report.
 //!
-//! They are kept outside of the worker, so they survive its crash, and its member can take unstarted
-//! events away while a handler blocks the worker's thread.
+//! The batches are kept outside of the worker, so they survive its crash, and its member can take
+//! unstarted events away while a handler blocks the worker's thread.
 //!
 //! ```text
 //!   deliver ─▶ events:  finished │ running │ not started
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::id::GroupId;
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
 pub use crate::worker_batches::delivery::{Delivery, DeliveryResult, FinalError, Outcome};
@@ -47,7 +47,7 @@ pub struct BatchReport {
     pub batch: BatchId,
     /// Outcomes of the next events, in the order of delivery.
     pub outcomes: Vec<Outcome>,
-    /// The last so many events of the batch were not started. They leave the batch.
+    /// This many events at the end of the batch were not started. They leave the batch.
     pub n_returned: u32,
     /// Every event that is left in the batch has an outcome now.
     pub is_last: bool,
@@ -98,8 +98,8 @@ impl WorkerBatches {
     /// Sets the next batch.
     ///
     /// # Panics
-    /// If the last batch has not ended, or this one is empty or longer than [`DELIVERY_EVENTS_MAX`].
-    /// Only a bug in the member can cause that.
+    /// If the last batch has not ended, or this batch is empty or longer than
+    /// [`DELIVERY_EVENTS_MAX`]. Only a bug in the member can cause that.
     pub fn deliver(&mut self, batch: BatchId, deliveries: Vec<Delivery>) {
         assert!(self.is_idle(), "a worker gets a batch only after its last report");
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()), "the member checks batches");
@@ -113,7 +113,8 @@ impl WorkerBatches {
     /// handler that takes several events at once calls this several times before the first
     /// [`finish`](Self::finish).
     pub fn next(&mut self, now: Duration, has_lease: bool) -> Option<Delivery> {
-        // Outcomes must keep the order of delivery, so no event is left out while another one runs.
+        // Outcomes must keep the order of delivery, so no event is left out while another event
+        // runs.
         if !has_lease || self.is_closed || (!self.running.is_empty() && self.peek().is_none()) {
             return None;
         }
@@ -133,24 +134,24 @@ impl WorkerBatches {
         let can_start =
             |next: &&Delivery| !self.is_closed && !self.failed_keys.contains(&next.event.key_hash);
         let Some(running) = self.running.front() else { return self.rest.iter().find(can_start) };
-        // One that was given up is started alone, because it needs another kind of result.
+        // An event that was given up is started alone, because it needs another kind of result.
         let is_given_up = |delivery: &Delivery| delivery.given_up.is_some();
         let next = self.rest.front().filter(can_start);
         next.filter(|next| !is_given_up(next) && !is_given_up(&running.delivery))
     }
 
-    /// The events of a batch that has just started, once. If the process dies before they end, it
-    /// may be because of one of them.
-    pub fn take_started(&mut self, group: GroupId) -> Option<impl Iterator<Item = Suspect>> {
+    /// Returns the events of a batch that has just started, but only once. If the process crashes
+    /// before they end, one of them may be the cause.
+    pub fn take_started(&mut self, group: GroupId) -> Option<impl Iterator<Item = PoisonEvent>> {
         if self.running.is_empty() || mem::replace(&mut self.is_taken, true) {
             return None;
         }
         let events = self.running.iter().map(|running| &running.delivery).chain(&self.rest);
-        Some(events.map(move |&Delivery { topic, offset, n_deaths, .. }| Suspect {
+        Some(events.map(move |&Delivery { topic, offset, n_crashes, .. }| PoisonEvent {
             group,
             topic,
             offset,
-            n_deaths,
+            n_crashes,
         }))
     }
 
@@ -190,14 +191,14 @@ impl WorkerBatches {
         has_ended.then(|| self.report(now)).flatten()
     }
 
-    /// Returns the unstarted events of a batch, and reports the finished ones. `None` if the worker
-    /// keeps the batch as it is, or no longer has it.
+    /// Returns the unstarted events of a batch, and reports the finished events. `None` if the
+    /// worker keeps the batch as it is, or no longer has it.
     pub fn recall(&mut self, batch: BatchId, when: Recall, now: Duration) -> Option<BatchReport> {
         let is_due = when == Recall::Always || self.started_at.is_some();
         (is_due && self.batch == Some(batch)).then(|| self.report(now)).flatten()
     }
 
-    /// Starts no more events. The others return with the next report.
+    /// Starts no more events. The unstarted events return with the next report.
     pub fn close(&mut self) {
         self.is_closed = true;
     }
@@ -212,7 +213,7 @@ impl WorkerBatches {
     }
 
     /// Ends the batch after a crash of the worker. `blame` gives the result of running events. The
-    /// others are returned.
+    /// other events are returned.
     pub fn crash(
         &mut self,
         mut blame: impl FnMut(&Delivery) -> DeliveryResult,
@@ -225,7 +226,7 @@ impl WorkerBatches {
         self.report(now)
     }
 
-    /// Reports the finished events, and returns the unstarted ones.
+    /// Reports the finished events, and returns the unstarted events.
     fn report(&mut self, now: Duration) -> Option<BatchReport> {
         let report = BatchReport {
             batch: self.batch?,

@@ -1,4 +1,4 @@
-//! Which node answers a request: this one, this one once it is up to date, or the leader.
+//! Which node answers a request: this node, this node once it is up to date, or the leader.
 //!
 //! A request for the leader goes over the link between the nodes, which needs no token and no table
 //! of HTTP addresses. The leader never sends it on.
@@ -22,14 +22,14 @@ use crate::error_codes;
 use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_BYTES_MAX};
 use crate::problem::Problem;
 
-/// Who answers the requests of a route.
+/// The node that answers the requests of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AnsweredBy {
-    /// The node that gets them.
+    /// The node that gets the request.
     AnyNode,
-    /// The node that gets them, once it has applied everything that was committed before.
+    /// The node that gets the request, once it has applied everything that was committed before.
     UpToDateNode,
-    /// The leader, which alone knows what is being delivered.
+    /// The leader, which alone knows which events are being delivered.
     Leader,
 }
 
@@ -52,7 +52,7 @@ async fn catch_up(
     Ok(next.run(request).await)
 }
 
-/// Marks a request that another node has sent to this one as its leader.
+/// Marks a request that another node has sent to this node as its leader.
 #[derive(Clone, Copy)]
 struct IsForwarded;
 
@@ -91,7 +91,7 @@ async fn ask_leader(
     }
 }
 
-/// Answers a request that another node has sent to this one as its leader.
+/// Answers a request that another node has sent to this node as its leader.
 pub(crate) async fn answer(ours: TowerToHyperService<Router>, request: Bytes) -> Vec<u8> {
     let response = match split::<RequestHead>(request).and_then(|(head, body)| head.request(body)) {
         Some(request) => match ours.call(request).await {
@@ -183,7 +183,7 @@ fn split<H: serde::de::DeserializeOwned>(mut bytes: Bytes) -> Option<(H, Bytes)>
 mod tests {
     use super::*;
 
-    /// What the leader answers must reach the client unchanged; other bytes are no request.
+    /// The leader's response must reach the client unchanged; other bytes are no request.
     #[tokio::test]
     async fn requests_and_responses_cross_the_link() {
         use axum::routing::post;

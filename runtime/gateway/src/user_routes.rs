@@ -1,7 +1,7 @@
 //! Runs users' routes on the application's threads.
 //!
 //! Blocking code in them therefore delays nothing else. A request runs to its end even if its
-//! client disconnects: a handler cancelled between two steps would lose the second one. Its errors
+//! client disconnects: a handler cancelled between two steps would lose the second step. Its errors
 //! are returned as problems.
 
 use std::pin::Pin;
@@ -134,8 +134,8 @@ async fn pump(
     }
 }
 
-/// Converts a service's plain errors to problems: axum's own for missing routes and bad extractors,
-/// and those in plain text. Errors with another content type are left as they are.
+/// Converts a service's plain errors to problems: axum's own errors for missing routes and bad
+/// extractors, and errors in plain text. Errors with another content type are left as they are.
 async fn as_problem(response: Response) -> Response {
     let status = response.status();
     let is_error = status.is_client_error() || status.is_server_error();

@@ -1,4 +1,4 @@
-//! The gateway as its clients see it, over real sockets, before a real node.
+//! The gateway as its clients see it, over real sockets, in front of a real node.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
 
 mod cluster;
@@ -41,7 +41,7 @@ fn end_of(served: &Served, topic: &str) -> u64 {
     served.get(&format!("/v1/topics/{topic}")).json()["end"].as_u64().unwrap()
 }
 
-/// What is published is read back as it was, page by page, in both formats.
+/// Published events are read back unchanged, page by page, in both formats.
 #[test]
 fn events_come_back() {
     let served = served();
@@ -88,8 +88,8 @@ fn events_come_back() {
     assert_eq!(beyond["events"], json!([]));
 }
 
-/// Bad input is refused with a code that names it, and nothing of it is stored: we try what people
-/// send by mistake, and what others send on purpose.
+/// Bad input is refused with a code that names it, and nothing of it is stored: we try input that
+/// people send by mistake, and input that attackers send on purpose.
 #[test]
 fn bad_input_stores_nothing() {
     let served = served();
@@ -147,8 +147,8 @@ fn bad_input_stores_nothing() {
     assert!(served.get(EVENTS).body.len() > 1 << 20);
 }
 
-/// A body that is too large is refused before it is read, and the client gets to see why even if
-/// it goes on sending; one that ends early was never published.
+/// A body that is too large is refused before it is read, and the client gets to see why even if it
+/// goes on sending; a body that ends early was never published.
 #[test]
 fn bodies_are_bounded() {
     let served = served();
@@ -158,13 +158,13 @@ fn bodies_are_bounded() {
              {length}\r\n\r\n"
         )
     };
-    // Declared: answered although not a byte of it was sent.
+    // The length is declared, so the request is answered before any byte of the body is sent.
     let mut stream = served.connect();
     stream.write_all(head("content-length: 1073741824").as_bytes()).unwrap();
     let answer = Answer::read(&mut stream);
     assert_eq!((answer.status, &*answer.code()), (413, "T0205"));
 
-    // Not declared, and sent to the end without looking for an answer.
+    // The length is not declared, and the client sends the whole body before it reads the response.
     let mut stream = served.connect();
     stream.write_all(head("transfer-encoding: chunked").as_bytes()).unwrap();
     let chunk = format!("{:x}\r\n{}\r\n", 1 << 20, "x".repeat(1 << 20));
@@ -190,7 +190,8 @@ fn bodies_are_bounded() {
     }
 }
 
-/// Each route answers, errors are problems everywhere, and probes tell what they are for.
+/// Each route answers, errors are problems everywhere, and each probe reports the state that it is
+/// meant for.
 #[test]
 fn routes_answer() {
     let served = served();
@@ -246,7 +247,7 @@ fn routes_answer() {
     assert!(metrics.text().ends_with("# EOF\n"));
 }
 
-/// Does as each event says.
+/// A handler that behaves as each event says.
 struct Obedient {
     released: watch::Receiver<bool>,
 }
@@ -364,8 +365,8 @@ fn metrics_when(served: &Served, name: &str, is_there: impl Fn(f64) -> bool) -> 
     panic!("{name} does not get there:\n{}", served.get("/metrics").text());
 }
 
-/// Dashboards find each number under its exact name, and a scrape shows what is true now: we let
-/// events succeed, panic, be given up and wait, and nobody asks for anything but the metrics.
+/// Dashboards find each number under its exact name, and a scrape shows the current values: we let
+/// events succeed, panic, be given up and wait, and request nothing but the metrics.
 #[test]
 fn metrics_have_their_names_and_are_current() {
     const LAG: &str = r#"tidings_group_lag_events{group="readers"}"#;
@@ -414,7 +415,8 @@ fn metrics_have_their_names_and_are_current() {
     }
 }
 
-/// A group that is paused hands nothing out and says why; resumed it goes on where it was.
+/// A paused group delivers nothing and shows the reason. After a resume it continues where it
+/// stopped.
 #[test]
 fn paused_group_waits() {
     const DONE: &str = r#"tidings_attempts_total{group="readers",outcome="done"}"#;
@@ -465,8 +467,7 @@ fn paused_group_waits() {
     assert_eq!(value(served.get("/metrics").text(), DONE), 11.0);
 }
 
-/// Dead letters are a workplace: they are found, edited and sent back over HTTP, and a dry run does
-/// nothing.
+/// Dead letters can be found, edited and redriven over HTTP, and a dry run changes nothing.
 #[test]
 fn dead_letters_are_worked_on() {
     let (_release, released) = watch::channel(true);
@@ -524,7 +525,8 @@ fn dead_letters_are_worked_on() {
     assert_eq!(left["dead_letters"][0]["event"]["key"], "bob");
 }
 
-/// With a token nothing but the probes is open; without one only this machine's names are.
+/// With a token nothing but the probes is open; without a token, only requests to this machine's
+/// names are accepted.
 #[test]
 fn strangers_get_nothing() {
     const TOKEN: &str = "0123456789abcdef";
@@ -609,7 +611,7 @@ fn blocked_services_block_only_themselves() {
     }
 }
 
-/// Ending answers what runs, closes what is idle, and takes nothing new.
+/// A shutdown answers running requests, closes idle connections, and accepts no new ones.
 #[test]
 fn ending_cuts_nothing_off() {
     let (begun, has_begun) = channel();
@@ -635,7 +637,7 @@ fn ending_cuts_nothing_off() {
     // Dropped before the node is, so that a failed test ends.
     let release = release;
     served.end();
-    // The idle one is closed while the other still waits.
+    // The idle connection is closed while the other connection still waits.
     let mut rest = Vec::new();
     idle.read_to_end(&mut rest).unwrap();
     release.send(true).unwrap();
@@ -645,7 +647,7 @@ fn ending_cuts_nothing_off() {
     assert!(TcpStream::connect(served.addr).is_err(), "nobody listens any more");
 }
 
-/// Groups and topics that nobody uses can be removed, and others cannot. A dry run removes nothing.
+/// Groups and topics can be removed only if they are not in use. A dry run removes nothing.
 #[test]
 fn unused_groups_and_topics_are_removed() {
     let served = Served::start_in_memory();
@@ -687,11 +689,11 @@ fn unused_groups_and_topics_are_removed() {
     assert_eq!(end_of(&served, "users"), 0);
 }
 
-/// F45: what a purge took must be answered with 410 and the offset to go on from, and must never be
-/// skipped in silence; who does not say where to begin is given what is left. We purge behind a
-/// checkpoint, as retention does.
+/// A read of purged events must be answered with 410 and the offset to go on from, and must never
+/// be skipped in silence; a reader that names no offset gets the remaining events. We purge behind
+/// a checkpoint, as retention does.
 #[test]
-fn f45_purged_events_are_gone_and_said_to_be() {
+fn purged_events_are_gone_and_said_to_be() {
     let served = Served::start_in_memory();
     assert_eq!(served.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     let publish = |n: u32| {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_types::id::NodeId;
 
-/// What a node is told about another one. For each link, `Up` comes before its first message and
-/// `Down` after its last. There is one link per peer at a time.
+/// A notification to a node about its link to another node. For each link, `Up` comes before its
+/// first message and `Down` after its last. There is one link per peer at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkEvent {
     /// Messages can be sent.
@@ -38,25 +38,25 @@ pub trait Carrier: Send + Sync + 'static {
     /// to do: the frame concerned the link itself, or came from a link that has ended.
     fn receive(&self, frame: Bytes) -> Option<LinkEvent>;
 
-    /// Where this node listens for the others.
+    /// Where this node listens for the other nodes.
     fn address(&self) -> String;
 
     /// The state of the links to all known peers, for status pages.
     fn links(&self) -> Vec<LinkInfo>;
 
-    /// The certificates with which this node makes new links. `None` if it needs none.
+    /// The certificates with which this node makes new links. `None` if it needs no certificates.
     fn certificates(&self) -> Option<CertificateStatus>;
 }
 
 /// The certificates that a node uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateStatus {
-    /// Where they are read from.
+    /// Where the certificates are read from.
     pub dir: PathBuf,
     /// When `tls.crt` expires, in milliseconds since 1970. If it has intermediate certificates, the
     /// earliest time of all.
     pub own_expires_ms: u64,
-    /// When the authority in `ca.crt` that has issued it expires.
+    /// When the authority in `ca.crt` that has issued `tls.crt` expires.
     pub authority_expires_ms: u64,
     /// Why the node could not start with the files as they are now.
     pub error: Option<String>,
@@ -73,10 +73,10 @@ pub struct LinkInfo {
     pub is_up: bool,
     /// How long there has been no link.
     pub down_for: Option<Duration>,
-    /// Of the newest ping that was answered.
+    /// The round-trip time of the newest ping that was answered.
     pub round_trip: Option<Duration>,
     /// Sent and not yet confirmed by the peer.
     pub bytes_in_flight: u64,
-    /// Why there is no link now, or why the last one ended.
+    /// Why there is no link now, or why the last link ended.
     pub last_error: Option<String>,
 }

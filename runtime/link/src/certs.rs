@@ -1,4 +1,4 @@
-//! Certificates: who belongs to a cluster, and which node it is.
+//! Certificates: whether a peer belongs to a cluster, and which node it is.
 //!
 //! Each node has a directory with the three files that cert-manager would mount:
 //!
@@ -30,7 +30,7 @@ pub const AUTHORITY_KEY: &str = "ca.key";
 pub const CERTIFICATE: &str = "tls.crt";
 pub const KEY: &str = "tls.key";
 
-/// Starts the first line of an authority that is younger than its cluster.
+/// The prefix of the first line of an authority that is younger than its cluster.
 pub(crate) const CLUSTER_LABEL: &str = "tidings cluster ";
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -50,8 +50,8 @@ pub enum CertsError {
     Exists(PathBuf),
 }
 
-/// Creates a certificate authority, valid for ten years: `ca.crt` and `ca.key`. `cluster` is the id of
-/// a cluster that exists already: that of a lone node, which gets its certificate only now.
+/// Creates a certificate authority, valid for ten years: `ca.crt` and `ca.key`. `cluster` is the id
+/// of a cluster that exists already, because a lone node gets its certificate only now.
 ///
 /// # Errors
 /// If the directory already has an authority, or cannot be written.
@@ -120,8 +120,8 @@ pub fn cluster_id(dir: &Path) -> Result<ClusterId, CertsError> {
     Ok(ClusterId::new(hash_start(&certificate)))
 }
 
-/// The same for each call with this key, because issuing needs it again. The name has the key's
-/// hash, so that a certificate of another authority is recognised as such.
+/// The parameters are the same for each call with this key, because issuing needs them again. The
+/// name has the key's hash, so that a certificate of another authority is recognised as such.
 fn authority_params(key: &KeyPair) -> CertificateParams {
     let mut params = valid_from_now(CertificateParams::default());
     let id = ClusterId::new(hash_start(key.der_bytes()));
@@ -161,7 +161,7 @@ fn create_dir(dir: &Path) -> Result<(), CertsError> {
         .map_err(|problem| CertsError::Write { path: dir.to_owned(), problem })
 }
 
-/// Replaces the file in one step, so that a crash leaves the old or the new one.
+/// Replaces the file in one step, so that a crash leaves the old or the new file.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
     let replace = || {
         let unfinished = path.with_extension("tmp");

@@ -25,10 +25,10 @@ pub(crate) type Stream = TlsStream<BufReader<TcpStream>>;
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
     pub(crate) hang_up: ShutdownOnDrop,
-    /// What this node says, or will say as soon as it accepts the connection.
+    /// The hello that this node has sent, or will send as soon as it accepts the connection.
     pub(crate) own: Hello,
     pub(crate) peer: Hello,
-    /// When messages must flow.
+    /// The time by which messages must flow.
     pub(crate) deadline: Instant,
 }
 
@@ -38,7 +38,8 @@ pub(crate) fn prepare(stream: TcpStream) -> io::Result<BufReader<TcpStream>> {
     Ok(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
 }
 
-/// Closes the connection when it is dropped, both ways at once and whoever else has it.
+/// Closes the connection when it is dropped, in both directions at once, even if another task still
+/// holds the socket.
 ///
 /// If ractor_cluster stops a session while it writes to a peer that does not read, its writer stays
 /// blocked, and the peer notices nothing. Only this ends both.
@@ -59,7 +60,7 @@ impl ShutdownOnDrop {
 
 impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
-        // It fails only if the connection is closed already.
+        // The shutdown fails only if the connection is closed already.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }

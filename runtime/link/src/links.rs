@@ -1,4 +1,4 @@
-//! The links of a node to all others.
+//! The links of a node to all other nodes.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,15 +29,15 @@ use crate::session::Sessions;
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 128;
 
-/// Connects this process to the other nodes. There can be only one in a process.
+/// Connects this process to the other nodes. There can be only one `Links` in a process.
 pub struct Links {
     own: Identity,
-    /// Of this node.
+    /// The address of this node.
     address: String,
     credentials: Arc<Credentials>,
     peers: Arc<Peers>,
-    /// Bound, so that a wrong address stops the start early. It listens when messages can be
-    /// handled.
+    /// The socket is bound at once, so that a wrong address stops the start early. It listens when
+    /// messages can be handled.
     socket: Mutex<Option<TcpSocket>>,
     running: Mutex<Option<Running>>,
 }
@@ -78,8 +78,8 @@ impl Links {
     /// without blocking or calling these links.
     ///
     /// # Errors
-    /// If the process already has links, if another process listens on the port, or if it is not
-    /// exactly one actor that accepts messages from other nodes.
+    /// If the process already has links, if another process listens on the port, or unless exactly
+    /// one actor accepts messages from other nodes.
     ///
     /// # Panics
     /// If these links were started before.
@@ -175,7 +175,7 @@ impl Carrier for Links {
 /// Delay after the addresses of the peers could not be saved.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Keeps a link to each peer, also to those that this node hears of later.
+/// Keeps a link to each peer, including peers that this node hears of later.
 async fn keep_links(network: Arc<Network>) {
     let mut tasks = JoinSet::new();
     loop {
@@ -213,11 +213,11 @@ impl Drop for OnlyLinks {
 }
 
 /// Binds the port at this address. Behind address translation, and in most containers, the address
-/// is not one of this machine; then at all addresses.
+/// is not one of this machine; then the port is bound at all addresses.
 async fn bind(address: &str) -> io::Result<TcpSocket> {
     let resolved = match lookup_host(address).await {
         Ok(mut found) => found.next(),
-        // In a new container, its own name is often known only a moment later.
+        // In a new container, the node's own name is often known only a moment later.
         Err(error) => {
             info!(address, %error, "cluster address is unknown here; listening on all interfaces");
             None

@@ -1,4 +1,4 @@
-//! One other node: the link to it, the newest process seen of it, and what went wrong last.
+//! One other node: the link to it, the newest process seen of it, and its last error.
 //!
 //! The PubSub actor sends and receives here; the task that makes the links ([`crate::keeper`]) opens
 //! and ends them. All of it is under one lock that is never held for long.
@@ -18,7 +18,7 @@ use crate::hello::{Identity, Refusal};
 use crate::link::{Link, Outlet, Received};
 use crate::problem::Problem;
 
-/// Tells the PubSub actor what happened to a link. It must not call back.
+/// Tells the PubSub actor about an event of a link. It must not call back.
 pub(crate) type Report = Box<dyn Fn(LinkEvent) + Send + Sync>;
 
 /// An unreachable peer is reported after this time: nodes that start together need a moment.
@@ -40,7 +40,7 @@ struct State {
     link: Option<Link>,
     /// Since when there is no link.
     down_since: Instant,
-    /// The newest process that was admitted, and when it was last.
+    /// The newest process that was admitted, and when it was last admitted.
     newest_process: Option<(Identity, Instant)>,
     last_error: Option<String>,
     /// When `last_error` was logged.
@@ -73,7 +73,7 @@ impl Peer {
         self.lock().address = address;
     }
 
-    // For the PubSub actor.
+    // Sends a message. Called by the PubSub actor.
 
     pub(crate) fn send(&self, message: Bytes) {
         self.on_link(|link, now| link.send(now, message));
@@ -110,11 +110,11 @@ impl Peer {
         }
     }
 
-    // For the task that makes the links.
+    // Called by the task that makes the links.
 
-    /// Whether a link to this process may replace the present one. If there is none, and none is being
-    /// made, an older process is accepted, too: its data directory was emptied or restored, which the
-    /// replicas notice.
+    /// Whether a link to this process may replace the present link. If there is no link, and no
+    /// link is being made, an older process is accepted, too: its data directory was emptied or
+    /// restored, which the replicas notice.
     pub(crate) fn admit(&self, process: &Identity) -> Result<(), Refusal> {
         let mut state = self.lock();
         let is_linked = state.link.as_ref().is_some_and(Link::is_up);
@@ -157,7 +157,8 @@ impl Peer {
         }
     }
 
-    /// Removes the link. What the peer has sent and the PubSub actor has not received is lost.
+    /// Removes the link. Messages that the peer has sent and the PubSub actor has not received are
+    /// lost.
     pub(crate) fn finish(&self, report: &Report) {
         let mut state = self.lock();
         let Some(link) = state.link.take() else { return };
@@ -220,8 +221,8 @@ mod tests {
 
     use super::*;
 
-    /// While a process is being connected, an older one that also runs must not take its place. The two
-    /// would end each other's links.
+    /// While a process is being connected, an older process that also runs must not take its place.
+    /// The two would end each other's links.
     #[test]
     fn an_older_process_waits_while_the_newest_one_connects() {
         let process = |incarnation| Identity {

@@ -1,10 +1,10 @@
-//! ractor_cluster, reduced to what a link needs: a session over our own connection.
+//! ractor_cluster, reduced to the part that a link needs: a session over our own connection.
 //!
 //! All of its peculiarities end here:
 //!
 //! - It always opens a port of its own, and handles the connections there one after the other. We
 //!   give it no certificate, and occupy it with a connection that never says anything.
-//! - An old session to a peer can win against a new one. So a session is stopped, and its end
+//! - An old session to a peer can win against a new session. So a session is stopped, and its end
 //!   awaited, before the next one starts.
 //! - Stopping a reference to a remote actor ends the whole session. So only a function to send
 //!   leaves this file.
@@ -31,7 +31,7 @@ use crate::connection::ClusterStream;
 use crate::frame::TRAILER_BYTES;
 use crate::link::Outlet;
 
-/// What ractor_cluster adds to a frame, at most.
+/// The bytes that ractor_cluster adds to a frame, at most.
 const ENVELOPE_BYTES_MAX: usize = 1_024;
 /// How long a session may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ impl Sessions {
         }
     }
 
-    /// Starts a session. The earlier one with the same peer must have ended.
+    /// Starts a session. The earlier session with the same peer must have ended.
     pub(crate) fn open(&self, stream: ClusterStream, is_server: bool) -> Session {
         let (sender, events) = unbounded_channel();
         let label = stream.label.clone();

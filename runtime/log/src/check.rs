@@ -36,13 +36,13 @@ pub struct SegmentReport {
     pub number: u64,
     /// First position in the segment.
     pub first: Position,
-    /// Number of intact frames before the first damaged one.
+    /// Number of intact frames before the first damaged frame.
     pub n_frames: u64,
     /// Position of the first damaged frame, if any.
     pub bad: Option<Position>,
 }
 
-/// What a start would do with the directory.
+/// How a start would treat the directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Diagnosis {
     /// Create a new log.

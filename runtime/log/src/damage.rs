@@ -69,7 +69,7 @@ impl Read {
 /// The reads that have failed and have not succeeded since.
 #[derive(Default)]
 pub(crate) struct FailedReads {
-    /// By the text of their error, which names the place of the damage.
+    /// The failed reads, by the text of their error, which names the place of the damage.
     reads: Mutex<BTreeMap<String, Read>>,
     /// Whether there are any. The replica asks at every heartbeat.
     is_damaged: AtomicBool,
@@ -101,8 +101,8 @@ impl FailedReads {
         }
     }
 
-    /// Repeats all failed reads, forgets those that succeed, and saves the others. The first call
-    /// also repeats the reads that an earlier process has saved.
+    /// Repeats all failed reads, forgets the reads that succeed, and saves the others. The first
+    /// call also repeats the reads that an earlier process has saved.
     pub(crate) fn recheck(
         &self,
         disk: &dyn Disk,
@@ -166,7 +166,7 @@ mod tests {
         ReadError::Io { what: "reading".to_owned(), source: errno.into() }
     }
 
-    /// A node that is short of file descriptors must not be declared damaged, nor a damaged one
+    /// A node that is short of file descriptors must not be declared damaged, nor a damaged node
     /// healthy.
     #[test]
     fn a_lack_of_resources_neither_begins_nor_ends_damage() {

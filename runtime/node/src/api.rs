@@ -1,4 +1,4 @@
-//! What a node reports over HTTP, in the command line and in Rust.
+//! The types that a node reports over HTTP, in the command line and in Rust.
 //!
 //! Scripts rely on these structs: fields are added and never renamed.
 
@@ -40,16 +40,16 @@ pub struct TopicInfo {
     pub start: u64,
     /// The offset of the next event.
     pub end: u64,
-    /// Address of the broker that stores it. Then it has no offsets here.
+    /// Address of the broker that stores the topic. Then the topic has no offsets here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
-    /// What retention does with events that a group has not settled: `keep` or `drop`.
+    /// How retention treats events that a group has not settled: `keep` or `drop`.
     #[serde(default)]
     pub overrun: String,
-    /// Groups that subscribe to it.
+    /// Groups that subscribe to the topic.
     pub groups: Vec<String>,
-    /// Services that have published to it since their nodes started, and `http` for clients of the
-    /// HTTP API.
+    /// Services that have published to the topic since their nodes started, and `http` for clients
+    /// of the HTTP API.
     #[serde(default)]
     pub publishers: Vec<String>,
     /// Over about 10 s.
@@ -68,11 +68,11 @@ pub struct GroupInfo {
     pub node: Option<String>,
     /// `starting`, `running`, `paused`, `draining`, `stopped` or `not_running`.
     pub state: String,
-    /// Why it is paused or stopped.
+    /// Why the group is paused or stopped.
     pub reason: Option<String>,
     /// `operator` or `read_error`.
     pub paused_by: Option<String>,
-    /// When it was paused, stopped or began to fail, RFC 3339.
+    /// When the group was paused, stopped or began to fail, RFC 3339.
     pub state_since: Option<String>,
     /// First attempts that have failed since the last success.
     pub consecutive_failures: u32,
@@ -97,7 +97,8 @@ pub struct GroupInfo {
     pub handler_ms: Option<HandlerMsInfo>,
     /// Failed events with another attempt to come.
     pub retrying: u64,
-    /// Of `retrying`: paused until an operator retries them. Their keys are blocked.
+    /// The events among `retrying` that are paused until an operator retries them. Their keys are
+    /// blocked.
     pub paused_events: u64,
     pub dead_letters: u64,
     /// The bytes of the quota that its dead letters and redriven events hold.
@@ -107,7 +108,7 @@ pub struct GroupInfo {
     /// Redriven events that are not settled yet.
     pub redriven: u64,
     pub subscriptions: Vec<SubscriptionInfo>,
-    /// Which keys and tenants wait, and for what. `None` while the leader cannot be asked.
+    /// Which keys and tenants wait, and why. `None` while the leader cannot be asked.
     pub backlog: Option<BacklogInfo>,
     /// The event types that a version of its service has handled. Their events wait while no running
     /// node handles or ignores them.
@@ -119,9 +120,9 @@ pub struct GroupInfo {
 pub struct EventTypeInfo {
     #[serde(rename = "type")]
     pub kind: String,
-    /// The running nodes that have a handler for it.
+    /// The running nodes that have a handler for the type.
     pub handled_by: Vec<String>,
-    /// The running nodes that acknowledge it without a handler, on purpose.
+    /// The running nodes that acknowledge the type without a handler, on purpose.
     pub ignored_by: Vec<String>,
 }
 
@@ -135,7 +136,7 @@ pub struct ForgetInfo {
     pub waiting_keys: u64,
     /// The waiting events of these keys. Only the events of this type are acknowledged unhandled.
     pub waiting_events: u64,
-    /// All unsettled events of the group, including those that the leader has not read.
+    /// All unsettled events of the group, including events that the leader has not read.
     pub lag: u64,
     /// Only counted; nothing was changed.
     pub dry_run: bool,
@@ -149,16 +150,17 @@ pub struct NodeWorkersInfo {
     /// node is not up, the state of the node.
     pub state: String,
     pub workers: u32,
-    /// Of `workers`: those that are not stopped or about to restart.
+    /// The number of `workers` that are not stopped or about to restart.
     pub running: u32,
-    /// Of `running`: those that have an event, as the leader counts them.
+    /// The number of `running` workers that have an event, as the leader counts them.
     #[serde(default)]
     pub busy: u32,
     /// The handler that has blocked its thread longest, if the service is `blocked` there or the
     /// handler has exceeded its timeout.
     #[serde(default)]
     pub blocked_by: Option<BlockedHandlerInfo>,
-    /// The event types of which the service there has decoded none of the last five events or more.
+    /// The event types for which the service on that node has failed to decode the last five or
+    /// more events.
     #[serde(default)]
     pub undecodable: Vec<UndecodableInfo>,
 }
@@ -168,7 +170,7 @@ pub struct NodeWorkersInfo {
 pub struct BlockedHandlerInfo {
     /// Such as `worker 3`.
     pub worker: String,
-    /// Its event, as `TOPIC@OFFSET`.
+    /// The event, as `TOPIC@OFFSET`.
     pub event: String,
     /// When it began to block, RFC 3339.
     pub since: String,
@@ -181,9 +183,9 @@ pub struct UndecodableInfo {
     pub kind: String,
     /// Number of events.
     pub events: u64,
-    /// Why the last one could not be decoded.
+    /// Why the last event could not be decoded.
     pub last_error: String,
-    /// When the first one failed, RFC 3339.
+    /// When the first event failed, RFC 3339.
     pub since: String,
 }
 
@@ -208,7 +210,7 @@ pub struct SubscriptionInfo {
     pub retrying: u64,
 }
 
-/// Result of a seek: a group's new position on a topic and what it changes.
+/// Result of a seek: a group's new position on a topic and the effects of the move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeekInfo {
     pub topic: String,
@@ -233,7 +235,7 @@ pub const fn is_zero(partition: &u32) -> bool {
 
 /// Formats a wall or cluster time as RFC 3339.
 pub fn time_text(ms: u64) -> String {
-    // Not a `Timestamp`, whose range ends a day before that of RFC 3339.
+    // Not a `Timestamp`, whose range ends a day before the range of RFC 3339.
     let time = date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(std::time::Duration::from_millis(ms));
     format!("{time:.3}Z")
 }

@@ -14,7 +14,7 @@ const RATE_INTERVAL_MS: u64 = 1_000;
 /// Failures that are closer than this have the same cause. It is longer than the pause between two attempts.
 const RECURRENCE_MS: u64 = 10_000;
 
-/// Groups of bridges begin with it.
+/// The prefix of the group names of bridges.
 const PREFIX: &str = "bridge.";
 
 /// The group of a bridge. Operators pause it like any other.
@@ -41,7 +41,7 @@ struct Report {
     samples: VecDeque<(u64, u64)>,
     /// The warnings by their cause.
     warnings: BTreeMap<&'static str, String>,
-    /// Failures before this time are recurrences of the last one.
+    /// Failures before this time are recurrences of the last failure.
     recurs_until_ms: u64,
     /// Something has succeeded since the last failure.
     has_succeeded: bool,
@@ -51,21 +51,22 @@ struct Report {
 }
 
 impl BridgeStatus {
-    /// Takes what is known before it runs: name, direction, places and notes.
+    /// Takes the facts that are known before the bridge runs: name, direction, places and notes.
     pub fn new(info: BridgeInfo) -> Self {
         let info = BridgeInfo { state: "idle".to_owned(), ..info };
         let report = Mutex::new(Report { info, ..Report::default() });
         Self { report, is_paused: watch::Sender::new(false) }
     }
 
-    /// The broker answers. What it said about events to copy may be old.
+    /// The broker answers. The number of events to copy that it reported earlier may be out of
+    /// date.
     pub fn connected(&self, wall_ms: u64) {
         let mut report = self.lock();
         report.info.lag = None;
         report.succeed(wall_ms);
     }
 
-    /// The broker cannot be reached, or does not do what it should.
+    /// The broker cannot be reached, or fails a request.
     pub fn failed(&self, reason: &str, wall_ms: u64) {
         let mut report = self.lock();
         if report.info.state != "failing" || report.info.last_error.as_deref() != Some(reason) {
@@ -84,7 +85,7 @@ impl BridgeStatus {
         self.lock().set_error(reason, wall_ms);
     }
 
-    /// Shows a warning in place of the last one with the same cause. `None` withdraws it.
+    /// Shows a warning in place of the last warning with the same cause. `None` withdraws it.
     pub fn set_warning(&self, cause: &'static str, warning: Option<String>) {
         let mut report = self.lock();
         let Some(warning) = warning else {
@@ -97,7 +98,8 @@ impl BridgeStatus {
         report.warnings.insert(cause, warning);
     }
 
-    /// Counts copied events. `at` is the position of the last one at the broker, and its offset in the topic.
+    /// Counts copied events. `at` is the position of the last event at the broker, and its offset
+    /// in the topic.
     pub fn copied(&self, n_events: u64, at: (Option<String>, Option<u64>), wall_ms: u64) {
         let mut report = self.lock();
         report.succeed(wall_ms);
@@ -127,12 +129,14 @@ impl BridgeStatus {
         self.lock().info.refused += 1;
     }
 
-    /// What the broker says about messages to copy. `None` if another node copies them.
+    /// Sets the number of messages to copy, as the broker reports it. `None` if another node copies
+    /// them.
     pub fn set_lag(&self, n_messages: Option<u64>) {
         self.lock().info.lag = n_messages;
     }
 
-    /// Waits until an operator has paused it, or until none has.
+    /// Waits until an operator has paused the bridge or, if `is_paused` is false, until it is not
+    /// paused.
     pub async fn wait_until(&self, is_paused: bool) {
         let mut changes = self.is_paused.subscribe();
         changes
@@ -200,7 +204,7 @@ impl Report {
 mod tests {
     use super::*;
 
-    /// A steady bridge shows its rate, and one that has stopped shows none.
+    /// A steady bridge shows its rate, and a bridge that has stopped shows none.
     #[test]
     fn the_rate_is_that_of_the_last_seconds() {
         let status = BridgeStatus::new(BridgeInfo::default());

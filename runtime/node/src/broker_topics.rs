@@ -30,11 +30,11 @@ use tokio::time::timeout;
 pub struct BrokerTopics {
     /// Addresses of the broker.
     pub url: String,
-    /// Take what is published to each topic.
+    /// For each topic, the channel that takes the batches which are published to it.
     pub publishers: BTreeMap<TopicName, mpsc::UnboundedSender<BrokerBatch>>,
 }
 
-/// What the publisher of a batch gets: a position for each event, in order.
+/// The result that the publisher of a batch gets: a position for each event, in order.
 pub type Published = Result<Vec<EventPosition>, PublishError>;
 
 /// The events of one publish.
@@ -91,13 +91,14 @@ pub(crate) fn publish(
 /// Where the broker has an event whose copy is in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CopiedFrom {
-    /// A process gets a new one each time that it takes over a partition. Never reused.
+    /// A process gets a new session each time that it takes over a partition. Never reused.
     pub session: u64,
     pub position: EventPosition,
 }
 
 impl CopiedFrom {
-    /// Adds it to the headers of the copy. `since_ms` is when the session began, as wall time.
+    /// Adds this position to the headers of the copy. `since_ms` is when the session began, as wall
+    /// time.
     pub fn put(&self, target: &mut Vec<u8>, since_ms: u64) {
         let Self { session, position: EventPosition { partition, offset } } = self;
         let text = format!("{session} {partition} {} {since_ms}", offset.get());
@@ -141,18 +142,18 @@ pub fn fence_of(delivery: &Delivery) -> u64 {
 
 /// Decides which copied events a service may handle.
 pub trait EventSource: Send + Sync {
-    /// Called with `false` before the copies of an earlier start are skipped and when the service has
-    /// stopped, and with `true` when the group can take new ones.
+    /// Called with `false` before the copies of an earlier start are skipped and when the service
+    /// has stopped, and with `true` when the group can take new copies.
     fn set_joined(&self, is_joined: bool);
 
-    /// Whether a handler may start the event now. If not, another process gets it, or this one gets
-    /// it again as a new copy.
+    /// Whether a handler may start the event now. If not, another process gets it, or this process
+    /// gets it again as a new copy.
     fn try_start(&self, event: CopiedFrom) -> bool;
 
     /// The event becomes a dead letter.
     fn dead_lettered(&self, event: CopiedFrom);
 
-    /// Finishes what was started and leaves the rest to other processes.
+    /// Finishes the events that have started and leaves the rest to other processes.
     fn hand_over(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 

@@ -1,4 +1,4 @@
-//! The problems of one group: why its events wait, and what to type next.
+//! The problems of one group: why its events wait, and which command helps.
 
 use crate::api::{BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, WaitReason};
 use crate::text::{count, printable, quoted, shell_quote};
@@ -6,13 +6,14 @@ use crate::text::{count, printable, quoted, shell_quote};
 /// Consecutive failed first attempts after which a group is failing, even if no single event type has
 /// enough of them to open its circuit breaker.
 const FAILURES_MIN: u32 = 5;
-/// A service is too slow if more than this many events wait, one of them for longer than that.
+/// A service is too slow if more than this many events wait, and one of them has waited for longer
+/// than `BEHIND_MS`.
 const BEHIND_EVENTS: u64 = 20;
 const BEHIND_MS: u64 = 10_000;
 /// Keys or tenants that a problem names.
 const NAMES_MAX: usize = 3;
 
-/// A group, and what its problems need to know about the rest of the system.
+/// A group, and the facts about the rest of the system that its problems depend on.
 pub(crate) struct GroupProblems<'a> {
     pub(crate) group: &'a GroupInfo,
     pub(crate) backlog: &'a BacklogInfo,
@@ -21,7 +22,8 @@ pub(crate) struct GroupProblems<'a> {
 }
 
 impl GroupProblems<'_> {
-    /// One problem for each cause. Lag is a problem of its own only if no other one explains it.
+    /// One problem for each cause. Lag is a problem of its own only if no other problem explains
+    /// it.
     pub(crate) fn all(&self) -> Vec<ProblemInfo> {
         let mut problems: Vec<_> = self.halted().into_iter().collect();
         if problems.is_empty() {
@@ -111,7 +113,7 @@ impl GroupProblems<'_> {
         problem
     }
 
-    /// What is wrong on one node while others handle the events.
+    /// The problem of one node while other nodes handle the events.
     fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
         let (GroupInfo { name, service, state, members, .. }, node) = (self.group, &place.node);
         if place.state == "stopped" && state != "stopped" {
@@ -333,7 +335,7 @@ impl GroupProblems<'_> {
         self.problem(1, "limited", title, detail)
     }
 
-    /// Failed events with none behind them are only retrying.
+    /// Failed events with no events behind them are only retrying.
     fn blocked_key(&self) -> Option<ProblemInfo> {
         let key = self.backlog.keys.iter().find(|key| {
             1 < key.events
@@ -350,7 +352,7 @@ impl GroupProblems<'_> {
         Some(ProblemInfo { command, ..self.problem(2, "blocked_key", title, detail) })
     }
 
-    /// A sentence for each of the keys with the most events, of one reason or of all.
+    /// A sentence for each of the keys with the most events, for one reason or for all reasons.
     fn largest_keys(&self, reason: Option<WaitReason>) -> String {
         let keys = self.backlog.keys.iter();
         let keys = keys.filter(|key| reason.is_none_or(|reason| key.waits_for.reason == reason));

@@ -1,4 +1,4 @@
-//! Tests that what a node knows to be wrong is a problem in the status, a metric and a log line.
+//! Tests that each fault that a node knows of is a problem in the status, a metric and a log line.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ const SEGMENT: &str = "log/0000000000000000.seg";
 const PAYLOAD: &[u8] = b"the payload that gets damaged";
 
 thread_local! {
-    /// What this test has logged. All of its nodes run on its thread.
+    /// The lines that this test has logged. All of its nodes run on its thread.
     static LOG: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -240,8 +240,8 @@ async fn damage_is_a_problem_until_the_read_succeeds() {
     cluster.until_no_problem(leader).await;
 }
 
-/// Only a read for a new node finds the damage. Another node must send the log, and the damaged one
-/// must not lead again while a healthy one can.
+/// Only a read for a new node finds the damage. Another node must send the log, and the damaged
+/// node must not lead again while a healthy node can.
 #[tokio::test(start_paused = true)]
 async fn a_damaged_leader_hands_over_and_does_not_take_it_back() {
     let mut cluster = Cluster::start().await;
@@ -329,7 +329,7 @@ async fn a_checkpoint_that_cannot_be_written_is_a_problem() {
     cluster.until_no_problem(leader).await;
 }
 
-/// The middle node reaches both others, but the leader does not reach the third node.
+/// The middle node reaches both other nodes, but the leader does not reach the third node.
 #[tokio::test(start_paused = true)]
 async fn all_nodes_know_what_a_bridge_partition_means() {
     let cluster = Cluster::start().await;

@@ -38,7 +38,8 @@ impl WorkerInbox {
     /// Adds a batch and notifies the worker.
     pub(crate) fn post(&self, batch: BatchId, deliveries: Vec<Delivery>) {
         let actor = self.shared.post(|batches| batches.deliver(batch, deliveries));
-        // This fails if the worker has just ended. Then the batch is returned with the others.
+        // This fails if the worker has just ended. Then the batch is returned with the other
+        // batches.
         let _ = actor.map(|actor| actor.cast(InboxReady));
     }
 
@@ -157,7 +158,7 @@ mod tests {
             attempt: 1,
             n_uncounted: 0,
             failing_for: Duration::ZERO,
-            n_deaths: 0,
+            n_crashes: 0,
             given_up: None,
             event,
         }

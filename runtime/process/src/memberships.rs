@@ -75,8 +75,8 @@ impl<R> GroupMemberships<R> {
         Self(BTreeMap::new())
     }
 
-    /// Joins a group and stays in it. Returns a reply that can be sent at once: this one
-    /// if the process has joined already, or an earlier one that this one replaces.
+    /// Joins a group and stays in it. Returns a reply that can be sent at once: the given `reply`
+    /// if the process has joined already, or an earlier reply that the given `reply` replaces.
     pub(crate) fn add(
         &mut self,
         group: GroupId,
@@ -165,7 +165,7 @@ impl<R> GroupMemberships<R> {
         }
     }
 
-    /// Whether an attempt to leave the group is due. If so, the next one is due after a pause.
+    /// Whether an attempt to leave the group is due. If so, the next attempt is due after a pause.
     pub(crate) fn tries_to_leave(&mut self, group: GroupId, now: Duration) -> bool {
         let state = self.0.get_mut(&group).map(|membership| &mut membership.state);
         match state {

@@ -7,10 +7,10 @@ use tidings_types::id::{GroupId, NodeId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::CALL_TIMEOUT;
 
-/// Maximum number of commands that wait for a leader. Further ones are refused at once.
+/// Maximum number of commands that wait for a leader. Further commands are refused at once.
 const WAITING_MAX: usize = 1_024;
 
-/// Who gets the reply to a request.
+/// The receiver of the reply to a request.
 #[derive(Debug)]
 pub(crate) enum Requester<R> {
     /// A caller in this process.
@@ -19,8 +19,8 @@ pub(crate) enum Requester<R> {
     Join(GroupId),
     /// This process, to leave a group.
     Leave(GroupId),
-    /// This process, to report the death of the last one.
-    Death,
+    /// This process, to report the crash of the last process.
+    CrashReport,
     /// This process, to append scheduled events.
     Scheduler,
     /// Another process, which gave the command this token.
@@ -72,7 +72,7 @@ impl<R> Requests<R> {
             Requester::Caller(_)
             | Requester::Join(_)
             | Requester::Leave(_)
-            | Requester::Death
+            | Requester::CrashReport
             | Requester::Scheduler => true,
         });
     }

@@ -1,12 +1,12 @@
-//! Fork check: keeps a replica from working with one whose log has another history.
+//! Fork check: keeps a replica from working with a replica whose log has another history.
 //!
 //! Every message says how far its sender has committed, and on which timeline. So replicas with
 //! different committed entries never elect each other, and a leader does not count such a follower.
 //! The follower halts as soon as it or its leader sees the fork: the cluster continues with the
 //! history of the majority that elected the leader.
 //!
-//! A lone voter is the exception, because nobody has elected it. If another node is a voter too, the
-//! lone voter is a copy from before the cluster grew, and it is the one that halts.
+//! A lone voter is the exception, because no other node has elected it. If another node is a voter
+//! too, the lone voter is a copy from before the cluster grew, and the lone voter halts.
 
 use raft::eraftpb::{Message, MessageType};
 use tidings_types::offset::LogIndex;
@@ -16,7 +16,7 @@ use crate::interface::Damage;
 use crate::message_check::{LocalState, MessageRejection};
 use crate::wire::{self, Lineage};
 
-/// Compares what a message says about the log of its sender with the log of this replica.
+/// Compares a message's description of its sender's log with the log of this replica.
 pub(crate) fn check(
     local_state: &LocalState,
     history: &History,
@@ -77,12 +77,12 @@ fn check_leader(
         return Err(forked(message, index));
     }
     match message.get_msg_type() {
-        // This replica has acknowledged the leader's entry, and now it has an older one there.
+        // This replica has acknowledged the leader's entry, and now it has an older entry there.
         MessageType::MsgHeartbeat if differs => {
             let (leader, known) = (wire::node(message.from), LogIndex::new(index));
             Err(MessageRejection::Damage(Damage::TailLost { leader, known }))
         }
-        // raft-rs takes entries with the same term for equal, and would append to this one.
+        // raft-rs takes entries with the same term for equal, and would append to this entry.
         MessageType::MsgAppend if history.term(index).unwrap_or(0) == message.log_term => {
             if differs { Err(forked(message, index)) } else { check_chain(history, message) }
         }
@@ -90,7 +90,7 @@ fn check_leader(
     }
 }
 
-/// Checks that the entries continue the chain, and equal those that the log already has.
+/// Checks that the entries continue the chain, and equal the entries that the log already has.
 fn check_chain(history: &History, append: &Message) -> Result<(), MessageRejection> {
     // raft-rs ignores an append that begins before the committed entries end.
     let Some(mut checksum) = history.checksum(append.index) else { return Ok(()) };
@@ -148,7 +148,7 @@ mod tests {
         assert!(halts(check(&committed(2), &own, &append(4, vec![data]), &Lineage::default())));
     }
 
-    /// An uncommitted entry of an earlier term is replaced as usual, but not a committed one.
+    /// An uncommitted entry of an earlier term is replaced as usual, but not a committed entry.
     #[test]
     fn only_a_committed_entry_conflicts_with_a_later_term() {
         let own = history_of(&[(2, None), (2, Some(1)), (2, Some(2)), (2, Some(3))]);

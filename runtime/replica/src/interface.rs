@@ -1,6 +1,7 @@
 //! Inputs and outputs of a replica.
 //!
-//! They contain no type of raft-rs, so that it can be replaced without a change in other crates.
+//! Inputs and outputs contain no type of raft-rs, so that raft-rs can be replaced without a change
+//! in other crates.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ pub struct StepTime {
     pub wall_ms: u64,
 }
 
-/// What happened.
+/// An input of the replica.
 #[derive(Debug)]
 pub enum Input {
     /// One tick has passed. Ticks in quick succession count as one.
@@ -55,7 +56,7 @@ pub enum Input {
     /// The checkpoint of [`Output::WriteCheckpoint`] is durable.
     CheckpointWritten { index: LogIndex },
     /// The checkpoint of [`Output::WriteCheckpoint`] could not be written. There will be another
-    /// one.
+    /// checkpoint.
     CheckpointFailed { index: LogIndex },
     /// The result of [`Output::ReadCheckpoint`].
     CheckpointRead {
@@ -94,11 +95,11 @@ pub struct Proposal {
     pub token: Token,
     pub kind: SectionKind,
     pub body: Bytes,
-    /// It may wait to share an entry with other sections, at most `OUTCOMES_DELAY_MAX`.
+    /// The section may wait to share an entry with other sections, at most `OUTCOMES_DELAY_MAX`.
     pub may_wait: bool,
 }
 
-/// What to do, in this order.
+/// An action that the replica requests. Actions must be carried out in order.
 #[derive(Debug)]
 pub enum Output {
     /// Give this job to the log's writer. Its result returns as [`Input::Persisted`].
@@ -166,8 +167,8 @@ pub enum Output {
     /// Write this snapshot with [`tidings_log::checkpoint::write_installed`] on another thread.
     /// Reply with [`Input::SnapshotWritten`] or [`Input::SnapshotFailed`]. One snapshot at a time.
     WriteSnapshot { checkpoint: Checkpoint },
-    /// The state was replaced by that of a snapshot. Readers of effects must start again from this
-    /// state. The log entry of the snapshot is not durable yet.
+    /// The state was replaced by the state of a snapshot. Readers of effects must start again from
+    /// this state. The log entry of the snapshot is not durable yet.
     SnapshotInstalled,
     /// The replica has found damage in its log and has halted.
     Damaged(Damage),
@@ -176,7 +177,7 @@ pub enum Output {
 /// Why a proposal was refused before it reached the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ProposeRefused {
-    /// Another replica leads, or none.
+    /// Another replica leads, or there is no leader.
     #[error("this replica does not lead")]
     NotLeader,
     /// Too many bytes are uncommitted.
@@ -188,13 +189,13 @@ pub enum ProposeRefused {
     /// The section does not fit into an entry.
     #[error("section of {n_bytes} bytes exceeds the limit of {ENTRY_BYTES_MAX}")]
     TooLarge { n_bytes: usize },
-    /// Another membership change is in progress, or this one is not valid now.
+    /// Another membership change is in progress, or this change is not valid now.
     #[error("another membership change is in progress, or this one is not valid now")]
     ChangeNotPossible,
 }
 
 impl ProposeRefused {
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotLeader => RetryClass::AfterRefresh,
@@ -204,8 +205,8 @@ impl ProposeRefused {
     }
 }
 
-/// Proof that the log of this replica contradicts its cluster. It must not vote any more: replace the
-/// node with one that has a new id.
+/// Proof that the log of this replica contradicts its cluster. It must not vote any more: replace
+/// the node with a node that has a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Damage {
     /// The leader has seen more of this replica's log than there is.
@@ -218,7 +219,8 @@ pub enum Damage {
         /// The last entry that the leader has seen.
         known: LogIndex,
     },
-    /// The log of the leader, or of another voter, has another history. Either of the two may be the original one.
+    /// The log of the leader, or of another voter, has another history. Either of the two may be
+    /// the original log.
     #[error(
         "the log of this node has another history than that of {peer}, at entry \
          {index} or before: data directories were restored from old copies, or nodes have lost \
@@ -247,7 +249,7 @@ impl Damage {
         matches!(self, Self::TailLost { .. } | Self::Forked { .. } | Self::Wiped { .. })
     }
 
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         RetryClass::Never
     }

@@ -40,7 +40,7 @@ pub enum RemovalRefused {
 }
 
 impl RemovalRefused {
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotMember(_) | Self::EvenVoters { .. } => RetryClass::Never,
@@ -49,7 +49,7 @@ impl RemovalRefused {
     }
 }
 
-/// What the leader knows of the nodes.
+/// The leader's view of the nodes.
 pub(crate) struct Nodes<'a> {
     pub(crate) conf: &'a ConfState,
     /// Former members. Their ids are never used again.
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(growth(&seven, &[1, 2, 3, 10, 11], &[10, 11]), []);
     }
 
-    /// Nobody may stop the cluster by removing a node from it.
+    /// The removal of a node must never stop the cluster.
     #[test]
     fn removals_leave_a_majority() {
         let removed = BTreeSet::new();

@@ -23,7 +23,7 @@ use crate::membership::{self, MembershipChange};
 use crate::storage::{self, ConsensusState, RaftStorage};
 use crate::wire;
 
-/// What [`tidings_log::open()`] has returned, without the writer.
+/// The result of [`tidings_log::open()`], without the writer.
 pub struct RecoveredLog {
     pub log: Log,
     pub checkpoint: Option<Checkpoint>,
@@ -53,7 +53,7 @@ pub enum OpenError {
         /// The last entry that is known to be committed.
         commit: LogIndex,
     },
-    /// An entry is intact, but was not appended after the previous one.
+    /// An entry is intact, but was not appended after the previous entry.
     #[error(
         "entry {index} does not continue the checksum chain of the log: the data directory has \
          files of different copies; replace this node"
@@ -70,7 +70,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// What the caller can do.
+    /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::Read(error) => error.retry(),
@@ -85,7 +85,7 @@ impl OpenError {
 
 const UNKNOWN_KIND: Malformed = Malformed { what: "entry", why: "unknown kind" };
 
-/// Checks an entry, also one that is not committed yet. A replica that could not apply it later must
+/// Checks an entry, even if it is not committed yet. A replica that could not apply it later must
 /// not start now.
 fn check(entry: &Entry) -> Result<(), Malformed> {
     match wire::entry_type(entry.kind) {
@@ -224,7 +224,7 @@ mod tests {
         }
     }
 
-    /// Both entries are intact, but the second one was appended to another log.
+    /// Both entries are intact, but the second entry was appended to another log.
     #[test]
     fn entry_of_another_log_is_refused() {
         for (first_term, is_chained) in [(2, true), (1, false)] {

@@ -7,7 +7,7 @@
 //!                  └ leadership ends: refused, because they are certainly not in the log
 //! ```
 //!
-//! Entries need no timer: one is proposed as soon as fewer than two are in flight, with all
+//! Entries need no timer: an entry is proposed as soon as fewer than two are in flight, with all
 //! sections that have arrived meanwhile. Only acks without other sections wait a little. The queue
 //! keeps its order, because the log accepts the batches of a producer only in sequence.
 
@@ -31,7 +31,7 @@ const SECTIONS_MAX: usize = 8_192;
 /// crowd them out.
 const OTHERS_BYTES_MAX: usize = 4 * ENTRY_BYTES_MAX;
 
-/// Who gets the result of a section.
+/// The receiver of the result of a section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplyTo {
     /// A batch. Its result is an effect.
@@ -69,9 +69,9 @@ struct InFlightEntry {
 /// All waiting and proposed sections when leadership ended.
 #[derive(Debug, Default)]
 pub(crate) struct LostProposals {
-    /// They may be in the log.
+    /// These sections may be in the log.
     pub(crate) unknown: Vec<ReplyTo>,
-    /// They are certainly not in the log.
+    /// These sections are certainly not in the log.
     pub(crate) refused: Vec<ReplyTo>,
 }
 
@@ -190,7 +190,8 @@ impl ProposalQueue {
         self.in_flight.push_back(InFlightEntry { index, term, n_bytes, recipients });
     }
 
-    /// An entry was applied. Returns who gets the results of its sections, if it was proposed here.
+    /// An entry was applied. Returns the receivers of the results of its sections, if it was
+    /// proposed here.
     pub(crate) fn applied(&mut self, index: LogIndex, term: Term) -> Vec<ReplyTo> {
         match self.in_flight.front() {
             Some(front) if front.index == index => {}
@@ -215,7 +216,7 @@ fn section_bytes(proposal: &Proposal) -> usize {
 }
 
 /// Events need free disk space. Other sections may use the prepared segments, except for the last
-/// one: it is reserved for commands that free space.
+/// segment, which is reserved for commands that free space.
 fn has_disk_space(proposal: &Proposal, space: DiskSpace) -> bool {
     match space {
         DiskSpace::Available => true,

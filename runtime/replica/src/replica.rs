@@ -9,7 +9,7 @@
 //! Invariants:
 //! - It reports itself as leader only once an entry of its own term is applied. Then everything
 //!   that was committed before is applied, too, and cluster time is not behind it.
-//! - Each proposal has exactly one result: applied, refused or unknown. That of a batch is an
+//! - Each proposal has exactly one result: applied, refused or unknown. The result of a batch is an
 //!   effect.
 //! - After it has found damage it neither votes nor replies, because its acknowledgements are worth
 //!   nothing.
@@ -106,7 +106,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Takes one input, and appends what to do to `out`, in order.
+    /// Takes one input, and appends the resulting actions to `out`, in order.
     pub fn step(&mut self, now: StepTime, input: Input, out: &mut Vec<Output>) {
         if self.damage.is_some() {
             return self.refuse(input, out);
@@ -199,14 +199,14 @@ impl Replica {
         self.clock.read_ms(now)
     }
 
-    /// Whether this replica leads and no other one can: a majority has replied to a heartbeat that
-    /// was sent less than 250 ms ago (times the timeout factor), and leadership is not being
+    /// Whether this replica leads and no other replica can: a majority has replied to a heartbeat
+    /// that was sent less than 250 ms ago (times the timeout factor), and leadership is not being
     /// transferred.
     pub fn has_leader_lease(&self, now: StepTime) -> bool {
         self.is_leader && self.consensus.has_leader_lease(now.mono)
     }
 
-    /// The best replica for [`Input::TransferLeadership`] that is not one of these, if this one
+    /// The best replica for [`Input::TransferLeadership`] that is not one of these, if this replica
     /// leads.
     pub fn successor(&self, except: &[NodeId]) -> Option<NodeId> {
         self.consensus.successor(except).filter(|_| self.is_leader)

@@ -11,7 +11,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
 use tidings_types::layout::command::{
-    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, Suspect,
+    Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent,
 };
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES};
@@ -126,11 +126,11 @@ enum Op {
         node: u32,
         incarnation: u64,
     },
-    ReportDeath {
+    ReportCrash {
         events: Vec<(u32, u32, u64, u32)>,
     },
     Checkpoint,
-    /// Names one of the last checkpoints, or an entry that is not one.
+    /// Names one of the last checkpoints, or an entry that is not a checkpoint.
     Purge {
         n_back: usize,
     },
@@ -161,12 +161,12 @@ type Entries = Vec<(u64, Vec<Op>, bool)>;
 /// How many epochs ago the event of an outcome was delivered.
 type Fence = u32;
 
-/// One of few groups, so that operations interact; sometimes one that does not exist.
+/// One of few groups, so that operations interact; sometimes a group that does not exist.
 fn group_number() -> impl Strategy<Value = u32> + Clone {
     prop_oneof![9 => 1_u32..3, 1 => 3_u32..5]
 }
 
-/// One of few topics; sometimes one that does not exist.
+/// One of few topics; sometimes a topic that does not exist.
 fn topic_number() -> impl Strategy<Value = u32> + Clone {
     prop_oneof![9 => 1_u32..3, 1 => 3_u32..6]
 }
@@ -261,7 +261,7 @@ fn other() -> impl Strategy<Value = Op> {
                 Op::Join { group, node, incarnation, n_removals }
             }),
         2 => member.prop_map(|(group, node, incarnation)| Op::Leave { group, node, incarnation }),
-        4 => prop::collection::vec(events, 0..8).prop_map(|events| Op::ReportDeath { events }),
+        4 => prop::collection::vec(events, 0..8).prop_map(|events| Op::ReportCrash { events }),
         3 => Just(Op::Checkpoint),
         3 => (0_usize..6).prop_map(|n_back| Op::Purge { n_back }),
         3 => (0_usize..6, prop::collection::vec(group_number(), 0..3))
@@ -287,8 +287,8 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// An entry: the time since the last one (sometimes an hour), its sections, and whether one replica
-/// restarts after it.
+/// An entry: the time since the last entry (sometimes an hour), its sections, and whether one
+/// replica restarts after it.
 fn entry() -> impl Strategy<Value = (u64, Vec<Op>, bool)> {
     let step = prop_oneof![20 => 0_u64..1_000, 1 => 3_599_000_u64..3_602_000];
     let ops = prop::collection::vec(op(), 0..5);
@@ -305,8 +305,8 @@ fn sweep() -> impl Strategy<Value = Vec<Op>> {
     })
 }
 
-/// Entries, usually after one that creates two groups with members on two topics, so that later
-/// operations have an effect.
+/// Entries, usually after an entry that creates two groups with members on two topics, so that
+/// later operations have an effect.
 fn entries() -> impl Strategy<Value = Entries> {
     let group = |name| Op::CreateGroup {
         name,
@@ -402,9 +402,9 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
     }
 }
 
-fn suspect((group, topic, offset, n_deaths): (u32, u32, u64, u32)) -> Suspect {
+fn poison_event((group, topic, offset, n_crashes): (u32, u32, u64, u32)) -> PoisonEvent {
     let (group, topic, offset) = (GroupId::new(group), TopicId::new(topic), Offset::new(offset));
-    Suspect { group, topic, offset, n_deaths }
+    PoisonEvent { group, topic, offset, n_crashes }
 }
 
 fn command(op: Op, model: &Model) -> Command {
@@ -463,8 +463,8 @@ fn command(op: Op, model: &Model) -> Command {
             node: NodeId::new(node),
             incarnation: Incarnation::new(incarnation),
         },
-        Op::ReportDeath { events } => {
-            Command::ReportDeath { events: events.into_iter().map(suspect).collect() }
+        Op::ReportCrash { events } => {
+            Command::ReportCrash { events: events.into_iter().map(poison_event).collect() }
         }
         Op::Checkpoint => Command::Checkpoint,
         Op::Purge { n_back } => Command::Purge { index: purge_point(n_back, model) },
@@ -702,7 +702,7 @@ fn random_entries_cause_every_kind_of_effect() {
 }
 
 /// The model must detect each planted bug of the state. A bug is planted for a whole process, so
-/// each one gets its own.
+/// each bug gets its own process.
 #[cfg(feature = "bugs")]
 #[test]
 #[expect(clippy::disallowed_methods, reason = "passes the name of the bug to the child process")]

@@ -10,7 +10,7 @@ use tidings_types::seam::millis;
 use crate::purge_points::offset_of;
 use crate::state::StateMachine;
 
-/// What the log keeps. Events that a group has not settled are kept longer.
+/// The events that the log keeps. Events that a group has not settled are kept longer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// Older events are deleted.
@@ -50,7 +50,7 @@ impl StateMachine {
         let points = self.purge_points.iter().rev();
         let mut points = points.skip_while(|point| wanted < point.0).take_while(|it| purged < it.0);
         let (mut index, _, mut ends) = points.next()?;
-        // The newest one with which no group loses events that it may not lose.
+        // The newest purge point with which no group loses events that it may not lose.
         for (group, found) in &self.groups {
             if idle.binary_search(group).is_ok() {
                 continue;
@@ -70,7 +70,7 @@ impl StateMachine {
         Some((index, groups))
     }
 
-    /// Since when a group has had no member. `None` if it has one, or does not exist.
+    /// Since when a group has had no member. `None` if it has a member, or does not exist.
     pub fn idle_since_ms(&self, group: GroupId) -> Option<u64> {
         let group = self.groups.get(&group)?;
         group.members.is_empty().then_some(group.idle_since_ms)

@@ -1,9 +1,9 @@
-//! Deliberate bugs ("planted bugs") that prove that the tests find real ones.
+//! Deliberate bugs ("planted bugs") that prove that the tests find real bugs.
 //!
-//! Each one is a realistic mistake that loses, duplicates or reorders events. They exist only with
-//! the feature `bugs`, which no release enables. Without it [`is_planted`] is a constant `false`
-//! and the code behind it is not compiled. With it, one bug at a time is chosen at run time, for
-//! the whole process.
+//! Each planted bug is a realistic mistake that loses, duplicates or reorders events. They exist
+//! only with the feature `bugs`, which no release enables. Without it [`is_planted`] is a constant
+//! `false` and the code behind it is not compiled. With it, one bug at a time is chosen at run
+//! time, for the whole process.
 
 /// A bug that can be planted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,8 +51,8 @@ pub enum Bug {
     LostReply,
     /// A process that was removed from a group rejoins as if it had not been.
     ForgottenRemovals,
-    /// Only the first death of a process counts for the event that it handled.
-    UncountedDeath,
+    /// Only the first crash of a process counts for the event that it handled.
+    UncountedCrash,
     /// A purge deletes events that wait for their time.
     PurgeDeletesScheduled,
 }
@@ -81,7 +81,7 @@ impl Bug {
         Self::ReplyBeforeEffects,
         Self::LostReply,
         Self::ForgottenRemovals,
-        Self::UncountedDeath,
+        Self::UncountedCrash,
         Self::PurgeDeletesScheduled,
     ];
 
@@ -109,7 +109,7 @@ impl Bug {
             Self::ReplyBeforeEffects => "reply-before-effects",
             Self::LostReply => "lost-reply",
             Self::ForgottenRemovals => "forgotten-removals",
-            Self::UncountedDeath => "uncounted-death",
+            Self::UncountedCrash => "uncounted-death",
             Self::PurgeDeletesScheduled => "purge-deletes-scheduled",
         }
     }

@@ -1,7 +1,7 @@
 //! All limits and timeouts of the runtime, with the relations that must hold between them.
 //!
 //! Actor mailboxes are unbounded, so every sender enforces a limit itself. Each assert states why
-//! its relation must hold; breaking one is a compile error.
+//! its relation must hold; breaking a relation is a compile error.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub const SECTION_BYTES_MAX: usize = MIB + 64 * KIB;
 pub const ENTRY_BYTES_MAX: usize = 3 * MIB / 2;
 /// Largest body of a log frame, and largest message between nodes.
 pub const FRAME_BYTES_MAX: usize = 2 * MIB;
-/// Upper bound of what a section or an entry adds to its content.
+/// Upper bound of the bytes that a section or an entry adds to its content.
 pub const ENVELOPE_BYTES_MAX: usize = 64 * KIB;
 
 const _: () = assert!(
@@ -117,7 +117,7 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 pub const CHECKPOINT_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Number of the newest checkpoints that are kept on disk.
 pub const CHECKPOINTS_KEPT: usize = 4;
-/// Checkpoints that the log can be purged up to. Older ones than the newest are thinned out.
+/// Checkpoints that the log can be purged up to. Older checkpoints are thinned out.
 pub const PURGE_POINTS_MAX: usize = 24;
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -166,8 +166,8 @@ pub const BATCH_WORK: Duration = Duration::from_millis(1);
 pub const PREFETCH_WORK: Duration = Duration::from_millis(2);
 /// Batches for each worker that wait at its member.
 pub const PREFETCH_BATCHES_MAX: usize = 3;
-/// After this time in a member's queue or at a worker, the unstarted events of a batch return to the
-/// leader, and the finished ones are reported.
+/// After this time in a member's queue or at a worker, the unstarted events of a batch return to
+/// the leader, and the finished events are reported.
 pub const RETURN_AFTER: Duration = Duration::from_millis(20);
 /// Bytes of deliveries that are on their way to one member. One batch may exceed it.
 pub const MEMBER_UNRECEIVED_BYTES_MAX: usize = 4 * MIB;
@@ -190,7 +190,7 @@ pub const GROUP_WORKERS_MAX: usize = 4_096;
 pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 16_384;
 /// Dead letters of one group.
 pub const GROUP_DEAD_LETTERS_MAX: usize = 10_000;
-/// Any group may add dead letters until those of all groups have this size.
+/// Any group may add dead letters until the dead letters of all groups have this size.
 pub const DEAD_LETTER_SHARED_BYTES: usize = 48 * MIB;
 /// Bytes of the dead letters of all groups. The part above [`DEAD_LETTER_SHARED_BYTES`] is a reserve
 /// for groups that hold little.
@@ -198,12 +198,14 @@ pub const DEAD_LETTER_BYTES_MAX: usize = 112 * MIB;
 /// A group may use the reserve while the free bytes are more than this many times its own: 2 MiB at
 /// first. A group without dead letters may add any that fits.
 pub const DEAD_LETTER_RESERVE_SHARES: usize = 32;
-/// After so many deaths of a process, the event that it handled becomes a dead letter.
-pub const EVENT_DEATHS_MAX: u32 = 3;
-/// An event that is delivered alone does not hold back others of its kind for longer than this.
-pub const SUSPECT_ALONE_MAX: Duration = Duration::from_secs(60);
-/// Events of all groups that are delivered alone, because a process died while it handled them.
-pub const SUSPECTS_MAX: usize = 10_000;
+/// An event becomes a dead letter after this many processes have crashed while they handled it.
+pub const EVENT_CRASHES_MAX: u32 = 3;
+/// An event that is delivered alone does not hold back other possible poison events for longer than
+/// this.
+pub const POISON_EVENT_ALONE_MAX: Duration = Duration::from_secs(60);
+/// Possible poison events of all groups: events that are delivered alone, because a process crashed
+/// while it handled them.
+pub const POISON_EVENTS_MAX: usize = 10_000;
 /// Bytes of events that a leader holds for delivery, unless `delivery.bytes` sets another size.
 pub const PAYLOAD_BYTES_DEFAULT: usize = 64 * MIB;
 /// Topics in a cluster.
@@ -238,13 +240,13 @@ pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long after its first failure a handler may keep an event waiting, unless the service configures
 /// another time.
 pub const WAIT_LIMIT_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
-/// Timeout of a handler for one event, unless the service configures another one.
+/// Timeout of a handler for one event, unless the service configures another timeout.
 pub const HANDLER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// Time that a worker may take to construct its service. After that, the worker has crashed.
 pub const WORKER_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that the stop hook of a service may take in each worker. After that, it is cancelled.
 pub const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A circuit breaker opens when so many different events have failed since the last success.
+/// A circuit breaker opens when this many different events have failed since the last success.
 pub const BREAKER_EVENTS: usize = 5;
 /// Pause between two probes of an open circuit breaker.
 pub const BREAKER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -280,14 +282,15 @@ const _: () = assert!(
 
 // Group members on several nodes: a removed member must have stopped starting events before.
 
-/// A leader knows that no other one can exist for this time after sending a heartbeat that a
+/// A leader knows that no other leader can exist for this time after sending a heartbeat that a
 /// majority answered.
 pub const LEADER_LEASE: Duration = Duration::from_millis(250);
 /// A member may start events for this time after sending a ping that the leader answered.
 pub const MEMBER_LEASE: Duration = Duration::from_millis(700);
-/// A member without pings for this time is removed from its groups, and others get its events.
+/// A member without pings for this time is removed from its groups, and other members get its
+/// events.
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval of a member's pings, and of the leader's check for missing ones.
+/// Interval of a member's pings, and of the leader's check for missing pings.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// If the leader's check for missing pings is delayed by more than this, the leader itself was
 /// suspended. It then cannot tell which members were silent.
@@ -320,7 +323,7 @@ const _: () = assert!(
 
 // Links between nodes. With relaxed timeouts, the durations are three times longer.
 
-/// From the first packet of a connection until messages can be sent.
+/// The longest time from the first packet of a connection until messages can be sent.
 pub const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A link that has sent nothing for this time sends a ping.
 pub const LINK_PING_INTERVAL: Duration = Duration::from_millis(250);
@@ -355,14 +358,14 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a stopping node waits for running handlers.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a node that has stopped its own handlers waits for those of other nodes that are
+/// How long a node that has stopped its own handlers waits for the handlers of other nodes that are
 /// shutting down too.
 pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Restarts of one child within [`RESTART_WINDOW`]; its next crash stops the service.
 pub const RESTARTS_MAX: u32 = 5;
 /// Period in which restarts are counted.
 pub const RESTART_WINDOW: Duration = Duration::from_secs(30);
-/// Delay before the first restart; it doubles with each further one.
+/// Delay before the first restart; it doubles with each further restart.
 pub const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Interval of the replica's Raft ticks.
 pub const TICK: Duration = Duration::from_millis(50);

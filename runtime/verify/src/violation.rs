@@ -18,7 +18,7 @@ pub enum Invariant {
     I4,
     /// Events of one publisher keep their order.
     I5,
-    /// Events acknowledged before a call started precede those of the call.
+    /// Events acknowledged before a call started precede the events of that call.
     I6,
     /// Only committed events are delivered.
     I7,
@@ -30,7 +30,7 @@ pub enum Invariant {
     I10,
     /// One outcome per event is accepted, and none from a removed member.
     I11,
-    /// The effects of a group on each key are those of the log, in the log's order.
+    /// The effects of a group on each key match the events of the log, in the log's order.
     I12,
     /// Every duplicate has a cause.
     I13,
@@ -107,9 +107,9 @@ impl fmt::Display for Invariant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub invariant: Invariant,
-    /// What happened, in one or a few sentences.
+    /// A description of the violation, in one or a few sentences.
     pub what: String,
-    /// Number of violations, including this one.
+    /// Number of violations, including this violation.
     pub n_places: u64,
     pub witness: Witness,
 }
@@ -118,16 +118,16 @@ pub struct Violation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotChecked {
     pub invariant: Invariant,
-    /// What is missing.
+    /// The information that the history lacks.
     pub why: &'static str,
 }
 
 /// The evidence for a violation, and nothing more.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Witness {
-    /// The event, if it is about one.
+    /// The event, if the violation concerns an event.
     pub event: Option<Event>,
-    /// Topic and offset, if it is about one.
+    /// Topic and offset, if the violation concerns an event.
     pub place: Option<(u32, u64)>,
     /// Relevant lines, in order; at most [`Witness::LINES_MAX`].
     pub lines: Vec<Quote>,
@@ -135,7 +135,7 @@ pub struct Witness {
     pub n_more_lines: u64,
     /// The nearest faults before and after.
     pub faults: Vec<Quote>,
-    /// What each node has around that offset; at most [`Witness::LOGS_MAX`].
+    /// The events that each node has around that offset; at most [`Witness::LOGS_MAX`].
     pub logs: Vec<Slice>,
 }
 

@@ -1,4 +1,4 @@
-//! For each invariant, a small history that violates it and no other one.
+//! For each invariant, a small history that violates it and no other invariant.
 
 #![allow(
     clippy::indexing_slicing,
@@ -114,7 +114,7 @@ fn i02_what_was_refused_is_stored() {
     Story::healthy().bend(published(102), refuse).breaks(&[I2]);
 }
 
-/// Node 2 reported another event at an offset than the one that all logs have.
+/// Node 2 reported another event at an offset than the event that all logs have.
 #[test]
 fn i03_an_offset_changes_its_event() {
     let mut story = Story::begin(3);
@@ -162,7 +162,7 @@ fn i04_a_repeat_is_told_another_offset() {
     story.before(publish(199), HistoryEvent::Published { op: 102, first: 3 }).breaks(&[I4]);
 }
 
-/// The second call of a publisher is stored before its first one.
+/// The second call of a publisher is stored before its first call.
 #[test]
 fn i05_a_publisher_is_reordered() {
     let mut story = Story::begin(3);
@@ -245,7 +245,7 @@ fn i07_an_uncommitted_event_is_delivered() {
     story.breaks(&[I7]);
 }
 
-/// The next event of a key started while the earlier one was still running. The effects are in
+/// The next event of a key started while the earlier event was still running. The effects are in
 /// order, so I12 holds.
 #[test]
 fn i08_the_next_event_does_not_wait() {
@@ -261,7 +261,7 @@ fn i08_the_next_event_does_not_wait() {
     assert_eq!(verdict.violations[0].witness.event, Some(102));
 }
 
-/// A handler that was running when its member was removed may overlap its successor; one that
+/// A handler that was running when its member was removed may overlap its successor; a handler that
 /// starts after the removal may not.
 #[test]
 fn i08_only_a_handler_that_ran_is_excused() {

@@ -52,7 +52,7 @@ proptest! {
 /// A member that was removed and then crashed no longer held its event, so the duplicate was caused
 /// by the removal and not by the crash.
 #[test]
-fn removal_before_a_death_is_the_cause() {
+fn removal_before_a_crash_is_the_cause() {
     let verdict = check(&history(12_725_498_113_271_877_418, 27));
     assert!(verdict.is_valid(), "{verdict}");
 }
@@ -255,7 +255,8 @@ fn deliver_unstored(lines: &mut Vec<Line>, pick: usize) -> bool {
 }
 
 fn begin_early(lines: &mut Vec<Line>, pick: usize) -> bool {
-    // Of two first deliveries of a key, the later one moves before the end of the earlier one.
+    // The test takes two first deliveries of a key, and moves the later delivery before the end of
+    // the earlier delivery.
     let first_starts: Vec<_> = (0..lines.len())
         .filter_map(|at| match lines[at].seen {
             HistoryEvent::Started { group: 1, offset, key, attempt: 1, .. } => {

@@ -9,7 +9,7 @@ use tidings_process::batches::{BatchResult, OpenBatches};
 use tidings_process::{Input, Process, Task};
 use tidings_replica::Replica;
 use tidings_types::id::{GroupId, NodeId, TopicId};
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::sync::{BatchCell, ByteGate};
 
@@ -38,7 +38,7 @@ pub(crate) struct Node {
     /// Entry and hash of the batches that the replica knows to be committed, by their first event.
     pub(crate) batches: BTreeMap<(TopicId, Offset), (LogIndex, u64)>,
     pub(crate) running: Option<Running>,
-    /// Number of the current or next start. Events for an earlier one are ignored.
+    /// Number of the current or next start. Events for an earlier start are ignored.
     pub(crate) start: u32,
     /// End of the current pause.
     pub(crate) paused_until: u64,
@@ -52,8 +52,8 @@ pub(crate) struct Node {
     pub(crate) slow: (u64, u64),
     /// Whether the node was removed permanently.
     pub(crate) is_gone: bool,
-    /// What its last process handled when it died, until that is reported.
-    pub(crate) suspects: Vec<Suspect>,
+    /// The events that its last process was handling when it crashed, until they are reported.
+    pub(crate) poison_events: Vec<PoisonEvent>,
 }
 
 impl Node {
@@ -75,7 +75,7 @@ impl Node {
             wall_skew_ms: 0,
             slow: (0, 0),
             is_gone: false,
-            suspects: Vec::new(),
+            poison_events: Vec::new(),
         }
     }
 

@@ -87,7 +87,7 @@ pub(crate) struct Simulation {
     /// Events that the operator has given up. Their handlers may still succeed.
     pub(crate) forced: BTreeSet<(u32, u32, u64)>,
     /// How many processes the handler of each event has crashed.
-    pub(crate) deaths: BTreeMap<(GroupId, TopicId, Offset), u32>,
+    pub(crate) crashes: BTreeMap<(GroupId, TopicId, Offset), u32>,
     /// Newest epoch of each group, and its members at that epoch.
     memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
     n_emitted: u32,
@@ -130,7 +130,7 @@ impl Simulation {
         let stores = voters.iter().map(|&id| (id, true));
         let services = (0..plan.n_services as u32).map(|n| (NodeId::new(101 + n), false));
         let mut node = |(id, has_store)| {
-            // The rate error is a hundred times larger than that of real clocks.
+            // The rate error is a hundred times larger than the rate error of real clocks.
             let clock_rate = rng.between(plan.clock_rates.0, plan.clock_rates.1);
             Node { clock_rate, ..Node::new(id, voters.clone(), has_store) }
         };
@@ -153,7 +153,7 @@ impl Simulation {
             calls: Calls::default(),
             settled: BTreeSet::new(),
             forced: BTreeSet::new(),
-            deaths: BTreeMap::new(),
+            crashes: BTreeMap::new(),
             memberships: BTreeMap::new(),
             n_emitted: 0,
             scheduled: ScheduledEvents::default(),

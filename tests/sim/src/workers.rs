@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidings_delivery::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::id::{GroupId, WorkerId};
-use tidings_types::layout::command::Suspect;
+use tidings_types::layout::command::PoisonEvent;
 
 /// A worker, by its group and number.
 pub(crate) type WorkerKey = (GroupId, WorkerId);
@@ -19,14 +19,14 @@ pub(crate) struct Worker {
     pub(crate) is_up: bool,
     /// Number of its newest start.
     pub(crate) start: u64,
-    /// The start that receives deliveries. Those for an earlier one are lost.
+    /// The start that receives deliveries. Deliveries for an earlier start are lost.
     pub(crate) known_start: u64,
     /// Incremented for each start and each event, to ignore outdated `Handled` events.
     pub(crate) run: u64,
     /// The events of the running handler call, and how each of them will end.
     pub(crate) endings: Vec<(Delivery, HandlerEnding)>,
     /// The batch that has started, as noted for the next process.
-    pub(crate) started: Vec<Suspect>,
+    pub(crate) started: Vec<PoisonEvent>,
 }
 
 impl Worker {
@@ -39,10 +39,10 @@ impl Worker {
 /// How a handler will end.
 #[derive(Clone, Debug)]
 pub(crate) enum HandlerEnding {
-    /// It returns this result.
+    /// The handler returns this result.
     Returns(DeliveryResult),
-    /// It panics, or hangs until its timeout.
+    /// The handler panics, or hangs until its timeout.
     Crashes,
-    /// It crashes the whole process.
+    /// The handler crashes the whole process.
     EndsProcess,
 }

@@ -1,7 +1,7 @@
 //! Partitions of a topic that Kafka stores. Its consumer groups share them out.
 //!
-//! A thread of its own polls the client, because that blocks. When another process should get partitions,
-//! the client waits until this one has released them.
+//! A thread of its own polls the client, because that blocks. When another process should get
+//! partitions, the client waits until this process has released them.
 
 use std::mem;
 use std::sync::Arc;
@@ -90,18 +90,18 @@ struct Poller<'a> {
     consumer: BaseConsumer<Changes>,
     feed: &'a Feed<KafkaPartitions>,
     batches: mpsc::Sender<Batch>,
-    /// Read, and not yet taken by the task that stores them.
+    /// Messages that were read, and not yet taken by the task that stores them.
     buffer: Buffer,
     /// When the buffer or a partition became full.
     full_since: Option<Instant>,
     is_paused: bool,
     /// Partitions that another process should get, and since when.
     leaving: Option<(TopicPartitionList, Instant)>,
-    /// It gives all partitions back, and leaves the group.
+    /// The consumer gives all partitions back, and leaves the group.
     is_ending: bool,
-    /// When it polled last.
+    /// When the consumer polled last.
     polled: Instant,
-    /// Since when it waits to become a member; `None` if it is one.
+    /// Since when the consumer waits to join the group; `None` if it is a member.
     joining: Option<Instant>,
 }
 
@@ -192,7 +192,7 @@ impl<'a> Poller<'a> {
                     };
                     self.buffer.start_session(partition, session);
                 }
-                // The client keeps partitions paused when it gets others.
+                // The client keeps partitions paused when it gets other partitions.
                 let owned = self.consumer.assignment().map_err(unreachable)?;
                 self.consumer.resume(&owned).map_err(unreachable)?;
                 info!(
@@ -207,15 +207,16 @@ impl<'a> Poller<'a> {
                 self.leaving = None;
                 log_refused(self.consumer.incremental_unassign(&partitions));
             }
-            // If it leaves the group, it gives back all partitions anyway.
+            // If the consumer leaves the group, it gives back all partitions anyway.
             Change::Revoked { .. } if self.is_ending => {}
             Change::Revoked { partitions, is_lost: false } => self.leave(partitions),
         }
         Ok(())
     }
 
-    /// Gives a new group its positions: after the newest event of each partition, also of those that are empty
-    /// or belong to other processes. Partitions that are added later are read from their first event.
+    /// Gives a new group its positions: after the newest event of each partition, including
+    /// partitions that are empty or belong to other processes. Partitions that are added later are
+    /// read from their first event.
     fn commit_ends(&self) -> Result<(), BrokerError> {
         let topic = &self.feed.bridge.config.read;
         let found =
@@ -253,12 +254,12 @@ impl<'a> Poller<'a> {
         if !is_late && !numbers(partitions).all(is_finished) {
             return Ok(());
         }
-        // Releasing commits what was stored last.
+        // Releasing commits the positions that were stored last.
         self.store_positions();
         let positions = self.positions(numbers(partitions));
         if 0 < positions.count() {
             let committed = self.consumer.commit(&positions, CommitMode::Sync);
-            // The coordinator refuses it while members join.
+            // The coordinator refuses the commit while members join.
             if let Err(error) = committed
                 && !is_late
             {
@@ -275,7 +276,7 @@ impl<'a> Poller<'a> {
         Ok(())
     }
 
-    /// What the client commits by itself.
+    /// Stores the positions that the client then commits by itself.
     fn store_positions(&self) {
         let confirmed: Vec<_> = {
             let mut partitions = self.feed.partitions();
@@ -304,7 +305,7 @@ impl<'a> Poller<'a> {
 
     fn poll(&mut self) -> Result<(), BrokerError> {
         let mut wait = POLL_TIMEOUT;
-        // At least once: that also answers the coordinator.
+        // Polls at least once, because polling also answers the coordinator.
         loop {
             match self.consumer.poll(wait) {
                 Some(Ok(message)) => {

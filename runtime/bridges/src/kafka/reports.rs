@@ -1,4 +1,4 @@
-//! What the client of Kafka reports, and how that shows in the status of a bridge.
+//! The reports of the Kafka client, and how they show in the status of a bridge.
 //!
 //! The client retries almost everything by itself. Without these reports, a bridge that copies nothing would look
 //! healthy as long as it is connected.
@@ -29,10 +29,10 @@ const UNSAFE_OPTIONS: [(&str, &[&str]); 8] = [
     ("isolation.level", &["read_uncommitted"]),
 ];
 
-/// Gets what a client reports.
+/// Receives the reports of a client.
 #[derive(Clone)]
 pub(super) struct Reports {
-    /// Empty if it works. The client recovers by itself from most errors.
+    /// Empty if the client works. The client recovers by itself from most errors.
     last_error: Arc<Mutex<String>>,
     /// Messages that were taken from the client, and whose positions are not stored yet.
     pub(super) n_open: Arc<AtomicUsize>,
@@ -87,7 +87,8 @@ impl Reports {
             return Err(BrokerError::Unreachable(self.explain(error)));
         }
         match error.rdkafka_error_code() {
-            // Brokers close idle connections. The statistics tell whether one is missed.
+            // Brokers close idle connections. The statistics tell whether a needed connection is
+            // missing.
             Some(Code::BrokerTransportFailure | Code::AllBrokersDown | Code::Resolve) => {
                 debug!(%error, "consumer is interrupted");
             }

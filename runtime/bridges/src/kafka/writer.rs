@@ -28,11 +28,13 @@ use crate::broker::{
 use crate::message::{HeaderStyle, Message};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
-/// For a producer that sends one message at a time. It needs no sequence numbers, and so it outlives a refusal.
+/// Settings for a producer that sends one message at a time. It needs no sequence numbers, and so
+/// it outlives a refusal.
 const ALONE: [(&str, &str); 3] =
     [("enable.idempotence", "false"), ("enable.gapless.guarantee", "false"), ("linger.ms", "0")];
 
-/// The key as bytes: that of an event that came with other bytes than text.
+/// The key as bytes. If the event arrived with a key that is not text, these are the original
+/// bytes.
 fn key_of(message: &Message) -> Vec<u8> {
     let is_hex = message.headers.iter().any(|(name, value)| name == KEY_ENCODING && value == HEX);
     let digits = message.key.as_bytes().chunks(2).map(|pair| {
@@ -50,7 +52,7 @@ fn is_tombstone(message: &Message) -> bool {
 pub(crate) struct KafkaWriter {
     /// `None` only while it is dropped.
     producer: Option<FutureProducer<Reports>>,
-    /// A new client is needed, and sends what this one has not.
+    /// A new client is needed, which sends the messages that this client has not sent.
     has_failed: AtomicBool,
     config: ClientConfig,
     needs_small_batches: Arc<AtomicBool>,
@@ -100,7 +102,7 @@ impl Writer for KafkaWriter {
         let sent = join_all(by_key(messages).map(|of_key| self.send_key(of_key))).await;
         let sent = in_batch_order(sent.concat());
         if sent.iter().all(Result::is_ok) {
-            // Whatever the client had reported is over.
+            // The errors that the client reported earlier no longer apply.
             self.reports.last_error().clear();
         }
         sent
@@ -176,7 +178,7 @@ impl KafkaWriter {
         self.producer().send_result(record).map_err(|(error, _)| self.end(self.classify(&error)))
     }
 
-    /// The result of a message that may have shared its request with others.
+    /// The result of a message that may have shared its request with other messages.
     async fn confirmed(
         &self,
         enqueued: Result<DeliveryFuture, BrokerError>,
@@ -208,7 +210,7 @@ impl KafkaWriter {
         }
     }
 
-    /// What an error means for a message that is alone in its request.
+    /// Classifies an error for a message that is alone in its request.
     fn classify(&self, error: &KafkaError) -> BrokerError {
         let reason = error.to_string();
         match error.rdkafka_error_code() {
@@ -229,12 +231,13 @@ impl KafkaWriter {
                 | Code::TopicAuthorizationFailed
                 | Code::PolicyViolation,
             ) => BrokerError::Retryable(reason),
-            // After the others, such as fatal ones, only a new producer can continue.
+            // After other errors, such as fatal errors, only a new producer can continue.
             _ => BrokerError::Unreachable(self.reports.explain(reason)),
         }
     }
 
-    /// Drops what is queued if a new client is needed: that one sends these events again.
+    /// Drops the queued messages if a new client is needed: the new client sends these events
+    /// again.
     fn end(&self, error: BrokerError) -> BrokerError {
         if !error.ends_connection() {
             return error;
@@ -249,13 +252,13 @@ impl KafkaWriter {
     }
 }
 
-/// What the topic accepts in one request, if the broker tells.
+/// The number of bytes that the topic accepts in one request, if the broker reports it.
 async fn batch_bytes_max(bridge: &Bridge, topic: &str) -> Option<String> {
     let admin: AdminClient<DefaultClientContext> =
         client_config(&bridge.config, &[]).create().ok()?;
     let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
     let found = admin.describe_configs(&[ResourceSpecifier::Topic(topic)], &options).await;
-    // It waits for its thread.
+    // Dropping the client waits for its thread.
     spawn_blocking(move || drop(admin));
     let found = found.ok()?.into_iter().next()?.ok()?;
     found.get("max.message.bytes")?.value.clone()
@@ -274,7 +277,7 @@ impl Drop for KafkaWriter {
 mod tests {
     use super::*;
 
-    /// Keys of Kafka can be any bytes, and those of events are text.
+    /// Keys of Kafka can be any bytes, and keys of events are text.
     #[test]
     fn keys_that_are_not_text_come_back_as_they_were() {
         let headers = vec![(KEY_ENCODING.to_owned(), HEX.to_owned())];

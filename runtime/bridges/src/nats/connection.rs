@@ -27,10 +27,10 @@ pub(super) struct Connection {
     pub(super) incidents: Arc<Incidents>,
 }
 
-/// What the client reports apart from the results of requests.
+/// The incidents that the client reports apart from the results of requests.
 #[derive(Default)]
 pub(super) struct Incidents {
-    /// The client reconnects by itself. Here it counts how often.
+    /// The client reconnects by itself. This counts its reconnections.
     pub(super) n_interruptions: AtomicU32,
     server_error: Mutex<Option<String>>,
 }

@@ -1,8 +1,9 @@
 //! Partitions of a topic that NATS stores: ranges of subjects, such as `orders.3.>`.
 //!
-//! Each partition has a durable consumer for each group, and the server pins one reader to it. Who holds
-//! more than its share gives one back. No process needs a list of the others: the server counts those that
-//! wait. A stream with other subjects is one partition.
+//! Each partition has a durable consumer for each group, and the server pins one reader to it. A
+//! process that holds more than its share gives a partition back. No process needs a list of the
+//! other processes: the server counts the readers that wait. A stream with other subjects is one
+//! partition.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -26,10 +27,10 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// After giving a partition back: long enough for another process to be pinned.
 const REST: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// After so long, the server forgets a process that read all events by itself.
+/// After this long, the server forgets a process that read all events by itself.
 const INACTIVE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 const INACTIVE_REPLAY_MAX: Duration = Duration::from_secs(3_600);
-/// How often it counts the partitions.
+/// How often the reader counts the partitions.
 const COUNT_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The number of partitions of a topic; 0 if its stream has other subjects.
@@ -146,8 +147,8 @@ async fn hold(
     feed.bridge.status.connected(wall_ms());
     let copied = copy(copier, partition, n_partitions, &mut reader).await;
     if copied.is_err() && reader.is_pinned() {
-        // Otherwise the server would wait for this reader.
-        // If this fails, too, the first error is the one to report.
+        // Otherwise the server would wait for this reader. If this fails, too, the first error is
+        // reported.
         return copied.and(reader.unpin().await);
     }
     copied
@@ -198,8 +199,8 @@ fn with_offsets(read: Read) -> Vec<(Offset, crate::message::Message, Receipt)> {
     read.into_iter().map(with_offset).collect()
 }
 
-/// Copies messages that the client cannot read, and those before them. The server can only skip all of
-/// them at once. So all must be finished first.
+/// Copies messages that the client cannot read, and the messages before them. The server can only
+/// skip all of them at once. So all must be finished first.
 async fn copy_unreadable(
     copier: &Copier<NatsPartitions>,
     partition: u32,
@@ -238,7 +239,8 @@ impl NatsReader {
     }
 }
 
-/// Whether other processes wait for partitions, and this one holds more of them than each would get.
+/// Whether other processes wait for partitions, and this process holds more of them than each would
+/// get.
 fn has_more_than_its_share(
     copier: &Copier<NatsPartitions>,
     reader: &NatsReader,
@@ -258,7 +260,7 @@ async fn acknowledge(
     reader.acknowledge(confirmed).await
 }
 
-/// Finishes what was started, and lets another process continue.
+/// Finishes the events that have started, and lets another process continue.
 async fn give_back(
     copier: &Copier<NatsPartitions>,
     partition: u32,

@@ -1,6 +1,7 @@
 //! Settings of a stream with which a bridge would lose or repeat messages. No I/O.
 //!
-//! A bridge never changes a stream. It refuses a setting with which it would do harm itself, and warns of the others.
+//! A bridge never changes a stream. It refuses a setting with which it would do harm itself, and
+//! warns of other risky settings.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ pub(super) fn check_target(stream: &Config) -> Result<(), BrokerError> {
     }
 }
 
-/// A warning for each way in which the stream loses or repeats what it confirms.
+/// A warning for each way in which the stream loses or repeats messages that it has confirmed.
 pub(super) fn target_warnings(Info { config, state, .. }: &Info) -> impl Iterator<Item = String> {
     let warn_if =
         |applies: bool, text: &str| applies.then(|| format!("The stream {} {text}", config.name));

@@ -1,7 +1,7 @@
 //! Copies a topic of the broker into the log, for one group.
 //!
-//! Only events that are handled, and whose consequences the broker has, are acknowledged to it. So the
-//! data of this process can be lost at any time.
+//! An event is acknowledged to the broker only after it was handled and the broker has stored the
+//! events that its handler emitted. So the data of this process can be lost at any time.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ use crate::inbound::{Failure, first_request, interrupted, refuse};
 use crate::message::{HeaderStyle, Message, Received};
 use crate::topics::partitions::Partitions;
 
-/// How often the broker is told what is handled.
+/// How often the broker is told which events are handled.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// Commit interval during a backlog: reading stops at a limit until settled events are committed.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(60);
@@ -34,7 +34,7 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(60);
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
 /// This many uncommitted events are a backlog.
 const BACKLOG_EVENTS: usize = 5_000;
-/// How often it says that it waits for another bridge.
+/// How often the feed says that it waits for another bridge.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Operators are told once the window has been used up for this time. Fast handlers empty it sooner.
 const WINDOW_WARNING_AFTER: Duration = Duration::from_secs(5);
@@ -49,8 +49,8 @@ pub(crate) trait PartitionReader: Send + 'static {
     /// Acknowledges an event.
     type Receipt: Send + 'static;
 
-    /// Takes over partitions, copies their events and acknowledges what is confirmed, until the feed is
-    /// [not wanted](Feed::is_wanted) any more. Then it hands its partitions over.
+    /// Takes over partitions, copies their events and acknowledges the confirmed events, until the
+    /// feed is [not wanted](Feed::is_wanted) any more. Then it hands its partitions over.
     fn run(copier: Copier<Self>) -> impl Future<Output = Result<(), BrokerError>> + Send;
 }
 
@@ -59,7 +59,8 @@ pub(crate) struct Feed<P: PartitionReader + ?Sized> {
     pub(crate) bridge: Bridge,
     /// Whether a new group starts at the newest event.
     pub(crate) starts_at_end: bool,
-    /// Where the broker stores dead letters. It must exist before the first one, or nothing would be committed.
+    /// Where the broker stores dead letters. The place must exist before the first dead letter, or
+    /// nothing would be committed.
     pub(crate) dead_letters: String,
     group: GroupName,
     pub(crate) is_broadcast: bool,
@@ -82,7 +83,7 @@ enum Phase {
     Reading,
     /// The process is about to stop.
     Stopping,
-    /// It can stop.
+    /// The feed can stop.
     HandedOver,
 }
 
@@ -94,7 +95,8 @@ impl<P: PartitionReader> Feed<P> {
         dead_letters: String,
         emitted: Vec<(GroupName, TopicName)>,
     ) -> Self {
-        // Differs from that of other feeds, and of this one in another process.
+        // The id differs from the ids of other feeds, and from the id of this feed in another
+        // process.
         let id = key_hash(format!("{copy} {}", wall_ms()).as_bytes(), "") as u32;
         Self {
             bridge,
@@ -111,7 +113,7 @@ impl<P: PartitionReader> Feed<P> {
         }
     }
 
-    /// The service that runs it. It is shown like a bridge.
+    /// The service that runs the feed. The service is shown like a bridge.
     pub(crate) fn spec(self: &Arc<Self>) -> ServiceSpec {
         let feed = Arc::clone(self);
         let run = Arc::new(move |env: &ServiceEnv| {
@@ -163,7 +165,7 @@ impl<P: PartitionReader> Feed<P> {
         phase.wait_for(|phase| *phase == wanted).await.expect("it sends as long as it lives");
     }
 
-    /// Whether it should read, or go on reading.
+    /// Whether the feed should read, or go on reading.
     pub(crate) fn is_wanted(&self) -> bool {
         let is_reading = *self.phase.borrow() == Phase::Reading;
         is_reading && !self.must_restart.load(Ordering::Relaxed) && !self.bridge.status.is_paused()
@@ -214,7 +216,8 @@ impl<P: PartitionReader> Feed<P> {
         self.bridge.status.set_warning("window", warning);
     }
 
-    /// Finds out what the group has settled, and when the broker has what came of it.
+    /// Finds out which events the group has settled, and when the broker has the events that their
+    /// handlers emitted.
     async fn follow_group(&self, env: &ServiceEnv) -> Failure {
         let group = group_on(&self.group, self.is_broadcast, env.node);
         let mut subscriptions = vec![(group, self.copy.clone())];
@@ -292,7 +295,7 @@ pub(crate) struct Copier<P: PartitionReader + ?Sized> {
 
 impl<P: PartitionReader> Copier<P> {
     async fn copy(self) -> Result<(), Failure> {
-        // They must exist before the first event can become a dead letter.
+        // These topics must exist before the first event can become a dead letter.
         for (_, topic) in &self.feed.emitted {
             self.env.publisher.topic(topic).await?;
         }

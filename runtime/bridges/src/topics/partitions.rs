@@ -4,9 +4,10 @@
 //!   read ──▶ open ──▶ settled ──▶ confirmed ──▶ committed to the broker
 //! ```
 //!
-//! An event is settled once its group has finished with it, and confirmed once the broker has what the
-//! handler emitted. Each time that this process takes over a partition, a new session begins. Copies of an
-//! older session are not handled: another process has their events, or this one gets them again.
+//! An event is settled once its group has finished with it, and confirmed once the broker has the
+//! events that the handler emitted. Each time that this process takes over a partition, a new
+//! session begins. Copies of an older session are not handled: another process has their events, or
+//! this process gets them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -16,14 +17,15 @@ use tidings_node::broker_topics::CopiedFrom;
 use tidings_node::handle::Progress;
 use tidings_types::offset::{EventPosition, Offset};
 
-/// The window of a partition: no further event is read while so many are unsettled. The copies wait in
-/// the log, so each one costs only a few hundred bytes of memory.
+/// The window of a partition: no further event is read while this many are unsettled. The copies
+/// wait in the log, so each one costs only a few hundred bytes of memory.
 pub(crate) const OPEN_EVENTS_MAX: usize = 50_000;
 
 /// The partitions of one topic. `R` acknowledges an event at the broker.
 #[derive(Debug)]
 pub(crate) struct Partitions<R> {
-    /// Its sessions begin with it. No other feed has the same, in this process or an earlier one.
+    /// The number with which the feed's sessions begin. No other feed has the same number, in this
+    /// process or in an earlier process.
     feed: u32,
     n_sessions: u32,
     owned: BTreeMap<u32, Partition<R>>,
@@ -44,36 +46,36 @@ pub(crate) struct Partitions<R> {
 #[derive(Debug)]
 struct Partition<R> {
     session: u64,
-    /// When it began, as wall time.
+    /// When the session began, as wall time.
     since_ms: u64,
     state: State,
     /// This process may start events until then.
     expires: Instant,
-    /// Read and not settled.
+    /// Events that were read and are not settled.
     open: BTreeMap<Offset, R>,
-    /// After the last event that was read.
+    /// The offset after the last event that was read.
     end: Offset,
     /// The highest event that was started.
     started: Option<Offset>,
-    /// Their copies may be settled, but no handler got them.
+    /// Events whose copies may be settled although no handler got them.
     left_out: BTreeSet<Offset>,
-    /// Acknowledge what can be committed.
+    /// The receipts that acknowledge the events which can be committed.
     confirmed: Vec<R>,
-    /// All events below it are confirmed.
+    /// All events below this position are confirmed.
     position: Option<Offset>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Owned,
-    /// Another process waits for it. Only events below the highest started one are finished: then the
-    /// next owner repeats none.
+    /// Another process waits for the partition. Only events below the highest started event are
+    /// finished, so that the next owner repeats no event.
     Leaving,
     /// An event was left out although this process still owns the partition. It has to be read again.
     Interrupted,
 }
 
-/// Settled events whose consequences may still be on their way to the broker.
+/// Settled events whose emitted events may still be on their way to the broker.
 #[derive(Debug)]
 pub(crate) struct Settled<R>(Vec<(CopiedFrom, R)>);
 
@@ -136,7 +138,7 @@ impl<R> Partitions<R> {
         }
     }
 
-    /// Starts no more events but those that are needed to leave no gap.
+    /// Starts no more events of the partition, except events that are needed to leave no gap.
     pub(crate) fn leave(&mut self, partition: u32) {
         if let Some(owned) = self.owned.get_mut(&partition) {
             owned.state = State::Leaving;
@@ -156,8 +158,9 @@ impl<R> Partitions<R> {
         self.owned.keys().copied()
     }
 
-    /// Notes events that were read in a session, before they are copied. Returns when it began, or `None` if
-    /// it is over: then they are for another process, or come again.
+    /// Notes events that were read in a session, before they are copied. Returns the time at which
+    /// the session began, or `None` if the session is over: then the events are for another
+    /// process, or come again.
     pub(crate) fn read(
         &mut self,
         (partition, session): (u32, u64),
@@ -189,7 +192,8 @@ impl<R> Partitions<R> {
         Settled(mem::take(&mut self.refused))
     }
 
-    /// The event becomes a dead letter. If an operator redrives it, it may start whoever owns its partition.
+    /// The event becomes a dead letter. If an operator redrives it, it may start here even if
+    /// another process owns its partition by then.
     pub(crate) fn dead_lettered(&mut self, event: CopiedFrom) {
         if self.is_own(event) {
             self.dead.insert(event);
@@ -227,9 +231,10 @@ impl<R> Partitions<R> {
         may_start
     }
 
-    /// Takes out what the group has settled.
+    /// Takes out the events that the group has settled.
     pub(crate) fn settle(&mut self, progress: &Progress) -> Settled<R> {
-        // It looks only between the unsettled ranges, because most of a backlog is inside them.
+        // The search looks only between the unsettled ranges, because most of a backlog is inside
+        // them.
         let (mut copies, mut start) = (Vec::new(), Offset::ZERO);
         let unsettled =
             progress.unsettled.iter().map(|it| (it.start, it.start.plus(it.len.into())));
@@ -272,12 +277,12 @@ impl<R> Partitions<R> {
         }
     }
 
-    /// What can be acknowledged.
+    /// Takes the receipts of the events that can be acknowledged.
     pub(crate) fn take_confirmed(&mut self, partition: u32) -> Vec<R> {
         self.owned.get_mut(&partition).map_or_else(Vec::new, |it| mem::take(&mut it.confirmed))
     }
 
-    /// All events below it are confirmed.
+    /// All events below this position are confirmed.
     #[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "NATS acknowledges each event"))]
     pub(crate) fn position(&self, partition: u32) -> Option<Offset> {
         self.owned.get(&partition)?.position
@@ -289,7 +294,7 @@ impl<R> Partitions<R> {
             let highest = owned.started.unwrap_or_default();
             let is_settled =
                 owned.started.is_none() || owned.open.range(..=highest).next().is_none();
-            // The position moves when the last one is confirmed.
+            // The position moves when the last event is confirmed.
             is_settled && owned.position.is_none_or(|position| owned.started < Some(position))
         })
     }

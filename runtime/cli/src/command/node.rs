@@ -17,11 +17,11 @@ use crate::error::CliError;
 use crate::launcher::node_lock::is_paused;
 use crate::output::table;
 
-/// How long a new node may take to receive the log before it can replace another one.
+/// How long a new node may take to receive the log before it can replace another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long running handlers may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the others may take to forget a removed node.
+/// How long the other nodes may take to forget a removed node.
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -166,7 +166,7 @@ async fn remove(
     // Checked before draining: a node that must stay keeps its work.
     let removed = request_removal(context, &server, (nodes, successor), true).await?;
     for node in nodes {
-        // What it handles would be repeated by others.
+        // Without a drain, other nodes would repeat the events that this node is handling.
         if find(&server, *node).await?.state == "up" {
             drain(context, *node).await?;
         }
@@ -215,7 +215,7 @@ async fn request_removal(
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            // A node that is removed ends, also if it was the one that was asked.
+            // A node that is removed ends, also if it was the node that got the request.
             Err(CliError::Lost { .. }) if !dry_run && are_gone(server, &names).await => {
                 return Ok(Affected { nodes: names });
             }

@@ -11,7 +11,7 @@ use crate::launcher::node_lock;
 
 /// The file that makes a directory a data directory.
 pub(crate) const IDENTITY: &str = "IDENTITY";
-/// Everything that a node writes, the file that makes it a data directory last.
+/// Everything that a node writes. The file that marks a data directory comes last.
 const PARTS: [&str; 9] =
     ["log", "ckpt", "services", "outbox.jsonl", "running", "peers", "DAMAGED", "LOCK", IDENTITY];
 
@@ -23,8 +23,8 @@ pub(crate) struct LoneNode {
 }
 
 impl LoneNode {
-    /// The stopped node that owns the directory of the cluster, or the one around it. By default that
-    /// is `.tidings`, where `tidings serve` keeps its data.
+    /// The stopped node that owns the directory of the cluster, or its parent directory. By default
+    /// that is `.tidings`, where `tidings serve` keeps its data.
     pub(crate) fn find(cluster_dir: &Path) -> Result<Option<Self>, CliError> {
         let dirs = [Some(cluster_dir), cluster_dir.parent()].into_iter().flatten();
         let Some(dir) = dirs.into_iter().find(|dir| dir.join(IDENTITY).exists()) else {
@@ -67,7 +67,7 @@ impl LoneNode {
 mod tests {
     use super::*;
 
-    /// A service whose read model stayed behind would miss what it has counted.
+    /// A service whose read model stayed behind would miss the events that it has counted.
     #[test]
     fn read_models_move_with_the_log() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];

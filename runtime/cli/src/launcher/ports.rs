@@ -1,6 +1,6 @@
 //! Ports and addresses of nodes on this machine.
 //!
-//! Each node has a port for HTTP, and the next one for other nodes.
+//! Each node has a port for HTTP, and the next port for other nodes.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -14,15 +14,15 @@ use crate::error::CliError;
 
 /// Distance between the HTTP ports of two nodes.
 const STEP: u16 = 10;
-/// Where free ports are looked for. Systems give higher ones to outgoing connections, which could take
-/// the port of a node while it is down.
+/// Where free ports are looked for. Systems give higher ports to outgoing connections, which could
+/// take the port of a node while it is down.
 const FREE_PORTS: Range<u16> = 10_000..32_000;
 /// Few ports are taken.
 const ATTEMPTS: usize = 100;
 
-/// HTTP ports for this many nodes, from `first` on; 0 chooses free ones.
+/// HTTP ports for this many nodes, from `first` on; 0 chooses free ports.
 pub(crate) fn choose(first: u16, n_nodes: u16) -> Result<Vec<u16>, CliError> {
-    // Open until all are chosen, so that no port is chosen twice.
+    // The ports stay open until all are chosen, so that no port is chosen twice.
     let mut open = Vec::new();
     if first == 0 {
         return (0..n_nodes).map(|_| free_pair(&mut open)).collect();
@@ -44,15 +44,16 @@ pub(crate) fn choose(first: u16, n_nodes: u16) -> Result<Vec<u16>, CliError> {
     Ok(ports)
 }
 
-/// The HTTP port of a further node, after that of the last one if that is free.
+/// The HTTP port of a further node, which is the port after the last node's port if that port is
+/// free.
 pub(crate) fn choose_after(last: u16) -> Result<u16, CliError> {
     let next = last.checked_add(STEP).and_then(|port| choose(port, 1).ok());
     let ports = next.map_or_else(|| choose(0, 1), Ok)?;
     Ok(ports.first().copied().expect("one was chosen"))
 }
 
-/// The addresses in the settings of a node. The first nodes know each other. One that joins later knows
-/// all others, because the first ones may have been replaced.
+/// The addresses in the settings of a node. The first nodes know each other. A node that joins
+/// later knows all others, because the first nodes may have been replaced.
 pub(crate) fn known_addresses(
     addresses: &BTreeMap<NodeId, String>,
     node: NodeId,

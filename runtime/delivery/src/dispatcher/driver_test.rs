@@ -1,8 +1,8 @@
 //! Test driver of a dispatcher, with the log, members, workers and leaders around it.
 //!
-//! It uses the real state machine, members, failure detector and worker batches. For each delivered
-//! batch and each started event it checks the guarantees of delivery against the state and the
-//! reported outcomes.
+//! The driver uses the real state machine, members, failure detector and worker batches. For each
+//! delivered batch and each started event it checks the guarantees of delivery against the state
+//! and the reported outcomes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(super) struct Proposal {
 pub(super) struct TestWorker {
     pub(super) batches: WorkerBatches,
     is_up: bool,
-    /// On their way to the member.
+    /// The reports that are on their way to the member.
     reports: VecDeque<BatchReport>,
 }
 
@@ -163,8 +163,8 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Two topics, and two groups that read both. The second group also reads what the first one
-    /// emits.
+    /// Two topics, and two groups that read both. The second group also reads the events that the
+    /// first group emits.
     pub(super) fn new(seed: u64, n_workers: u32) -> Self {
         let names = ["users", "orders", "mails"].map(|name| TopicName::new(name).unwrap());
         let mut world = Self {
@@ -329,7 +329,7 @@ impl World {
         self.command(Command::LeaveGroup { group, node, incarnation });
     }
 
-    /// The epoch changes: the only member leaves, another one joins, and
+    /// The epoch changes: the only member leaves, another member joins, and then the two change
     /// back.
     pub(super) fn move_away_and_back(&mut self, group: GroupId) {
         let other = NodeId::new(2);
@@ -508,7 +508,7 @@ impl World {
             _ => None,
         };
         self.step_member(node, member::Input::LeaderMessage { session, message });
-        // A member without a session ignores the batch, and one that drains returns it.
+        // A member without a session ignores the batch, and a member that drains returns it.
         self.forget_unless_held(node, batch);
         true
     }
@@ -753,7 +753,7 @@ impl World {
     }
 
     fn apply(&mut self, entry: EntryBuilder, taken: &[Proposal]) {
-        // Entries of an earlier term come before those of a later one.
+        // Entries of an earlier term come before entries of a later term.
         self.apply_late();
         if entry.n_sections() == 0 {
             return;
@@ -820,7 +820,7 @@ impl World {
         }
     }
 
-    /// What removed members hold is not in flight any more.
+    /// The events that removed members hold are not in flight any more.
     fn fence(&mut self, group: GroupId, members: &[(NodeId, Incarnation)]) {
         let is_member = |node: NodeId| members.iter().any(|&(member, _)| member == node);
         self.in_flight.retain(|seen, out| seen.0 != group || is_member(out.node));
@@ -872,7 +872,7 @@ impl World {
             self.n_leads += 1;
             self.dispatcher = self.new_dispatcher(Token::new(self.n_leads << 20));
         }
-        // The log takes the first proposals at once, some of the next ones late, and loses the
+        // The log takes the first proposals at once, some of the next proposals late, and loses the
         // rest.
         let n_applied = self.rng.below(4) as usize;
         let n_late = self.rng.below(4) as usize;
@@ -982,8 +982,8 @@ impl World {
         }
     }
 
-    /// No event may run at two members at the same time, unless one was removed after its lease had
-    /// expired.
+    /// No event may run at two members at the same time, unless one of them was removed after its
+    /// lease had expired.
     fn started(&mut self, node: NodeId, group: GroupId, delivery: &Delivery) {
         let seen = (group, delivery.topic, delivery.offset);
         let running = self.running.entry(seen).or_default();

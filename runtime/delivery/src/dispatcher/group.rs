@@ -43,9 +43,10 @@ const SCAN_STEP_EVENTS: usize = 256;
 const FULL_CHECK_MS: u64 = 1_000;
 /// How often a group whose ready events wait for memory checks the same.
 const MEMORY_CHECK_MS: u64 = 20;
-/// A member runs one suspect at a time for each of this many workers. So the suspects that a killed
-/// process leaves behind take about as long as this many events.
-const WORKERS_PER_SUSPECT: usize = 8;
+/// A member runs one possible poison event at a time for each of this many workers. So the possible
+/// poison events that a killed process leaves behind take about as long as this many events in a
+/// row.
+const WORKERS_PER_POISON_EVENT: usize = 8;
 
 /// All events of one group, from reading to settling.
 #[derive(Debug, Default)]
@@ -54,8 +55,8 @@ pub(super) struct GroupDispatcher {
     pub(super) scheduler: Scheduler,
     pub(super) members: GroupMembers,
     pub(super) outcome_queue: OutcomeQueue,
-    /// Batches before this one were delivered before the last seek of this term. Of those, only
-    /// successes still count.
+    /// Batches before this one were delivered before the last seek of this term. Only the successes
+    /// of these batches still count.
     pub(super) first_batch: BatchId,
     /// The event types that any version of the service has declared.
     types: BTreeSet<String>,
@@ -80,8 +81,8 @@ impl GroupDispatcher {
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
         self.types.clone_from(&snapshot.types);
-        for &(topic, offset, n_deaths) in &snapshot.suspects {
-            self.change_history((topic, offset), |history| history.n_deaths = n_deaths);
+        for &(topic, offset, n_crashes) in &snapshot.poison_events {
+            self.change_history((topic, offset), |history| history.n_crashes = n_crashes);
         }
         self.change_members(snapshot.epoch, &snapshot.members, &snapshot.removals, step);
     }
@@ -104,9 +105,9 @@ impl GroupDispatcher {
                     None => self.change_history((topic, offset), |it| it.failures = failures),
                 }
             }
-            &Effect::Suspected { topic, offset, n_deaths, failures, .. } => {
+            &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
                 self.change_history((topic, offset), |history| {
-                    (history.n_deaths, history.failures) = (n_deaths, failures);
+                    (history.n_crashes, history.failures) = (n_crashes, failures);
                 });
             }
             &Effect::OutcomeRefused { topic, offset, why, .. } => match why {
@@ -115,7 +116,7 @@ impl GroupDispatcher {
                 OutcomeRefused::AlreadySettled | OutcomeRefused::NoSuchEvent => {
                     self.settle(topic, offset..offset.next());
                 }
-                // It is proposed again with the new epoch.
+                // The outcome is proposed again with the new epoch.
                 OutcomeRefused::StaleEpoch => {}
                 OutcomeRefused::DeadLettersFull => self.outcome_queue.dead_letter_refused(step),
             },
@@ -222,9 +223,10 @@ impl GroupDispatcher {
             if is_served {
                 self.scheduler.open_gates();
             }
-            self.give_suspects_their_turn(may_deliver, step);
+            self.give_poison_events_their_turn(may_deliver, step);
             let has_delivered = may_deliver && self.deliver(step);
-            // A key that was found at a closed gate may have given up a turn that another one needs.
+            // A key that was found at a closed gate may have given up a turn that another key
+            // needs.
             if !(has_scanned || has_delivered || (is_served && self.scheduler.open_gates())) {
                 break;
             }
@@ -257,13 +259,14 @@ impl GroupDispatcher {
         0 < n_scanned
     }
 
-    /// The suspects of only one group run at a time, so that the death of a process blames few.
-    fn give_suspects_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
-        let is_its_turn = step.suspects_of.is_none_or(|group| group == step.group);
-        let n_at_once = self.members.workers().max().unwrap_or_default() / WORKERS_PER_SUSPECT;
-        self.scheduler.open_suspect_gate(may_deliver && is_its_turn, n_at_once);
+    /// Only one group at a time runs possible poison events, so that a crash of a process is blamed
+    /// on few events.
+    fn give_poison_events_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
+        let is_its_turn = step.poison_turn.is_none_or(|group| group == step.group);
+        let n_at_once = self.members.workers().max().unwrap_or_default() / WORKERS_PER_POISON_EVENT;
+        self.scheduler.open_poison_event_gate(may_deliver && is_its_turn, n_at_once);
         if is_its_turn {
-            *step.suspects_of = self.scheduler.runs_suspects().then_some(step.group);
+            *step.poison_turn = self.scheduler.runs_poison_events().then_some(step.group);
         }
     }
 

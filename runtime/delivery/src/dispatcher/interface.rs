@@ -12,7 +12,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use crate::message::{BadMessage, SessionId, ToLeader, ToMember};
 use crate::worker_batches::Outcome;
 
-/// What happened.
+/// An input of the dispatcher.
 #[derive(Clone, Debug)]
 pub enum Input<'a> {
     /// This node leads, and everything that earlier leaders proposed is applied. Contains all
@@ -32,7 +32,7 @@ pub enum Input<'a> {
     },
     /// The link to a member is closed. No more messages of this session will come.
     MemberDisconnected { member: NodeId, session: SessionId },
-    /// The reply to [`Output::Read`]. Each read has exactly one.
+    /// The reply to [`Output::Read`]. Each read has exactly one reply.
     ReadDone {
         group: GroupId,
         topic: TopicId,
@@ -59,11 +59,11 @@ pub enum Input<'a> {
 /// The result of a read.
 #[derive(Clone, Debug)]
 pub enum ReadResult {
-    /// Consecutive blocks. The first one starts at or before the requested offset.
+    /// Consecutive blocks. The first block starts at or before the requested offset.
     Blocks(Vec<ReadBlock>),
     /// There is no event at or after the requested offset.
     End,
-    /// With the error text.
+    /// The read failed, with this error text.
     Failed(String),
 }
 
@@ -78,7 +78,7 @@ pub struct ReadBlock {
     pub records: Records,
 }
 
-/// What to do, in this order.
+/// An action that the dispatcher requests. Actions must be carried out in order.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send a message to a member. Drop it if the link is closed.
@@ -109,12 +109,12 @@ pub enum Output {
         token: Token,
         kind: SectionKind,
         body: Bytes,
-        /// It may wait a few milliseconds to share an entry with others.
+        /// The proposal may wait a few milliseconds to share an entry with other proposals.
         may_wait: bool,
     },
     /// Send [`Input::Wake`] at this cluster time.
     WakeAt(Duration),
-    /// For logs, metrics and the delivery history. Nothing depends on it.
+    /// A notice for logs, metrics and the delivery history. Nothing depends on it.
     Notify(Notice),
 }
 

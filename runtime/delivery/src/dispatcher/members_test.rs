@@ -6,9 +6,9 @@ use tidings_state::EventState;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
-use tidings_types::layout::command::{Command, DeadReason, Suspect};
+use tidings_types::layout::command::{Command, DeadReason, PoisonEvent};
 use tidings_types::limits::{
-    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, RESUME_BATCHES_MAX, SUSPECT_ALONE_MAX,
+    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, POISON_EVENT_ALONE_MAX, RESUME_BATCHES_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
@@ -34,11 +34,11 @@ fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
     (world, group, topic, holder)
 }
 
-/// F07: a member is suspended during an event, for longer than its lease. It must be removed, the
-/// event must be delivered to the other member, and only one completion may count. Then the first
-/// one continues and ends the event.
+/// A member is suspended during an event, for longer than its lease. It must be removed, the event
+/// must be delivered to the other member, and only one completion may count. Then the first member
+/// continues and ends the event.
 #[test]
-fn f07_paused_member_past_its_lease_is_fenced() {
+fn paused_member_past_its_lease_is_fenced() {
     let (mut world, group, topic, sleeper) = one_event_at_one_of_two();
     let worker = WorkerId::new(0);
     world.work_at(sleeper, group, worker);
@@ -69,7 +69,7 @@ fn f07_paused_member_past_its_lease_is_fenced() {
 
 /// The join command of a member arrives again after its removal, of which it does not know. It
 /// holds an event that another member has handled meanwhile. The next leader learns of that only
-/// when the other member resumes. Until then the first one must start nothing, although it would
+/// when the other member resumes. Until then the first member must start nothing, although it would
 /// have a lease as a member.
 #[test]
 fn late_join_does_not_undo_a_removal() {
@@ -136,22 +136,22 @@ fn paused_world(n_workers: u32) -> (World, GroupId, TopicId) {
     (world, group, topic)
 }
 
-/// Events that were handled when a process died must be delivered one at a time, and in a batch of
-/// their own. Of one that three processes died of, nobody must die again.
+/// Events that were running when a process crashed must be delivered one at a time, and in a batch
+/// of their own. An event that has crashed three processes must not reach its handler again.
 #[test]
-fn suspects_are_delivered_alone() {
+fn poison_events_are_delivered_alone() {
     let (mut world, group, topic) = paused_world(8);
     world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f"]);
-    for (offset, n_deaths) in [(1, 0), (2, 0), (3, 0), (3, 1), (3, 2)] {
-        let suspect = Suspect { group, topic, offset: Offset::new(offset), n_deaths };
-        world.command(Command::ReportDeath { events: vec![suspect] });
+    for (offset, n_crashes) in [(1, 0), (2, 0), (3, 0), (3, 1), (3, 2)] {
+        let poison_event = PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes };
+        world.command(Command::ReportCrash { events: vec![poison_event] });
     }
     let in_flight = |world: &World| -> Vec<u64> {
         (0..6).filter(|at| world.holder(group, topic, Offset::new(*at)).is_some()).collect()
     };
     world.command(Command::SetPaused { group, is_paused: false });
     assert_eq!(in_flight(&world), [0, 1, 4, 5]);
-    world.pass(SUSPECT_ALONE_MAX.as_millis() as u64);
+    world.pass(POISON_EVENT_ALONE_MAX.as_millis() as u64);
     assert_eq!(world.last_batch, [2]);
     assert_eq!(in_flight(&world), [0, 1, 2, 4, 5], "one that never ends holds nobody back");
     world.run(|_| false);
@@ -161,14 +161,15 @@ fn suspects_are_delivered_alone() {
     assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::new(3))));
 }
 
-/// A suspect holds back later events of its key, so it must also be delivered while there is always
-/// something else to do.
+/// A possible poison event holds back later events of its key, so it must also be delivered while
+/// there is always something else to do.
 #[test]
-fn suspects_are_delivered_although_all_workers_are_busy() {
+fn poison_events_are_delivered_although_all_workers_are_busy() {
     let (mut world, group, topic) = paused_world(1);
     world.publish_keyed(topic, &["a", "b"]);
-    let suspect = |offset| Suspect { group, topic, offset: Offset::new(offset), n_deaths: 0 };
-    world.command(Command::ReportDeath { events: vec![suspect(0), suspect(1)] });
+    let poison_event =
+        |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event(0), poison_event(1)] });
     world.publish_keyed(topic, &["c", "d", "e"]);
     world.command(Command::SetPaused { group, is_paused: false });
     for n in 0..100 {
@@ -182,34 +183,35 @@ fn suspects_are_delivered_although_all_workers_are_busy() {
     assert_eq!((event_state(0), event_state(1)), (EventState::Acked, EventState::Acked));
 }
 
-/// An event that was given up must not be handled again, also if the report of a death is the first
-/// that a new leader learns of it.
+/// An event that was given up must not be handled again, also if the report of a crash is the first
+/// thing that a new leader learns about the event.
 #[test]
-fn given_up_event_stays_given_up_after_a_death() {
+fn given_up_event_stays_given_up_after_a_crash() {
     let (mut world, group, topic) = paused_world(1);
     world.publish_keyed(topic, &["a", "a"]);
     world.follow();
     world.give_up_elsewhere(group, topic, 0, "a");
     world.lead();
-    let suspect = Suspect { group, topic, offset: Offset::ZERO, n_deaths: 0 };
-    world.command(Command::ReportDeath { events: vec![suspect] });
+    let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event] });
     world.command(Command::SetPaused { group, is_paused: false });
     world.run(|_| false);
     let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
     assert_eq!((event_state(0), event_state(1)), (EventState::Dead, EventState::Acked));
     assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::ZERO)));
     let dead_letter = world.state.dead_letters(group).next().unwrap();
-    assert_eq!(dead_letter.message, "too often", "the death is not why it was given up");
+    assert_eq!(dead_letter.message, "too often", "the crash is not why it was given up");
 }
 
-/// A new leader must know that an event that a member still handles is a suspect, and must deliver
-/// no other one beside it.
+/// A new leader must know that an event that a member still handles is a possible poison event, and
+/// must deliver no other possible poison event beside it.
 #[test]
-fn suspects_stay_alone_after_a_change_of_leader() {
+fn poison_events_stay_alone_after_a_change_of_leader() {
     let (mut world, group, topic) = paused_world(8);
     world.publish_keyed(topic, &["a", "b"]);
-    let suspect = |offset| Suspect { group, topic, offset: Offset::new(offset), n_deaths: 0 };
-    world.command(Command::ReportDeath { events: vec![suspect(0), suspect(1)] });
+    let poison_event =
+        |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event(0), poison_event(1)] });
     world.command(Command::SetPaused { group, is_paused: false });
     let is_in_flight = |world: &World, at| world.holder(group, topic, Offset::new(at)).is_some();
     assert!(is_in_flight(&world, 0) && !is_in_flight(&world, 1));
@@ -222,10 +224,10 @@ fn suspects_stay_alone_after_a_change_of_leader() {
     assert_eq!(world.state.event_state(group, topic, Offset::new(1)), EventState::Acked);
 }
 
-/// A death is reported late, when another member already handles the event. Its success must count
+/// A crash is reported late, when another member already handles the event. Its success must count
 /// under the next leader too.
 #[test]
-fn death_that_is_reported_late_repeats_nothing() {
+fn crash_that_is_reported_late_repeats_nothing() {
     for is_handled in [false, true] {
         let mut world = World::with_nodes(7, 1, 1);
         world.fail_percent = 0;
@@ -235,9 +237,9 @@ fn death_that_is_reported_late_repeats_nothing() {
         world.publish_keyed(topic, &["k"]);
         world.transfer_all();
         // The second report counts as a failed attempt.
-        for n_deaths in [0, 1] {
-            let suspect = Suspect { group, topic, offset: Offset::ZERO, n_deaths };
-            world.command(Command::ReportDeath { events: vec![suspect] });
+        for n_crashes in [0, 1] {
+            let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes };
+            world.command(Command::ReportCrash { events: vec![poison_event] });
         }
         if is_handled {
             world.work_at(NODE, group, worker);
@@ -251,11 +253,11 @@ fn death_that_is_reported_late_repeats_nothing() {
     }
 }
 
-/// F37: attempts on an event that always fails must be counted across changes of leader. In the end
+/// Attempts on an event that always fails must be counted across changes of leader. In the end
 /// later events of its key must be delivered, and other keys must never wait. The leader changes
 /// before each attempt.
 #[test]
-fn f37_poison_event_keeps_its_attempts_across_leaders() {
+fn poison_event_keeps_its_attempts_across_leaders() {
     let mut world = World::new(7, 1);
     world.fail_percent = 0;
     world.poison = Some(key_hash(b"bad", ""));
@@ -292,10 +294,10 @@ fn f37_poison_event_keeps_its_attempts_across_leaders() {
     world.finish();
 }
 
-/// F38: a panic must cost an attempt of the running event, and of no other one, with a full window
+/// A panic must cost an attempt of the running event, and of no other event, with a full window
 /// queued behind it.
 #[test]
-fn f38_panic_with_many_queued_loses_nothing_else() {
+fn panic_with_many_queued_loses_nothing_else() {
     let mut world = World::new(7, 1);
     world.fail_percent = 0;
     world.lead();
@@ -354,9 +356,9 @@ fn outcome_of_an_earlier_redrive_does_not_count() {
     world.finish();
 }
 
-/// After a seek back, later events must run again, in order, and no others. After a seek forward,
-/// earlier events must be skipped. An event that is in flight meanwhile must not run twice at the
-/// same time.
+/// After a seek back, later events must run again, in order, and no other events. After a seek
+/// forward, earlier events must be skipped. An event that is in flight meanwhile must not run twice
+/// at the same time.
 #[test]
 fn seek_moves_the_group_position() {
     let mut world = World::new(7, 1);
@@ -404,7 +406,7 @@ fn seek_moves_the_group_position() {
 }
 
 /// A member that missed the confirmation of a dead letter reports it again after a seek. The event
-/// must be handled anew all the same: the operator has just repaired what made it fail.
+/// must be handled anew all the same: the operator has just repaired the cause of its failure.
 #[test]
 fn failures_before_a_seek_do_not_count_after_it() {
     let (mut world, group, topic, holder) = one_event_at_one_of_two();
@@ -441,7 +443,7 @@ impl InvalidPeer {
         Self { world, n_sessions: 1_000 }
     }
 
-    /// Sends the messages in a new session, and returns why one was refused.
+    /// Sends the messages in a new session, and returns why a message was refused.
     fn send(&mut self, messages: Vec<ToLeader>) -> Option<BadMessage> {
         self.n_sessions += 1;
         let session = SessionId { incarnation: Incarnation::new(1), number: self.n_sessions };
@@ -558,7 +560,7 @@ fn resume_without_its_first_part_is_requested_again() {
     assert!(!receive(rest(1)), "both parts have arrived");
 }
 
-/// A report on other events than those in flight must be refused.
+/// A report must be refused if it names events that are not in flight.
 #[test]
 fn reports_on_other_events_are_refused() {
     let mut peer = InvalidPeer::new();

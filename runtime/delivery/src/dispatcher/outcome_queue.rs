@@ -45,7 +45,7 @@ const DEAD_LETTER_PAUSE_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct OutcomeQueue {
     acks: BTreeMap<TopicId, PendingAcks>,
-    /// In the order of their numbers.
+    /// The transactions, in the order of their numbers.
     transactions: VecDeque<PendingTransaction>,
     dead_letters: VecDeque<PendingDeadLetter>,
     /// The epoch with which the log accepts outcomes.
@@ -59,8 +59,9 @@ pub(super) struct OutcomeQueue {
     propose_after_ms: u64,
     /// No dead letter is proposed before this time.
     dead_letters_after_ms: u64,
-    /// The epoch changed while transactions were proposed. The log may refuse those, so new ones wait
-    /// for their results. Otherwise they could overtake them.
+    /// The epoch changed while transactions were proposed. The log may refuse these transactions,
+    /// so new transactions wait for their results. Otherwise the new transactions could overtake
+    /// the earlier ones.
     must_keep_order: bool,
     /// The quota of dead letters is used up.
     is_quota_full: bool,
@@ -169,7 +170,8 @@ impl OutcomeQueue {
         let pending =
             PendingDeadLetter { id, delivery_id: tracked.delivery_id, dead_letter, emitted };
         match tracked.redrive() {
-            // It has its part of the quota, and must not wait behind dead letters that have none.
+            // This dead letter has its part of the quota, and must not wait behind dead letters
+            // that have no quota.
             Some(_) => self.dead_letters.push_front(pending),
             None => self.dead_letters.push_back(pending),
         }
@@ -184,8 +186,9 @@ impl OutcomeQueue {
     }
 
     /// While the quota is used up, dead letters must not hold the memory that other keys need. The
-    /// first one stays, to find out when there is quota again, and so do the few events whose service
-    /// has reacted. All others are given up in the log, and wait for their turn.
+    /// first dead letter stays, to find out when there is quota again, and so do the few events
+    /// whose service has reacted. All other events are given up in the log, and wait for their
+    /// turn.
     fn park_dead_letters(&mut self, scheduler: &mut Scheduler) {
         for pending in mem::take(&mut self.dead_letters) {
             if !scheduler.events().awaits_commit(pending.id, pending.delivery_id) {
@@ -286,8 +289,8 @@ impl OutcomeQueue {
         step.propose(PendingProposal::Acks { topic, done, failures }, acks.encode());
     }
 
-    /// The members have changed. Outcomes stay valid, but the log refuses those that were proposed with
-    /// an old epoch.
+    /// The members have changed. Outcomes stay valid, but the log refuses outcomes that were
+    /// proposed with an old epoch.
     pub(super) fn set_epoch(&mut self, epoch: GroupEpoch) {
         let has_changed = mem::replace(&mut self.epoch, epoch) != epoch;
         self.must_keep_order |= has_changed && 0 < self.n_transactions_in_flight;
@@ -322,7 +325,7 @@ impl OutcomeQueue {
             {
                 if pending.transaction.epoch == self.epoch {
                     // The emitted events cannot be published, and another attempt would emit the
-                    // same ones.
+                    // same events.
                     let reason = (DeadReason::Fatal, "the emitted events cannot be published");
                     self.dead_letter(pending.id, reason, Vec::new(), scheduler, step);
                 } else {

@@ -35,7 +35,7 @@ impl Session {
     }
 }
 
-/// What a step of one group needs from the dispatcher.
+/// The parts of the dispatcher that a step of one group needs.
 #[derive(Debug)]
 pub(super) struct StepContext<'a> {
     pub(super) group: GroupId,
@@ -47,8 +47,8 @@ pub(super) struct StepContext<'a> {
     pub(super) sessions: &'a mut Sessions,
     /// The memory that the group may use.
     pub(super) budget: Budget,
-    /// The group whose suspects have their turn.
-    pub(super) suspects_of: &'a mut Option<GroupId>,
+    /// The group whose possible poison events have their turn.
+    pub(super) poison_turn: &'a mut Option<GroupId>,
     pub(super) out: &'a mut Vec<Output>,
 }
 
@@ -63,7 +63,7 @@ impl BatchIds {
         Self { next: first.get() }
     }
 
-    /// Skips all ids up to this one.
+    /// Skips all ids up to `newest`.
     pub(super) fn skip_to(&mut self, newest: BatchId) {
         self.next = self.next.max(newest.get() + 1);
     }
@@ -142,7 +142,7 @@ impl PendingProposals {
         Self { next: first.get(), in_flight: BTreeMap::new() }
     }
 
-    /// Takes the proposal that a reply belongs to; `None` if it had one before.
+    /// Takes the proposal that a reply belongs to; `None` if the proposal already had a reply.
     pub(super) fn take(&mut self, token: Token) -> Option<(GroupId, PendingProposal)> {
         self.in_flight.remove(&token)
     }

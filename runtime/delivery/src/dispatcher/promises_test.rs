@@ -23,7 +23,7 @@ impl Drop for Seed {
 
 const N_WORKERS: u32 = 3;
 
-/// Faults in addition to the usual ones.
+/// Faults in addition to the usual faults.
 #[derive(Clone, Copy)]
 struct Faults {
     leader_changes: bool,
@@ -84,7 +84,7 @@ fn one_step(world: &mut World, faults: Faults) {
     }
 }
 
-/// An operator moves a group back, once nothing of it is in flight.
+/// An operator moves a group back, once no event of the group is in flight.
 fn seek_back(world: &mut World, group: GroupId, topic: TopicId) {
     let observed = world.dispatcher.observe(group).unwrap_or_default();
     let is_busy = 0 < observed.n_in_flight + observed.n_uncommitted;
@@ -153,8 +153,8 @@ fn events_are_settled_once_and_in_order() {
     }
 }
 
-/// A change of leader must neither lose nor repeat what a running worker has done. Leadership ends
-/// at random. Proposals are then applied, applied late, or lost.
+/// A change of leader must neither lose nor repeat the work of a running worker. Leadership ends at
+/// random. Proposals are then applied, applied late, or lost.
 #[test]
 fn changes_of_leader_lose_and_repeat_nothing() {
     for seed in 1_000..1_040 {
@@ -172,7 +172,7 @@ fn changes_of_the_epoch_lose_nothing() {
     assert!(100 < n_seeks, "there were only {n_seeks} seeks");
 }
 
-/// If clocks differ, a wake-up can be early. It must not be the last one. The test wakes the
+/// If clocks differ, a wake-up can be early. It must not be the last wake-up. The test wakes the
 /// dispatcher during a back-off.
 #[test]
 fn early_wake_is_requested_again() {
@@ -209,8 +209,9 @@ fn one_emitting_group() -> (World, GroupId, TopicId, WorkerId) {
 }
 
 /// A transaction that was proposed before the epoch changed must still count, without another
-/// attempt, and those of later events must not overtake it. The test changes the epoch while the
-/// transaction of one event is proposed or lost, and the next event of its key is in flight.
+/// attempt, and the transactions of later events must not overtake it. The test changes the epoch
+/// while the transaction of one event is proposed or lost, and the next event of its key is in
+/// flight.
 #[test]
 fn transactions_keep_their_order_when_the_epoch_changes() {
     for is_lost in [false, true] {
@@ -220,7 +221,7 @@ fn transactions_keep_their_order_when_the_epoch_changes() {
         world.work_and_report(group, worker);
         assert_eq!(world.last_batch, [1]);
         world.move_away_and_back(group);
-        // First the report that no longer counts, then that of the next delivery.
+        // First the report that no longer counts, then the report of the next delivery.
         (0..3).for_each(|_| world.work_and_report(group, worker));
         if is_lost {
             world.lose(0);
@@ -232,7 +233,7 @@ fn transactions_keep_their_order_when_the_epoch_changes() {
 }
 
 /// If the ack of a later event were committed first, a crash would repeat only the earlier event of
-/// the key, and its effect would be the last one. The ack of a third event is in flight.
+/// the key, and its effect would be the last effect. The ack of a third event is in flight.
 #[test]
 fn acks_of_two_topics_are_proposed_together() {
     let (mut world, group, topic, worker) = one_emitting_group();
@@ -247,9 +248,9 @@ fn acks_of_two_topics_are_proposed_together() {
     world.finish();
 }
 
-/// The reply to a proposal belongs to the attempts in it, and not to a later one. An event without
-/// back-off fails again before the reply arrives. That failure must be counted before the event
-/// runs a third time.
+/// The reply to a proposal belongs to the attempts in it, and not to a later attempt. An event
+/// without back-off fails again before the reply arrives. That failure must be counted before the
+/// event runs a third time.
 #[test]
 fn reply_to_an_earlier_failure_does_not_affect_a_later_one() {
     let mut world = World::new(7, 1);
@@ -274,8 +275,8 @@ fn reply_to_an_earlier_failure_does_not_affect_a_later_one() {
     world.finish();
 }
 
-/// If a probe returns without an outcome, another one must follow. The test opens the breaker, and
-/// the worker stops during the probe.
+/// If a probe returns without an outcome, another probe must follow. The test opens the breaker,
+/// and the worker stops during the probe.
 #[test]
 fn probe_that_did_not_start_is_replaced() {
     let mut world = World::new(7, 1);
@@ -326,7 +327,7 @@ fn read_of_an_earlier_term_is_ignored() {
     world.finish();
 }
 
-/// Faults of members, in addition to the usual ones.
+/// Faults of members, in addition to the usual faults.
 #[derive(Clone, Copy, Debug)]
 struct MemberFaults {
     /// More members join.
@@ -401,8 +402,8 @@ fn run_with_members(seed: u64, n_steps: usize, faults: MemberFaults) -> World {
     world
 }
 
-/// Neither broken sessions nor changes of leader may lose, repeat or reorder what running members
-/// do. There are three members, messages take time, and no member is silent for long.
+/// Neither broken sessions nor changes of leader may lose, repeat or reorder the work of running
+/// members. There are three members, messages take time, and no member is silent for long.
 #[test]
 fn healthy_members_lose_and_repeat_nothing() {
     for seed in 3_000..3_020 {
@@ -415,8 +416,8 @@ fn healthy_members_lose_and_repeat_nothing() {
     }
 }
 
-/// A new member takes a share of the keys. What the others have in flight must stay there and count,
-/// also if the handler emits: nothing has failed, so nothing may be repeated.
+/// A new member takes a share of the keys. The events that the other members have in flight must
+/// stay there and count, also if the handler emits: nothing has failed, so nothing may be repeated.
 #[test]
 fn joins_repeat_nothing() {
     for seed in 5_000..5_020 {

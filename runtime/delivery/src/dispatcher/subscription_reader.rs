@@ -116,7 +116,7 @@ impl SubscriptionReader {
         self.sections.is_empty() && self.fetched < self.end
     }
 
-    /// Events that are not scanned yet, settled ones too.
+    /// Events that are not scanned yet, including settled events.
     pub(super) const fn n_unread(&self) -> u64 {
         self.end.since(self.next)
     }
@@ -308,7 +308,7 @@ mod tests {
             end: offset(30),
         };
         let mut subscription = SubscriptionReader::new(&snapshot);
-        subscription.history_ahead(offset(7)).unwrap().n_deaths = 1;
+        subscription.history_ahead(offset(7)).unwrap().n_crashes = 1;
         subscription.settle(offset(6)..offset(9));
         subscription.settle(offset(12)..offset(14));
         subscription.skip_settled();

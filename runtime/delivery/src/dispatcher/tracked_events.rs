@@ -67,13 +67,13 @@ impl BatchPosition {
 /// The stage of an event between its read and its settlement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// In the queue of its key.
+    /// The event is in the queue of its key.
     Waiting,
-    /// At a member.
+    /// The event is at a member.
     InFlight,
-    /// It succeeded. The ack is not committed yet.
+    /// The event succeeded. The ack is not committed yet.
     Done,
-    /// It becomes a dead letter, which is not committed yet.
+    /// The event becomes a dead letter, which is not committed yet.
     DeadLettering,
     /// An attempt failed, which is not committed yet.
     Failing,
@@ -94,12 +94,13 @@ pub(super) struct TrackedEvent {
     pub(super) next: Option<TrackedId>,
     pub(super) history: Option<Box<EventHistory>>,
     /// Number of the last delivery in this group. It tells the outcome of this delivery from the
-    /// outcome of an earlier one: an event can fail again before the reply to a proposal arrives.
+    /// outcome of an earlier delivery: an event can fail again before the reply to a proposal
+    /// arrives.
     pub(super) delivery_id: u32,
     /// Position in the batch of the last delivery, until the outcome is committed or can no longer
     /// count.
     pub(super) position: Option<BatchPosition>,
-    /// It was settled while it was in flight, and is removed when it returns.
+    /// The event was settled while it was in flight, and is removed when it returns.
     pub(super) is_settled: bool,
     payload: Option<PayloadId>,
     /// The bytes that the payload counts for. A redriven event shares the memory of its dead letter.
@@ -134,8 +135,8 @@ impl TrackedEvent {
         self.history().map_or(0, |history| history.failures.attempts)
     }
 
-    pub(super) fn n_deaths(&self) -> u32 {
-        self.history().map_or(0, |history| history.n_deaths)
+    pub(super) fn n_crashes(&self) -> u32 {
+        self.history().map_or(0, |history| history.n_crashes)
     }
 
     pub(super) fn has_failed(&self) -> bool {

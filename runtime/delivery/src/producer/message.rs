@@ -10,7 +10,7 @@ use tidings_types::layout::records::RecordsBuilder;
 
 use crate::error::PublishError;
 
-/// What happened.
+/// An input of the producer.
 #[derive(Debug)]
 pub enum Input {
     /// Send a batch; see [`Producer::can_send`](super::Producer::can_send).
@@ -44,18 +44,18 @@ pub enum Input {
     Stop,
 }
 
-/// Why a proposal was not made. Nothing of it is stored.
+/// Why a proposal was not made. No part of the batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotProposed {
     /// This replica does not lead.
     NotLeader,
-    /// It has too many uncommitted bytes.
+    /// The leader has too many uncommitted bytes.
     Busy,
     /// The disk is full.
     StorageFull,
 }
 
-/// What to do, in this order.
+/// An action that the producer requests. Actions must be carried out in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Propose a records section.
@@ -70,7 +70,7 @@ pub enum Output {
     Done {
         /// As in [`Input::Send`].
         token: Token,
-        /// The offsets of its events, or why there are none.
+        /// The offsets of the batch's events, or why there are none.
         result: Result<OffsetRange, PublishError>,
     },
     /// Send [`Input::Wake`] at this time. Replaces an earlier request.

@@ -1,4 +1,4 @@
-//! Every node of a cluster answers every request, and nobody can tell which one leads.
+//! Every node of a cluster answers every request, and no client can tell which node leads.
 
 use std::io::{BufRead, BufReader, Write};
 
@@ -8,8 +8,8 @@ use tidings_types::name::{GroupName, TopicName};
 
 use crate::common::Served;
 
-/// A follower applies a change later than the leader. What it answers after the change must include
-/// it, whichever node made the change.
+/// A follower applies a change later than the leader. Its responses after the change must include
+/// the change, whichever node made the change.
 #[test]
 fn clients_read_their_writes_at_any_node() {
     let nodes = Served::start_cluster();
@@ -75,7 +75,7 @@ fn any_node_shows_the_tree_of_a_service() {
     }
 }
 
-/// Each node must show the whole cluster, and the same of it as `/v1/live`.
+/// Each node must show the whole cluster, with the same data as `/v1/live`.
 #[test]
 fn nodes_answer_for_each_other() {
     let nodes = Served::start_cluster();

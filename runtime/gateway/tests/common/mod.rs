@@ -31,18 +31,18 @@ pub(crate) struct Served {
     pub(crate) running: Option<RunningGateway>,
     end: Option<oneshot::Sender<()>>,
     node: Option<RunningNode>,
-    /// The node in its place if it is one in memory.
+    /// Replaces `node` if the node runs in memory.
     pub(crate) core: Option<TestCore>,
     _data: TempDir,
 }
 
 impl Served {
-    /// Starts one with these routes of a service. It is ready when this returns.
+    /// Starts a node with these routes of a service. It is ready when this returns.
     pub(crate) fn start(routes: Router, token: Option<&str>) -> Self {
         Self::start_with(Vec::new(), routes, token)
     }
 
-    /// The same with services.
+    /// Starts a node with services.
     pub(crate) fn start_with(
         services: Vec<ServiceSpec>,
         routes: Router,
@@ -57,17 +57,17 @@ impl Served {
         served
     }
 
-    /// Starts one in memory, which takes every command. It is ready when this returns.
+    /// Starts a node in memory, which takes every command. It is ready when this returns.
     pub(crate) fn start_in_memory() -> Self {
         Self::start_nodes(1, None, &[]).swap_remove(0)
     }
 
-    /// Starts three in memory that form a cluster.
+    /// Starts three nodes in memory that form a cluster.
     pub(crate) fn start_cluster() -> Vec<Self> {
         Self::start_cluster_with(&[])
     }
 
-    /// The same with services that only the first node runs.
+    /// Starts a cluster with services that only the first node runs.
     pub(crate) fn start_cluster_with(services: &[ServiceSpec]) -> Vec<Self> {
         Self::start_nodes(3, Some(&TestNetwork::new(3)), services)
     }
@@ -85,7 +85,7 @@ impl Served {
             let core = services_runtime.block_on(start).unwrap();
             (services_runtime, data, core)
         };
-        // All must run before one is ready.
+        // All nodes must run before any of them is ready.
         let started: Vec<_> = (1..=n_nodes).map(start).collect();
         let serve = |(services_runtime, data, core): (_, _, TestCore)| {
             let handle = core.handle.clone();
@@ -134,7 +134,7 @@ impl Served {
         self.ask("POST", path, "content-type: application/x-ndjson\r\n", body)
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a connection of its own.
     pub(crate) fn ask(&self, method: &str, path: &str, headers: &str, body: &str) -> Answer {
         let n_bytes = body.len();
         let request = format!(
@@ -179,13 +179,13 @@ fn ground() -> (Runtime, TempDir) {
     (services_runtime.unwrap(), tempfile::tempdir().unwrap())
 }
 
-/// Lets others run for a moment; `false`, for use in a chain.
+/// Lets other threads run for a moment; `false`, for use in a chain.
 pub(crate) fn pause() -> bool {
     let (_never, ended) = std::sync::mpsc::channel::<()>();
     ended.recv_timeout(Duration::from_millis(5)).is_ok()
 }
 
-/// What came back.
+/// The response to a request.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -212,7 +212,7 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("{self:?} is not JSON"))
     }
 
-    /// The code of a problem, which all errors must be.
+    /// The code of the problem in the response. Every error must be a problem.
     #[track_caller]
     pub(crate) fn code(&self) -> String {
         assert!(self.status >= 400, "{self:?}");

@@ -1,7 +1,7 @@
 //! One node of a test: links below an actor that stands for the PubSub actor.
 //!
-//! It takes commands from standard input and ends with it. Each line that it prints begins with `>`,
-//! because the test harness prints lines of its own.
+//! The node takes commands from standard input and ends when the input ends. Each line that it
+//! prints begins with `>`, because the test harness prints lines of its own.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -106,7 +106,8 @@ struct State {
     links: Arc<Links>,
     /// Number of the next message to each peer.
     sent: BTreeMap<NodeId, u64>,
-    /// Of each peer that is up: number of its next message, if one has come over this link.
+    /// For each peer that is up: the number of its next message, if a message has come over this
+    /// link.
     expected: BTreeMap<NodeId, Option<u64>>,
 }
 

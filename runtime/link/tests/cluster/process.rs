@@ -61,7 +61,7 @@ impl Cluster {
     }
 }
 
-/// A port outside the range from which the system takes those of outgoing connections.
+/// A port outside the range from which the system takes the ports of outgoing connections.
 pub(crate) fn free_port() -> u16 {
     static N_TAKEN: AtomicU16 = AtomicU16::new(0);
     let start = u16::try_from(std::process::id() % 1_000).unwrap() * 12;
@@ -77,7 +77,7 @@ pub(crate) fn free_port() -> u16 {
 pub(crate) struct Node {
     child: Child,
     lines: Receiver<String>,
-    /// Lines that came before it had started: on a fast machine, a link is up by then.
+    /// Lines that came before the node had started: on a fast machine, a link is up by then.
     early: VecDeque<String>,
 }
 
@@ -93,7 +93,7 @@ impl Node {
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
-                // The first one follows what the test harness has printed.
+                // The node's first line follows the output of the test harness.
                 if let Some((_, line)) = line.split_once("> ") {
                     let _ = sender.send(line.to_owned());
                 }
@@ -118,7 +118,7 @@ impl Node {
             .unwrap_or_else(|| next().expect("the node is running and says something"))
     }
 
-    /// Skips lines until this one, and says how long it took.
+    /// Skips lines until the given line, and says how long it took.
     pub(crate) fn wait_for(&mut self, line: &str) -> Duration {
         let start = Instant::now();
         while self.next_line() != line {
@@ -149,7 +149,7 @@ impl Node {
         }
     }
 
-    /// Asks until the answer is the expected one.
+    /// Asks until the answer is the expected answer.
     pub(crate) fn ask_until(
         &mut self,
         command: &str,
@@ -183,7 +183,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have ended by itself.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,9 +1,9 @@
-//! A directory in memory that forgets, at a crash, what was not made durable, and fails as planned.
+//! A directory in memory that loses unsynced data at a crash, and fails as planned.
 //!
-//! What files hold is in [`pages`], what folders hold in [`dir_entries`], both with a durable form
-//! beside the one that is seen. With the feature `faults` a `CrashOutcome` says what becomes of the
-//! difference at a crash, and `Fault`s say which calls fail. All of it is decided by what is passed
-//! in, so a run can be repeated.
+//! The contents of files are in [`pages`], and the contents of folders in [`dir_entries`]. Both
+//! keep a durable form beside the visible form. With the feature `faults`, a `CrashOutcome` says
+//! which of the differences survive a crash, and `Fault`s say which calls fail. The arguments
+//! decide all of this, so a run can be repeated.
 
 mod call;
 #[cfg(feature = "faults")]
@@ -41,12 +41,13 @@ pub struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// An empty directory on a disk without an end.
+    /// An empty directory on a disk of unlimited size.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The power goes: what was not durable is gone, and handles of before are of no use.
+    /// Simulates a power failure: data that was not durable is lost, and earlier handles no longer
+    /// work.
     pub fn crash(&self) {
         self.crash_by(&mut Durable);
     }
@@ -70,14 +71,14 @@ impl MemoryDisk {
         }
     }
 
-    /// The process dies and the power stays: what was written stays readable. Handles of before are
-    /// of no use, and the plan of `fail_after` ends.
+    /// Simulates a crash of the process without a power failure: written data stays readable.
+    /// Earlier handles no longer work, and the plan of `fail_after` ends.
     pub fn end_process(&self) {
         self.state.faults.end_process();
         self.state.generation.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Files may grow by so much from here on.
+    /// Files may grow by this many bytes from here on.
     pub fn set_free_bytes(&self, n_bytes: u64) {
         self.state.free_bytes.store(n_bytes, Ordering::Relaxed);
     }
@@ -101,7 +102,7 @@ impl MemoryDisk {
         Some(bytes)
     }
 
-    /// Puts bytes where they are durable at once, as rot or a person with an editor would.
+    /// Writes bytes that are durable at once, as bit rot or a person with an editor would.
     pub fn put(&self, path: &str, at: u64, bytes: &[u8]) {
         let inode = {
             let mut dir_entries = lock(&self.dir_entries);
@@ -146,13 +147,13 @@ impl MemoryDisk {
 
 #[cfg(feature = "faults")]
 impl MemoryDisk {
-    /// The power goes, and what was not durable has this fate.
+    /// Simulates a power failure. `outcome` decides which unsynced data survives.
     pub fn crash_as(&self, outcome: CrashOutcome) {
         self.crash_by(&mut crash_outcome::RandomPolicy::new(outcome));
     }
 
-    /// The power goes, but of the pages that were not durable those stay that `keeps` names, by
-    /// path and page number: a disk writes them in any order, and some before the power goes.
+    /// Simulates a power failure. An unsynced page survives if `keeps` names it by path and page
+    /// number: a disk writes pages in any order, and writes some of them before the power fails.
     pub fn crash_keeping(&self, keeps: impl FnMut(&str, u64) -> bool) {
         self.crash_by(&mut crash_outcome::Keeping(keeps));
     }
@@ -168,12 +169,13 @@ impl MemoryDisk {
         self.set_read_only(false);
     }
 
-    /// From here on every change fails, as after a remount, or none for that reason.
+    /// Makes every later change fail, as after a read-only remount, or ends that state.
     pub fn set_read_only(&self, is_read_only: bool) {
         self.state.faults.is_read_only.store(is_read_only, Ordering::Relaxed);
     }
 
-    /// The next sync fails once; the pages it was to take are called clean and are not durable.
+    /// Makes the next sync fail once. The pages that it should have written then count as clean,
+    /// but are not durable.
     pub fn fail_next_sync(&self) {
         self.plan(Fault::on(DiskCall::Sync));
     }
@@ -183,19 +185,20 @@ impl MemoryDisk {
         self.plan(Fault::on(DiskCall::Write));
     }
 
-    /// So many changes succeed and no more, until a crash: for a crash at each of them.
+    /// Lets this many changes succeed, and fails all later changes until a crash. With it, a test
+    /// can crash at each change.
     pub fn fail_after(&self, n_changes: u64) {
         self.fail_after_torn(n_changes, 0);
     }
 
-    /// As [`MemoryDisk::fail_after`]; and if it is a write that fails, `torn` of its bytes are
-    /// written all the same, counted around if there are fewer.
+    /// As [`MemoryDisk::fail_after`]. If the change that fails is a write, `torn` of its bytes are
+    /// written all the same, modulo its length plus one.
     pub fn fail_after_torn(&self, n_changes: u64, torn: u64) {
         self.state.faults.torn.store(torn, Ordering::Relaxed);
         self.state.faults.changes_left.store(n_changes, Ordering::Relaxed);
     }
 
-    /// How many changes were asked for: each call but reads.
+    /// The number of changes that were requested. Every call except a read is a change.
     pub fn n_changes(&self) -> u64 {
         self.state.faults.n_changes.load(Ordering::Relaxed)
     }

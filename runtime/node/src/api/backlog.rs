@@ -1,4 +1,4 @@
-//! Which keys and tenants of a group wait, and for what.
+//! Which keys and tenants of a group wait, and why.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,7 @@ use crate::text::printable;
 pub struct BacklogInfo {
     /// Number of these events.
     pub events: u64,
-    /// The reading limit: the leader reads no further event while so many are unsettled.
+    /// The reading limit: the leader reads no further event while this many are unsettled.
     pub events_max: u64,
     /// Whether the leader has stopped reading because of the reading limit.
     pub is_full: bool,
@@ -22,7 +22,7 @@ pub struct BacklogInfo {
     pub payload_bytes_max: u64,
     /// Workers that take events, on all nodes.
     pub workers: u32,
-    /// Of `workers`: those that have an event.
+    /// The number of `workers` that have an event.
     pub busy_workers: u32,
     /// The waiting events by reason, the most events first.
     pub reasons: Vec<WaitingCountInfo>,
@@ -58,13 +58,15 @@ pub enum WaitReason {
     NoHandler,
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
-    /// A process died while it handled the event, which waits for its turn among such events.
-    Suspect,
+    /// The event is a possible poison event: a process crashed while it handled the event. It waits
+    /// for its turn among such events.
+    #[serde(rename = "suspect")]
+    PoisonEvent,
     /// The event is read from the log again, or waits for free memory to be read.
     Read,
 }
 
-/// What events wait for.
+/// The reason why events wait.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitInfo {
     pub reason: WaitReason,
@@ -90,11 +92,11 @@ pub struct WaitingKeyInfo {
     /// The start of the key, or the id of an event without a key. It can contain any character.
     pub key: String,
     pub events: u64,
-    /// What the oldest event of the key waits for.
+    /// The reason why the oldest event of the key waits.
     pub waits_for: WaitInfo,
     /// The topic of that event.
     pub topic: String,
-    /// Its offset; `None` if another broker stores the topic.
+    /// The event's offset; `None` if another broker stores the topic.
     pub offset: Option<u64>,
 }
 
@@ -134,7 +136,7 @@ impl WaitReason {
             Self::CircuitBreaker => "circuit_breaker",
             Self::NoHandler => "no_handler",
             Self::DeadLetterQuota => "dead_letter_quota",
-            Self::Suspect => "suspect",
+            Self::PoisonEvent => "suspect",
             Self::Read => "read",
         }
     }
@@ -155,7 +157,7 @@ impl WaitInfo {
             WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
             WaitReason::NoHandler => &format!("a node that handles {shown}"),
             WaitReason::DeadLetterQuota => "room for a dead letter",
-            WaitReason::Suspect => "a turn to run alone, after a process died",
+            WaitReason::PoisonEvent => "a turn to run alone, after a process died",
             WaitReason::Read => "a read from the log",
         };
         Self { reason, kind: kind.map(str::to_owned), text: text.to_owned() }

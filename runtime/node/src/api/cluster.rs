@@ -11,7 +11,7 @@ use crate::api::{BridgeInfo, GroupInfo, TopicInfo};
 pub struct OverviewInfo {
     /// Wall time in milliseconds since 1970.
     pub time_ms: u64,
-    /// What needs attention, most severe first.
+    /// The problems that need attention, most severe first.
     pub problems: Vec<ProblemInfo>,
     pub nodes: Vec<NodeInfo>,
     pub topics: Vec<TopicInfo>,
@@ -45,13 +45,13 @@ pub struct NodeInfo {
     pub uptime_ms: u64,
     /// Index of the last log entry that it has applied.
     pub applied_index: u64,
-    /// Log entries that others have applied and it has not.
+    /// Log entries that other nodes have applied and this node has not.
     pub entries_behind: u64,
-    /// To the node that was asked; `None` for that node itself.
+    /// The round-trip time to the node that was asked; `None` for that node itself.
     pub round_trip_us: Option<u64>,
-    /// Sent to it and not confirmed yet.
+    /// Bytes that were sent to the node and are not confirmed yet.
     pub bytes_in_flight: u64,
-    /// Why there is no link to it, or why the last one ended.
+    /// Why there is no link to it, or why the last link ended.
     pub link_error: Option<String>,
     /// Why it has halted for good, if it could tell the node that was asked.
     pub halt_reason: Option<String>,
@@ -68,7 +68,7 @@ pub struct NodeInfo {
     pub safe_to_stop_reason: String,
     /// Whether it runs under `tidings up`, so that `tidings revive` can start it.
     pub can_revive: bool,
-    /// What is wrong with it while it runs. The problems of the cluster include these.
+    /// The problems of the node while it runs. The problems of the cluster include these.
     pub problems: Vec<ProblemInfo>,
 }
 
@@ -78,7 +78,7 @@ pub struct ProblemInfo {
     /// 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a service
     /// too slow. 2: something waits for an operator. 1: worth a look.
     pub severity: u8,
-    /// What it is, for programs, such as `node_down`. `docs/http.md` lists all kinds.
+    /// The kind of problem, for programs, such as `node_down`. `docs/http.md` lists all kinds.
     pub kind: String,
     /// `notifications is failing`.
     pub title: String,
@@ -145,17 +145,17 @@ pub struct StatusInfo {
     pub incarnation: u64,
     /// The readiness checks.
     pub checks: Vec<CheckInfo>,
-    /// What needs attention in the whole cluster, most severe first.
+    /// The problems of the whole cluster, most severe first.
     #[serde(default)]
     pub problems: Vec<ProblemInfo>,
     /// `leader`, `follower` or `candidate`.
     pub role: String,
-    /// The node that leads, as far as this one knows.
+    /// The node that leads, as far as this node knows.
     pub leader: Option<String>,
-    /// All nodes of the cluster, this one included.
+    /// All nodes of the cluster, including this node.
     #[serde(default)]
     pub nodes: Vec<NodeInfo>,
-    /// A name for a new node. Those of removed nodes are never used again.
+    /// A name for a new node. The names of removed nodes are never used again.
     #[serde(default)]
     pub next_node: String,
     /// Raft term.
@@ -181,7 +181,7 @@ pub struct StatusInfo {
 pub struct CheckInfo {
     pub check: String,
     pub ok: bool,
-    /// It works only partly: a bridge cannot reach its broker.
+    /// The checked part works only partly: a bridge cannot reach its broker.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_degraded: bool,
     /// Why it fails, or the current value.

@@ -1,4 +1,4 @@
-//! How far groups are, for routes that wait and for the copies of a broker's topics.
+//! The progress of groups, for routes that wait and for the copies of a broker's topics.
 
 use tidings_state::EventState;
 use tidings_types::layout::acks::AckRange;

@@ -21,15 +21,15 @@ const COMMAND_EVENTS_MAX: usize = 20_000;
 /// Selects retrying events of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetrySelection {
-    /// All retrying events, including those of paused keys.
+    /// All retrying events, including the events of paused keys.
     All,
     /// These events.
     These(Vec<(TopicName, EventPosition)>),
 }
 
 impl NodeHandle {
-    /// The retrying events of a group, including paused ones, by topic and offset. Returns at most
-    /// `max` of them and their total number.
+    /// The retrying events of a group, including paused events, by topic and offset. Returns at
+    /// most `max` of them and their total number.
     ///
     /// # Errors
     /// If the group does not exist, or the node does not reply.
@@ -51,7 +51,7 @@ impl NodeHandle {
         Ok((events, n_all))
     }
 
-    /// Retries events now, including those of paused keys. Each gets one more attempt. Returns
+    /// Retries events now, including the events of paused keys. Each gets one more attempt. Returns
     /// their number.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Says what one unsettled event waits for, as far as the backlog of its group shows that.
+//! Says why one unsettled event waits, as far as the backlog of its group shows that.
 
 use tidings_delivery::backlog::Backlog;
 use tidings_types::id::GroupId;
@@ -27,7 +27,7 @@ impl NodeHandle {
         for key in &backlog.keys {
             let mut wait = wait_info(&key.reason);
             if (key.topic, key.offset) == (found.topic, found.offset) {
-                // The oldest event of a key has no earlier one, so it is running.
+                // The oldest event of a key has no earlier event, so it is running.
                 return Some(wait).filter(|wait| wait.reason != WaitReason::EarlierEvent);
             }
             // The backlog has only the start of each key.

@@ -51,7 +51,7 @@ impl PubSubActor {
                     self.shared.send(peer, &PeerMessage::ShuttingDown { is_drained });
                 }
                 self.step(myself, Input::LinkUp { peer, version }, state);
-                self.part_from_removed(state);
+                self.disconnect_removed_nodes(state);
             }
             LinkEvent::Down(peer) => {
                 state.peers.linked.remove(&peer);
@@ -61,7 +61,7 @@ impl PubSubActor {
                 state.peers.leaving.remove(&peer);
                 state.peers.requests.link_down(peer);
                 self.step(myself, Input::LinkDown(peer), state);
-                self.part_from_removed(state);
+                self.disconnect_removed_nodes(state);
             }
             LinkEvent::Message { from, body } => match decode(&body) {
                 Ok(message) => self.peer_message(myself, from, message, state),
@@ -151,8 +151,9 @@ impl PubSubActor {
         self.shared.send(peer, &PeerMessage::Request { id, request });
     }
 
-    /// Tells linked nodes that were removed from the cluster, and forgets the others.
-    pub(super) fn part_from_removed(&self, state: &mut State) {
+    /// Disconnects the nodes that were removed from the cluster. A removed node that is still
+    /// linked is told of its removal, and a removed node without a link is forgotten.
+    pub(super) fn disconnect_removed_nodes(&self, state: &mut State) {
         let (Some(replica), Some(carrier)) = (state.process.replica(), &self.shared.carrier) else {
             return;
         };
@@ -169,7 +170,7 @@ impl PubSubActor {
         }
     }
 
-    /// This node was removed, so nobody sends it events any more. It must not start again either.
+    /// This node was removed, so no node sends it events any more. It must not start again either.
     fn removed(&self, from: NodeId) {
         let node = self.shared.identity.node;
         let why = format!(
@@ -241,7 +242,7 @@ impl PubSubActor {
         has_lease.then(|| PeerReply::CommitIndex(replica.status().commit))
     }
 
-    /// Tells the other nodes whether this one still needs them to shut down.
+    /// Tells the other nodes whether this node still needs them for its shutdown.
     pub(super) fn leave(&self, is_drained: bool, state: &mut State) {
         state.peers.is_drained = Some(is_drained);
         for &peer in state.peers.linked.keys() {

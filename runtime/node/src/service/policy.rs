@@ -1,4 +1,4 @@
-//! What happens to an event of a given type when its handler fails.
+//! The policy for an event of a given type when its handler fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ pub struct HandlerPolicy {
     pub timeout: Duration,
     /// How long after its first failure the handler may keep an event waiting without using attempts.
     pub wait_limit: Duration,
-    /// What happens after the last attempt, and after the wait limit.
+    /// The action after the last attempt, and after the wait limit.
     pub on_max_attempts: OnMaxAttempts,
     /// Whether the handler takes events that are given up, to react before they become dead letters.
     pub reacts: bool,
 }
 
-/// What happens after the last attempt.
+/// The action after the last attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnMaxAttempts {
@@ -28,7 +28,7 @@ pub enum OnMaxAttempts {
     /// events of its key are delivered.
     #[default]
     DeadLetter,
-    /// The key is paused: the event and all later ones with the same key are blocked until an
+    /// The key is paused: the event and all later events with the same key are blocked until an
     /// operator retries it. Choose this if order matters more than progress.
     ///
     /// Other keys are not affected until 1,000,000 events of the group wait; then the group reads no

@@ -17,8 +17,8 @@ use crate::message::{CommandFailure, CommandResult, Message};
 use crate::process::{Drain, Process, Work};
 use crate::requests::Requester;
 
-/// Version of the messages between nodes from which on nodes can be added and removed. Older ones
-/// cannot read these changes.
+/// Version of the messages between nodes from which on nodes can be added and removed. Older
+/// versions cannot read these changes.
 const CHANGES_SINCE: u16 = 2;
 
 impl<R> Process<R> {
@@ -55,7 +55,7 @@ impl<R> Process<R> {
         token
     }
 
-    /// There is a leader: sends the commands that have waited for one.
+    /// There is a leader: sends the commands that have waited for a leader.
     pub(super) fn send_waiting(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         self.refuse_expired(now, out);
         for (_, command, reply) in self.requests.take_waiting() {
@@ -85,14 +85,14 @@ impl<R> Process<R> {
         }
     }
 
-    /// Asks the leader to add this node to the cluster, or adds those that have asked.
+    /// Asks the leader to add this node to the cluster, or adds the nodes that have asked.
     pub(super) fn join_cluster(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         let Some(replica) = self.replica().filter(|_| self.search.all_know(CHANGES_SINCE)) else {
             return;
         };
         match self.leader() {
             Leader::This => {
-                // It is repeated until it is applied.
+                // The change is repeated until it is applied.
                 if let Some(change) = replica.growth(&self.joining) {
                     let token = self.requests.issue();
                     self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out);
@@ -135,13 +135,13 @@ impl<R> Process<R> {
                     self.memberships.retry_to_leave(group, now.mono);
                 }
             },
-            Requester::Death => self.death_replied(now, &result, out),
+            Requester::CrashReport => self.crash_report_replied(now, &result, out),
             Requester::Scheduler => self.scheduled_appended(),
             Requester::PeerCommand(to, id) => {
                 out.push(Output::Send { to, message: Message::CommandReply { id, result } });
             }
-            // Batches are answered by an effect. Only a malformed section has none, and ours are
-            // valid.
+            // Batches are answered by an effect. Only a malformed section has no effect, and our
+            // sections are valid.
             Requester::PeerBatch(..) => {}
         }
     }
@@ -160,12 +160,12 @@ impl<R> Process<R> {
     }
 
     pub(super) fn join_due_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        self.report_death(now, out);
+        self.report_crash(now, out);
         // A new node first receives the log: its services need the topics.
         let is_new = self.replica().is_some_and(|replica| !replica.is_member());
         while !is_new
             && self.leader() != Leader::Unknown
-            && self.suspects.is_empty()
+            && self.poison_events.is_empty()
             && let Some((group, n_removals)) = self.memberships.next_due(now.mono)
         {
             let n_removals = if is_planted(Bug::ForgottenRemovals) { 0 } else { n_removals };
@@ -175,7 +175,7 @@ impl<R> Process<R> {
         }
     }
 
-    /// Removes the last process of this node from the groups that this one has not joined.
+    /// Removes the last process of this node from the groups that this process has not joined.
     pub(super) fn leave_former_groups(&mut self, now: StepTime) {
         let is_due = self.leave_former_at.is_some_and(|at| at <= now.mono);
         let Some(replica) = self.replica.as_ref().filter(|_| is_due) else { return };
@@ -196,27 +196,33 @@ impl<R> Process<R> {
         }
     }
 
-    /// Reports what the last process of this node handled when it died, if that is due.
-    fn report_death(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        let is_due = !self.suspects.is_empty() && self.report_death_at <= now.mono;
+    /// Reports the events that the last process of this node was handling when it crashed, if the
+    /// report is due.
+    fn report_crash(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        let is_due = !self.poison_events.is_empty() && self.report_crash_at <= now.mono;
         if !is_due || self.leader() == Leader::Unknown {
             return;
         }
-        self.report_death_at = now.mono + REPLY_TIMEOUT;
-        let command = Command::ReportDeath { events: self.suspects.clone() };
-        self.send_command(now, command, Requester::Death, out);
+        self.report_crash_at = now.mono + REPLY_TIMEOUT;
+        let command = Command::ReportCrash { events: self.poison_events.clone() };
+        self.send_command(now, command, Requester::CrashReport, out);
     }
 
-    fn death_replied(&mut self, now: StepTime, result: &CommandResult, out: &mut Vec<Output<R>>) {
+    fn crash_report_replied(
+        &mut self,
+        now: StepTime,
+        result: &CommandResult,
+        out: &mut Vec<Output<R>>,
+    ) {
         match result {
             Ok(_) | Err(CommandFailure::Refused(_)) => {
-                if !mem::take(&mut self.suspects).is_empty() {
-                    out.push(Output::DeathReported);
+                if !mem::take(&mut self.poison_events).is_empty() {
+                    out.push(Output::CrashReported);
                 }
                 self.join_due_groups(now, out);
             }
             Err(CommandFailure::NotProposed | CommandFailure::Unknown) => {
-                self.report_death_at = now.mono + RETRY_INTERVAL;
+                self.report_crash_at = now.mono + RETRY_INTERVAL;
             }
         }
     }

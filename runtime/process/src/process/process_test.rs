@@ -1,4 +1,4 @@
-//! What a process guarantees beyond its parts. The simulator in `tests/sim` tests the rest.
+//! The guarantees of a process beyond its parts. The simulator in `tests/sim` tests the rest.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl Node {
             incarnation,
             replica,
             timeout_factor,
-            suspects: Vec::new(),
+            poison_events: Vec::new(),
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
             batches: batches.clone(),
@@ -192,8 +192,8 @@ fn leader_does_not_connect_a_process_with_another_history() {
     }
 }
 
-/// A process must find the leader by the replies of others, send it what has waited, and reply to
-/// its callers when the link breaks: the command may or may not be applied.
+/// A process must find the leader by the replies of other nodes, send it the commands that have
+/// waited, and reply to its callers when the link breaks: the command may or may not be applied.
 #[test]
 fn command_goes_to_the_leader_and_its_loss_is_reported() {
     let mut node = Node::with(None, None);
@@ -257,8 +257,9 @@ fn restarted_worker_gets_nothing_of_its_earlier_start() {
     assert_eq!(n_after, 1, "the event is delivered once to the new start: {:?}", node.outputs);
 }
 
-/// A busy process has not yet told its member that a service runs, when it drains. It must not leave the
-/// group before that: it would still get events, and others would handle them again.
+/// A busy process has not yet told its member that a service runs, when it drains. It must not
+/// leave the group before that: it would still get events, and other processes would handle them
+/// again.
 #[test]
 fn busy_process_leaves_no_group_early() {
     let mut node = Node::with(None, None);

@@ -18,9 +18,9 @@ impl Consensus {
         self.log().reader().bytes_left()
     }
 
-    /// Whether the entries of a message fit on the disk. Otherwise the message counts as lost, and the
-    /// leader repeats it. What does not fit into a segment goes to the next one, so that up to half of
-    /// the space can stay unused.
+    /// Whether the entries of a message fit on the disk. Otherwise the message counts as lost, and
+    /// the leader repeats it. An entry that does not fit into a segment goes to the next segment,
+    /// so that up to half of the space can stay unused.
     pub(super) fn has_space_for(&self, message: &Message) -> bool {
         let Some(n_left) = self.bytes_left() else { return true };
         let entries = message.entries.iter();
@@ -28,7 +28,7 @@ impl Consensus {
         n_bytes == 0 || 2 * (self.writes.n_bytes() + n_bytes) as u64 <= n_left
     }
 
-    /// The health of this node's disk, or what a follower has said last about its own.
+    /// The health of this node's disk, or a follower's latest report about its disk.
     pub(super) fn disk_health(&self, node: u64) -> DiskHealth {
         if node != self.raft.raft.id {
             return self.disks.get(&node).copied().unwrap_or_default();
@@ -55,8 +55,8 @@ impl Consensus {
         let Some(successor) = self.successor(&[]).and_then(|node| self.member(node)) else {
             return;
         };
-        // A damaged leader still stores new events. It could not send old ones to a successor that is
-        // behind, and refuses proposals while it tries.
+        // A damaged leader still stores new events. It could not send old events to a successor
+        // that is behind, and refuses proposals while it tries.
         let is_better = cannot_write || !successor.is_damaged && successor.is_caught_up;
         if is_better && !successor.is_full {
             let why = if cannot_write { "takes no more entries or stalls" } else { "is damaged" };
@@ -65,8 +65,8 @@ impl Consensus {
         }
     }
 
-    /// Whether this tick must not count towards an election. A damaged replica lets the others try
-    /// twice before it campaigns. It still votes as soon as any other replica would.
+    /// Whether this tick must not count towards an election. A damaged replica lets the other
+    /// replicas try twice before it campaigns. It still votes as soon as any other replica would.
     pub(super) fn defers_election(&mut self) -> bool {
         let is_overdue = !self.is_leader()
             && self.timeouts.election_ticks_min() <= self.raft.raft.election_elapsed

@@ -1,4 +1,4 @@
-//! Snapshots in the consensus: what raft-rs and the log do with them.
+//! Snapshots in the consensus: how raft-rs and the log treat them.
 
 use bytes::Bytes;
 use raft::SnapshotStatus;
@@ -72,7 +72,7 @@ impl Consensus {
 
     /// The log already has the entry of the snapshot, so the replica only learns that it is
     /// committed. raft-rs then tells the leader how far the log goes. It requires this node among
-    /// the members, and ignores the others.
+    /// the members, and ignores the other members.
     pub(crate) fn commit_known_snapshot(&mut self, leader: (u64, u64), position: (LogIndex, Term)) {
         let conf = membership::with_learner(&ConfState::default(), self.node);
         self.step_snapshot(leader, position, conf, Bytes::new());

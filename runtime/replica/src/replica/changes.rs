@@ -19,8 +19,8 @@ impl Replica {
         is_member(self.consensus.conf(), self.node)
     }
 
-    /// The members of the cluster as far as this replica knows, and whether each one votes. During a
-    /// change, these are the voters before it.
+    /// The members of the cluster as far as this replica knows, and whether each member votes.
+    /// During a change, these are the voters before it.
     pub fn members(&self) -> BTreeMap<NodeId, bool> {
         let conf = self.consensus.conf();
         let is_changing = !conf.voters_outgoing.is_empty();
@@ -38,7 +38,7 @@ impl Replica {
         removed.iter().filter(is_free).map(|id| wire::node(*id))
     }
 
-    /// The smallest id that is larger than that of every present and former member.
+    /// The smallest id that is larger than the id of every present and former member.
     pub fn next_node(&self) -> NodeId {
         let (conf, removed) = (self.consensus.conf(), self.consensus.removed());
         let members = conf.voters.iter().chain(&conf.learners).chain(removed);
@@ -99,8 +99,8 @@ impl Replica {
         out.push(Output::ProposalRefused { token, reason });
     }
 
-    /// The entry of a membership change was applied, or the one that ends a joint configuration. If
-    /// the change was invalid, raft-rs has replaced it by an empty entry.
+    /// The entry of a membership change was applied, or the entry that ends a joint configuration.
+    /// If the change was invalid, raft-rs has replaced it by an empty entry.
     pub(super) fn change_applied(&mut self, position: (LogIndex, Term), is_valid: bool) {
         let Some((index, term, token)) = self.change_in_flight else { return };
         if is_valid && index <= position.0 {
@@ -112,7 +112,7 @@ impl Replica {
         }
     }
 
-    /// Replies to a membership change as soon as the new voters can do without the old ones.
+    /// Replies to a membership change as soon as the new voters can do without the old voters.
     pub(super) fn settle_change(&mut self, out: &mut Vec<Output>) {
         let applied = self.applier.applied().0;
         let is_over = |&mut (index, ..): &mut (LogIndex, Term, Token)| {

@@ -43,7 +43,7 @@ const SEGMENT_BYTES: u64 = 256 * 1024;
 const TAIL_BYTES: usize = 64 * 1024;
 const MS: u64 = 1_000;
 
-/// What a running process has. It is lost in a crash.
+/// The state of a running process. It is lost in a crash.
 struct Running {
     replica: Replica,
     writer: Writer,
@@ -56,7 +56,7 @@ struct Node {
     voters: Vec<u32>,
     disk: MemoryDisk,
     running: Option<Running>,
-    /// Counts the starts. What was meant for an earlier start is dropped.
+    /// Counts the starts. Inputs that were meant for an earlier start are dropped.
     start: u32,
 }
 
@@ -390,7 +390,7 @@ impl World {
         self.check_node(idx);
     }
 
-    /// Nodes with a leader lease, among those that are running.
+    /// The running nodes that have a leader lease.
     fn lease_holders(&self) -> impl Iterator<Item = u32> {
         let now = self.now();
         let nodes = self.nodes.iter().enumerate().filter(|(idx, _)| !self.paused.contains(idx));
@@ -608,7 +608,7 @@ impl World {
                 self.after(delay, SimEvent::Restart(idx));
             }
             SimEvent::Restart(idx) => self.start(idx),
-            // It was meant for a process that is no longer running.
+            // The input was meant for a process that is no longer running.
             _ => {}
         }
     }
@@ -772,8 +772,8 @@ fn run(seed: u64, seconds: u64) -> RunReport {
     }
 }
 
-/// Acknowledged batches must survive. Three replicas crash again and again, lose what was not
-/// synced, and communicate over a network that loses, repeats and reorders messages.
+/// Acknowledged batches must survive. Three replicas crash again and again, lose their unsynced
+/// data, and communicate over a network that loses, repeats and reorders messages.
 #[test]
 fn acknowledged_batches_survive_crashes_and_a_bad_network() {
     let mut sum = RunReport::default();
@@ -854,8 +854,8 @@ fn membership_grows_and_shrinks() {
     );
     assert_eq!(change(&mut world, 903, &[(MembershipStep::Gone, 1)]), Some(false), "it leads");
 
-    // The first node goes down. The others continue, and all start again with the membership in the
-    // log.
+    // The first node goes down. The other nodes continue, and all start again with the membership
+    // in the log.
     world.crash(0);
     world.run_for(3_000 * MS);
     let leader = world.leader().expect("two of three can elect a leader");
@@ -873,8 +873,8 @@ fn membership_grows_and_shrinks() {
     assert_eq!(world.clients[0].results.len(), stored(world.replica(1)).len());
 }
 
-/// The last node of a cluster must not need the votes of removed ones when it starts again, not even if it
-/// has written nothing since.
+/// The last node of a cluster must not need the votes of removed nodes when it starts again, not
+/// even if it has written nothing since.
 #[test]
 fn the_last_voter_starts_again() {
     for seed in 0..20 {
@@ -917,7 +917,7 @@ fn checkpoint_is_made_after_a_change_and_used_at_the_next_start() {
     assert_eq!(world.replica(0).state().topics().count(), 1);
 }
 
-/// A checkpoint that cannot be written must be followed by another one, but not at once.
+/// A checkpoint that cannot be written must be followed by another checkpoint, but not at once.
 #[test]
 fn failed_checkpoint_is_followed_by_another() {
     let mut world = World::new(6, 1, &[1]);
@@ -1018,7 +1018,7 @@ fn any_message(rng: &mut SplitMix, last: u64, term: u64) -> Option<Bytes> {
     wire::encode(&message, &Lineage::default())
 }
 
-/// Correct peers vote for the replica, and acknowledge what it sends then.
+/// Correct peers vote for the replica, and acknowledge the entries that it sends then.
 fn elect(world: &mut World) {
     for (kind, from) in [
         (MessageType::MsgRequestPreVoteResponse, 2),
@@ -1065,7 +1065,8 @@ fn messages_of_peers_never_cause_a_panic() {
                 1 => world.run_for(3 * MS),
                 2 => world.run_for(1_000 * MS),
                 3 => world.step(0, Input::Propose(vec![create_topic(Token::new(1))])),
-                // Correct peers from time to time, otherwise it never leads.
+                // Peers behave correctly from time to time, because otherwise the replica never
+                // leads.
                 4 => {
                     world.run_for(1_100 * MS);
                     elect(&mut world);

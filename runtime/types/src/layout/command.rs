@@ -21,8 +21,8 @@ pub enum VersionedCommand {
 pub enum Command {
     /// Creates a topic if it does not exist.
     CreateTopic { name: TopicName },
-    /// Creates a group, or adds topics to an existing one and changes its event types. Missing topics
-    /// are created.
+    /// Creates a group, or adds topics to an existing group and changes its event types. Missing
+    /// topics are created.
     CreateGroup {
         name: GroupName,
         /// The topics to subscribe to.
@@ -44,13 +44,13 @@ pub enum Command {
     /// Delivers dead letters again, ahead of queued events with the same key.
     Redrive {
         group: GroupId,
-        /// Unknown ones are ignored.
+        /// Unknown dead letters are ignored.
         dead_letters: Vec<(TopicId, Offset)>,
     },
     /// Every replica writes a checkpoint at this entry.
     Checkpoint,
     /// Deletes the log up to this entry, with its events. Refused unless `index` is one of the last
-    /// Checkpoint entries and all groups have settled those events.
+    /// Checkpoint entries and all groups have settled the deleted events.
     Purge {
         /// The last entry to delete.
         index: LogIndex,
@@ -67,8 +67,8 @@ pub enum Command {
         /// How many removals the process knows of; 0 for a plain join.
         n_removals: u32,
     },
-    /// Retries events now instead of after their back-off, paused ones too. Each gets one more
-    /// attempt, even if all were used.
+    /// Retries events now instead of after their back-off, including paused events. Each gets one
+    /// more attempt, even if all were used.
     RetryNow {
         group: GroupId,
         /// Events that are not waiting for a retry are ignored.
@@ -77,7 +77,7 @@ pub enum Command {
     /// Deletes dead letters and their payloads permanently.
     DiscardDeadLetters {
         group: GroupId,
-        /// Unknown ones are ignored.
+        /// Unknown dead letters are ignored.
         dead_letters: Vec<(TopicId, Offset)>,
     },
     /// Replaces the payload of a dead letter for its next redrive. The original payload is kept
@@ -91,7 +91,7 @@ pub enum Command {
     },
     /// Pauses or resumes delivery to a group. Events in flight are not affected.
     SetPaused { group: GroupId, is_paused: bool },
-    /// Moves a group's position on a topic. Earlier events are marked settled, later ones are
+    /// Moves a group's position on a topic. Earlier events are marked settled, later events are
     /// redelivered even if they were settled. Attempts and dead letters from `to` on are forgotten.
     /// The caller must make sure that no event of the group is in flight.
     Seek {
@@ -108,13 +108,15 @@ pub enum Command {
         /// An operator gives the event up, wherever it is. Otherwise its epoch must be current.
         is_forced: bool,
     },
-    /// A process died while it handled these events, so one of them may have killed it. From now on
-    /// each of them is delivered alone. One that was alone already has failed an attempt.
-    ReportDeath { events: Vec<Suspect> },
+    /// A process crashed while it handled these events, so one of them may have caused the crash.
+    /// From now on each of them is delivered alone. For an event that was already delivered alone,
+    /// the crash counts as a failed attempt.
+    ReportCrash { events: Vec<PoisonEvent> },
     /// [`Command::Purge`], but some groups do not prevent it. They lose their unsettled events.
     PurgePast {
         index: LogIndex,
-        /// Groups without members, which lose unsettled events. One that has a member again does not.
+        /// Groups without members, which lose unsettled events. A group that has a member again
+        /// loses no events.
         groups: Vec<GroupId>,
     },
     /// Whether a purge may delete events of the topic that a group has not settled.
@@ -140,7 +142,7 @@ pub enum Command {
     },
     /// Deletes scheduled events.
     CancelScheduled {
-        /// Ids of events. Unknown ones are ignored.
+        /// Ids of events. Unknown ids are ignored.
         ids: Vec<String>,
     },
     /// Removes an event type from the types that a group remembers. Its events then no longer wait
@@ -165,15 +167,16 @@ impl Default for DeclaredTypes {
     }
 }
 
-/// An event that a process handled when it died.
+/// A possible poison event: an event that was running when its process crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Suspect {
+pub struct PoisonEvent {
     pub group: GroupId,
     pub topic: TopicId,
     pub offset: Offset,
-    /// Deaths that were known at its delivery. Only a report that knows all of them counts, so that
-    /// each death counts once, and none of an event that was delivered together with others.
-    pub n_deaths: u32,
+    /// The number of crashes that were known when the event was delivered. A report counts only if
+    /// it knows all recorded crashes. So each crash counts once, and a further crash does not count
+    /// if the event was delivered together with other events.
+    pub n_crashes: u32,
 }
 
 /// Initial position of a group on a topic.
@@ -197,7 +200,7 @@ pub enum DeadReason {
     Undecodable,
     /// An operator gave the event up.
     Operator,
-    /// The process died each time that the event was handled.
+    /// The process crashed each time that the event was handled.
     ProcessDied,
     /// The handler kept asking to wait, beyond its limit.
     WaitedTooLong,
@@ -228,7 +231,7 @@ pub struct DeadLetter {
     pub reason: DeadReason,
     /// The last error text.
     pub message: String,
-    /// Number of attempts, including the last one.
+    /// Number of attempts, including the last attempt.
     pub attempts: u32,
     /// A records section with only this event.
     pub records: Vec<u8>,

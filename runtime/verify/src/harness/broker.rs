@@ -1,6 +1,6 @@
 //! Ends a run whose topics a broker stores.
 //!
-//! Nobody can read them here, and killed processes have lost their data.
+//! The topics cannot be read here, and killed processes have lost their data.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::harness::recorder::Recorder;
 use crate::harness::workload::number_of;
 use crate::history::HistoryEvent;
 
-/// After this time without a handler, all events are handled: a broker gives the partitions of a process
-/// that has died to another one within 6 s, a process joins a group of Kafka within 10 s or tries again,
-/// and no retry takes so long.
+/// After this time without a handler, all events are handled: a broker gives the partitions of a
+/// process that has crashed to another process within 6 s, a process joins a group of Kafka within
+/// 10 s or tries again, and no retry takes so long.
 const QUIET: Duration = Duration::from_secs(20);
 /// The same for copying dead letters.
 const COPIED: Duration = Duration::from_secs(4);
@@ -30,7 +30,7 @@ pub const DEAD_LETTERS: &str = "dead-letters";
 /// The group whose handlers fail on purpose.
 pub const FAILING_GROUP: &str = "verify-flaky";
 
-/// Waits until no handler starts any more, or until none has finished an event for `timeout`.
+/// Waits until no handler starts any more, or until no handler has finished an event for `timeout`.
 pub(super) async fn wait_until_quiet(journal: &Journal, timeout: Duration) {
     let (mut started_at, mut n_started) = (Instant::now(), journal.n_started());
     let (mut finished_at, mut n_finished) = (Instant::now(), journal.n_finished());

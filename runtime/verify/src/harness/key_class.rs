@@ -1,4 +1,4 @@
-//! The keys that make trouble in a run of our own services: a hot one, slow ones and failing ones.
+//! The keys that make trouble in a run of our own services: a hot key, slow keys and failing keys.
 
 use tidings_types::seam::Rng;
 
@@ -17,7 +17,7 @@ const SLOW_RATE_MAX: u64 = 25;
 pub enum KeyClass {
     /// Each event has its own fate.
     Ordinary,
-    /// It has many events. Few of them fail, so that one handler keeps up.
+    /// The key has many events. Few of them fail, so that one handler keeps up.
     Hot,
     /// The slow group takes long for every event.
     Slow,
@@ -39,8 +39,8 @@ impl KeyClass {
     }
 }
 
-/// The key of an event, if it is one that makes trouble. The run has `rate` events per second, and one
-/// in `failing_every` has a failing key.
+/// The key of an event, if the event has a key that makes trouble. The run has `rate` events per
+/// second, and one in `failing_every` has a failing key.
 pub(super) fn pick(rng: &mut impl Rng, rate: u64, failing_every: u64) -> Option<String> {
     if rng.below(failing_every) == 0 {
         Some(format!("{FAILING_PREFIX}{}", rng.below(N_FAILING_KEYS)))

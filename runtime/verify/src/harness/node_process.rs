@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub struct NodeCommand {
     pub path: PathBuf,
     pub arguments: Vec<String>,
-    /// Variables in addition to those of this process.
+    /// Variables in addition to the variables of this process.
     pub variables: Vec<(String, String)>,
     /// File for standard error.
     pub log: PathBuf,
@@ -31,7 +31,7 @@ pub struct NodeSetup {
     pub port: u16,
     /// The socket of its `log.handlers`.
     pub journal: PathBuf,
-    /// Its data directory.
+    /// The node's data directory.
     pub data: PathBuf,
 }
 
@@ -109,7 +109,7 @@ impl NodeProcess {
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        // It fails if the process has already exited.
+        // The kill fails if the process has already exited.
         let _ = self.kill();
     }
 }

@@ -1,8 +1,8 @@
 //! I10: attempts are counted, and an event is dead-lettered once and for a reason.
 //!
 //! For a user: `attempts(20)` means twenty, across crashes and changes of leader. A poison event
-//! becomes one dead letter, and no event becomes one before its attempts are used up or its handler
-//! returned a fatal error.
+//! becomes one dead letter, and no event becomes a dead letter before its attempts are used up or
+//! its handler returned a fatal error.
 //!
 //! The first attempt is 1. The next number is used only after the attempt before it failed or was
 //! cut off by a crash of its worker. A number is reused only if the outcome of its attempt may have
@@ -10,10 +10,10 @@
 //! crashed is dead-lettered before its attempts are used up, and one on which fewer crashed may get
 //! as many attempts more.
 //!
-//! Every attempt has a number, but a failure does not count if the handler asked to wait or a circuit
-//! breaker was open. A history that shows commits names these failures, and the others must add up
-//! to the maximum exactly. In any other history, an event may exceed the maximum only after enough
-//! events of its group have failed to open a breaker.
+//! Every attempt has a number, but a failure does not count if the handler asked to wait or a
+//! circuit breaker was open. A history that shows commits names these failures, and the other
+//! failures must add up to the maximum exactly. In any other history, an event may exceed the
+//! maximum only after enough events of its group have failed to open a breaker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,11 +105,12 @@ fn wrong(
     handling: &Handling,
 ) -> Option<&'static str> {
     let attempt = handling.attempt;
-    let n_deaths = || facts.chain(handling.prev).filter(|earlier| is_death(earlier)).count() as u32;
+    let n_crashes =
+        || facts.chain(handling.prev).filter(|earlier| is_crash(earlier)).count() as u32;
     let n_counted = || {
         attempt.saturating_sub(uncounted.bounds(facts.about(handling), attempt, handling.line).1)
     };
-    let is_beyond = |max: u32| max < attempt && max.saturating_add(n_deaths()) < n_counted();
+    let is_beyond = |max: u32| max < attempt && max.saturating_add(n_crashes()) < n_counted();
     if facts.attempts_max().is_some_and(is_beyond) {
         return Some("that is more than there may be");
     }
@@ -123,12 +124,13 @@ fn wrong(
         let (mut is_known, mut has_any_failed) = (false, false);
         for earlier in counted {
             is_known = true;
-            // The process can die after the handler has returned, and before the outcome is stored.
+            // The process can crash after the handler has returned, and before the outcome is
+            // stored.
             has_any_failed |= has_failed(facts, earlier, handling.line)
                 || facts.is_gone(earlier, earlier.line, handling.line);
         }
         return match (is_known, has_any_failed) {
-            // A process can report its death after another one has handled the event.
+            // A process can report its crash after another one has handled the event.
             (false, _) => {
                 let is_counted = |earlier: &&Handling| has_failed(facts, earlier, handling.line);
                 let n_counted = facts.chain(handling.prev).filter(is_counted).count();
@@ -148,7 +150,7 @@ fn wrong(
 }
 
 /// Whether its worker or process ended.
-const fn is_death(handling: &Handling) -> bool {
+const fn is_crash(handling: &Handling) -> bool {
     matches!(handling.interruption, Some((_, Interruption::Gone)))
 }
 
@@ -176,18 +178,18 @@ fn dead_letter(
     let place = facts.topics.get(subscription.topic).and_then(|topic| topic.offsets.idx(*offset));
     let Some(slot) = place.and_then(|place| subscription.event_facts.get(place)) else { return };
     let handlings = || facts.chain(slot.last);
-    let n_deaths = handlings().filter(|handling| is_death(handling)).count();
+    let n_crashes = handlings().filter(|handling| is_crash(handling)).count();
     let max = facts.attempts_max();
     let (n_fewest, n_most) = uncounted.bounds((*group, *topic, *offset), *attempts, at);
     let (counted_min, counted_max) =
         (attempts.saturating_sub(n_most), attempts.saturating_sub(n_fewest));
     let why = if slot.dead_letter != Some(at) {
         "it is listed twice".to_owned()
-    } else if max.is_some_and(|max| max.saturating_add(n_deaths as u32) < counted_min) {
+    } else if max.is_some_and(|max| max.saturating_add(n_crashes as u32) < counted_min) {
         "its attempts are more than there may be".to_owned()
-    } else if !is_fatal && max.is_some_and(|max| counted_max < max) && n_deaths < CONVICTED_BY {
+    } else if !is_fatal && max.is_some_and(|max| counted_max < max) && n_crashes < CONVICTED_BY {
         "its attempts are not used up, and nothing says that it can never work".to_owned()
-    } else if n_deaths == 0
+    } else if n_crashes == 0
         && slot.last.is_some()
         && handlings().all(|handling| handling.attempt != *attempts)
     {

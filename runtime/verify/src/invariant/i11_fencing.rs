@@ -2,7 +2,7 @@
 //!
 //! For a user: when events are reassigned because a process was paused or cut off, the old process
 //! can no longer settle them, however late it resumes. Its success does not hide a failure of the
-//! new one, and it starts no handler for a key after the new one has.
+//! new process, and it starts no handler for a key after the new process has.
 //!
 //! Needs lines that show commits, and epochs as far as handlers know them.
 
@@ -104,7 +104,7 @@ fn settled_by_fenced(facts: &Facts<'_>, breaks: &mut Breaks) {
     }
 }
 
-/// Once a handler has started on a key, none of an earlier epoch starts on it.
+/// Once a handler has started on a key, no handler of an earlier epoch starts on it.
 fn epochs_go_back(facts: &Facts<'_>, breaks: &mut Breaks) {
     let mut newest: BTreeMap<KeyQueue, (u64, usize)> = BTreeMap::new();
     for handling in &facts.handlings {

@@ -56,7 +56,7 @@ impl Simulation {
         }
     }
 
-    /// Workers that have found the lease expired are notified once there is a new one.
+    /// Workers that have found the lease expired are notified once there is a new lease.
     fn update_lease(&mut self, at: usize) {
         let now = self.mono(at);
         let Some(running) = self.running_mut(at) else { return };
@@ -118,10 +118,10 @@ impl Simulation {
                 Output::Reply { reply: Caller::Publisher(event), result } => {
                     self.event_scheduled(event, &result);
                 }
-                Output::DeathReported => {
-                    let suspects = std::mem::take(&mut self.node_mut(at).suspects);
+                Output::CrashReported => {
+                    let poison_events = std::mem::take(&mut self.node_mut(at).poison_events);
                     let id = self.id(at);
-                    self.trace.line(self.now_us, || format!("{id} has reported {suspects:?}"));
+                    self.trace.line(self.now_us, || format!("{id} has reported {poison_events:?}"));
                 }
                 Output::WorkerReady { group, worker } => self.worker_ready(at, (group, worker)),
                 Output::Deliver { group, worker, batch, deliveries } => {
@@ -199,7 +199,7 @@ impl Simulation {
         }
     }
 
-    /// Writes a mark if the log thread has been idle, as a real one does.
+    /// Writes a mark if the log thread has been idle, as a real log thread does.
     pub(crate) fn write_mark(&mut self, at: usize) {
         self.schedule(at, TICK.as_micros() as u64, ProcessEvent::Mark);
         if let Some(store) = self.node_mut(at).store_mut()

@@ -1,4 +1,4 @@
-//! Compares what processes report, and adds it to the history.
+//! Compares the reports of processes, and adds them to the history.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -54,16 +54,16 @@ impl Simulation {
                     let offsets = first..first + u64::from(range.len);
                     self.settled(at, (group.get(), topic.get()), offsets, *dead);
                 }
-                // Only the leader's view counts, because it delivers by what it has applied,
-                // possibly later than others.
+                // Only the leader's view counts, because it delivers by the entries that it has
+                // applied, possibly later than other nodes.
                 Effect::MembersChanged { group, epoch, members, .. } if self.node(at).leads() => {
                     self.membership(*group, *epoch, members);
                 }
                 Effect::Failed { group, topic, offset, failures } => {
                     self.failure_applied(group.get(), (topic.get(), offset.get()), *failures);
                 }
-                Effect::Suspected { group, topic, offset, .. } => {
-                    self.event_suspected(group.get(), (topic.get(), offset.get()));
+                Effect::CrashCounted { group, topic, offset, .. } => {
+                    self.crash_counted(group.get(), (topic.get(), offset.get()));
                 }
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::GroupChanged(snapshot) => {
@@ -92,7 +92,7 @@ impl Simulation {
         let agrees = self.agreement.applied(node, position, hash);
         self.require(agrees);
         self.remember_batch(at, accepted, hash);
-        // The checker knows only topics, and the events of this one are in no topic yet.
+        // The checker knows only topics, and the events of this section are in no topic yet.
         if !records.is_scheduled() {
             self.check_appended(accepted, &events);
             self.events_appended(accepted, &records);

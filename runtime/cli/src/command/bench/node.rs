@@ -1,4 +1,4 @@
-//! The node under test is in this process, and the others of its cluster are processes of their own.
+//! The node under test is in this process, and each other node of its cluster has its own process.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,14 +43,14 @@ pub(super) struct BenchNode {
     n_nodes: u16,
     /// Whether the other nodes run the services, too.
     are_others_members: bool,
-    /// With their data directories. They are killed when they are dropped.
+    /// The other nodes, with their data directories. They are killed when they are dropped.
     others: Vec<(NodeProcess, PathBuf)>,
     tally: SharedTally,
     dir: Dir,
 }
 
 impl BenchNode {
-    /// Starts the nodes. Slow handlers run on all of them, and others only in this process.
+    /// Starts the nodes. Slow handlers run on all of them, and other handlers only in this process.
     pub(super) async fn start(
         context: &Context,
         args: BenchLocation,
@@ -109,7 +109,7 @@ impl BenchNode {
         }
     }
 
-    /// What the results say about this node.
+    /// The description of this node in the results.
     pub(super) fn setup(&self, size: usize, groups: usize) -> Setup {
         let durable = match (self.n_nodes, self.running.handle().is_leader()) {
             (1, _) => "fdatasync before each ack, 1 of 1 replicas; node and client are one process",
@@ -123,7 +123,7 @@ impl BenchNode {
         Setup { size, groups, nodes: self.n_nodes, durable }
     }
 
-    /// Stops the nodes. Returns what their handlers have measured.
+    /// Stops the nodes. Returns the measurements of their handlers.
     pub(super) async fn stop(self) -> Result<Tally, CliError> {
         self.running.stop().await;
         let mut tally = self.tally.take();

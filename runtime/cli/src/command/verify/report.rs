@@ -34,15 +34,15 @@ pub(super) struct VerifyReport {
     tally: HistoryStats,
     /// Number of faults by kind: kills, pauses and so on.
     faults: BTreeMap<String, u64>,
-    /// From a kill to the first acknowledgement after it, in milliseconds.
+    /// The longest time from a kill to the first acknowledgement after it, in milliseconds.
     slowest_recovery_ms: Option<f64>,
     /// How long publishing and delivery stood still.
     outages: Option<Outages>,
     /// Violated guarantees.
     violations: Vec<String>,
-    /// What is wrong with the user's program or its publish file.
+    /// The failures of the user's program or its publish file.
     program_failures: Vec<ProgramFailure>,
-    /// Whether the services are those of a user, which do not fail on purpose.
+    /// Whether the services belong to a user, and so do not fail on purpose.
     #[serde(skip)]
     has_program: bool,
     /// Groups that read their topics again at each start. Their deliveries are not checked.
@@ -117,7 +117,7 @@ impl VerifyReport {
         first.to_owned()
     }
 
-    /// What to change, if the reason of [`VerifyReport::why`] lies in the user's program.
+    /// Advice on what to change, if the reason of [`VerifyReport::why`] lies in the user's program.
     pub(super) fn help(&self) -> Option<&str> {
         self.program_failures.first().map(|failure| failure.help.as_str())
     }

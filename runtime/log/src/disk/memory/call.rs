@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// What is asked of a disk.
+/// A kind of call to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskCall {
     /// A file is made or emptied.
@@ -28,7 +28,7 @@ pub(super) struct InjectedFailure {
     pub(super) error: io::Error,
     /// Bytes that were written all the same.
     pub(super) kept: u64,
-    /// The power goes before anything comes of the call.
+    /// The power fails before the call has any effect.
     pub(super) is_end: bool,
 }
 

@@ -1,58 +1,60 @@
-//! What becomes, when the power goes, of what was not durable.
+//! Which unsynced data survives a power failure.
 
 use tidings_types::seam::{Rng, SplitMix};
 
 use super::pages::{CrashPolicy, PAGE, Page, ZEROS};
 
-/// A disk writes these whole or not at all; bytes are torn all the same, to be on the safe side.
+/// A disk writes a sector completely or not at all. Writes are also torn at any byte, to be on the
+/// safe side.
 const SECTOR: usize = 512;
 const SECTORS: usize = PAGE / SECTOR;
 
-/// How much stays.
+/// How much of the unsynced data survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Survivors {
     /// Nothing.
     Nothing,
-    /// All of it: the disk was quick.
+    /// Everything, because the disk was quick.
     All,
-    /// Each page, or each change of a folder, by the toss of a coin.
+    /// Each page, or each change of a folder, survives at random.
     Some,
     /// As `Some`, but a page may also be torn: at any byte, or into any of its sectors.
     Torn,
 }
 
-/// A fate: the same one does the same to the same disk.
+/// Decides which unsynced data survives a crash. The same outcome has the same effect on the same
+/// disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashOutcome {
-    /// Of bytes that were written and not synced, and of lengths.
+    /// The survivors among bytes that were written and not synced, and among changes of length.
     pub bytes: Survivors,
-    /// Of files that were made, renamed or removed without a sync of their folder; each change for
-    /// itself.
+    /// The survivors among files that were created, renamed or removed without a sync of their
+    /// folder. Each change is decided separately.
     pub names: Survivors,
-    /// What is tossed for.
+    /// The seed of the random decisions.
     pub seed: u64,
 }
 
 impl CrashOutcome {
-    /// Only what is durable stays.
+    /// Only durable data survives.
     pub const NOTHING: Self =
         Self { bytes: Survivors::Nothing, names: Survivors::Nothing, seed: 0 };
-    /// Everything stays, as when only the process dies.
+    /// Everything stays, as when only the process crashes.
     pub const ALL: Self = Self { bytes: Survivors::All, names: Survivors::All, seed: 0 };
 }
 
-/// What stays of one page.
+/// The part of one page that survives.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PageSurvival {
     Nothing,
     All,
-    /// So many bytes from its begin on.
+    /// This many bytes from the start of the page.
     Bytes(usize),
     /// One bit for each sector.
     Sectors(u8),
 }
 
-/// Tosses for a fate.
+/// Decides at random which data survives.
 pub(super) struct RandomPolicy {
     outcome: CrashOutcome,
     rng: SplitMix,
@@ -115,7 +117,7 @@ impl<F: FnMut(&str, u64) -> bool> CrashPolicy for Keeping<F> {
     }
 }
 
-/// Makes of a page what the disk holds of it after a crash.
+/// Changes a page to the content that the disk holds after a crash.
 fn restore(page: &mut Page, durable: Page, survival: PageSurvival) {
     let is_kept = |at: usize| match survival {
         PageSurvival::Nothing => false,

@@ -12,7 +12,7 @@ use crate::disk::observer::DiskObserver;
 pub(super) struct DiskState {
     pub(super) faults: Faults,
     pub(super) n_syncs: AtomicU64,
-    /// What files may still grow by.
+    /// The number of bytes by which files may still grow.
     pub(super) free_bytes: AtomicU64,
     pub(super) salt: AtomicU64,
     /// Counts process ends. File handles of an earlier generation are invalid.
@@ -38,8 +38,8 @@ impl DiskState {
         self.observer.get().map(|observer| &**observer)
     }
 
-    /// Takes room for a file to grow by so much; if there is less, all of that, which comes with the
-    /// error.
+    /// Takes the space for a file to grow by this many bytes. If less is free, it takes all free
+    /// space, and returns that amount with the error.
     pub(super) fn take_space(&self, n_bytes: u64) -> (u64, Result<(), InjectedFailure>) {
         let free = self.free_bytes.load(Ordering::Relaxed);
         let taken = free.min(n_bytes);

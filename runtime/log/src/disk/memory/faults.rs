@@ -23,7 +23,7 @@ impl DiskCall {
 }
 
 /// A plan for some calls to fail. A failed sync leaves the pages clean and not durable, as Linux
-/// does; the next one is `Ok`.
+/// does; the next sync is `Ok`.
 ///
 /// ```
 /// use tidings_log::disk::{DiskCall, Fault, MemoryDisk};
@@ -47,13 +47,13 @@ impl Fault {
         Self { call: Some(call), ..Self::on_change() }
     }
 
-    /// The next call of whatever kind fails, once; reads do not count.
+    /// The next call of any kind fails, once; reads do not count.
     pub fn on_change() -> Self {
         let (path, range, kind) = (String::new(), 0..u64::MAX, io::ErrorKind::Other);
         Self { call: None, path, range, skipped: 0, times: 1, kept: 0, kind }
     }
 
-    /// Only calls whose path holds this text.
+    /// Only calls whose path contains this text.
     #[must_use]
     pub fn of(mut self, path: &str) -> Self {
         path.clone_into(&mut self.path);
@@ -67,34 +67,34 @@ impl Fault {
         self
     }
 
-    /// So many of them succeed before.
+    /// This many matching calls succeed before the first call fails.
     #[must_use]
     pub fn after(mut self, n_calls: u64) -> Self {
         self.skipped = n_calls;
         self
     }
 
-    /// So many fail, one after the other.
+    /// This many calls fail, one after the other.
     #[must_use]
     pub fn times(mut self, n_calls: u64) -> Self {
         self.times = n_calls;
         self
     }
 
-    /// They fail until [`MemoryDisk::heal`](super::MemoryDisk::heal).
+    /// The calls fail until [`MemoryDisk::heal`](super::MemoryDisk::heal).
     #[must_use]
     pub fn for_ever(self) -> Self {
         self.times(u64::MAX)
     }
 
-    /// A write that fails has written so many bytes before.
+    /// A write that fails has written this many bytes before it fails.
     #[must_use]
     pub fn having_written(mut self, n_bytes: u64) -> Self {
         self.kept = n_bytes;
         self
     }
 
-    /// What kind of error it is; without this a plain one.
+    /// Sets the kind of the error. By default it is a plain error.
     #[must_use]
     pub fn kind(mut self, kind: io::ErrorKind) -> Self {
         self.kind = kind;
@@ -102,16 +102,18 @@ impl Fault {
     }
 }
 
-/// What is planned to fail on a disk.
+/// The planned failures of a disk.
 pub(super) struct Faults {
-    /// So that a disk without any pays nothing.
+    /// Whether any fault is planned, so that a disk without faults skips the checks.
     is_any: AtomicBool,
     plans: Mutex<Vec<Fault>>,
     pub(super) n_changes: AtomicU64,
     pub(super) is_read_only: AtomicBool,
-    /// Changes that still succeed; then none does until the power went.
+    /// The number of changes that still succeed. After them, every change fails until the next
+    /// power failure.
     pub(super) changes_left: AtomicU64,
-    /// Of the change that fails then, if it is a write: so many bytes are written, counted around.
+    /// If the change that fails then is a write, this many of its bytes are written, modulo its
+    /// length plus one.
     pub(super) torn: AtomicU64,
 }
 
@@ -166,7 +168,7 @@ impl Faults {
             return Ok(());
         }
         let Some(less) = left.checked_sub(1) else {
-            // Only the first one is torn: then the power is gone.
+            // Only the first change is torn: then the power is gone.
             let torn = self.torn.swap(0, Ordering::Relaxed);
             let kept = if call == DiskCall::Write { torn % (n_bytes + 1) } else { 0 };
             return Err(InjectedFailure {

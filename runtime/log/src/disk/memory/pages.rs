@@ -1,23 +1,25 @@
 //! The bytes of a file in memory: as a reader sees them, and as the disk holds them.
 //!
-//! Only pages exist that something else than zeros was written to. A page that may differ from what
-//! the disk holds keeps that form as its shadow; a page and a shadow that are missing are zeros.
+//! A page exists only if something other than zeros was written to it. A page that may differ from
+//! its durable form keeps that form as its shadow. Missing pages and missing shadows count as
+//! zeros.
 
 use std::collections::BTreeMap;
 
 pub(super) const PAGE: usize = 4096;
-/// Shadows that are kept for the next write: making them is most of what a write costs.
+/// Shadows that are kept for the next write: making them is most of the cost of a write.
 const SPARE_MAX: usize = 16;
 
 type Bytes = Box<[u8; PAGE]>;
-/// Missing if nothing else than zeros was written to it.
+/// A page is `None` if only zeros were written to it.
 pub(super) type Page = Option<Bytes>;
 pub(super) static ZEROS: [u8; PAGE] = [0; PAGE];
 
-/// Decides at a crash, in the order of paths and pages, what stays of what was not durable: nothing,
-/// unless a test has it otherwise.
+/// Decides at a crash, in the order of paths and pages, which unsynced data survives. By default
+/// none does, unless a test decides otherwise.
 pub(super) trait CrashPolicy {
-    /// Makes of a page what the disk holds then, and says whether any of the new bytes may be there.
+    /// Changes a page to the content that the disk holds after the crash, and returns whether any
+    /// of the new bytes may be there.
     fn page(&mut self, _path: &str, _number: u64, page: &mut Page, durable: Page) -> bool {
         *page = durable;
         false
@@ -28,20 +30,21 @@ pub(super) trait CrashPolicy {
         false
     }
 
-    /// Whether a file is as long as the pages that stay say, or only as long as is durable.
+    /// Whether a file keeps the length of its surviving pages, or only its durable length.
     fn length(&mut self) -> bool {
         false
     }
 }
 
-/// Only what is durable stays.
+/// Only durable data survives.
 pub(super) struct Durable;
 
 impl CrashPolicy for Durable {}
 
 struct Shadow {
     durable: Option<Bytes>,
-    /// A sync takes it along. After a failed one it is not: the page is called clean.
+    /// Whether the next sync writes the page. After a failed sync this is false: the page counts as
+    /// clean.
     is_dirty: bool,
 }
 
@@ -78,7 +81,7 @@ impl Pages {
     fn write_page(&mut self, number: u64, start: usize, part: &[u8]) {
         let idx = idx_of(number);
         let known = self.pages.get(idx).and_then(Option::as_ref);
-        // Zeros where there is no page change nothing: prepared space takes no memory.
+        // Writing zeros to a missing page changes nothing, so prepared space takes no memory.
         if known.is_none() && part == ZEROS.split_at(part.len()).0 {
             return;
         }
@@ -103,7 +106,7 @@ impl Pages {
         target.split_at_mut(part.len()).0.copy_from_slice(part);
     }
 
-    /// Reads until the buffer is full or the file ends; says how much.
+    /// Reads until the buffer is full or the file ends; returns the number of bytes.
     pub(super) fn read(&self, buffer: &mut [u8], at: u64) -> usize {
         let n_bytes = usize::try_from(self.len.saturating_sub(at)).unwrap_or(usize::MAX);
         let n_bytes = n_bytes.min(buffer.len());
@@ -133,12 +136,13 @@ impl Pages {
         self.durable_len = self.len;
     }
 
-    /// As Linux does it: the pages are clean then, readable, and not on the disk.
+    /// Fails a sync as Linux does: afterwards the pages are clean and readable, but not on the
+    /// disk.
     pub(super) fn fail_sync(&mut self) {
         self.shadows.values_mut().for_each(|shadow| shadow.is_dirty = false);
     }
 
-    /// The power goes.
+    /// Simulates a power failure.
     pub(super) fn crash(&mut self, path: &str, policy: &mut dyn CrashPolicy) {
         let mut reaches = self.durable_len;
         for (number, Shadow { durable, .. }) in std::mem::take(&mut self.shadows) {
@@ -164,7 +168,7 @@ impl Pages {
         self.durable_len = len;
     }
 
-    /// As the disk holds it.
+    /// A copy with only the content that the disk holds.
     pub(super) fn durable_copy(&self) -> Self {
         let mut pages = self.pages.clone();
         for (&number, shadow) in &self.shadows {
