@@ -140,7 +140,7 @@ impl Moment<'_> {
         self.workers.iter().all(|(_, version, _)| version.always_gets(event.event_type))
     }
 
-    /// Whether events that are ready for one version may fill the cache, so that no retry is read.
+    /// Whether events that are ready for one version may fill the cache, so that no other event is read.
     fn is_cache_held(&self) -> bool {
         self.workload.payload_bytes <= 16 * (self.largest_bytes + EVENT_OVERHEAD_BYTES)
             && self.model.unsettled.values().any(|event| !self.is_for_all(event))
@@ -169,7 +169,7 @@ impl Moment<'_> {
             && event.failures.last().is_some_and(|failure| failure.at_us < self.from_us);
         let later = later.filter(|attempt| !may_be_unread || order < attempt.order);
         let n_overtaking = later.filter(|attempt| attempt.is_retry() != is_retry).count();
-        if n_overtaking <= OVERTAKING_MAX || (is_retry && self.is_cache_held()) {
+        if n_overtaking <= OVERTAKING_MAX || self.is_cache_held() {
             return Ok(());
         }
         Err(format!(
