@@ -126,11 +126,11 @@ fn drinkers(journal: &Journal) -> impl Fn() -> Drinker + Send + Sync + 'static {
     move || Drinker { journal: journal.clone() }
 }
 
-/// F34: changes of the wall clock must neither shorten nor extend a back-off, and must not expire a
+/// Changes of the wall clock must neither shorten nor extend a back-off, and must not expire a
 /// producer that was idle for less than an hour. The test moves the clock by an hour back and forth
 /// while an event is retrying. Cluster time may run up to 10 % fast.
 #[tokio::test(start_paused = true)]
-async fn f34_wall_clock_changes_do_not_change_the_back_off() {
+async fn wall_clock_changes_do_not_change_the_back_off() {
     const HOUR_MS: i64 = 3_600_000;
     let journal = Journal::default();
     let node = TestNode::start(drinkers(&journal)).await;
@@ -161,12 +161,12 @@ async fn f34_wall_clock_changes_do_not_change_the_back_off() {
     assert_eq!(node.published::<Dose>().await, [dose("ann", PATIENT), dose("ann", 1)]);
 }
 
-/// F37: a poison event must block only its own key, and its attempts must be counted across a crash
+/// A poison event must block only its own key, and its attempts must be counted across a crash
 /// of the node. Then it must become a dead letter with payload, reason and attempts, and its key
 /// must continue. The power fails during the third attempt, whose outcome is lost, and again at the
 /// end.
 #[tokio::test(start_paused = true)]
-async fn f37_poison_event_blocks_only_its_key_and_keeps_its_attempts_after_a_crash() {
+async fn poison_event_blocks_only_its_key_and_keeps_its_attempts_after_a_crash() {
     let journal = Journal::default();
     let node = TestNode::start(drinkers(&journal)).await;
     node.publish(dose("ann", 13)).await;
@@ -260,10 +260,10 @@ impl Clumsy {
     }
 }
 
-/// F38: a panic, also one in a `Drop`, must cost one attempt of the running event and lose nothing
+/// A panic, also one in a `Drop`, must cost one attempt of the running event and lose nothing
 /// else. A thousand events of fifty keys are queued; some always panic and some only at first.
 #[tokio::test(start_paused = true)]
-async fn f38_panic_costs_only_one_attempt_of_its_event() {
+async fn panic_costs_only_one_attempt_of_its_event() {
     const N_EVENTS: u32 = 1_000;
     let (journal, may_explode) = (Journal::default(), Arc::new(AtomicBool::new(false)));
     let (for_workers, grenades) = (journal.clone(), Arc::clone(&may_explode));
@@ -317,11 +317,11 @@ impl Broken {
     }
 }
 
-/// F38: a service that crashes again and again must stop, show the reason and keep its events,
+/// A service that crashes again and again must stop, show the reason and keep its events,
 /// while the node and other services keep running. The worker's value cannot be created after the
 /// first panic. A node with a fixed service then handles the queued events.
 #[tokio::test(start_paused = true)]
-async fn f38_crash_looping_service_stops_alone() {
+async fn crash_looping_service_stops_alone() {
     let (journal, n_made) = (Journal::default(), Arc::new(AtomicU32::new(0)));
     let made = Arc::clone(&n_made);
     let broken = move || {
@@ -382,12 +382,12 @@ async fn read(node: &TestNode, from: u64) -> Result<usize, ReadError> {
     node.handle().read(&topic, Offset::new(from), 100).await.map(|events| events.len())
 }
 
-/// F45: a purge must be refused while a group needs the events, and a reader of purged events must
+/// A purge must be refused while a group needs the events, and a reader of purged events must
 /// get an error instead of later events. The group lags because of a retrying event. After the
 /// purge, dead letters can still be redriven, and a new group reads from the first retained event,
 /// also after a restart.
 #[tokio::test(start_paused = true)]
-async fn f45_purge_is_refused_while_a_lagging_group_needs_the_events() {
+async fn purge_is_refused_while_a_lagging_group_needs_the_events() {
     let journal = Journal::default();
     let node = TestNode::start(drinkers(&journal)).await;
     node.publish(dose("ann", 13)).await;

@@ -1,6 +1,6 @@
 //! The service: handles events and updates the counts.
 
-use tidings::prelude::{Batch, BatchCx, Handle, Handled, Plan, Service};
+use tidings::prelude::{Batch, BatchCx, Handled, Plan, Service};
 
 use crate::counts::Counts;
 use crate::event::{MailSent, UserSignedUp};

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tidings::axum::body::{Body, to_bytes};
 use tidings::axum::http::{Request, StatusCode};
-use tidings::prelude::{Batch, BatchCx, Failure, Handle, Handled, Plan, Service};
+use tidings::prelude::{Batch, BatchCx, Failure, Handled, Plan, Service};
 use tidings::testkit::TestNode;
 use tidings_analytics::counts::Counts;
 use tidings_analytics::event::{MailSent, UserSignedUp};

@@ -1,6 +1,6 @@
 //! The service: handles sign-ups and sends their mails.
 
-use tidings::prelude::{Cx, DeadLetter, FailureExt, Handle, Handled, Plan, Retry, Service, Units};
+use tidings::prelude::{Cx, DeadLetter, FailureExt, Handled, Plan, Retry, Service, Units};
 
 use crate::event::{MailSent, UserSignedUp};
 use crate::mailer::{Address, Mail, Mailer};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tidings::prelude::{Cx, Failure, Handle, Handled, Plan, Service};
+use tidings::prelude::{Cx, Failure, Handled, Plan, Service};
 use tidings::testkit::TestNode;
 use tidings_notifications::event::{MailSent, UserSignedUp};
 use tidings_notifications::mailer::{Mail, Mailer};

@@ -1,6 +1,6 @@
 //! The service: handles sign-ups and updates the directory.
 
-use tidings::prelude::{Batch, BatchCx, Handle, Handled, Plan, Service};
+use tidings::prelude::{Batch, BatchCx, Handled, Plan, Service};
 
 use crate::directory::Directory;
 use crate::event::UserSignedUp;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tidings::Node;
 use tidings::plan::WORKERS_DEFAULT;
-use tidings::prelude::{Cx, Failure, Handle, Handled, Plan, Retry, Service};
+use tidings::prelude::{Cx, Failure, Handled, Plan, Retry, Service};
 use tidings_config::quantity::{parse_duration, show_duration};
 use tidings_types::limits::{
     GROUP_WORKERS_MAX, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
