@@ -1,12 +1,7 @@
-# `just check` says whether a change may land and edits nothing; `just fix` edits.
+# `just check` runs the same checks as CI, which takes most of an hour, and edits nothing; `just fix` edits.
 
-check: (fmt-dashboard "--check")
-    cargo fmt --all --check
-    cargo clippy --workspace --all-targets --locked -- -D warnings
-    cargo test --workspace --locked
-    cargo test --test tidy --locked
-    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
-    cargo deny check bans licenses sources advisories
+check:
+    .ci/run
 
 fix: fmt-dashboard
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
