@@ -107,6 +107,13 @@ impl ServiceStatus {
         }
     }
 
+    /// The service can work: it has a worker that takes events, or needs none.
+    pub(crate) fn set_started(&mut self, now: Duration) {
+        if self.state == ServiceState::Starting {
+            self.set_state(ServiceState::Running, now);
+        }
+    }
+
     pub(crate) fn set_state(&mut self, state: ServiceState, now: Duration) {
         if self.state != state {
             (self.state, self.since) = (state, now);

@@ -124,7 +124,8 @@ impl Node {
     /// ```
     ///
     /// The closure is called for each worker and after each restart. All workers start at the same
-    /// time, and a worker gets no event before its value exists.
+    /// time, and a worker gets no event before its value exists. The node is not ready until the
+    /// service has one worker.
     ///
     /// An error, a panic or a wait of more than 30 s is a crash of the worker, which is restarted with
     /// back-off. After five restarts within 30 s the service stops, its events stay in the log, and the

@@ -245,9 +245,10 @@ impl<S> Plan<S> {
     /// # }
     /// ```
     ///
-    /// The result of the hook is the result of the call, and its time counts towards the timeout. If the
-    /// handler panics or times out, the hook is dropped at `next.run().await`. The hook does not run
-    /// around reactions to dead letters. A second hook is a
+    /// The result of the hook is the result of the call: `Ok` acknowledges the event and publishes the
+    /// events that the handler has emitted, even if the handler failed afterwards. The time of the hook
+    /// counts towards the timeout. If the handler panics or times out, the hook is dropped at
+    /// `next.run().await`. It does not run around reactions to dead letters. A second hook is a
     /// [`PlanError::TwoHooks`](crate::service::PlanError::TwoHooks).
     #[must_use]
     pub fn around(mut self, hook: impl for<'a> Hook<'a>) -> Self {
@@ -274,6 +275,9 @@ impl<S> Plan<S> {
     /// waits, and blocks its key, until a process handles or ignores the type. So use this when you
     /// remove a handler, or to release the keys after a rollback. It also skips one version of a type
     /// whose other version has a handler; otherwise such an event becomes a dead letter.
+    ///
+    /// A lone node and a [broadcast](Self::broadcast) service remember only the types of their current
+    /// version, so they skip events of a removed type without this.
     ///
     /// It does not subscribe to a topic. A type that also has a handler is a
     /// [`PlanError::HandledAndIgnored`](crate::service::PlanError::HandledAndIgnored).

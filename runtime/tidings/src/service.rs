@@ -45,7 +45,8 @@ pub trait Service: Sized + Send + 'static {
     fn plan(plan: Plan<Self>) -> Plan<Self>;
 
     /// Runs in each worker after its last event, when the node shuts down or the service is restarted:
-    /// for example, to close a connection. It is cancelled after 5 s.
+    /// for example, to close a connection. It is cancelled after 5 s, or when a shutdown has used up
+    /// `node.drain_timeout`.
     ///
     /// It does not run after a panic, a timeout or the end of the process, so nothing may depend on it
     /// that must not be lost. By default it does nothing.

@@ -7,6 +7,7 @@ use tidings_types::offset::Offset;
 
 use crate::error::CallError;
 use crate::handle::NodeHandle;
+use crate::service_registry::ServiceState;
 
 /// Which events of a topic a group has settled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,13 +43,18 @@ impl NodeHandle {
         (topic, offset): (TopicName, Offset),
     ) -> Result<Option<bool>, CallError> {
         let own = GroupName::new(format!("{service}.{}", self.shared.identity.node)).ok();
+        // A service that replays its topics still has the acks of its previous start.
+        let is_starting = self.shared.registry.read(|services| {
+            let status = own.as_ref().and_then(|own| services.get(own));
+            status.is_some_and(|status| status.state == ServiceState::Starting)
+        });
         self.inspect(move |core| {
             let state = core.state();
             let group = own.iter().chain([&service]).find_map(|name| state.group(name))?;
             let topic = state.topic_id(&topic)?;
             group.subscriptions.iter().find(|subscription| subscription.topic == topic)?;
             let event_state = state.event_state(group.id, topic, offset);
-            Some(!matches!(event_state, EventState::Unknown | EventState::Waiting { .. }))
+            Some(!is_starting && matches!(event_state, EventState::Acked | EventState::Dead))
         })
         .await
     }

@@ -66,6 +66,8 @@ impl Actor for WorkerActor {
         let (group, worker, inbox) = (slot.group, *worker, Arc::clone(inbox));
         // If the PubSub actor has stopped, nothing is delivered any more.
         let _ = self.pubsub.cast(ToPubSub::WorkerUp { group, worker, inbox });
+        let ServiceEnv { group, handle, .. } = &self.context;
+        handle.shared.registry.change(group, |status| status.set_started(self.parts.clock.now()));
         Ok(())
     }
 

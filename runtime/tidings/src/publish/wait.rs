@@ -58,8 +58,8 @@ impl Publisher {
     /// it has handled or skipped the event, or made it a dead letter.
     ///
     /// For a [broadcast](crate::plan::Plan::broadcast) service, it waits for the service in this
-    /// process. So afterwards the projection of this process contains the event. On another node, call
-    /// it with the [`Position`] of the event.
+    /// process. So afterwards the projection of this process contains the event, unless its handler has
+    /// given the event up. On another node, call it with the [`Position`] of the event.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;

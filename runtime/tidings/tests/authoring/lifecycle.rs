@@ -18,7 +18,7 @@ impl Service for Store {
     }
 
     async fn stop(&mut self) {
-        sleep(10.millis()).await;
+        sleep(2.secs()).await;
         self.notes.add("stopped");
         if self.hangs_in_stop {
             pending::<()>().await;
@@ -59,6 +59,16 @@ async fn workers_start_together_and_get_events_only_then() {
     node.wait_until_settled("store").await;
     assert!(began.elapsed() < 5.secs(), "{:?}", began.elapsed());
     assert_eq!((notes.all().len(), node.attempts()), (4, 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_is_starting_until_it_has_a_worker() {
+    let (node, _) = start(|_| 10, false).await;
+    let is_ready = || node.handle().checks().iter().all(|check| check.ok);
+    sleep(9.secs()).await;
+    assert!(!is_ready());
+    sleep(2.secs()).await;
+    assert!(is_ready(), "{:?}", node.handle().checks());
 }
 
 #[tokio::test(start_paused = true)]

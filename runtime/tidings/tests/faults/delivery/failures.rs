@@ -59,8 +59,9 @@ async fn a_long_outage_makes_only_four_dead_letters() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lone_failing_event_becomes_a_dead_letter() {
+    version!(Reacts, |plan| plan.on(Jobs::one::<Job>).on_dead_letter(Jobs::react));
     let calls = Calls::default();
-    let node = calls.service::<Plain>().start().await;
+    let node = calls.service::<Reacts>().start().await;
     publish::<Job>(&node, keys("bad", 1, 0, Ending::Error)).await;
     node.wait_until_settled(GROUP).await;
     assert_eq!(calls.of("bad").len(), 20);
