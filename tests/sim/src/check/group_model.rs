@@ -219,10 +219,11 @@ impl GroupModel {
     /// The number of handler calls that run for one tenant, or for all.
     pub(crate) fn n_calls(&self, of_tenant: Option<u64>) -> usize {
         let running = self.running.iter().filter(|it| is_of(it, of_tenant));
-        let mut workers: Vec<_> = running.map(|attempt| attempt.worker).collect();
-        workers.sort_unstable();
-        workers.dedup();
-        workers.len()
+        // For a tenant, each of its keys in a batch counts as a call.
+        let mut calls: Vec<_> = running.map(|it| (it.worker, of_tenant.map(|_| it.key))).collect();
+        calls.sort_unstable();
+        calls.dedup();
+        calls.len()
     }
 
     /// The attempts of the last second, for one tenant or for all.
