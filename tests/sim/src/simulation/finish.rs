@@ -22,11 +22,14 @@ impl Simulation {
     pub(crate) fn check_finished(&mut self) {
         self.forget_unhandled_type();
         let unfinished = if self.may_fork { self.unsettled_fork() } else { self.unfinished() };
+        // At the lowest rate limit, the backlog of a busy run takes longer than any recovery.
+        let has_rate_limit = self.plan.workload.limit.per_second.is_some();
+        let drain_us = if has_rate_limit { 2 * DRAIN_US } else { DRAIN_US };
         match unfinished {
             None if self.may_fork => self.is_done = true,
             None => self.finish(),
-            Some(why) if self.plan.load_us + DRAIN_US < self.now_us => {
-                self.fail(format!("{} s after the last fault, {why}", DRAIN_US / 1_000_000));
+            Some(why) if self.plan.load_us + drain_us < self.now_us => {
+                self.fail(format!("{} s after the last fault, {why}", drain_us / 1_000_000));
             }
             Some(_) => self.after(100 * MS, SimEvent::CheckFinished),
         }
