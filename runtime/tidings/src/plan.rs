@@ -145,7 +145,7 @@ impl<S> Plan<S> {
     /// - **Panics and timeouts** are a failed attempt. The worker then restarts with a new service
     ///   value, because the old value may be half-changed.
     /// - **Logs.** Every `tracing` line of the handler carries group, event id, key and attempt. That
-    ///   costs about a microsecond per call; the log directive `tidings::event=off` saves it.
+    ///   costs one span per call; the log directive `tidings::event=off` saves it.
     ///
     /// Two handlers for one type are a [`PlanError::Twice`](crate::service::PlanError::Twice).
     #[must_use]
