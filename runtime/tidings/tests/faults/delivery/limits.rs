@@ -93,6 +93,18 @@ async fn events_behind_a_limit_wait_only_once_for_a_full_batch() {
     assert!((1_800.millis()..3.secs()).contains(&took), "{took:?}");
 }
 
+/// An older key keeps a handler of single events busy for ten seconds.
+#[tokio::test(start_paused = true)]
+async fn single_events_do_not_extend_the_wait_of_a_batch() {
+    version!(Mixed, |plan| plan.on(Jobs::one::<NewType>).on(Jobs::batch).batch(500, 2.secs()));
+    let calls = Calls::default();
+    let node = calls.service::<Mixed>().start().await;
+    publish::<NewType>(&node, one_key("busy", 100, 100)).await;
+    publish::<Job>(&node, keys("batched", 1, 0, Ending::Done)).await;
+    let took = calls.until_done("batched", 1).await;
+    assert!(took < 3.secs(), "{took:?}");
+}
+
 #[test]
 fn invalid_plans_name_the_setting_and_its_limit() {
     macro_rules! refused {
