@@ -126,7 +126,8 @@ impl Scheduler {
             && self.take_events((member, key), &mut batch)
         {}
         self.count_delivered(batch.ids.len(), batch.n_bytes);
-        if kind == AttemptKind::First {
+        // Events for a handler of single events must not start the wait of a batch again.
+        if matches!(size, BatchSize::Fixed(_)) {
             self.filling.since_ms = None;
         }
         batch.ids
