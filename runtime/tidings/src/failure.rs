@@ -31,7 +31,7 @@ pub type Handled = Result<(), Failure>;
 ///
 /// `?` converts into it whatever converts into `Box<dyn Error + Send + Sync>`: error types,
 /// `anyhow::Error`, that box itself, and text. For that reason it does not implement [`Error`]. Its
-/// message is that of the error, followed by those of its causes.
+/// message is the text of the error, followed by the texts of its causes.
 ///
 /// Rust allows no further conversion for a `Box<dyn Error>` that is not `Send` and `Sync`. Write
 /// `.map_err(Failure::retryable)?` for it; the methods of [`FailureExt`] take it as it is.

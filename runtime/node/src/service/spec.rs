@@ -100,7 +100,7 @@ pub struct ServiceSpec {
     pub bridge: Option<Arc<BridgeStatus>>,
     /// Topics with a handler that pauses keys.
     pub pausing_topics: Vec<TopicName>,
-    /// Set if some of its topics are copies of those of a broker.
+    /// Set if some of its topics are copies of a broker's topics.
     pub source: Option<Arc<dyn EventSource>>,
 }
 
