@@ -13,11 +13,11 @@ use criterion::measurement::WallTime;
 use criterion::{BatchSize, BenchmarkGroup, Criterion, Throughput};
 use serde::{Deserialize, Serialize};
 use tidings::Event;
-use tidings_delivery::declaration::Declaration;
-use tidings_delivery::dispatcher::{Dispatcher, Input, Output};
-use tidings_delivery::message::{MemberService, Resume, SessionId, ToLeader, ToMember};
-use tidings_delivery::producer::{self, Producer};
-use tidings_delivery::worker_batches::{
+use tidings_core::declaration::Declaration;
+use tidings_core::dispatcher::{Dispatcher, Input, Output};
+use tidings_core::producer::{self, Producer};
+use tidings_core::session::{MemberService, Resume, SessionId, ToLeader, ToMember};
+use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Outcome, WorkerBatches,
 };
 use tidings_state::StateMachine;

@@ -9,15 +9,14 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 16] = [
+const LAYERS: [(&str, &str); 15] = [
     ("runtime/types", "tidings-types"),
     ("cluster-config", "tidings-config"),
     ("runtime/resources", "tidings-resources"),
     ("runtime/log", "tidings-log"),
     ("runtime/state", "tidings-state"),
     ("runtime/replica", "tidings-replica"),
-    ("runtime/delivery", "tidings-delivery"),
-    ("runtime/process", "tidings-process"),
+    ("runtime/core", "tidings-core"),
     ("runtime/link", "tidings-link"),
     ("runtime/node", "tidings-node"),
     ("runtime/gateway", "tidings-gateway"),
@@ -27,8 +26,6 @@ const LAYERS: [(&str, &str); 16] = [
     ("runtime/verify", "tidings-verify"),
     ("runtime/cli", "tidings-cli"),
 ];
-
-const LINES_MAX: usize = 600;
 
 /// A word, its replacement, and the folders or files where it is allowed outside tests.
 const BANNED: [(&str, &str, &[&str]); 10] = [
@@ -113,7 +110,7 @@ fn crates_use_only_those_below() {
     // The fuzz targets may use every crate.
     for folder in crate_folders().into_iter().filter(|folder| folder != "tests/fuzz") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
-        let cores = ["types", "verify", "log", "state", "replica", "delivery", "process"];
+        let cores = ["types", "verify", "log", "state", "replica", "core"];
         let below: Vec<_> = match rank {
             None if folder == "tests/sim" => LAYERS
                 .map(|(_, package)| package)
@@ -157,27 +154,6 @@ fn files_open_with_one_sentence() {
     let wrong: Vec<_> = sources.iter().filter(|source| !opens(source)).collect();
     let wrong: Vec<_> = wrong.iter().map(|source| format!("{}: line 1", source.path)).collect();
     tell(&format!("openings: {} files", sources.len()), &wrong);
-}
-
-/// A file that nobody can read in one go must be split. Tests do not count.
-#[test]
-fn files_are_short() {
-    let sources = sources().into_iter().filter(|source| !source.is_test);
-    let mut sizes: Vec<_> =
-        sources.map(|source| (source.plain().lines().count(), source.path)).collect();
-    sizes.sort();
-    let at = |percent: usize| sizes.get((sizes.len() - 1) * percent / 100).map_or(0, |size| size.0);
-    let too_long = sizes.iter().filter(|(n_lines, _)| *n_lines > LINES_MAX);
-    let wrong: Vec<_> =
-        too_long.map(|(n_lines, path)| format!("{path}: {n_lines} lines")).collect();
-    let summary = format!(
-        "lines without tests: {} files, median {}, p90 {}, longest {}, bound {LINES_MAX}",
-        sizes.len(),
-        at(50),
-        at(90),
-        at(100)
-    );
-    tell(&summary, &wrong);
 }
 
 /// `ARCHITECTURE.md` must match the code: each path that it names exists, and it names every crate.

@@ -9,10 +9,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_delivery::declaration::Declaration;
-use tidings_delivery::retry::RetryPolicy;
-use tidings_delivery::supervision::Strategy;
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::declaration::Declaration;
+use tidings_core::retry::RetryPolicy;
+use tidings_core::supervision::Strategy;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{
     Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents, new_handler,
 };

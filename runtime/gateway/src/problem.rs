@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use tidings_delivery::error::PublishError;
+use tidings_core::error::PublishError;
 use tidings_node::error::{
     CallError, CommandError, EditError, FindError, ForgetError, MembershipError, ReadError,
     SeekError,

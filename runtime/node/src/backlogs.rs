@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tidings_delivery::backlog::{self, Backlog};
-use tidings_process::{Leader, Process};
+use tidings_core::backlog::{self, Backlog};
+use tidings_core::{Leader, Process};
 use tidings_types::id::GroupId;
 
 use crate::api::{

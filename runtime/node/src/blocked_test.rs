@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use tidings_delivery::worker_batches::DeliveryResult;
+use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::id::NodeId;
 use tidings_types::name::GroupName;
 use tokio::runtime::{Builder, Runtime};

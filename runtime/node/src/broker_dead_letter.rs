@@ -1,7 +1,7 @@
 //! Dead letters of copied events, which the broker has to know: the data of this process can be lost.
 
 use bytes::Bytes;
-use tidings_delivery::worker_batches::Delivery;
+use tidings_core::worker_batches::Delivery;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, single_event};

@@ -12,8 +12,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use tidings_delivery::error::PublishError;
-use tidings_delivery::worker_batches::Delivery;
+use tidings_core::error::PublishError;
+use tidings_core::worker_batches::Delivery;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::headers::{self, COPIED_FROM};

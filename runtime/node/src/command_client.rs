@@ -1,8 +1,8 @@
 //! Sends commands to the replicated log and returns their results.
 
 use ractor::{ActorRef, RpcReplyPort};
-use tidings_delivery::declaration::Declaration;
-use tidings_process::Input;
+use tidings_core::Input;
+use tidings_core::declaration::Declaration;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 

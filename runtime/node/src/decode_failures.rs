@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
-use tidings_delivery::worker_batches::DeliveryResult;
+use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;

@@ -4,12 +4,12 @@
 //! report completion with the same message.
 
 use ractor::ActorRef;
+#[cfg(any(test, feature = "testkit"))]
+use tidings_core::Input;
 use tidings_log::WriteJob;
 #[cfg(any(test, feature = "testkit"))]
 use tidings_log::Writer;
 use tidings_log::thread::WriterHandle;
-#[cfg(any(test, feature = "testkit"))]
-use tidings_process::Input;
 
 use crate::messages::ToPubSub;
 

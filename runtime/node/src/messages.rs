@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ractor::RpcReplyPort;
+use tidings_core::{Input, Process};
 use tidings_link::LinkEvent;
 use tidings_link::remote::{BoxedDowncastErr, SerializedMessage, frame};
-use tidings_process::{Input, Process};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId, WorkerId};
 use tidings_types::offset::LogIndex;

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tidings_delivery::declaration::Declaration;
-use tidings_delivery::retry::RetryPolicy;
-use tidings_delivery::supervision::{Restart, Strategy};
-use tidings_delivery::worker_batches::DeliveryResult;
+use tidings_core::declaration::Declaration;
+use tidings_core::retry::RetryPolicy;
+use tidings_core::supervision::{Restart, Strategy};
+use tidings_core::worker_batches::DeliveryResult;
 use tidings_log::MemoryDisk;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::acks::FailureClass;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_process::Message;
+use tidings_core::Message;
 use tidings_replica::CommitMark;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;

@@ -1,9 +1,8 @@
 //! Sends the batch reports of a group's workers to the PubSub actor.
 
 use ractor::ActorRef;
-use tidings_delivery::member;
-use tidings_delivery::worker_batches::BatchReport;
-use tidings_process::Input;
+use tidings_core::worker_batches::BatchReport;
+use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 
 use crate::messages::ToPubSub;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tidings_delivery::supervision::{Restart, Strategy};
+use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::name::GroupName;
 
 use crate::worker_inbox::WorkerInbox;

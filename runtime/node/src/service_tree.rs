@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use tidings_delivery::supervision::{Restart, Strategy};
-use tidings_delivery::worker_batches::Delivery;
+use tidings_core::supervision::{Restart, Strategy};
+use tidings_core::worker_batches::Delivery;
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_core::producer::OpenBatches;
+use tidings_core::{Leader, Process};
 use tidings_link::Carrier;
 use tidings_log::{Disk, Identity, Reader};
-use tidings_process::batches::OpenBatches;
-use tidings_process::{Leader, Process};
 use tidings_state::Retention;
 use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};

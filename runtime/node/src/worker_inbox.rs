@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ractor::ActorRef;
-use tidings_delivery::worker_batches::{
+use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Recall, WorkerBatches,
 };
 use tidings_types::layout::acks::FailureClass;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::vec::IntoIter;
 
-use tidings_delivery::worker_batches::Delivery;
+use tidings_core::worker_batches::Delivery;
 use tidings_node::broker_topics::fence_of;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;

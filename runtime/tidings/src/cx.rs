@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tidings_delivery::worker_batches::Delivery;
+use tidings_core::worker_batches::Delivery;
 use tidings_node::broker_topics::{CopiedFrom, fence_of};
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;

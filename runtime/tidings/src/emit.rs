@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use tidings_delivery::worker_batches::Delivery;
+use tidings_core::worker_batches::Delivery;
 use tidings_node::broker_topics::CopiedFrom;
 use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};

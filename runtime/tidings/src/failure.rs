@@ -21,7 +21,7 @@ use std::iter::successors;
 use std::panic::Location;
 use std::time::Duration;
 
-pub use tidings_delivery::worker_batches::FinalError;
+pub use tidings_core::worker_batches::FinalError;
 pub use tidings_types::layout::command::DeadReason;
 
 /// Result of a handler. `Ok(())` acknowledges the event.

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::time::{ClockId, clock_gettime};
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::broker_topics::{CopiedFrom, fence_of};
 use tidings_types::id::TopicId;
 

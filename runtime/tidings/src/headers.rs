@@ -1,6 +1,6 @@
 //! The headers of a delivered event, and the headers that an emitted event inherits from it.
 
-use tidings_delivery::worker_batches::Delivery;
+use tidings_core::worker_batches::Delivery;
 use tidings_types::layout::headers::{self, CAUSE, COPIED_FROM, SOURCE};
 
 /// Every emitted event inherits these: W3C Trace Context, and the CloudEvents extension "Correlation".

@@ -4,7 +4,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use tidings_delivery::worker_batches::Delivery;
+use tidings_core::worker_batches::Delivery;
 use tidings_node::service::BoxFuture;
 
 use crate::context::ServiceContext;

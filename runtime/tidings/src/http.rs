@@ -118,7 +118,7 @@ impl IntoResponse for PublishError {
 #[cfg(test)]
 mod tests {
     use axum::response::IntoResponse;
-    use tidings_delivery::error::PublishError as NodeError;
+    use tidings_core::error::PublishError as NodeError;
     use tidings_node::error::CommandError;
     use tidings_types::retry::RetryClass;
 

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use tidings_delivery::declaration;
+use tidings_core::declaration;
 
 /// How many handlers may run at the same time, and how many attempts may start in a second.
 ///

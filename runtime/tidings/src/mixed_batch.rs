@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
 
 use crate::handler_journal::RunningBatch;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_delivery::declaration::{Batching, Declaration, TenantLimit};
+use tidings_core::declaration::{Batching, Declaration, TenantLimit};
 use tidings_node::service::{BoxFuture, HandlerPolicy, TaskSpec};
 use tidings_types::event::kind_without_version;
 use tidings_types::layout::command::GroupStart;
@@ -21,7 +21,7 @@ use crate::limit::Limit;
 use crate::retry::Retry;
 use crate::run::{BatchFn, EachFn, ReactionFn, Runnable, Runner, reaction_fn};
 
-pub use tidings_delivery::supervision::{Restart, Strategy};
+pub use tidings_core::supervision::{Restart, Strategy};
 pub use tidings_node::service::OnMaxAttempts;
 
 /// Default number of workers per process.

@@ -202,7 +202,7 @@ impl Publisher {
     ) -> Result<Offset, PublishError> {
         let name = topic_name(topic, event.event_type)?;
         let headers = headers::encode(event.headers.iter().copied())
-            .map_err(tidings_delivery::error::PublishError::from)?;
+            .map_err(tidings_core::error::PublishError::from)?;
         let time_ms = self.node.wall_ms();
         let new_id = self.new_id(time_ms);
         let event = NewEvent {
@@ -213,7 +213,7 @@ impl Publisher {
             headers: &headers,
             payload: event.payload,
         };
-        event.check().map_err(tidings_delivery::error::PublishError::from)?;
+        event.check().map_err(tidings_core::error::PublishError::from)?;
         let topic = self.find_or_create(&name).await?;
         Ok(self.node.publish(topic, &event).await?.offset)
     }
@@ -369,7 +369,7 @@ impl EncodedEvent {
         }
         let pairs = event.headers().iter().map(|(name, value)| (name.as_str(), value.as_str()));
         encoded.headers =
-            headers::encode(pairs).map_err(tidings_delivery::error::PublishError::from)?;
+            headers::encode(pairs).map_err(tidings_core::error::PublishError::from)?;
         Ok(encoded)
     }
 

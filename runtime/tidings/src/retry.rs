@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tidings_delivery::retry::RetryPolicy;
+use tidings_core::retry::RetryPolicy;
 use tidings_types::limits::ATTEMPTS_DEFAULT;
 
 /// Retry with exponential back-off: `Retry::exponential(100.millis()..=30.secs()).attempts(20)`.

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{BoxFuture, WorkerEvents};
 use tracing::Instrument;
 

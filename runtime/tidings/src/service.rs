@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_delivery::declaration::Batching;
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::declaration::Batching;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{
     BoxFuture, Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec,
     TaskSpec, WorkerEvents,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::broker_topics::CopiedFrom;
 use tidings_node::service::WorkerEvents;
 use tidings_types::id::TopicId;

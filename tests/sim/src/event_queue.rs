@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use bytes::Bytes;
-use tidings_process::{Message, Task};
+use tidings_core::{Message, Task};
 use tidings_types::id::NodeId;
 
 use crate::fault::Fault;

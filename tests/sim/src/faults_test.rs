@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use tidings_delivery::declaration::Limit;
+use tidings_core::declaration::Limit;
 
 use crate::fault::{Cut, Fault, FaultTarget};
 use crate::net::Noise;

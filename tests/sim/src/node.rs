@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_core::error::BatchResult;
+use tidings_core::producer::OpenBatches;
+use tidings_core::{Input, Process, Task};
 use tidings_log::{Reader, WriteJob, Writer};
-use tidings_process::batches::{BatchResult, OpenBatches};
-use tidings_process::{Input, Process, Task};
 use tidings_replica::Replica;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::PoisonEvent;

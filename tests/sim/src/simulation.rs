@@ -35,7 +35,7 @@ mod work;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tidings_process::{Input, Message};
+use tidings_core::{Input, Message};
 use tidings_replica::StepTime;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};

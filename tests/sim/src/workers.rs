@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
+use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::PoisonEvent;
 

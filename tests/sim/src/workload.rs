@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::Duration;
 
-use tidings_delivery::declaration::{Batching, Declaration, Limit, TenantLimit};
+use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 
 use crate::rng::SimRng;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tidings_delivery::supervision::Restart;
+use tidings_core::supervision::Restart;
 use tidings_node::broker_topics::{CopiedFrom, EventSource};
 use tidings_node::handle::Progress;
 use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};

@@ -4,8 +4,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidings_delivery::error::PublishError;
-use tidings_delivery::supervision::Restart;
+use tidings_core::error::PublishError;
+use tidings_core::supervision::Restart;
 use tidings_node::broker_topics::{BrokerBatch, Published};
 use tidings_node::service::{ServiceEnv, TaskSpec};
 use tidings_types::layout::records::Event;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use serde::Serialize;
-use tidings_delivery::error::PublishError;
+use tidings_core::error::PublishError;
 use tidings_node::api::is_zero;
 use tidings_node::api::time_text;
 use tidings_node::error::FindError;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tidings_process::Input;
+use tidings_core::Input;
 use tidings_types::id::GroupId;
 use tidings_types::name::GroupName;
 use tracing::{info, warn};

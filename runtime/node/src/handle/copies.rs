@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use tidings_delivery::error::PublishError;
-use tidings_delivery::worker_batches::{Delivery, FinalError};
+use tidings_core::error::PublishError;
+use tidings_core::worker_batches::{Delivery, FinalError};
 use tidings_state::GroupView;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};

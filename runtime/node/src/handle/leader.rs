@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_process::Leader;
+use tidings_core::Leader;
 use tidings_replica::CommitMark;
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{CALL_TIMEOUT, LEADER_WAIT_MAX};

@@ -1,6 +1,6 @@
 //! Says why one unsettled event waits, as far as the backlog of its group shows that.
 
-use tidings_delivery::backlog::Backlog;
+use tidings_core::backlog::Backlog;
 use tidings_types::id::GroupId;
 
 use crate::api::{WaitInfo, WaitReason};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_delivery::retry::RetryPolicy;
+use tidings_core::retry::RetryPolicy;
 
 /// Retry, timeout and last resort for events of one type.
 #[derive(Clone, Copy, Debug)]

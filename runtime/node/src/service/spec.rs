@@ -7,9 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_delivery::declaration::Declaration;
-use tidings_delivery::retry::RetryPolicy;
-use tidings_delivery::supervision::{Restart, Strategy};
+use tidings_core::declaration::Declaration;
+use tidings_core::retry::RetryPolicy;
+use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::HANDLER_TIMEOUT_DEFAULT;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_delivery::retry::{RetryDecision, decide};
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
+use tidings_core::retry::{RetryDecision, decide};
+use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::event::ID_BYTES;
 use tidings_types::id::{TopicId, WorkerId};
 use tidings_types::layout::acks::FailureClass;

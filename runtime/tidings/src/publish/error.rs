@@ -40,7 +40,7 @@ pub enum PublishError {
     },
     /// The node did not confirm the event.
     #[error(transparent)]
-    Node(#[from] tidings_delivery::error::PublishError),
+    Node(#[from] tidings_core::error::PublishError),
 }
 
 impl PublishError {

@@ -2,7 +2,7 @@
 //!
 //! Handlers of a removed member do not count, because nobody can stop them.
 
-use tidings_delivery::declaration::Limit;
+use tidings_core::declaration::Limit;
 
 use crate::check::group_model::{Attempt, GroupModel};
 use crate::stats::Stats;

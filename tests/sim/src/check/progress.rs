@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use tidings_delivery::declaration::Limit;
+use tidings_core::declaration::Limit;
 use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
 
 use crate::check::breakers::lets_pass;

@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
-use tidings_delivery::declaration::Declaration;
-use tidings_delivery::member;
-use tidings_delivery::worker_batches::{DeliveryResult, WorkerBatches};
+use tidings_core::declaration::Declaration;
+use tidings_core::worker_batches::{DeliveryResult, WorkerBatches};
+use tidings_core::{
+    CommandResult, Input, Leader, Message, Note, Output, Parts, Process, Task, member,
+};
 use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
-use tidings_process::{CommandResult, Input, Leader, Message, Note, Output, Parts, Process, Task};
 use tidings_replica::{CommitMark, RecoveredLog, Replica, ReplicaOptions, StepTime};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tidings_delivery::worker_batches::DeliveryResult;
-use tidings_process::Input;
+use tidings_core::Input;
+use tidings_core::worker_batches::DeliveryResult;
 use tidings_replica::{MembershipChange, MembershipStep};
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;

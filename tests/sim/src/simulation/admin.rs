@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use tidings_process::{CommandFailure, CommandResult, Input};
+use tidings_core::{CommandFailure, CommandResult, Input};
 use tidings_replica::RemovalRefused;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId, TopicId};

@@ -1,6 +1,6 @@
 //! Links between processes: connecting, sending messages and failures.
 
-use tidings_process::{Input, Message};
+use tidings_core::{Input, Message};
 use tidings_types::id::NodeId;
 
 use crate::event_queue::{ProcessEvent, SimEvent};

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
+use tidings_core::producer::OpenBatches;
+use tidings_core::{Parts, Process};
 use tidings_log::disk::{CrashOutcome, Survivors};
 use tidings_log::{Disk, Identity, OpenError};
-use tidings_process::batches::OpenBatches;
-use tidings_process::{Parts, Process};
 use tidings_replica::{Output, RecoveredLog, Replica, ReplicaOptions};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::PoisonEvent;

@@ -4,8 +4,8 @@
 //! lost, so the checker does not judge such a run. Instead, every node that has applied a lost
 //! event must halt, and all other nodes must agree.
 
+use tidings_core::Input;
 use tidings_log::Disk;
-use tidings_process::Input;
 use tidings_types::effect::Accepted;
 use tidings_types::limits::SEGMENT_HEADER_BYTES;
 

@@ -1,8 +1,8 @@
 //! Drives a process like the PubSub actor of a real node: inputs in, outputs executed.
 
 use bytes::Bytes;
+use tidings_core::{Input, Message, Output, Task};
 use tidings_log::{DiskSpace, WriteError};
-use tidings_process::{Input, Message, Output, Task};
 use tidings_replica::{Replica, Role};
 use tidings_types::id::NodeId;
 use tidings_types::limits::TICK;

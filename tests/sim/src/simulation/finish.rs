@@ -1,7 +1,7 @@
 //! The end of a run: waits until all work is done, then reads every node's log into the history.
 
+use tidings_core::Leader;
 use tidings_log::Block;
-use tidings_process::Leader;
 use tidings_state::DeadLetterView;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::DeadReason;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::Command;

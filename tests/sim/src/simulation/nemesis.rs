@@ -1,7 +1,6 @@
 //! Injects the faults of the plan.
 
-use tidings_delivery::member;
-use tidings_process::Input;
+use tidings_core::{Input, member};
 use tidings_verify::history::{HistoryEvent, Installed};
 
 use crate::event_queue::{ProcessEvent, SimEvent};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tidings_delivery::error::PublishError;
-use tidings_process::{Input, PublishedBatch};
+use tidings_core::error::PublishError;
+use tidings_core::{Input, PublishedBatch};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::sync::section_bytes;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_process::{CommandFailure, CommandResult, Input};
+use tidings_core::{CommandFailure, CommandResult, Input};
 use tidings_types::effect::{Accepted, CommandReply};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Records;

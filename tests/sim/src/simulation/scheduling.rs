@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_delivery::worker_batches::{Delivery, DeliveryResult};
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::effect::{Accepted, FailureRecord};
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::FailureClass;

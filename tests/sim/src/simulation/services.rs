@@ -1,7 +1,6 @@
 //! Services of a process: they join their groups and start their workers.
 
-use tidings_delivery::member;
-use tidings_process::Input;
+use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 
 use crate::event_queue::ProcessEvent;

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use tidings_delivery::member;
-use tidings_delivery::retry::{RetryDecision, RetryPolicy, decide};
-use tidings_delivery::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Recall};
-use tidings_process::Input;
+use tidings_core::retry::{RetryDecision, RetryPolicy, decide};
+use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Recall};
+use tidings_core::{Input, member};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::FailureClass;

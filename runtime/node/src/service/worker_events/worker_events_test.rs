@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-use tidings_delivery::worker_batches::BatchId;
+use tidings_core::worker_batches::BatchId;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, ProducerId, Sequence};
 use tidings_types::layout::records::{Records, RecordsBuilder};

@@ -1,0 +1,450 @@
+//! Dispatcher: delivers the events of the log to the workers of each group, in order per key.
+//!
+//! The dispatcher runs beside the leading replica. These modules handle an event from the log to
+//! its ack:
+//!
+//! ```text
+//!   1 read      log_scan              taken from the log, in its order across all topics
+//!   2 queue     key_table, scheduler  waits behind the earlier events of its key, and at the gates
+//!   3 deliver   group                 sent in a batch to any member with a free worker
+//!   4 report    report                the worker's result decides: ack, retry or dead letter
+//!   5 propose   outcome_queue         the outcome goes to the log
+//!   6 settle    group                 the outcome is committed, the event is forgotten
+//!   7 confirm   in_flight             the member may forget the outcome
+//! ```
+//!
+//! The dispatcher has no durable state and keeps nothing from one term to the next. A new leader
+//! starts with a [`GroupSnapshot`] of each group, and members report the events that they hold when
+//! they resume.
+//!
+//! Guarantees, if the driver keeps the rules of [`Input`]:
+//! - Every event of a subscription is delivered until an outcome settles it. An outcome is kept
+//!   here until the log has applied or refused it, and by its member until it is confirmed.
+//! - An event is delivered only together with the earlier events of its key, or after their
+//!   outcome. After a dead letter, that outcome must be committed. A failing key blocks no other
+//!   key.
+//! - A key is in one batch at a time, unless a committed command has removed its member.
+//! - An event of a declared type goes only to a member that handles it or ignores it on purpose.
+//! - Events in memory stay within the [`limits`](tidings_types::limits).
+
+#[cfg(test)]
+mod bounds_test;
+mod breaker;
+mod budget;
+#[cfg(test)]
+mod driver_test;
+mod event_history;
+mod event_types;
+mod group;
+mod group_members;
+mod handler_speed;
+mod in_flight;
+mod interface;
+mod key_queues;
+mod key_table;
+mod log_scan;
+mod member_messages;
+mod member_session;
+#[cfg(test)]
+mod members_test;
+mod offset_index;
+mod outcome_queue;
+mod payload_store;
+mod pending_proposals;
+#[cfg(test)]
+mod promises_test;
+mod report;
+mod resume;
+mod scheduler;
+mod subscription_reader;
+mod tenants;
+mod token_bucket;
+mod tracked_events;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::mem;
+use std::time::Duration;
+
+use tidings_types::effect::{Effect, GroupSnapshot};
+use tidings_types::id::{GroupId, NodeId, Token, TopicId};
+use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
+use tidings_types::seam::millis;
+
+use crate::backlog::Backlog;
+use crate::dispatcher::budget::Budget;
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::member_session::MemberSession;
+use crate::dispatcher::pending_proposals::{BatchIds, PendingProposals, Sessions, StepContext};
+use crate::dispatcher::tracked_events::Stage;
+use crate::session::{SessionId, ToMember};
+
+pub use interface::{Input, LogOrder, Notice, Output, PauseReason, ReadBlock, ReadResult};
+
+/// Delivers the events of all groups. Works only while this node leads.
+#[derive(Debug)]
+pub struct Dispatcher {
+    is_leading: bool,
+    groups: BTreeMap<GroupId, GroupDispatcher>,
+    subscribers: BTreeMap<TopicId, Vec<GroupId>>,
+    /// The newest session of each node that has sent a message in this term.
+    member_sessions: BTreeMap<NodeId, MemberSession>,
+    sessions: Sessions,
+    proposals: PendingProposals,
+    batch_ids: BatchIds,
+    /// The group whose possible poison events have their turn.
+    poison_turn: Option<GroupId>,
+    /// The memory that all groups share, and how much of it they use.
+    pools: Budget,
+    used: Budget,
+    /// Wall time, to show to operators.
+    wall_ms: u64,
+    /// Monotonic time, by which rates are measured. Without it they use cluster time.
+    mono_ms: Option<u64>,
+    /// Groups that changed in this step.
+    dirty: Vec<GroupId>,
+    /// When groups want to be woken, in ms of cluster time. Outdated entries are harmless.
+    wakes: BinaryHeap<Reverse<(u64, GroupId)>>,
+    /// The time of the last requested wake-up, if it has not come yet.
+    requested_wake_ms: Option<u64>,
+}
+
+/// Number of a group's events in each state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupCounts {
+    /// Read, and waiting for a worker or for an earlier event of its key.
+    pub n_queued: usize,
+    pub n_in_flight: usize,
+    /// The number of events whose key waits for something else, such as a retry or a limit.
+    pub n_blocked: usize,
+    /// Reported by a worker, but the outcome is not committed. A drained service may stop when this
+    /// and `n_in_flight` are 0.
+    pub n_uncommitted: usize,
+}
+
+impl Dispatcher {
+    /// A dispatcher that does not lead. Its tokens and batch ids count up from `first`. A
+    /// dispatcher that replaces another dispatcher in the same process must start above it, so that
+    /// late replies to the old dispatcher match nothing.
+    pub fn new(first: Token) -> Self {
+        Self {
+            is_leading: false,
+            groups: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
+            member_sessions: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            proposals: PendingProposals::new(first),
+            batch_ids: BatchIds::new(first),
+            poison_turn: None,
+            pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
+            used: Budget::default(),
+            wall_ms: 0,
+            mono_ms: None,
+            dirty: Vec::new(),
+            wakes: BinaryHeap::new(),
+            requested_wake_ms: None,
+        }
+    }
+
+    /// Sets the bytes of events that all groups together may have in memory. The default is
+    /// [`PAYLOAD_BYTES_DEFAULT`].
+    #[must_use]
+    pub const fn with_payload_bytes(mut self, n_bytes: usize) -> Self {
+        self.pools.payload_bytes = n_bytes;
+        self
+    }
+
+    /// Sets the number of events that all groups together may have read and not settled. The default
+    /// is [`TRACKED_POOL_EVENTS`], for which checkpoints have room.
+    #[must_use]
+    pub const fn with_tracked_events(mut self, n_events: usize) -> Self {
+        self.pools.n_events = n_events;
+        self
+    }
+
+    /// Sets the wall time, which is only shown to operators.
+    pub const fn set_wall_clock(&mut self, wall_ms: u64) {
+        self.wall_ms = wall_ms;
+    }
+
+    /// Sets the monotonic time, by which rate limits are measured. Cluster time is not exact enough
+    /// for them: after a restart it runs a tenth faster until it has caught up with wall time.
+    pub fn set_monotonic_clock(&mut self, mono: Duration) {
+        self.mono_ms = Some(millis(mono));
+    }
+
+    /// Takes an input at the given cluster time, and appends the resulting outputs.
+    pub fn step(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
+        let now_ms = millis(now);
+        match input {
+            Input::Lead(snapshots) => self.start_leading(&snapshots, now_ms, out),
+            Input::Follow => self.stop_leading(),
+            Input::Effects(effects) if self.is_leading => {
+                for effect in effects {
+                    self.apply_effect(effect, now_ms, out);
+                }
+            }
+            // The next snapshot contains the entries that were applied under another leader.
+            Input::Effects(_) => {}
+            Input::MemberMessage { member, session, message } => {
+                self.on_member_message((member, session), message, now_ms, out);
+            }
+            Input::MemberDisconnected { member, session } => {
+                self.member_disconnected(member, session)
+            }
+            // A read of an earlier term is still valid: committed events never change.
+            Input::ReadDone { group, topic, from, result } if self.groups.contains_key(&group) => {
+                self.with_step(group, now_ms, out, |group, step| {
+                    group.end_read((topic, from), result, step);
+                });
+            }
+            Input::ReadDone { .. } => {}
+            Input::SuspendDelivery { group, is_suspended } => {
+                if self.groups.contains_key(&group) {
+                    self.mark_dirty(group).is_suspended = is_suspended;
+                }
+            }
+            Input::ProposalApplied { token } => {
+                if let Some((group, pending)) = self.proposals.take(token) {
+                    self.with_step(group, now_ms, out, |group, step| {
+                        group.outcome_queue.proposal_applied(pending, &mut group.scheduler, step);
+                    });
+                }
+            }
+            Input::ProposalLost { token } => {
+                if let Some((group, pending)) = self.proposals.take(token) {
+                    self.mark_dirty(group).outcome_queue.proposal_lost(pending, now_ms);
+                }
+            }
+            // If clocks differ the wake-up can be early. Then it is requested again.
+            Input::Wake => self.requested_wake_ms = None,
+        }
+        self.advance(now_ms, out);
+    }
+
+    /// The state of a group's events; `None` if the group is unknown.
+    pub fn observe(&self, group: GroupId) -> Option<GroupCounts> {
+        let scheduler = &self.groups.get(&group)?.scheduler;
+        let (events, n_blocked) = (scheduler.events(), scheduler.n_blocked());
+        Some(GroupCounts {
+            n_queued: events.count(Stage::Waiting).saturating_sub(n_blocked),
+            n_in_flight: events.count(Stage::InFlight),
+            n_blocked,
+            n_uncommitted: events.n_delivered() - events.count(Stage::InFlight),
+        })
+    }
+
+    /// Which events of a group wait, and why; `None` if the group is unknown.
+    pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
+        self.groups.get(&group).map(GroupDispatcher::backlog)
+    }
+
+    /// Number of groups that subscribe to a topic.
+    pub fn n_subscribers(&self, topic: TopicId) -> usize {
+        self.subscribers.get(&topic).map_or(0, Vec::len)
+    }
+
+    /// Whether no event of the group is in flight and all outcomes are committed. Dead letters that
+    /// wait for free quota do not count.
+    pub fn is_group_idle(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_none_or(GroupDispatcher::is_group_idle)
+    }
+
+    fn stop_leading(&mut self) {
+        self.is_leading = false;
+        self.groups.clear();
+        self.subscribers.clear();
+        self.member_sessions.clear();
+        self.sessions.clear();
+        self.proposals.clear();
+        self.poison_turn = None;
+        self.used = Budget::default();
+        self.dirty.clear();
+        self.wakes.clear();
+        self.requested_wake_ms = None;
+    }
+
+    fn start_leading(&mut self, snapshots: &[GroupSnapshot], now_ms: u64, out: &mut Vec<Output>) {
+        self.stop_leading();
+        self.is_leading = true;
+        let mut members = BTreeSet::new();
+        for snapshot in snapshots {
+            self.apply_snapshot(snapshot, now_ms, out);
+            self.mark_dirty(snapshot.group).members.await_resumes();
+            members.extend(snapshot.members.iter().map(|&(node, _)| node));
+        }
+        // A member that is already connected may not notice the new leader by itself.
+        for member in members {
+            let (session, message) = (SessionId::default(), ToMember::RequestResume);
+            out.push(Output::Send { member, session, message });
+        }
+    }
+
+    fn apply_snapshot(&mut self, snapshot: &GroupSnapshot, now_ms: u64, out: &mut Vec<Output>) {
+        for subscription in &snapshot.subscriptions {
+            let subscribers = self.subscribers.entry(subscription.topic).or_default();
+            if !subscribers.contains(&snapshot.group) {
+                subscribers.push(snapshot.group);
+            }
+        }
+        self.mark_dirty(snapshot.group);
+        self.with_step(snapshot.group, now_ms, out, |group, step| {
+            group.apply_snapshot(snapshot, step)
+        });
+    }
+
+    /// A seek has moved the group. All its state is dropped, and members report the events that
+    /// they hold, as to a new leader.
+    fn restart_group(&mut self, snapshot: &GroupSnapshot, now_ms: u64, out: &mut Vec<Output>) {
+        self.remove_group(snapshot.group);
+        self.proposals.remove_group(snapshot.group);
+        self.apply_snapshot(snapshot, now_ms, out);
+        let first_batch = self.batch_ids.next();
+        let group = self.mark_dirty(snapshot.group);
+        group.first_batch = first_batch;
+        group.members.await_resumes();
+        for (member, session) in self.sessions.clone() {
+            self.disconnect(member, session.id);
+            let (session, message) = (SessionId::default(), ToMember::RequestResume);
+            out.push(Output::Send { member, session, message });
+        }
+    }
+
+    fn remove_group(&mut self, group: GroupId) {
+        if let Some(removed) = self.groups.remove(&group) {
+            self.used = self.used - removed.scheduler.usage();
+        }
+        if self.poison_turn.take_if(|of| *of == group).is_some() {
+            self.wake_poison_events();
+        }
+    }
+
+    /// Possible poison events of other groups may have waited for their turn.
+    fn wake_poison_events(&mut self) {
+        let waiting = self.groups.iter().filter(|(_, it)| it.scheduler.has_waiting_poison_events());
+        for group in waiting.map(|(&group, _)| group).collect::<Vec<_>>() {
+            self.mark_dirty(group);
+        }
+    }
+
+    fn apply_effect(&mut self, effect: &Effect, now_ms: u64, out: &mut Vec<Output>) {
+        match effect {
+            Effect::Accepted(accepted) => {
+                let subscribers = self.subscribers.get(&accepted.offset_range.topic);
+                for &group in subscribers.into_iter().flatten() {
+                    if let Some(found) = self.groups.get_mut(&group) {
+                        let is_served = found.members.can_deliver(&self.sessions);
+                        found.scan.accept(accepted, is_served);
+                        if found.mark_dirty() {
+                            self.dirty.push(group);
+                        }
+                    }
+                }
+            }
+            &Effect::GroupRemoved { group } => {
+                self.remove_group(group);
+                self.dirty.retain(|dirty| *dirty != group);
+                self.subscribers.values_mut().for_each(|groups| groups.retain(|of| *of != group));
+            }
+            Effect::GroupChanged(snapshot) => self.apply_snapshot(snapshot, now_ms, out),
+            Effect::SeekApplied(snapshot) => self.restart_group(snapshot, now_ms, out),
+            Effect::MembersChanged { group, .. }
+            | Effect::Settled { group, .. }
+            | Effect::Failed { group, .. }
+            | Effect::CrashCounted { group, .. }
+            | Effect::OutcomeRefused { group, .. }
+            | Effect::Redriven { group, .. }
+            | Effect::RetryNow { group, .. }
+            | Effect::Discarded { group }
+            | Effect::Paused { group, .. } => {
+                self.with_step(*group, now_ms, out, |group, step| group.apply_effect(effect, step));
+            }
+            Effect::BatchReply(_)
+            | Effect::TopicCreated { .. }
+            | Effect::CommandApplied { .. }
+            | Effect::Checkpoint
+            | Effect::Lost { .. }
+            | Effect::TopicRemoved { .. }
+            | Effect::Purge { .. } => {}
+        }
+    }
+
+    /// Marks the group, so that it [advances](GroupDispatcher::advance) at the end of the step.
+    fn mark_dirty(&mut self, group: GroupId) -> &mut GroupDispatcher {
+        let found = self.groups.entry(group).or_default();
+        if found.mark_dirty() {
+            self.dirty.push(group);
+        }
+        found
+    }
+
+    fn with_step<R>(
+        &mut self,
+        group: GroupId,
+        now_ms: u64,
+        out: &mut Vec<Output>,
+        step_group: impl FnOnce(&mut GroupDispatcher, &mut StepContext<'_>) -> R,
+    ) -> R {
+        self.mark_dirty(group);
+        let Self { groups, proposals, batch_ids, sessions, poison_turn, .. } = self;
+        let found = groups.get_mut(&group).expect("just marked");
+        let others = self.used - found.scheduler.usage();
+        let (budget, wall_ms) = (self.pools.share(others), self.wall_ms);
+        found.scheduler.start_step(now_ms, self.mono_ms.unwrap_or(now_ms), budget);
+        let mut step = StepContext {
+            group,
+            now_ms,
+            wall_ms,
+            proposals,
+            batch_ids,
+            sessions,
+            budget,
+            poison_turn,
+            out,
+        };
+        let result = step_group(found, &mut step);
+        self.used = others + found.scheduler.usage();
+        result
+    }
+
+    /// Advances each group that has changed or whose wake-up is due.
+    fn advance(&mut self, now_ms: u64, out: &mut Vec<Output>) {
+        while let Some(&Reverse((at_ms, group))) = self.wakes.peek() {
+            if now_ms < at_ms {
+                break;
+            }
+            self.wakes.pop();
+            if self.groups.contains_key(&group) {
+                self.mark_dirty(group);
+            }
+        }
+        let had_poison_events = self.poison_turn.is_some();
+        self.advance_dirty(now_ms, out);
+        if had_poison_events && self.poison_turn.is_none() {
+            self.wake_poison_events();
+            self.advance_dirty(now_ms, out);
+        }
+        self.request_wake(now_ms, out);
+    }
+
+    fn advance_dirty(&mut self, now_ms: u64, out: &mut Vec<Output>) {
+        let mut dirty = mem::take(&mut self.dirty);
+        for group in dirty.drain(..) {
+            if let Some(wake_ms) = self.with_step(group, now_ms, out, GroupDispatcher::advance) {
+                self.wakes.push(Reverse((wake_ms, group)));
+            }
+        }
+        // Keeps the memory of the list.
+        self.dirty = dirty;
+    }
+
+    fn request_wake(&mut self, now_ms: u64, out: &mut Vec<Output>) {
+        self.requested_wake_ms =
+            self.requested_wake_ms.filter(|&requested_ms| now_ms < requested_ms);
+        let Some(&Reverse((wake_ms, _))) = self.wakes.peek() else { return };
+        if self.requested_wake_ms.is_none_or(|requested_ms| wake_ms < requested_ms) {
+            self.requested_wake_ms = Some(wake_ms);
+            out.push(Output::WakeAt(Duration::from_millis(wake_ms)));
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Group members: which processes serve a group, and which of them have a free worker.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use tidings_types::id::{Incarnation, NodeId};
+
+use crate::backlog::MemberLoad;
+use crate::declaration::Declaration;
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::handler_speed::HandlerSpeed;
+use crate::dispatcher::in_flight::InFlightBatches;
+use crate::dispatcher::interface::Output;
+use crate::dispatcher::pending_proposals::{Sessions, StepContext};
+use crate::session::{MemberService, ToMember};
+
+/// The members of one group.
+#[derive(Debug, Default)]
+pub(super) struct GroupMembers {
+    /// One entry for each member, and for each node that runs the service without being a member. A
+    /// [`MemberIdx`] is an index into this list, so entries are never removed.
+    members: Vec<GroupMember>,
+    /// How often each process was removed.
+    removals: Vec<(NodeId, Incarnation, u32)>,
+    /// Members that have not resumed in this term.
+    not_resumed: BTreeMap<NodeId, Incarnation>,
+    /// If several members are equally busy, the first of them after this member gets the next
+    /// batch.
+    last_chosen: MemberIdx,
+}
+
+/// The service of one node.
+#[derive(Debug)]
+pub(super) struct GroupMember {
+    pub(super) node: NodeId,
+    /// The incarnation of the node that is a member, if any.
+    member_incarnation: Option<Incarnation>,
+    /// `None` unless its service is running and not draining.
+    pub(super) declaration: Option<Declaration>,
+    pub(super) n_workers: usize,
+    pub(super) speed: HandlerSpeed,
+}
+
+impl GroupMember {
+    /// Whether the connected process is the member. The node may have restarted since it joined.
+    fn is_member(&self, sessions: &Sessions) -> bool {
+        let session = sessions.get(&self.node);
+        session.is_some_and(|session| self.member_incarnation == Some(session.id.incarnation))
+    }
+
+    fn can_deliver(&self, sessions: &Sessions) -> bool {
+        self.declaration.is_some() && self.is_member(sessions)
+    }
+}
+
+impl GroupMembers {
+    /// Applies the current members. Returns the nodes whose process is no longer a member.
+    pub(super) fn update(
+        &mut self,
+        members: &[(NodeId, Incarnation)],
+        removals: &[(NodeId, Incarnation, u32)],
+    ) -> Vec<MemberIdx> {
+        removals.clone_into(&mut self.removals);
+        self.not_resumed.retain(|&node, &mut incarnation| members.contains(&(node, incarnation)));
+        for &(node, _) in members {
+            self.find_or_add(node);
+        }
+        let mut removed = Vec::new();
+        for (member_idx, member) in (0..).zip(&mut self.members) {
+            let listed = members.iter().find(|(node, _)| *node == member.node);
+            let listed = listed.map(|&(_, incarnation)| incarnation);
+            let before = mem::replace(&mut member.member_incarnation, listed);
+            if before.is_some() && before != listed {
+                removed.push(member_idx);
+            }
+        }
+        removed
+    }
+
+    /// Requires every member to resume before anything is delivered.
+    pub(super) fn await_resumes(&mut self) {
+        let listed = |member: &GroupMember| {
+            member.member_incarnation.map(|incarnation| (member.node, incarnation))
+        };
+        self.not_resumed = self.members.iter().filter_map(listed).collect();
+    }
+
+    pub(super) fn find(&self, node: NodeId) -> Option<MemberIdx> {
+        self.iter().find(|(_, member)| member.node == node).map(|(member_idx, _)| member_idx)
+    }
+
+    pub(super) fn find_or_add(&mut self, node: NodeId) -> MemberIdx {
+        self.find(node).unwrap_or_else(|| {
+            self.members.push(GroupMember {
+                node,
+                member_incarnation: None,
+                declaration: None,
+                n_workers: 0,
+                speed: HandlerSpeed::default(),
+            });
+            MemberIdx::try_from(self.members.len() - 1).expect("nodes are few")
+        })
+    }
+
+    pub(super) fn get(&self, member_idx: MemberIdx) -> &GroupMember {
+        self.members.get(member_idx as usize).expect("members are never removed from the list")
+    }
+
+    pub(super) fn get_mut(&mut self, member_idx: MemberIdx) -> &mut GroupMember {
+        self.members.get_mut(member_idx as usize).expect("members are never removed from the list")
+    }
+
+    /// Whether all members have resumed, and one of them can take events.
+    pub(super) fn can_deliver(&self, sessions: &Sessions) -> bool {
+        self.not_resumed.is_empty()
+            && self.members.iter().any(|member| member.can_deliver(sessions))
+    }
+
+    /// The declarations of the members whose service runs.
+    pub(super) fn declarations(&self) -> impl Iterator<Item = (MemberIdx, &Declaration)> {
+        let members = self.iter().filter(|(_, member)| member.member_incarnation.is_some());
+        members.filter_map(|(member_idx, member)| Some((member_idx, member.declaration.as_ref()?)))
+    }
+
+    /// The number of workers of each member whose service runs.
+    pub(super) fn workers(&self) -> impl Iterator<Item = usize> {
+        self.declarations().map(|(member_idx, _)| self.get(member_idx).n_workers)
+    }
+
+    pub(super) fn loads(&self, batches: &InFlightBatches) -> Vec<MemberLoad> {
+        let load = |(member_idx, _)| {
+            let &GroupMember { node, n_workers, .. } = self.get(member_idx);
+            let n_busy = batches.running(member_idx).n_batches.min(n_workers);
+            MemberLoad { node, n_workers: n_workers as u32, n_busy: n_busy as u32 }
+        };
+        self.declarations().map(load).collect()
+    }
+
+    /// A node has resumed with this service. Returns whether its process is a member.
+    pub(super) fn resume(
+        &mut self,
+        member_idx: MemberIdx,
+        service: Option<MemberService>,
+        sessions: &Sessions,
+    ) -> bool {
+        let member = self.get_mut(member_idx);
+        member.n_workers = service.as_ref().map_or(0, |service| service.n_workers as usize);
+        member.declaration = service.filter(|it| !it.is_draining).map(|it| it.declaration);
+        let (resumed, is_member) = (member.node, member.is_member(sessions));
+        // A restarted node does not hold events of its earlier incarnation.
+        let incarnation = sessions.get(&resumed).map(|session| session.id.incarnation);
+        self.not_resumed.retain(|node, listed| *node != resumed || incarnation < Some(*listed));
+        is_member
+    }
+
+    /// The least busy member that can take another batch, apart from the members in `skipped`. With
+    /// `may_prefetch`, a member with fast handlers takes more batches than it has workers.
+    pub(super) fn least_busy(
+        &self,
+        (batches, may_prefetch): (&InFlightBatches, bool),
+        skipped: &[MemberIdx],
+        sessions: &Sessions,
+    ) -> Option<MemberIdx> {
+        let rank = |(member_idx, member): (MemberIdx, &GroupMember)| {
+            let GroupMember { n_workers, speed, .. } = *member;
+            let window = n_workers + if may_prefetch { speed.n_prefetched(n_workers) } else { 0 };
+            let n_batches = batches.running(member_idx).n_batches;
+            let is_free = n_batches < window
+                && member.can_deliver(sessions)
+                && sessions.get(&member.node).is_some_and(|session| session.has_room())
+                && !skipped.contains(&member_idx);
+            let had_turn = member_idx <= self.last_chosen;
+            is_free.then(|| (1_000 * n_batches / n_workers, had_turn, member_idx))
+        };
+        self.iter().filter_map(rank).min().map(|(.., member_idx)| member_idx)
+    }
+
+    /// A member has got a batch.
+    pub(super) const fn chose(&mut self, member_idx: MemberIdx) {
+        self.last_chosen = member_idx;
+    }
+
+    /// Sends a message to the node, if it is connected.
+    pub(super) fn send(
+        &self,
+        member_idx: MemberIdx,
+        message: ToMember,
+        step: &mut StepContext<'_>,
+    ) {
+        let member = self.get(member_idx).node;
+        if let Some(session) = step.sessions.get_mut(&member) {
+            session.unreceived_bytes += message.paced_bytes();
+            step.out.push(Output::Send { member, session: session.id, message });
+        }
+    }
+
+    /// Tells the connected process that it was removed from the group. Does nothing if the process
+    /// is still a member.
+    pub(super) fn send_removed(&self, member_idx: MemberIdx, step: &mut StepContext<'_>) {
+        let member = self.get(member_idx);
+        let Some(session) = step.sessions.get(&member.node) else { return };
+        if member.is_member(step.sessions) {
+            return;
+        }
+        let n_removals = self.n_removals(member.node, session.id.incarnation);
+        self.send(member_idx, ToMember::Removed { group: step.group, n_removals }, step);
+    }
+
+    /// Whether the connected process joined the group and is no longer a member.
+    pub(super) fn was_removed(&self, member_idx: MemberIdx, sessions: &Sessions) -> bool {
+        let member = self.get(member_idx);
+        let session = sessions.get(&member.node);
+        !member.is_member(sessions)
+            && session.is_some_and(|it| 0 < self.n_removals(member.node, it.id.incarnation))
+    }
+
+    fn n_removals(&self, node: NodeId, incarnation: Incarnation) -> u32 {
+        let mut removals = self.removals.iter();
+        removals.find(|it| (it.0, it.1) == (node, incarnation)).map_or(0, |it| it.2)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (MemberIdx, &GroupMember)> {
+        (0..).zip(&self.members)
+    }
+}

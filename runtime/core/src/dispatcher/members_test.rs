@@ -1,0 +1,659 @@
+//! Members that are suspended, send invalid messages, or crash.
+
+use std::time::Duration;
+
+use tidings_state::EventState;
+use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId, WorkerId};
+use tidings_types::key::key_hash;
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::command::{Command, DeadReason, PoisonEvent};
+use tidings_types::limits::{
+    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, POISON_EVENT_ALONE_MAX, RESUME_BATCHES_MAX,
+};
+use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::seam::{Rng, SplitMix};
+
+use crate::declaration::Declaration;
+use crate::dispatcher::driver_test::{NODE, World};
+use crate::dispatcher::interface::{Input, Output};
+use crate::session::{
+    BadMessage, MemberService, Resume, ResumeBatch, ResumeEvent, SessionId, ToLeader, ToMember,
+};
+use crate::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
+
+/// One of two members holds an event and has not started it.
+fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
+    let mut world = World::with_nodes(7, 1, 2);
+    world.fail_percent = 0;
+    world.lead();
+    world.heal();
+    let (group, topic) = (world.groups[0], world.topics[0]);
+    world.publish(topic, 1, 1);
+    world.transfer_all();
+    let holder = world.holder(group, topic, Offset::ZERO).unwrap();
+    (world, group, topic, holder)
+}
+
+/// A member is suspended during an event, for longer than its lease. It must be removed, the event
+/// must be delivered to the other member, and only one completion may count. Then the first member
+/// continues and ends the event.
+#[test]
+fn paused_member_past_its_lease_is_fenced() {
+    let (mut world, group, topic, sleeper) = one_event_at_one_of_two();
+    let worker = WorkerId::new(0);
+    world.work_at(sleeper, group, worker);
+    assert!(world.is_running(sleeper, group, topic, Offset::ZERO));
+    world.processes.get_mut(&sleeper).unwrap().is_paused = true;
+    let n_passes = MEMBER_TIMEOUT.as_millis() as u64 / 10 + 20;
+    for _ in 0..n_passes {
+        world.pass(10);
+        world.transfer_all();
+        world.run_commands();
+    }
+    let other = world.holder(group, topic, Offset::ZERO).unwrap();
+    assert_ne!(other, sleeper, "it is delivered to the running member");
+    world.work_at(other, group, worker);
+    world.work_at(other, group, worker);
+    world.take_report_at(other, group, worker);
+    world.transfer_all();
+    assert_eq!(world.proposals.len(), 1);
+    world.processes.get_mut(&sleeper).unwrap().is_paused = false;
+    world.work_at(sleeper, group, worker);
+    world.take_report_at(sleeper, group, worker);
+    world.transfer_all();
+    assert_eq!(world.proposals.len(), 1, "the outcome of the suspended member counts, too");
+    world.apply_proposals(1);
+    assert_eq!(world.state.event_state(group, topic, Offset::ZERO), EventState::Acked);
+    world.finish();
+}
+
+/// The join command of a member arrives again after its removal, of which it does not know. It
+/// holds an event that another member has handled meanwhile. The next leader learns of that only
+/// when the other member resumes. Until then the first member must start nothing, although it would
+/// have a lease as a member.
+#[test]
+fn late_join_does_not_undo_a_removal() {
+    let (mut world, group, topic, away) = one_event_at_one_of_two();
+    let worker = WorkerId::new(0);
+    let incarnation = Incarnation::new(world.processes[&away].incarnation);
+    world.break_link(away);
+    world.leave(group, away);
+    world.transfer_all();
+    let other = world.holder(group, topic, Offset::ZERO).unwrap();
+    assert_ne!(other, away);
+    world.work_at(other, group, worker);
+    world.work_at(other, group, worker);
+    assert!(
+        !world.is_running(other, group, topic, Offset::ZERO),
+        "the other member has handled it"
+    );
+    world.command(Command::JoinGroup { group, node: away, incarnation });
+
+    world.break_link(other);
+    world.follow();
+    world.lead();
+    world.link(away);
+    world.transfer_all();
+    world.pass(10);
+    world.transfer_all();
+    world.work_at(away, group, worker);
+    assert!(!world.is_running(away, group, topic, Offset::ZERO));
+    world.heal();
+    world.finish();
+}
+
+/// A process joined, and was removed before it reported that its service is up. It must be told:
+/// otherwise it would wait for events, and never join again.
+#[test]
+fn service_that_starts_after_its_removal_joins_again() {
+    let mut world = World::new(7, 1);
+    world.lead();
+    let group = world.groups[0];
+    world.leave(group, NODE);
+    let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
+    let resume = Resume { is_last: true, ..Resume::default() };
+    let mut out = Vec::new();
+    for message in [
+        ToLeader::Resume(resume),
+        ToLeader::ServiceUp { group, declaration: Declaration::default() },
+    ] {
+        let input = Input::MemberMessage { member: NODE, session, message };
+        world.dispatcher.step(world.now(), input, &mut out);
+    }
+    let removed = ToMember::Removed { group, n_removals: 1 };
+    let is_told =
+        |output: &Output| matches!(output, Output::Send { message, .. } if *message == removed);
+    assert!(out.iter().any(is_told), "{out:?}");
+}
+
+/// Nothing is delivered to the group yet, and handlers will not fail.
+fn paused_world(n_workers: u32) -> (World, GroupId, TopicId) {
+    let mut world = World::new(7, n_workers);
+    world.fail_percent = 0;
+    world.lead();
+    let (group, topic) = (world.groups[0], world.topics[0]);
+    world.command(Command::SetPaused { group, is_paused: true });
+    (world, group, topic)
+}
+
+/// Events that were running when a process crashed must be delivered one at a time, and in a batch
+/// of their own. An event that has crashed three processes must not reach its handler again.
+#[test]
+fn poison_events_are_delivered_alone() {
+    let (mut world, group, topic) = paused_world(8);
+    world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f"]);
+    for (offset, n_crashes) in [(1, 0), (2, 0), (3, 0), (3, 1), (3, 2)] {
+        let poison_event = PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes };
+        world.command(Command::ReportCrash { events: vec![poison_event] });
+    }
+    let in_flight = |world: &World| -> Vec<u64> {
+        (0..6).filter(|at| world.holder(group, topic, Offset::new(*at)).is_some()).collect()
+    };
+    world.command(Command::SetPaused { group, is_paused: false });
+    assert_eq!(in_flight(&world), [0, 1, 4, 5]);
+    world.pass(POISON_EVENT_ALONE_MAX.as_millis() as u64);
+    assert_eq!(world.last_batch, [2]);
+    assert_eq!(in_flight(&world), [0, 1, 2, 4, 5], "one that never ends holds nobody back");
+    world.run(|_| false);
+    let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
+    assert_eq!(event_state(3), EventState::Dead);
+    assert!([0, 1, 2, 4, 5].into_iter().all(|at| event_state(at) == EventState::Acked));
+    assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::new(3))));
+}
+
+/// A possible poison event holds back later events of its key, so it must also be delivered while
+/// there is always something else to do.
+#[test]
+fn poison_events_are_delivered_although_all_workers_are_busy() {
+    let (mut world, group, topic) = paused_world(1);
+    world.publish_keyed(topic, &["a", "b"]);
+    let poison_event =
+        |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event(0), poison_event(1)] });
+    world.publish_keyed(topic, &["c", "d", "e"]);
+    world.command(Command::SetPaused { group, is_paused: false });
+    for n in 0..100 {
+        world.publish_keyed(topic, &[&format!("key {n}")]);
+        world.reply_to_read(false);
+        world.work_at(NODE, group, WorkerId::new(0));
+        world.take_report_at(NODE, group, WorkerId::new(0));
+        world.apply_proposals(1_000);
+    }
+    let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
+    assert_eq!((event_state(0), event_state(1)), (EventState::Acked, EventState::Acked));
+}
+
+/// An event that was given up must not be handled again, also if the report of a crash is the first
+/// thing that a new leader learns about the event.
+#[test]
+fn given_up_event_stays_given_up_after_a_crash() {
+    let (mut world, group, topic) = paused_world(1);
+    world.publish_keyed(topic, &["a", "a"]);
+    world.follow();
+    world.give_up_elsewhere(group, topic, 0, "a");
+    world.lead();
+    let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event] });
+    world.command(Command::SetPaused { group, is_paused: false });
+    world.run(|_| false);
+    let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
+    assert_eq!((event_state(0), event_state(1)), (EventState::Dead, EventState::Acked));
+    assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::ZERO)));
+    let dead_letter = world.state.dead_letters(group).next().unwrap();
+    assert_eq!(dead_letter.message, "too often", "the crash is not why it was given up");
+}
+
+/// A new leader must know that an event that a member still handles is a possible poison event, and
+/// must deliver no other possible poison event beside it.
+#[test]
+fn poison_events_stay_alone_after_a_change_of_leader() {
+    let (mut world, group, topic) = paused_world(8);
+    world.publish_keyed(topic, &["a", "b"]);
+    let poison_event =
+        |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event(0), poison_event(1)] });
+    world.command(Command::SetPaused { group, is_paused: false });
+    let is_in_flight = |world: &World, at| world.holder(group, topic, Offset::new(at)).is_some();
+    assert!(is_in_flight(&world, 0) && !is_in_flight(&world, 1));
+    world.follow();
+    world.lead();
+    world.run(|world| {
+        assert!(!is_in_flight(world, 0) || !is_in_flight(world, 1));
+        false
+    });
+    assert_eq!(world.state.event_state(group, topic, Offset::new(1)), EventState::Acked);
+}
+
+/// A crash is reported late, when another member already handles the event. Its success must count
+/// under the next leader too.
+#[test]
+fn crash_that_is_reported_late_repeats_nothing() {
+    for is_handled in [false, true] {
+        let mut world = World::with_nodes(7, 1, 1);
+        world.fail_percent = 0;
+        world.lead();
+        world.heal();
+        let (group, topic, worker) = (world.groups[0], world.topics[0], WorkerId::new(0));
+        world.publish_keyed(topic, &["k"]);
+        world.transfer_all();
+        // The second report counts as a failed attempt.
+        for n_crashes in [0, 1] {
+            let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes };
+            world.command(Command::ReportCrash { events: vec![poison_event] });
+        }
+        if is_handled {
+            world.work_at(NODE, group, worker);
+            world.work_at(NODE, group, worker);
+        }
+        world.follow();
+        world.lead();
+        world.finish();
+        let runs = world.delivered.iter().filter(|seen| (seen.0, seen.1) == (group, topic));
+        assert_eq!(runs.count(), 1, "is_handled: {is_handled}");
+    }
+}
+
+/// Attempts on an event that always fails must be counted across changes of leader. In the end
+/// later events of its key must be delivered, and other keys must never wait. The leader changes
+/// before each attempt.
+#[test]
+fn poison_event_keeps_its_attempts_across_leaders() {
+    let mut world = World::new(7, 1);
+    world.fail_percent = 0;
+    world.poison = Some(key_hash(b"bad", ""));
+    world.lead();
+    let (group, topic) = (world.groups[0], world.topics[0]);
+    world.publish_keyed(topic, &["bad", "good", "bad"]);
+    for n in 1..6_u32 {
+        let until_ms = world.now_ms + 61_000;
+        world.run(|world| {
+            until_ms <= world.now_ms || {
+                let event_state = world.state.event_state(group, topic, Offset::ZERO);
+                matches!(event_state, EventState::Waiting { attempts, .. } if n <= attempts)
+            }
+        });
+        let event_state = world.state.event_state(group, topic, Offset::ZERO);
+        assert!(matches!(event_state, EventState::Waiting { attempts, .. } if attempts == n));
+        world.run_without_log();
+        world.apply_proposals(usize::MAX);
+        assert_eq!(world.state.event_state(group, topic, Offset::new(1)), EventState::Acked);
+        world.follow();
+        world.lead();
+    }
+    let behind = world.state.event_state(group, topic, Offset::new(2));
+    assert!(matches!(behind, EventState::Waiting { attempts: 0, .. }), "{behind:?}");
+    world.dead_letter_percent = 100;
+    let until_ms = world.now_ms + 120_000;
+    world.run(|world| until_ms <= world.now_ms);
+    assert_eq!(world.state.event_state(group, topic, Offset::ZERO), EventState::Dead);
+    assert_ne!(
+        world.state.event_state(group, topic, Offset::new(2)),
+        behind,
+        "later events of its key are delivered"
+    );
+    world.finish();
+}
+
+/// A panic must cost an attempt of the running event, and of no other event, with a full window
+/// queued behind it.
+#[test]
+fn panic_with_many_queued_loses_nothing_else() {
+    let mut world = World::new(7, 1);
+    world.fail_percent = 0;
+    world.lead();
+    let (group, topic, worker) = (world.groups[0], world.topics[0], WorkerId::new(0));
+    for _ in 0..20 {
+        world.publish(topic, 100, 1_000);
+    }
+    // The window grows while batches are quick.
+    for _ in 0..600 {
+        world.work_at(NODE, group, worker);
+        world.take_report_at(NODE, group, worker);
+    }
+    assert!(world.dispatcher.observe(group).is_some_and(|observed| 200 < observed.n_in_flight));
+    world.work_at(NODE, group, worker);
+    world.crash_at(NODE, group, worker);
+    world.worker_up_if_down(NODE, group, worker);
+    world.finish();
+    assert!(world.n_failures_reported() <= 1, "only the running event is charged");
+}
+
+/// An event was redriven twice and became a dead letter in between. It must run again, even if the
+/// member still has the outcome of the first redrive, because that was never confirmed.
+#[test]
+fn outcome_of_an_earlier_redrive_does_not_count() {
+    let mut world = World::with_nodes(7, 1, 1);
+    world.fail_percent = 0;
+    world.dead_letter_percent = 100;
+    world.lead();
+    world.heal();
+    let (group, topic, worker) = (world.groups[0], world.topics[0], WorkerId::new(0));
+    let handled = |world: &mut World| {
+        world.transfer_all();
+        for _ in 0..4 {
+            world.work_at(NODE, group, worker);
+        }
+        world.take_report_at(NODE, group, worker);
+        while world.transfer_to_leader(NODE) {}
+        world.apply_proposals(usize::MAX);
+    };
+    let redrive = |world: &mut World| {
+        let dead_letters = vec![(topic, Offset::ZERO)];
+        world.command(Command::Redrive { group, dead_letters });
+    };
+    world.publish_keyed(topic, &["k"]);
+    handled(&mut world);
+    redrive(&mut world);
+    handled(&mut world);
+    assert_eq!(world.state.event_state(group, topic, Offset::ZERO), EventState::Dead);
+    // The confirmation is lost with the link.
+    world.break_link(NODE);
+    redrive(&mut world);
+    world.link(NODE);
+    handled(&mut world);
+    let runs = world.delivered.iter().filter(|seen| (seen.0, seen.1) == (group, topic));
+    assert_eq!(runs.count(), 3, "it runs once more");
+    world.finish();
+}
+
+/// After a seek back, later events must run again, in order, and no other events. After a seek
+/// forward, earlier events must be skipped. An event that is in flight meanwhile must not run twice
+/// at the same time.
+#[test]
+fn seek_moves_the_group_position() {
+    let mut world = World::new(7, 1);
+    world.fail_percent = 0;
+    world.lead();
+    let (group, topic, worker) = (world.groups[0], world.topics[0], WorkerId::new(0));
+    world.drain(world.groups[1]);
+    world.publish_keyed(topic, &["k"; 6]);
+    world.run(|_| false);
+    let seek = |world: &mut World, to: u64| {
+        world.command(Command::Seek { group, topic, to: Offset::new(to) });
+    };
+    let began = |world: &mut World| -> Vec<u64> {
+        let began = std::mem::take(&mut world.started).into_iter();
+        began.filter(|seen| (seen.0, seen.1) == (group, topic)).map(|seen| seen.2.get()).collect()
+    };
+    assert_eq!(began(&mut world), [0, 1, 2, 3, 4, 5]);
+    world.may_repeat = true;
+    seek(&mut world, 3);
+    world.run(|_| false);
+    assert_eq!(began(&mut world), [3, 4, 5]);
+
+    world.publish_keyed(topic, &["k"; 3]);
+    world.work_at(NODE, group, worker);
+    assert_eq!(began(&mut world), [6], "one event is running, and two are waiting");
+    seek(&mut world, 8);
+    world.run(|_| false);
+    assert_eq!(began(&mut world), [8]);
+
+    world.step(Input::SuspendDelivery { group, is_suspended: true });
+    world.publish_keyed(topic, &["k"]);
+    world.run(|_| false);
+    assert!(
+        began(&mut world).is_empty() && world.dispatcher.is_group_idle(group),
+        "delivery is suspended"
+    );
+    world.step(Input::SuspendDelivery { group, is_suspended: false });
+    world.work_at(NODE, group, worker);
+    assert!(!world.dispatcher.is_group_idle(group));
+    world.step(Input::SuspendDelivery { group, is_suspended: true });
+    seek(&mut world, 7);
+    world.run(|_| false);
+    assert_eq!(began(&mut world), [9, 7, 8], "the running event was finished");
+    world.finish();
+}
+
+/// A member that missed the confirmation of a dead letter reports it again after a seek. The event
+/// must be handled anew all the same: the operator has just repaired the cause of its failure.
+#[test]
+fn failures_before_a_seek_do_not_count_after_it() {
+    let (mut world, group, topic, holder) = one_event_at_one_of_two();
+    let event_state = |world: &World| world.state.event_state(group, topic, Offset::ZERO);
+    let worker = WorkerId::new(0);
+    world.dead_letter_percent = 100;
+    world.work_at(holder, group, worker);
+    world.work_at(holder, group, worker);
+    world.take_report_at(holder, group, worker);
+    while world.transfer_to_leader(holder) {}
+    world.apply_proposals(1);
+    assert_eq!(event_state(&world), EventState::Dead);
+    world.break_link(holder);
+    world.dead_letter_percent = 0;
+    world.may_repeat = true;
+    world.command(Command::Seek { group, topic, to: Offset::ZERO });
+    world.heal();
+    world.run(|_| false);
+    assert_eq!(event_state(&world), EventState::Acked);
+    world.finish();
+}
+
+struct InvalidPeer {
+    world: World,
+    n_sessions: u64,
+}
+
+impl InvalidPeer {
+    fn new() -> Self {
+        let mut world = World::new(7, 1);
+        world.lead();
+        let topic = world.topics[0];
+        world.publish_keyed(topic, &["k"; 10]);
+        Self { world, n_sessions: 1_000 }
+    }
+
+    /// Sends the messages in a new session, and returns why a message was refused.
+    fn send(&mut self, messages: Vec<ToLeader>) -> Option<BadMessage> {
+        self.n_sessions += 1;
+        let session = SessionId { incarnation: Incarnation::new(1), number: self.n_sessions };
+        for message in messages {
+            let mut out = Vec::new();
+            let input = Input::MemberMessage { member: NODE, session, message };
+            self.world.dispatcher.step(self.world.now(), input, &mut out);
+            let refused = out.into_iter().find_map(|output| match output {
+                Output::InvalidMessage { reason: why, .. } => Some(why),
+                _ => None,
+            });
+            if refused.is_some() {
+                return refused;
+            }
+        }
+        None
+    }
+}
+
+fn resume_batch(group: GroupId, topic: TopicId, offset: u64, batch: u64) -> ResumeBatch {
+    let event = ResumeEvent {
+        position: 0,
+        topic,
+        offset: Offset::new(offset),
+        key_hash: key_hash(b"k", ""),
+        epoch: GroupEpoch::new(1),
+        attempt: 1,
+        redrive: None,
+        result: None,
+    };
+    let (worker, batch) = (WorkerId::new(0), BatchId::new(batch));
+    ResumeBatch { group, worker, batch, n_events: 1, n_reported: 0, events: vec![event] }
+}
+
+fn resume(group: GroupId, n_workers: usize, batches: Vec<ResumeBatch>) -> ToLeader {
+    let (declaration, n_workers) = (Declaration::default(), n_workers as u32);
+    let services = vec![MemberService { group, is_draining: false, declaration, n_workers }];
+    ToLeader::Resume(Resume {
+        services,
+        batches,
+        newest_batch: BatchId::new(9),
+        part_idx: 0,
+        is_last: true,
+    })
+}
+
+/// An impossible resume comes from another process, so it must be refused with a reason and not
+/// cause a panic. The test sends each kind.
+#[test]
+fn impossible_resumes_are_refused() {
+    let mut peer = InvalidPeer::new();
+    let (group, topic) = (peer.world.groups[0], peer.world.topics[0]);
+    let valid = resume_batch(group, topic, 0, 1);
+    let mut send = |n_workers, batches| peer.send(vec![resume(group, n_workers, batches)]);
+    assert_eq!(send(1, vec![valid.clone()]), None);
+    let deleted = GroupId::new(99);
+    assert_eq!(send(1, vec![resume_batch(deleted, topic, 0, 1)]), None);
+    let is_no_event = |why| matches!(why, Some(BadMessage::NoSuchEvent { .. }));
+    assert!(is_no_event(send(1, vec![resume_batch(group, topic, 10, 1)])));
+    assert!(is_no_event(send(1, vec![resume_batch(group, TopicId::new(77), 0, 1)])));
+    let too_many = send(GROUP_WORKERS_MAX + 1, vec![]);
+    assert!(matches!(too_many, Some(BadMessage::TooManyWorkers { .. })));
+    let twice = send(1, vec![valid.clone(), resume_batch(group, topic, 1, 2), valid.clone()]);
+    assert!(matches!(twice, Some(BadMessage::InvalidBatch { .. })));
+    assert_eq!(
+        send(1, vec![resume_batch(group, topic, 0, 1 << 62)]),
+        Some(BadMessage::BatchIdTooLarge)
+    );
+    let many = (0..=RESUME_BATCHES_MAX as u64).map(|n| resume_batch(group, topic, 0, n)).collect();
+    assert_eq!(send(1, many), Some(BadMessage::ResumeTooLarge));
+    for change in [
+        |batch: &mut ResumeBatch| batch.n_events = 0,
+        |batch: &mut ResumeBatch| batch.n_events = 1_025,
+        |batch: &mut ResumeBatch| batch.n_reported = 2,
+        |batch: &mut ResumeBatch| batch.events.clear(),
+        |batch: &mut ResumeBatch| batch.events[0].position = 1,
+        |batch: &mut ResumeBatch| batch.events[0].attempt = 0,
+        |batch: &mut ResumeBatch| batch.events[0].result = Some(DeliveryResult::Done),
+    ] {
+        let mut bad = valid.clone();
+        change(&mut bad);
+        assert!(matches!(send(1, vec![bad]), Some(BadMessage::InvalidBatch { .. })));
+    }
+}
+
+/// The first part of a resume reached a dispatcher that did not lead yet. The other parts must not
+/// count as a complete resume, because running events would be delivered to other members. A new
+/// resume must be requested.
+#[test]
+fn resume_without_its_first_part_is_requested_again() {
+    let mut peer = InvalidPeer::new();
+    let (group, topic) = (peer.world.groups[0], peer.world.topics[0]);
+    let ToLeader::Resume(resume) = resume(group, 1, vec![resume_batch(group, topic, 0, 1)]) else {
+        return;
+    };
+    let session = SessionId { incarnation: Incarnation::new(1), number: 5_000 };
+    let mut receive = |part: Resume| {
+        let (mut out, message) = (Vec::new(), ToLeader::Resume(part));
+        let input = Input::MemberMessage { member: NODE, session, message };
+        peer.world.dispatcher.step(peer.world.now(), input, &mut out);
+        let is_asked = |output: &Output| {
+            matches!(output, Output::Send { message: ToMember::RequestResume, .. })
+        };
+        let says_it_has = |output: &Output| matches!(output, Output::InvalidMessage { .. });
+        assert!(!out.iter().any(says_it_has), "{out:?}");
+        out.iter().any(is_asked)
+    };
+    let rest = |number| Resume { part_idx: number, services: Vec::new(), ..resume.clone() };
+    assert!(receive(rest(1)), "part 0 is missing");
+    assert!(!receive(Resume { is_last: false, ..rest(0) }));
+    assert!(receive(rest(2)), "part 1 is missing");
+    let first = Resume { is_last: false, batches: Vec::new(), ..resume.clone() };
+    assert!(!receive(first));
+    assert!(!receive(rest(1)), "both parts have arrived");
+}
+
+/// A report must be refused if it names events that are not in flight.
+#[test]
+fn reports_on_other_events_are_refused() {
+    let mut peer = InvalidPeer::new();
+    let (group, topic) = (peer.world.groups[0], peer.world.topics[0]);
+    let outcome = |topic: TopicId, offset| Outcome {
+        topic,
+        offset: Offset::new(offset),
+        epoch: GroupEpoch::new(1),
+        attempt: 1,
+        result: DeliveryResult::Done,
+        duration: Duration::ZERO,
+    };
+    let mut tell = |outcomes, is_last| {
+        let (worker, duration) = (WorkerId::new(0), Duration::ZERO);
+        let report =
+            BatchReport { batch: BatchId::new(1), outcomes, n_returned: 0, is_last, duration };
+        let resume = resume(group, 1, vec![resume_batch(group, topic, 0, 1)]);
+        peer.send(vec![resume, ToLeader::Report { group, worker, report }])
+    };
+    let refused = Some(BadMessage::ReportMismatch { batch: BatchId::new(1) });
+    assert_eq!(tell(vec![outcome(topic, 1)], true), refused);
+    assert_eq!(tell(vec![outcome(topic, 0), outcome(topic, 0)], true), refused);
+    assert_eq!(tell(vec![], true), refused);
+    assert_eq!(tell(vec![outcome(topic, 0)], true), None);
+}
+
+/// No message of a member may cause a panic, in any order. The test sends random messages with few
+/// different ids, so that many of them are nearly valid.
+#[test]
+fn random_messages_cause_no_panic() {
+    for seed in 0..200 {
+        let mut peer = InvalidPeer::new();
+        let mut rng = SplitMix::new(seed);
+        let (groups, topics) = (peer.world.groups.clone(), peer.world.topics.clone());
+        for _ in 0..60 {
+            let mut pick = |n: u64| rng.below(n);
+            let group = groups[pick(2) as usize];
+            let worker = WorkerId::new(pick(2) as u32);
+            let mut batches = Vec::new();
+            for _ in 0..pick(3) {
+                let mut batch =
+                    resume_batch(group, topics[pick(2) as usize], pick(10), 1 + pick(4));
+                batch.worker = worker;
+                batch.events[0].key_hash ^= pick(2) << 56;
+                batch.events[0].attempt = 1 + pick(2) as u32;
+                batch.events[0].redrive = (pick(8) == 0).then(|| pick(3));
+                if pick(2) == 0 {
+                    batch.n_reported = 1;
+                    batch.events[0].result = Some(result(pick(5)));
+                }
+                batches.push(batch);
+            }
+            let mut messages = vec![resume(group, 2, batches)];
+            for _ in 0..pick(6) {
+                let batch = BatchId::new(1 + pick(4));
+                let outcomes = vec![Outcome {
+                    topic: topics[pick(2) as usize],
+                    offset: Offset::new(pick(10)),
+                    epoch: GroupEpoch::new(1),
+                    attempt: 1,
+                    result: result(pick(5)),
+                    duration: Duration::ZERO,
+                }];
+                let report = BatchReport {
+                    batch,
+                    outcomes,
+                    n_returned: pick(4) as u32 / 3,
+                    is_last: pick(2) == 0,
+                    duration: Duration::ZERO,
+                };
+                messages.push(match pick(5) {
+                    0 => ToLeader::Workers { group, n_workers: pick(3) as u32 },
+                    1 => ToLeader::Received { n_bytes: pick(u64::MAX) },
+                    2 => ToLeader::ServiceDraining { group },
+                    _ => ToLeader::Report { group, worker, report },
+                });
+            }
+            let _ = peer.send(messages);
+        }
+    }
+}
+
+fn result(n: u64) -> DeliveryResult {
+    let message = "played".to_owned();
+    match n {
+        0 => DeliveryResult::Done,
+        1 => DeliveryResult::DoneEmitting(vec![vec![1, 2, 3].into()]),
+        2 => DeliveryResult::DeadLetter { reason: DeadReason::Fatal, message },
+        3 => DeliveryResult::NotStarted,
+        _ => DeliveryResult::Retry {
+            after: Duration::from_millis(5),
+            class: FailureClass::Error,
+            message,
+        },
+    }
+}

@@ -1,0 +1,199 @@
+//! Resume: compares a member's events with the leader's records, and continues from there.
+//!
+//! First, all events that the leader has in flight at the member return. So resuming with the same
+//! leader and with a new leader work alike. Then each event of the resume has one of these results:
+//!
+//! - The member still holds it, it is not settled, and no other batch has its key: it is in flight
+//!   there.
+//! - It has an outcome that is new to the leader: the outcome is applied like a report.
+//! - It has an outcome that the leader knows: it is confirmed once it is committed.
+//! - Otherwise it is settled, or was delivered elsewhere: an outcome is confirmed at once, and an
+//!   event that the member still holds is recalled.
+//!
+//! An event that this leader has not read yet is tracked without its content, which is added when
+//! it is read.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tidings_types::id::GroupId;
+use tidings_types::limits::{RESUME_BATCHES_MAX, RESUME_EVENTS_MAX};
+
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::in_flight::SentBatch;
+use crate::dispatcher::key_queues::AttemptKind;
+use crate::dispatcher::log_scan::LogScan;
+use crate::dispatcher::pending_proposals::StepContext;
+use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::session::{BadMessage, MemberService, Positions, ResumeBatch, ResumeEvent, ToMember};
+use crate::worker_batches::{DeliveryResult, Outcome};
+
+/// The part of a member's resume that concerns one group.
+#[derive(Debug, Default)]
+pub(super) struct GroupResume {
+    pub(super) service: Option<MemberService>,
+    pub(super) batches: Vec<ResumeBatch>,
+}
+
+/// How an event of a resume continues.
+enum ResumeAction {
+    /// The member holds it, or has a new outcome for it.
+    New(TrackedId),
+    /// The event's outcome is known.
+    Known(TrackedId),
+    /// The event is settled, or was delivered elsewhere.
+    Stale,
+}
+
+impl GroupResume {
+    /// Checks whether the resume is possible for a group with these subscriptions.
+    ///
+    /// # Errors
+    /// The first problem.
+    pub(super) fn check(&self, group: GroupId, scan: &LogScan) -> Result<(), BadMessage> {
+        self.service.as_ref().map_or(Ok(()), MemberService::check)?;
+        let mut n_events = 0;
+        let mut ids = BTreeSet::new();
+        for batch in &self.batches {
+            batch.check()?;
+            if !ids.insert(batch.batch) {
+                let reason = "it appears twice";
+                return Err(BadMessage::InvalidBatch { batch: batch.batch, reason });
+            }
+            n_events += batch.events.len();
+            for &ResumeEvent { topic, offset, .. } in &batch.events {
+                if !scan.has(topic, offset) {
+                    return Err(BadMessage::NoSuchEvent { group, topic, offset });
+                }
+            }
+        }
+        if RESUME_EVENTS_MAX < n_events || RESUME_BATCHES_MAX < self.batches.len() {
+            return Err(BadMessage::ResumeTooLarge);
+        }
+        Ok(())
+    }
+}
+
+impl GroupDispatcher {
+    /// A member has resumed. The caller must have [checked](GroupResume::check) the resume.
+    pub(super) fn resume(
+        &mut self,
+        member_idx: MemberIdx,
+        group_resume: GroupResume,
+        step: &mut StepContext<'_>,
+    ) {
+        self.scheduler.return_all_events(member_idx);
+        let GroupResume { service, mut batches } = group_resume;
+        let is_involved = service.is_some() || !batches.is_empty();
+        let is_member = self.members.resume(member_idx, service, step.sessions);
+        self.update_declarations();
+        if is_member {
+            // The batches of one key were delivered in this order.
+            batches.sort_unstable_by_key(|batch| batch.batch);
+            batches.into_iter().for_each(|batch| self.resume_batch(member_idx, batch, step));
+        } else if is_involved {
+            self.members.send_removed(member_idx, step);
+        }
+    }
+
+    fn resume_batch(
+        &mut self,
+        member: MemberIdx,
+        resumed: ResumeBatch,
+        step: &mut StepContext<'_>,
+    ) {
+        let (group, batch) = (step.group, resumed.batch);
+        let mut events = vec![None; resumed.n_events as usize];
+        let (mut results, mut stale, mut is_recalled) = (Vec::new(), Positions::default(), false);
+        let is_taken = |event: &&ResumeEvent| self.scheduler.is_key_in_flight(event.key_hash);
+        let taken_keys: BTreeSet<_> =
+            resumed.events.iter().filter(is_taken).map(|event| event.key_hash).collect();
+        let is_retry = resumed.events.first().is_some_and(|event| 1 < event.attempt);
+        for event in resumed.events {
+            let action = match event.result {
+                None if taken_keys.contains(&event.key_hash) => ResumeAction::Stale,
+                _ => self.match_event(&event, member, &events),
+            };
+            if let ResumeAction::New(id) | ResumeAction::Known(id) = action {
+                *events.get_mut(event.position as usize).expect("positions were checked") =
+                    Some(id);
+            } else if event.result.is_some() {
+                stale.insert(event.position as usize);
+            } else {
+                is_recalled = true;
+            }
+            if let (ResumeAction::New(id), Some(result)) = (action, event.result) {
+                let ResumeEvent { topic, offset, epoch, attempt, .. } = event;
+                let duration = Duration::ZERO;
+                results.push((id, Outcome { topic, offset, epoch, attempt, result, duration }));
+            }
+        }
+        if is_recalled || events.iter().any(Option::is_some) {
+            let kind = if is_retry { AttemptKind::Retry } else { AttemptKind::First };
+            let n_reported = resumed.n_reported as usize;
+            self.scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported });
+        }
+        if is_recalled {
+            self.members.send(member, ToMember::Recall { group, batch }, step);
+        }
+        if !stale.is_empty() {
+            let batches = vec![(batch, stale)];
+            self.members.send(member, ToMember::Confirmed { group, batches }, step);
+        }
+        let is_before_seek = batch < self.first_batch;
+        let apply = |(id, mut outcome): (TrackedId, Outcome)| {
+            if is_before_seek && !outcome.result.is_success() {
+                outcome.result = DeliveryResult::NotStarted;
+            }
+            self.apply_result(id, &mut outcome.result, step);
+            outcome
+        };
+        let outcomes = results.into_iter().map(apply).collect();
+        self.notify_outcomes((member, resumed.worker), outcomes, step);
+    }
+
+    /// Compares an event of a resume with the leader's records. `earlier` are the events of its
+    /// batch so far.
+    fn match_event(
+        &mut self,
+        event: &ResumeEvent,
+        member: MemberIdx,
+        earlier: &[Option<TrackedId>],
+    ) -> ResumeAction {
+        let at = (event.topic, event.offset);
+        let Some(id) = self.scheduler.find(at).or_else(|| self.track_unread(event)) else {
+            return ResumeAction::Stale;
+        };
+        let tracked = self.scheduler.get(id);
+        let counts = event.counts_after(tracked.attempts())
+            && self.scheduler.key_hash(id) == event.key_hash
+            // The event may have become a dead letter since, and been redriven again.
+            && tracked.redrive() == event.redrive
+            && tracked.position.is_none()
+            && !earlier.contains(&Some(id));
+        match tracked.stage() {
+            Stage::Waiting if counts => {
+                self.scheduler.resume_event(id, member);
+                ResumeAction::New(id)
+            }
+            Stage::Done | Stage::DeadLettering | Stage::Failing
+                if counts && event.result.is_some() =>
+            {
+                ResumeAction::Known(id)
+            }
+            _ => ResumeAction::Stale,
+        }
+    }
+
+    /// Tracks an event before it is read. `None` if it is settled, or if this delivery no longer counts.
+    fn track_unread(&mut self, event: &ResumeEvent) -> Option<TrackedId> {
+        let at = (event.topic, event.offset);
+        // Redriven events are all tracked, and their subscription has settled them.
+        let history = self.scan.history_ahead(at).filter(|history| {
+            event.redrive.is_none() && event.counts_after(history.failures.attempts)
+        })?;
+        let history = history.has_failed().then(|| Box::new(history.clone()));
+        Some(self.scheduler.add_unread(at, event.key_hash, history))
+    }
+}

@@ -1,0 +1,395 @@
+//! Scheduler: decides for each key of a group whether its next event may start.
+//!
+//! The next event of a key passes these gates, in this order. At the first gate that is closed, the
+//! key waits in a [`Queue`], and no other key waits for it.
+//!
+//! ```text
+//!   back-off ─▶ circuit breaker ─▶ poison events ─▶ tenant's limit ─▶ payload ─▶ handler ─▶ ready
+//! ```
+//!
+//! [`Scheduler::place`] is the only function that moves a key. Every change of an event ends with it.
+//! [`gates`] has the rules, [`cache`] decides which payloads are in memory, and [`batch`] takes ready
+//! events.
+
+mod backlog;
+mod batch;
+mod cache;
+mod gates;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use tidings_types::effect::{FailureRecord, RedrivenEvent};
+use tidings_types::id::TopicId;
+use tidings_types::layout::records::{Event, Records};
+use tidings_types::offset::Offset;
+
+use crate::declaration::{Declaration, Limit, TenantLimit};
+use crate::dispatcher::breaker::{CircuitBreakers, EventRef};
+use crate::dispatcher::budget::Budget;
+use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::{EventTypes, MemberIdx};
+use crate::dispatcher::in_flight::{InFlightBatches, Reported, SentBatch};
+use crate::dispatcher::key_queues::Queue;
+use crate::dispatcher::key_table::KeyTable;
+use crate::dispatcher::offset_index::OffsetIndex;
+use crate::dispatcher::subscription_reader::ScannedEvent;
+use crate::dispatcher::tenants::Tenants;
+use crate::dispatcher::token_bucket::TokenBucket;
+use crate::dispatcher::tracked_events::{Stage, TrackedEvent, TrackedEvents, TrackedId};
+use crate::session::{BadMessage, Positions};
+use crate::worker_batches::{BatchId, BatchReport};
+
+pub(super) use batch::BatchSize;
+
+/// The unsettled events of one group, from their read until their settlement.
+#[derive(Debug, Default)]
+pub(super) struct Scheduler {
+    table: KeyTable,
+    index: OffsetIndex,
+    batches: InFlightBatches,
+    types: EventTypes,
+    breakers: CircuitBreakers,
+    tenants: Tenants,
+    /// The limit of the whole group, and the tokens of its rate.
+    limit: Limit,
+    bucket: TokenBucket,
+    /// Events that are given up and have their turn to become a dead letter.
+    given_up: BTreeSet<TrackedId>,
+    /// Possible poison events that have their turn, each with the time until which other such
+    /// events wait for it.
+    poison_events: BTreeMap<TrackedId, u64>,
+    /// Events that members have reported as running and that are not read yet. Their tenants are
+    /// not known.
+    n_unread_in_flight: usize,
+    cache: cache::Cache,
+    filling: batch::Filling,
+    /// Keys that may still leave a closed gate in this step.
+    n_moves_left: usize,
+    /// Cluster time of this step.
+    now_ms: u64,
+    /// Monotonic time of this step, which token buckets and tenants use.
+    mono_ms: u64,
+    budget: Budget,
+}
+
+impl Scheduler {
+    /// Must be called first in each step.
+    pub(super) const fn start_step(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
+        (self.now_ms, self.mono_ms, self.budget) = (now_ms, mono_ms, budget);
+        self.n_moves_left = gates::MOVES_PER_STEP;
+    }
+
+    /// The cluster time at which a monotonic time is about to come.
+    const fn cluster_ms(&self, mono_ms: u64) -> u64 {
+        self.now_ms.saturating_add(mono_ms.saturating_sub(self.mono_ms))
+    }
+
+    /// The memory that the group uses.
+    pub(super) fn usage(&self) -> Budget {
+        let events = self.events();
+        let payload_bytes = events.cached().n_bytes + events.delivered_bytes();
+        Budget { payload_bytes, n_events: events.len() }
+    }
+
+    pub(super) const fn events(&self) -> &TrackedEvents {
+        &self.table.events
+    }
+
+    pub(super) fn get(&self, id: TrackedId) -> &TrackedEvent {
+        self.events().get(id)
+    }
+
+    /// `None` if the event is deferred.
+    pub(super) fn payload(&self, id: TrackedId) -> Option<&Event> {
+        self.events().payload(id)
+    }
+
+    pub(super) fn find(&self, event: EventRef) -> Option<TrackedId> {
+        self.index.find(event)
+    }
+
+    pub(super) fn key_hash(&self, id: TrackedId) -> u64 {
+        self.table.key(self.get(id).key).hash
+    }
+
+    pub(super) const fn batches(&self) -> &InFlightBatches {
+        &self.batches
+    }
+
+    /// Events whose key waits for something other than a worker, or a read.
+    pub(super) const fn n_blocked(&self) -> usize {
+        self.table.queues().n_blocked_events()
+    }
+
+    /// Takes the declarations of the members that serve the group. The strictest limits apply.
+    pub(super) fn declare(
+        &mut self,
+        remembered: &BTreeSet<String>,
+        members: &[(MemberIdx, &Declaration)],
+    ) {
+        // Without members nothing is delivered. The limits must still hold after a restart.
+        if members.is_empty() {
+            return;
+        }
+        let restricted = self.types.restricted().map(Queue::ReadyFor);
+        let mut changed: Vec<_> = restricted.flat_map(|it| self.table.queues().keys(it)).collect();
+        self.types.update(remembered, members);
+        let declarations = members.iter().map(|(_, declaration)| declaration);
+        let limits = declarations.clone().map(|declaration| declaration.limit);
+        self.limit = limits.fold(Limit::default(), Limit::strictest);
+        let strictest = |first: TenantLimit, other: TenantLimit| TenantLimit {
+            limit: first.limit.strictest(other.limit),
+            ..first
+        };
+        let tenant_limit = declarations.filter_map(|it| it.tenant_limit).reduce(strictest);
+        if self.tenants.set_limit(tenant_limit) {
+            changed = self.table.all_keys();
+            for &key in &changed {
+                let key = self.table.key_mut(key);
+                (key.tenant, key.has_permit) = (None, false);
+            }
+        }
+        changed.into_iter().for_each(|key| self.place(key));
+    }
+
+    /// Adds the next event of the log.
+    pub(super) fn add_scanned(&mut self, scanned: ScannedEvent) {
+        let ScannedEvent { at, event, history } = scanned;
+        let is_unread = |id: &TrackedId| self.get(*id).order.is_none();
+        let id = self.index.find_inserted(at).filter(is_unread).unwrap_or_else(|| {
+            let id = self.table.track(at, event.key_hash, history);
+            self.index.push(at, id);
+            id
+        });
+        self.n_unread_in_flight -= usize::from(self.get(id).stage() == Stage::InFlight);
+        self.table.append(id, &event);
+        self.offer_payload(id, &event, false);
+    }
+
+    /// Adds a dead letter that was redriven, unless it is tracked already.
+    pub(super) fn add_redriven(&mut self, dead_letter: &RedrivenEvent) {
+        let &RedrivenEvent { topic, offset, number, failures, .. } = dead_letter;
+        let records = Records::parse(dead_letter.records.clone());
+        let event = records.ok().and_then(|records| records.events().next());
+        let (Some(Ok(event)), None) = (event, self.find((topic, offset))) else { return };
+        let history =
+            EventHistory { redrive: Some(number), ..EventHistory::of_earlier_term(failures) };
+        let id = self.table.track((topic, offset), event.key_hash, Some(Box::new(history)));
+        self.index.insert((topic, offset), id);
+        let key = self.get(id).key;
+        let overtaken = self.table.key(key).first();
+        self.table.insert_redriven(id, &event);
+        if let Some(overtaken) = overtaken.filter(|_| self.table.key(key).first() == Some(id))
+            && self.get(overtaken).stage() == Stage::Waiting
+        {
+            self.end_turns(overtaken);
+        }
+        self.place(key);
+    }
+
+    /// Adds an event that a resuming member reports before it was read here. It gets its place in
+    /// the queue of its key when it is read.
+    pub(super) fn add_unread(
+        &mut self,
+        at: EventRef,
+        key_hash: u64,
+        history: Option<Box<EventHistory>>,
+    ) -> TrackedId {
+        let id = self.table.track(at, key_hash, history);
+        self.index.insert(at, id);
+        id
+    }
+
+    /// Whether an event of this key is at a member.
+    pub(super) fn is_key_in_flight(&self, key_hash: u64) -> bool {
+        self.table.find_key(key_hash).is_some_and(|key| 0 < self.table.key(key).n_in_flight())
+    }
+
+    /// A resuming member holds the event, or its outcome.
+    pub(super) fn resume_event(&mut self, id: TrackedId, member: MemberIdx) {
+        let key = self.get(id).key;
+        self.table.key_mut(key).member = member;
+        self.set_stage(id, Stage::InFlight);
+        if 0 < self.get(id).n_crashes() {
+            self.start_poison_event(id);
+        }
+        self.place(key);
+    }
+
+    /// Adds a batch that is at a member.
+    pub(super) fn add_batch(&mut self, sent: SentBatch) {
+        self.batches.add(sent, &mut self.table.events);
+    }
+
+    /// See [`InFlightBatches::report`].
+    pub(super) fn report(
+        &mut self,
+        member: MemberIdx,
+        report: &BatchReport,
+    ) -> Result<Option<Reported>, BadMessage> {
+        self.batches.report(member, report, &self.table.events)
+    }
+
+    /// All events at a member return without an attempt. Outcomes that it has reported stay valid.
+    pub(super) fn return_all_events(&mut self, member: MemberIdx) {
+        for id in self.batches.remove_member(member, &mut self.table.events) {
+            self.requeue(id);
+        }
+    }
+
+    /// See [`InFlightBatches::take_confirmations`].
+    pub(super) fn take_confirmations(&mut self) -> BTreeMap<MemberIdx, Vec<(BatchId, Positions)>> {
+        self.batches.take_confirmations()
+    }
+
+    /// The event has an outcome that goes to the log. Unless it is done, it blocks its key until the
+    /// outcome is committed.
+    pub(super) fn await_commit(&mut self, id: TrackedId, stage: Stage) {
+        self.set_stage(id, stage);
+        self.place(self.get(id).key);
+    }
+
+    /// The event waits again, unless it was settled while it was in flight.
+    pub(super) fn requeue(&mut self, id: TrackedId) {
+        if self.get(id).is_settled {
+            return self.remove(id);
+        }
+        self.close_position(id);
+        self.set_stage(id, Stage::Waiting);
+        self.place(self.get(id).key);
+    }
+
+    /// Drops the payload of an event whose dead letter has a copy of it.
+    pub(super) fn defer(&mut self, id: TrackedId) {
+        self.table.defer(id);
+    }
+
+    /// Settles events. An event that is in flight keeps its key until it returns. Returns whether
+    /// one of the events was redriven.
+    pub(super) fn settle(&mut self, topic: TopicId, offsets: Range<Offset>) -> bool {
+        let (mut ids, mut has_redriven) = (Vec::new(), false);
+        self.index.remove(topic, offsets, &mut ids);
+        for id in ids {
+            let tracked = self.table.events.get_mut(id);
+            has_redriven |= tracked.redrive().is_some();
+            tracked.is_settled = true;
+            if tracked.stage() != Stage::InFlight {
+                self.remove(id);
+            }
+        }
+        has_redriven
+    }
+
+    /// The log has recorded a failed attempt.
+    pub(super) fn set_failures(&mut self, id: TrackedId, failures: FailureRecord) {
+        self.history_mut(id).failures = failures;
+        match self.get(id).stage() {
+            Stage::Failing => self.requeue(id),
+            _ => self.place(self.get(id).key),
+        }
+    }
+
+    /// Changes the history of an event. An attempt that is in flight or not committed is not touched.
+    pub(super) fn change_history(&mut self, id: TrackedId, change: impl FnOnce(&mut EventHistory)) {
+        change(self.history_mut(id));
+        self.place(self.get(id).key);
+    }
+
+    /// A handler has succeeded, which closes the circuit breaker of the event's type.
+    pub(super) fn note_success(&mut self, id: TrackedId) {
+        if !self.breakers.is_empty()
+            && let Some(event_type) = self.payload(id).and_then(|it| self.types.id(it.kind()))
+        {
+            self.breakers.succeeded(event_type);
+        }
+    }
+
+    /// A handler has failed. Returns whether that uses an attempt.
+    pub(super) fn note_failure(&mut self, id: TrackedId, error: &str) -> bool {
+        let tracked = self.table.events.get(id);
+        let known = tracked.history().and_then(|history| history.event_type);
+        let read = || Some(self.types.id_of_failed(self.table.events.payload(id)?.kind()));
+        // A new leader that has not read the event yet cannot tell whether there is an outage.
+        let Some(event_type) = known.or_else(read) else { return false };
+        let event = (event_type, (tracked.topic, tracked.offset));
+        let previous = tracked.history().and_then(|history| history.last_failure);
+        let judgement = self.breakers.failed(event, previous, error, self.now_ms);
+        let history = self.history_mut(id);
+        (history.event_type, history.last_failure) = (Some(event_type), Some(judgement.number));
+        judgement.is_counted
+    }
+
+    /// An operator closes all circuit breakers.
+    pub(super) fn close_breakers(&mut self) {
+        self.breakers.close_all();
+    }
+
+    /// The types whose circuit breaker has opened (`true`) or closed, each with its last error.
+    pub(super) fn take_breaker_changes(&mut self, wall_ms: u64) -> Vec<(String, bool, String)> {
+        let changes = self.breakers.take_changes(self.now_ms, wall_ms).into_iter();
+        changes.map(|(id, is_open, error)| (self.types.name(id).into(), is_open, error)).collect()
+    }
+
+    fn history_mut(&mut self, id: TrackedId) -> &mut EventHistory {
+        self.table.events.get_mut(id).history.get_or_insert_default()
+    }
+
+    /// Notes the facts that only the payload contains: the tenant of the key, and the type of a
+    /// failed event.
+    fn learn_from(&mut self, id: TrackedId, event: &Event) {
+        let tracked = self.table.events.get_mut(id);
+        let key = tracked.key;
+        if let Some(history) = tracked.history.as_mut().filter(|it| it.last_failure.is_some()) {
+            history.event_type.get_or_insert_with(|| self.types.id_of_failed(event.kind()));
+        }
+        let key = self.table.key_mut(key);
+        if key.tenant.is_none() {
+            key.tenant = self.tenants.of(event.key());
+            if let Some(tenant) = key.tenant.filter(|_| 0 < key.n_in_flight()) {
+                self.tenants.key_started(tenant);
+            }
+        }
+    }
+
+    /// Sets the stage of an event, and keeps the counts of running work. The caller places the key.
+    fn set_stage(&mut self, id: TrackedId, stage: Stage) {
+        let tracked = self.get(id);
+        let (key, is_unread) = (tracked.key, tracked.order.is_none());
+        let (starts, ends) = (stage == Stage::InFlight, tracked.stage() == Stage::InFlight);
+        self.table.set_stage(id, stage);
+        if is_unread {
+            self.n_unread_in_flight =
+                self.n_unread_in_flight + usize::from(starts) - usize::from(ends);
+        }
+        let key = self.table.key(key);
+        match (key.tenant, key.n_in_flight()) {
+            (Some(tenant), 1) if starts => self.tenants.key_started(tenant),
+            (Some(tenant), 0) if ends => self.tenants.key_ended(tenant),
+            _ => {}
+        }
+        if ends {
+            // A dead letter keeps its turn until it is committed.
+            let keeps_turn = stage == Stage::DeadLettering && self.given_up.contains(&id);
+            self.end_turns(id);
+            self.given_up.extend(keeps_turn.then_some(id));
+        }
+    }
+
+    fn remove(&mut self, id: TrackedId) {
+        let key = self.get(id).key;
+        self.close_position(id);
+        self.set_stage(id, Stage::Done);
+        self.end_turns(id);
+        self.table.untrack(id);
+        self.place(key);
+        self.table.remove_if_unused(key);
+    }
+
+    /// The outcome of the event is committed or stale, so it can be confirmed.
+    fn close_position(&mut self, id: TrackedId) {
+        if let Some(position) = self.table.events.get_mut(id).position.take() {
+            self.batches.close(position);
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The pure core: all decisions about events in flight, without actors, threads or a clock.
+//!
+//! [`Process`] is one process of the cluster as one struct: `step(now, input, &mut outputs)`. It
+//! holds the replica and these parts:
+//!
+//! - [`producer`] numbers the batches of publishers, and sends them until the log has a result.
+//! - [`dispatcher`] runs on the leader, and decides which member handles which event.
+//! - [`member`] connects the workers of this process with the dispatcher.
+//!
+//! The outputs of a process are only real work: writes, reads, batches for workers, replies to
+//! callers, and messages to other processes. The PubSub actor drives it in a node, the simulator in
+//! a test. Both run the same code.
+//!
+//! [`worker_batches`], [`retry`] and [`supervision`] are the decisions of workers and supervisors,
+//! which run on other threads.
+
+// In reading order; each module uses only the modules above it.
+pub mod error;
+
+pub mod retry;
+
+pub mod supervision;
+
+pub mod declaration;
+
+pub mod backlog;
+
+pub mod worker_batches;
+
+pub mod session;
+
+pub mod message;
+
+pub mod member;
+
+pub mod failure_detector;
+
+pub mod dispatcher;
+
+pub mod task;
+
+pub mod interface;
+
+pub mod producer;
+
+pub mod process;
+
+pub use interface::{Input, Note, Output, PublishedBatch};
+pub use message::{CommandFailure, CommandResult, Message};
+pub use process::{Leader, Parts, Process};
+pub use task::{Task, TaskResult};

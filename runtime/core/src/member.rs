@@ -1,0 +1,408 @@
+//! Group member: connects the workers of this process with the leader's dispatcher.
+//!
+//! ```text
+//!   leader ──Deliver──▶ member ──Deliver──▶ any idle worker
+//!     ▲                   │                   │
+//!     └── Report, Resume ─┘ ◀──── Report ─────┘
+//! ```
+//!
+//! It keeps the events that its workers hold, and each outcome until the leader confirms it. This
+//! state survives sessions, links and leaders: without a leader the workers finish the events that
+//! they hold, and the next leader gets the outcomes. The state is lost with the process, and so are
+//! the workers.
+//!
+//! The lease: a worker starts an event only before [`Member::lease_end`]. The leader removes a
+//! silent member only when that lease has long expired.
+//!
+//! Invariant: a batch is kept until its worker has reported all of it and every outcome is
+//! confirmed. The leader limits how much that can be: by the number of workers, and by the
+//! events of a group that are in flight.
+
+mod batches;
+
+mod held_batch;
+
+mod resume_parts;
+
+mod worker_pool;
+
+#[cfg(test)]
+mod member_test;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use tidings_types::id::{GroupId, Incarnation, WorkerId};
+use tidings_types::limits::{MEMBER_LEASE, MEMBER_RECEIVED_BYTES, PING_INTERVAL};
+
+use crate::declaration::Declaration;
+use crate::member::held_batch::HeldBatch;
+use crate::member::resume_parts::ResumeParts;
+use crate::member::worker_pool::WorkerPool;
+use crate::session::{MemberService, Resume, SessionId, ToLeader, ToMember};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, Recall};
+
+/// An input of the group member.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// The process is connected to a leader. Opens a new session, also if the same node leads again
+    /// in a new term.
+    Connected,
+    /// The connection to the leader is closed. Further messages would be lost.
+    Disconnected,
+    /// A message from the leader. Messages must arrive in order.
+    LeaderMessage { session: SessionId, message: ToMember },
+    /// The log refused the command to join, because the process was removed. It may not have
+    /// received that message.
+    JoinRefused {
+        group: GroupId,
+        /// Number of removals, as in the refusal.
+        n_removals: u32,
+    },
+    /// A service has started, or has resumed after a drain. Comes after the reply to the command
+    /// that makes this process a member of the group.
+    ServiceUp {
+        group: GroupId,
+        /// The event types and limits of the service.
+        declaration: Declaration,
+    },
+    /// A service is stopping. Its unstarted events return, but reports of its workers are still accepted.
+    ServiceDraining { group: GroupId },
+    /// The process is stopping. All its services drain, including services that start later.
+    Drain,
+    /// A worker is ready for batches. A restarted worker counts as a new worker. Comes after
+    /// [`Input::ServiceUp`].
+    WorkerUp { group: GroupId, worker: WorkerId },
+    /// A worker has stopped. Its last reports must come before this. Events without an outcome were
+    /// not started.
+    WorkerDown { group: GroupId, worker: WorkerId },
+    /// Outcomes of delivered events.
+    Report { group: GroupId, worker: WorkerId, report: BatchReport },
+    /// The time of an [`Output::WakeAt`] has come.
+    Wake,
+}
+
+/// An action that the member requests. Actions must be carried out in order.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// Send a message to the leader. Drop it if the connection is closed.
+    Send { session: SessionId, message: ToLeader },
+    /// Deliver events to a worker, which has no other batch.
+    Deliver {
+        group: GroupId,
+        worker: WorkerId,
+        /// Identifies the batch in reports.
+        batch: BatchId,
+        /// At least one event.
+        deliveries: Vec<Delivery>,
+    },
+    /// Call [`WorkerBatches::recall`] for a worker, without waiting for its thread. A report that
+    /// results from it must arrive in order with the worker's own reports.
+    ///
+    /// [`WorkerBatches::recall`]: crate::worker_batches::WorkerBatches::recall
+    Recall { group: GroupId, worker: WorkerId, batch: BatchId, when: Recall },
+    /// This process was removed from the group. If its service is still running, propose to join
+    /// again until there is a reply.
+    Removed {
+        group: GroupId,
+        /// Must be part of the next command to join.
+        n_removals: u32,
+    },
+    /// Send [`Input::Wake`] at this time.
+    WakeAt(Duration),
+}
+
+/// The group member of a process, for all of its groups.
+#[derive(Debug)]
+pub struct Member {
+    incarnation: Incarnation,
+    /// Scales the ping interval and the lease. `None` on a lone node, which needs neither.
+    timeout_factor: Option<u32>,
+    session: Option<SessionId>,
+    n_sessions: u64,
+    groups: BTreeMap<GroupId, Service>,
+    /// When batches return their unstarted events, the earliest first. Outdated entries are harmless.
+    timers: VecDeque<(Duration, GroupId, BatchId)>,
+    /// Bytes of deliveries whose arrival was not reported in this session.
+    received_bytes: usize,
+    is_draining: bool,
+    newest_batch: BatchId,
+    /// When the newest ping with a reply was sent.
+    lease_start: Option<Duration>,
+    next_ping_at: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Service {
+    /// `None` until the service is up.
+    declaration: Option<Declaration>,
+    /// Since when the service gets no more events.
+    drains_since: Option<Duration>,
+    pool: WorkerPool,
+    batches: BTreeMap<BatchId, HeldBatch>,
+    /// The member was removed from the group, so workers may run batches that no longer count.
+    has_void_batches: bool,
+}
+
+impl Service {
+    /// The workers that the leader can use.
+    fn n_workers(&self) -> u32 {
+        let batches = self.batches.values().take_while(|_| self.has_void_batches);
+        let n_void = batches.filter(|held| held.is_void && held.worker.is_some()).count();
+        self.pool.n_workers().saturating_sub(n_void) as u32
+    }
+}
+
+impl Member {
+    /// A member without a connection. The [`failure_detector`](crate::failure_detector) must have
+    /// the same `timeout_factor`: 1, or more for longer timeouts.
+    pub const fn new(incarnation: Incarnation, timeout_factor: u32) -> Self {
+        Self {
+            incarnation,
+            timeout_factor: Some(timeout_factor),
+            session: None,
+            n_sessions: 0,
+            groups: BTreeMap::new(),
+            timers: VecDeque::new(),
+            received_bytes: 0,
+            is_draining: false,
+            newest_batch: BatchId::new(0),
+            lease_start: None,
+            next_ping_at: Duration::ZERO,
+        }
+    }
+
+    /// The member of a lone node. No other node can lead, so it needs no pings and no lease.
+    pub const fn alone(incarnation: Incarnation) -> Self {
+        let mut member = Self::new(incarnation, 1);
+        member.timeout_factor = None;
+        member
+    }
+
+    /// Until when workers may start events, by the monotonic clock of this process.
+    pub fn lease_end(&self) -> Duration {
+        let Some(timeout_factor) = self.timeout_factor else { return Duration::MAX };
+        self.lease_start.map_or(Duration::ZERO, |sent| sent + MEMBER_LEASE * timeout_factor)
+    }
+
+    /// Whether no event is in flight and every outcome is confirmed. Then a drained process may
+    /// stop.
+    pub fn is_idle(&self) -> bool {
+        self.groups.values().all(|service| service.batches.is_empty())
+    }
+
+    /// Whether a stopping service has settled all of its events, and can get no more: the leader has
+    /// replied to a ping that followed the news.
+    pub fn is_drained(&self, group: GroupId) -> bool {
+        let knows_leader = |since: &Duration| self.lease_start.is_some_and(|sent| *since < sent);
+        self.groups.get(&group).is_none_or(|service| {
+            service.batches.is_empty() && service.drains_since.as_ref().is_some_and(knows_leader)
+        })
+    }
+
+    /// The batches that are at a worker or wait for a worker.
+    #[cfg(test)]
+    pub(crate) fn running_batches(&self) -> Vec<BatchId> {
+        let batches = self.groups.values().flat_map(|service| &service.batches);
+        batches.filter(|(_, held)| held.is_running()).map(|(&batch, _)| batch).collect()
+    }
+
+    /// Takes an input at the given monotonic time, and appends the resulting outputs.
+    ///
+    /// # Panics
+    /// If a worker reports on more events than were delivered to it.
+    pub fn step(&mut self, now: Duration, input: Input, out: &mut Vec<Output>) {
+        match input {
+            Input::Connected => self.start_session(now, out),
+            Input::Disconnected => self.session = None,
+            Input::LeaderMessage { session, message } => {
+                self.on_leader_message(now, session, message, out);
+            }
+            Input::JoinRefused { group, n_removals } => {
+                self.on_removed(now, group, n_removals, out)
+            }
+            Input::ServiceUp { group, declaration } => {
+                let service = self.groups.entry(group).or_default();
+                (service.declaration, service.drains_since) = (Some(declaration.clone()), None);
+                if self.is_draining {
+                    return self.drain(now, group, out);
+                }
+                self.send(ToLeader::ServiceUp { group, declaration }, out);
+            }
+            Input::ServiceDraining { group } => self.drain(now, group, out),
+            Input::Drain => {
+                self.is_draining = true;
+                for group in self.groups.keys().copied().collect::<Vec<_>>() {
+                    self.drain(now, group, out);
+                }
+            }
+            Input::WorkerUp { group, worker } => {
+                self.remove_worker(now, (group, worker), out);
+                self.groups.entry(group).or_default().pool.add_worker(worker);
+                self.send_workers(group, out);
+                self.start_batches(now, group, out);
+            }
+            Input::WorkerDown { group, worker } => self.remove_worker(now, (group, worker), out),
+            Input::Report { group, worker, report } => {
+                self.report(now, (group, worker), report, out)
+            }
+            Input::Wake => {
+                self.return_overdue(now, out);
+                self.ping_if_due(now, out);
+            }
+        }
+    }
+
+    /// The service takes no more events, and gives up the events that it has not started.
+    fn drain(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output>) {
+        self.groups.entry(group).or_default().drains_since = Some(now);
+        self.send(ToLeader::ServiceDraining { group }, out);
+        self.recall_all(now, group, out);
+        self.ping_soon(now, out);
+    }
+
+    fn send_workers(&self, group: GroupId, out: &mut Vec<Output>) {
+        if let Some(service) = self.groups.get(&group) {
+            self.send(ToLeader::Workers { group, n_workers: service.n_workers() }, out);
+        }
+    }
+
+    fn send(&self, message: ToLeader, out: &mut Vec<Output>) {
+        if let Some(session) = self.session {
+            out.push(Output::Send { session, message });
+        }
+    }
+
+    fn start_session(&mut self, now: Duration, out: &mut Vec<Output>) {
+        self.n_sessions += 1;
+        let (incarnation, number) = (self.incarnation, self.n_sessions);
+        self.session = Some(SessionId { incarnation, number });
+        self.received_bytes = 0;
+        let describe = |(&group, service): (&GroupId, &Service)| {
+            Some(MemberService {
+                group,
+                is_draining: service.drains_since.is_some(),
+                declaration: service.declaration.clone()?,
+                n_workers: service.n_workers(),
+            })
+        };
+        let services = self.groups.iter().filter_map(describe).collect();
+        let newest_batch = self.newest_batch;
+        let mut parts = ResumeParts::new(Resume { services, newest_batch, ..Resume::default() });
+        for (&group, service) in &self.groups {
+            let held = service.batches.iter().filter(|(_, held)| !held.is_void);
+            held.for_each(|(&batch, held)| parts.add(held.to_resume(group, batch)));
+        }
+        for part in parts.finish() {
+            self.send(ToLeader::Resume(part), out);
+        }
+        if self.timeout_factor.is_some() {
+            self.ping(now, out);
+        }
+    }
+
+    fn ping_if_due(&mut self, now: Duration, out: &mut Vec<Output>) {
+        if self.timeout_factor.is_none() || self.session.is_none() {
+            return;
+        }
+        if self.next_ping_at <= now {
+            self.ping(now, out);
+        } else {
+            out.push(Output::WakeAt(self.next_ping_at));
+        }
+    }
+
+    /// The reply confirms that the leader has received everything sent before.
+    fn ping_soon(&mut self, now: Duration, out: &mut Vec<Output>) {
+        if self.timeout_factor.is_some() {
+            self.next_ping_at = now;
+            out.push(Output::WakeAt(now));
+        }
+    }
+
+    fn ping(&mut self, now: Duration, out: &mut Vec<Output>) {
+        self.send(ToLeader::Ping { sent: now }, out);
+        self.next_ping_at = now + PING_INTERVAL * self.timeout_factor.unwrap_or(1);
+        out.push(Output::WakeAt(self.next_ping_at));
+    }
+
+    fn on_leader_message(
+        &mut self,
+        now: Duration,
+        session: SessionId,
+        message: ToMember,
+        out: &mut Vec<Output>,
+    ) {
+        let Some(current) = self.session else { return };
+        if message == ToMember::RequestResume && session == SessionId::default() {
+            return self.start_session(now, out);
+        }
+        if session != current {
+            return;
+        }
+        self.received_bytes += message.paced_bytes();
+        if MEMBER_RECEIVED_BYTES <= self.received_bytes {
+            let n_bytes = std::mem::take(&mut self.received_bytes) as u64;
+            self.send(ToLeader::Received { n_bytes }, out);
+        }
+        match message {
+            ToMember::RequestResume => self.start_session(now, out),
+            ToMember::Deliver { group, batch, deliveries, redriven } => {
+                self.receive(now, (group, batch), (deliveries, redriven), out);
+            }
+            ToMember::Confirmed { group, batches } => {
+                let Some(service) = self.groups.get_mut(&group) else { return };
+                for (batch, positions) in batches {
+                    let Some(held) = service.batches.get_mut(&batch) else { continue };
+                    held.confirm(&positions);
+                    if held.is_finished() {
+                        service.batches.remove(&batch);
+                    }
+                }
+            }
+            ToMember::Recall { group, batch } => {
+                self.recall(now, (group, batch), Recall::Always, out)
+            }
+            ToMember::Removed { group, n_removals } => self.on_removed(now, group, n_removals, out),
+            // A reply to a ping from the future is ignored: this process has not sent it.
+            ToMember::Pong { sent } if sent <= now => {
+                self.lease_start = self.lease_start.max(Some(sent));
+            }
+            ToMember::Pong { .. } => {}
+        }
+    }
+
+    fn on_removed(
+        &mut self,
+        now: Duration,
+        group: GroupId,
+        n_removals: u32,
+        out: &mut Vec<Output>,
+    ) {
+        let service = self.groups.entry(group).or_default();
+        service.batches.values_mut().for_each(HeldBatch::void);
+        service.batches.retain(|_, held| !held.is_finished());
+        service.has_void_batches = !service.batches.is_empty();
+        if service.has_void_batches {
+            self.recall_all(now, group, out);
+            self.send_workers(group, out);
+        }
+        out.push(Output::Removed { group, n_removals });
+    }
+
+    fn remove_worker(
+        &mut self,
+        now: Duration,
+        (group, worker): (GroupId, WorkerId),
+        out: &mut Vec<Output>,
+    ) {
+        let Some(service) = self.groups.get_mut(&group) else { return };
+        let n_before = service.pool.n_workers();
+        let batch = service.pool.remove_worker(worker);
+        if service.pool.n_workers() < n_before {
+            self.send_workers(group, out);
+        }
+        // The batch has reached the worker after its end.
+        batch.into_iter().for_each(|batch| self.return_rest(now, (group, batch), out));
+    }
+}

@@ -1,0 +1,134 @@
+//! Held batch: a batch at this member, until all of its outcomes are confirmed.
+
+use std::time::Duration;
+
+use tidings_types::id::{GroupId, TopicId, WorkerId};
+use tidings_types::offset::{GroupEpoch, Offset};
+
+use crate::session::{Positions, ResumeBatch, ResumeEvent};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
+
+/// One batch with its unconfirmed outcomes.
+#[derive(Debug)]
+pub(super) struct HeldBatch {
+    /// `None` while the batch is in the queue.
+    pub(super) worker: Option<WorkerId>,
+    /// When its unstarted events return to the leader. `None` if it has no unstarted events.
+    pub(super) return_at: Option<Duration>,
+    events: Vec<HeldEvent>,
+    /// Position and redrive number of events that were dead letters before.
+    redriven: Vec<(u32, u64)>,
+    /// Results of the reported events, by position. `None` if a result need not be kept.
+    results: Vec<Option<DeliveryResult>>,
+    n_unconfirmed: usize,
+    /// The member was removed from the group, so the leader gets no outcomes of this batch.
+    pub(super) is_void: bool,
+}
+
+/// The fields that a leader needs to find an event.
+#[derive(Clone, Copy, Debug)]
+struct HeldEvent {
+    topic: TopicId,
+    offset: Offset,
+    key_hash: u64,
+    epoch: GroupEpoch,
+    attempt: u32,
+}
+
+impl HeldBatch {
+    pub(super) fn new(deliveries: &[Delivery], redriven: Vec<(u32, u64)>) -> Self {
+        let events = |delivery: &Delivery| {
+            let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
+            let key_hash = delivery.event.key_hash;
+            HeldEvent { topic, offset, key_hash, epoch, attempt }
+        };
+        Self {
+            worker: None,
+            return_at: None,
+            events: deliveries.iter().map(events).collect(),
+            redriven,
+            results: Vec::with_capacity(deliveries.len()),
+            n_unconfirmed: 0,
+            is_void: false,
+        }
+    }
+
+    /// Adds reported outcomes. An event that was not started has no outcome to keep.
+    ///
+    /// # Panics
+    /// If there are more outcomes than events. Only a bug in our own worker can cause that.
+    pub(super) fn report(&mut self, report: &BatchReport) {
+        for outcome in &report.outcomes {
+            let must_keep = !self.is_void && outcome.result != DeliveryResult::NotStarted;
+            self.n_unconfirmed += usize::from(must_keep);
+            self.results.push(must_keep.then(|| outcome.result.clone()));
+        }
+        self.events.truncate(self.events.len() - report.n_returned as usize);
+        assert!(self.results.len() <= self.events.len(), "a report names what was delivered");
+        self.return_at = None;
+    }
+
+    /// The leader has confirmed these positions.
+    pub(super) fn confirm(&mut self, positions: &Positions) {
+        for (position, result) in self.results.iter_mut().enumerate() {
+            if positions.contains(position) && result.take().is_some() {
+                self.n_unconfirmed -= 1;
+            }
+        }
+    }
+
+    pub(super) fn void(&mut self) {
+        self.results.fill(None);
+        (self.n_unconfirmed, self.is_void) = (0, true);
+    }
+
+    /// Whether it is completely reported and confirmed.
+    pub(super) const fn is_finished(&self) -> bool {
+        !self.is_running() && self.n_unconfirmed == 0
+    }
+
+    /// Whether the batch is at a worker, or waits for a worker.
+    pub(super) const fn is_running(&self) -> bool {
+        0 < self.n_unreported()
+    }
+
+    pub(super) const fn n_unreported(&self) -> usize {
+        self.events.len() - self.results.len()
+    }
+
+    /// The batch as part of a [`Resume`](crate::session::Resume).
+    pub(super) fn to_resume(&self, group: GroupId, batch: BatchId) -> ResumeBatch {
+        let count = |n: usize| u32::try_from(n).expect("a batch is short");
+        let n_reported = self.results.len();
+        let results = self.results.iter().map(Option::as_ref);
+        let results = results.chain(std::iter::repeat(None));
+        let events = (0..).zip(&self.events).zip(results);
+        let events =
+            events.filter(|((position, _), result)| n_reported <= *position || result.is_some());
+        let redrive = |position: u32| {
+            let redriven = self.redriven.iter().find(|(of, _)| *of == position);
+            redriven.map(|&(_, number)| number)
+        };
+        let event =
+            |((position, event), result): ((usize, &HeldEvent), Option<&DeliveryResult>)| {
+                ResumeEvent {
+                    position: count(position),
+                    topic: event.topic,
+                    offset: event.offset,
+                    key_hash: event.key_hash,
+                    epoch: event.epoch,
+                    attempt: event.attempt,
+                    redrive: redrive(count(position)),
+                    result: result.cloned(),
+                }
+            };
+        ResumeBatch {
+            group,
+            worker: self.worker.unwrap_or_default(),
+            batch,
+            n_events: count(self.events.len()),
+            n_reported: count(n_reported),
+            events: events.map(event).collect(),
+        }
+    }
+}

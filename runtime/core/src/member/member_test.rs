@@ -1,0 +1,295 @@
+//! The group member alone: its lease, its sessions, and the events and outcomes that it keeps.
+
+use std::time::Duration;
+
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, Incarnation, ProducerId, Sequence, TopicId, WorkerId};
+use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::limits::{MEMBER_LEASE, PING_INTERVAL, RETURN_AFTER};
+use tidings_types::offset::{GroupEpoch, Offset};
+
+use crate::member::{Input, Member, Output};
+use crate::session::{Positions, Resume, ResumeBatch, SessionId, ToLeader, ToMember};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome, Recall};
+
+const GROUP: GroupId = GroupId::new(1);
+const ANN: WorkerId = WorkerId::new(0);
+const START: Duration = Duration::from_secs(9);
+
+fn delivery(offset: u64) -> Delivery {
+    let mut builder = RecordsBuilder::with_capacity(0);
+    let (id, kind, key) = ("e", "t.v1", &b"k"[..]);
+    builder.push(&NewEvent { id, kind, key, time_ms: 0, headers: b"", payload: b"" });
+    let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
+    let event = Records::parse(records).unwrap().events().next().unwrap().unwrap();
+    let (topic, offset) = (TopicId::new(1), Offset::new(offset));
+    Delivery {
+        topic,
+        offset,
+        epoch: GroupEpoch::new(1),
+        attempt: 1,
+        n_uncounted: 0,
+        failing_for: Duration::ZERO,
+        n_crashes: 0,
+        given_up: None,
+        event,
+    }
+}
+
+fn report(batch: u64, offsets: &[u64], result: &DeliveryResult, is_last: bool) -> Input {
+    let outcome = |&offset: &u64| Outcome {
+        topic: TopicId::new(1),
+        offset: Offset::new(offset),
+        epoch: GroupEpoch::new(1),
+        attempt: 1,
+        result: result.clone(),
+        duration: Duration::ZERO,
+    };
+    let (batch, duration) = (BatchId::new(batch), Duration::ZERO);
+    let outcomes = offsets.iter().map(outcome).collect();
+    Input::Report {
+        group: GROUP,
+        worker: ANN,
+        report: BatchReport { batch, outcomes, n_returned: 0, is_last, duration },
+    }
+}
+
+fn positions(positions: &[usize]) -> Positions {
+    let mut set = Positions::default();
+    positions.iter().for_each(|&position| set.insert(position));
+    set
+}
+
+/// Each batch that is returned to the leader, with the number of its events.
+fn returned(out: &[Output]) -> Vec<(u64, u32)> {
+    let returned = out.iter().filter_map(|output| match output {
+        Output::Send { message: ToLeader::Report { report, .. }, .. } => Some(report),
+        _ => None,
+    });
+    returned.map(|report| (report.batch.get(), report.n_returned)).collect()
+}
+
+struct Harness {
+    member: Member,
+    session: SessionId,
+}
+
+impl Harness {
+    fn new() -> Self {
+        let member = Member::new(Incarnation::new(3), 1);
+        let mut harness = Self { member, session: SessionId::default() };
+        harness.step(START, Input::Connected);
+        harness.step(START, Input::ServiceUp { group: GROUP, declaration: Default::default() });
+        harness.step(START, Input::WorkerUp { group: GROUP, worker: ANN });
+        harness
+    }
+
+    fn step(&mut self, now: Duration, input: Input) -> Vec<Output> {
+        let mut out = Vec::new();
+        self.member.step(now, input, &mut out);
+        for output in &out {
+            if let Output::Send { session, .. } = output {
+                self.session = *session;
+            }
+        }
+        out
+    }
+
+    fn receive(&mut self, now: Duration, message: ToMember) -> Vec<Output> {
+        self.step(now, Input::LeaderMessage { session: self.session, message })
+    }
+
+    fn deliver(&mut self, batch: u64, offsets: &[u64]) -> usize {
+        let message = ToMember::Deliver {
+            group: GROUP,
+            batch: BatchId::new(batch),
+            deliveries: offsets.iter().map(|&offset| delivery(offset)).collect(),
+            redriven: Vec::new(),
+        };
+        self.receive(START, message)
+            .iter()
+            .filter(|it| matches!(it, Output::Deliver { .. }))
+            .count()
+    }
+
+    fn resume(&mut self) -> Vec<ResumeBatch> {
+        let resumes =
+            self.step(START, Input::Connected).into_iter().filter_map(|output| match output {
+                Output::Send { message: ToLeader::Resume(Resume { batches, .. }), .. } => {
+                    Some(batches)
+                }
+                _ => None,
+            });
+        resumes.flatten().collect()
+    }
+}
+
+/// A worker may start an event only if a ping that was sent less than a lease ago has a reply. The
+/// test sends a late reply, a reply for another session, and a reply from the future.
+#[test]
+fn lease_runs_from_when_the_ping_was_sent() {
+    let mut harness = Harness::new();
+    let member = |harness: &Harness, now| now < harness.member.lease_end();
+    assert!(!member(&harness, START));
+    harness.receive(START + MEMBER_LEASE / 2, ToMember::Pong { sent: START });
+    assert!(member(&harness, START + MEMBER_LEASE - Duration::from_millis(1)));
+    assert!(!member(&harness, START + MEMBER_LEASE));
+    harness.receive(START + MEMBER_LEASE, ToMember::Pong { sent: START + 2 * MEMBER_LEASE });
+    assert!(!member(&harness, START + MEMBER_LEASE), "a reply from the future counts");
+    let old = harness.session;
+    let later = START + MEMBER_LEASE;
+    harness.step(later, Input::Connected);
+    let message = ToMember::Pong { sent: later };
+    harness.step(later, Input::LeaderMessage { session: old, message });
+    assert!(!member(&harness, later), "a reply to an older session counts");
+    let pings = harness.step(later + PING_INTERVAL, Input::Wake);
+    assert!(pings.iter().any(|output| {
+        matches!(output, Output::Send { message: ToLeader::Ping { sent }, .. }
+            if *sent == later + PING_INTERVAL)
+    }));
+    assert_eq!(Member::alone(Incarnation::new(1)).lease_end(), Duration::MAX);
+}
+
+/// A service whose join is confirmed while the process is stopping must get no events. One service
+/// is running when the process drains, another service starts, the first service starts again, and
+/// a new leader is found.
+#[test]
+fn services_that_start_during_a_drain_get_no_events() {
+    let mut harness = Harness::new();
+    let draining = |out: Vec<Output>| {
+        let groups = out.into_iter().filter_map(|output| match output {
+            Output::Send { message: ToLeader::ServiceDraining { group }, .. } => Some(group),
+            Output::WakeAt(_) => None,
+            other => panic!("{other:?}"),
+        });
+        groups.collect::<Vec<_>>()
+    };
+    assert_eq!(draining(harness.step(START, Input::Drain)), [GROUP]);
+    let late = GroupId::new(2);
+    for group in [late, GROUP] {
+        let started =
+            harness.step(START, Input::ServiceUp { group, declaration: Default::default() });
+        assert_eq!(draining(started), [group]);
+    }
+    let resumes =
+        harness.step(START, Input::Connected).into_iter().filter_map(|output| match output {
+            Output::Send { message: ToLeader::Resume(resume), .. } => Some(resume.services),
+            _ => None,
+        });
+    let services: Vec<_> = resumes.flatten().collect();
+    assert!(services.len() == 2 && services.iter().all(|service| service.is_draining));
+}
+
+/// Each resume must list events in flight and unconfirmed outcomes, and nothing else. The test
+/// confirms one of three outcomes, holds a fourth event, and stops the worker.
+#[test]
+fn outcomes_are_kept_until_they_are_confirmed() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.deliver(7, &[0, 1, 2, 3]), 1);
+    harness.step(START, report(7, &[0, 1], &DeliveryResult::Done, false));
+    harness.step(START, report(7, &[2], &DeliveryResult::NotStarted, false));
+    let batches = vec![(BatchId::new(7), positions(&[0]))];
+    harness.receive(START, ToMember::Confirmed { group: GROUP, batches });
+    harness.step(START, Input::Disconnected);
+    for _ in 0..2 {
+        let batches = harness.resume();
+        assert_eq!(batches.len(), 1);
+        assert_eq!((batches[0].n_events, batches[0].n_reported), (4, 3));
+        let positions: Vec<_> = batches[0].events.iter().map(|event| event.position).collect();
+        assert_eq!(positions, [1, 3], "the unconfirmed outcome, and the event in flight");
+        assert_eq!(batches[0].check(), Ok(()));
+    }
+    harness.step(START, Input::WorkerDown { group: GROUP, worker: ANN });
+    let batches = harness.resume();
+    assert_eq!((batches[0].n_events, batches[0].n_reported, batches[0].events.len()), (3, 3, 1));
+    let batches = vec![(BatchId::new(7), positions(&[1]))];
+    harness.receive(START, ToMember::Confirmed { group: GROUP, batches });
+    assert!(harness.member.is_idle());
+}
+
+/// Batches of an earlier session must not be delivered: the leader has taken them back.
+#[test]
+fn batches_of_earlier_sessions_are_not_delivered() {
+    let mut harness = Harness::new();
+    let old = harness.session;
+    harness.step(START, Input::Connected);
+    harness.session = old;
+    assert_eq!(harness.deliver(2, &[0]), 0);
+    assert!(harness.member.is_idle());
+}
+
+/// A batch must go to the first worker that is idle, and back to the leader if no worker is idle
+/// for long.
+#[test]
+fn workers_share_one_queue() {
+    let mut harness = Harness::new();
+    assert_eq!([1, 2, 3].map(|batch| harness.deliver(batch, &[batch, 9])), [1, 0, 0]);
+    let bob = WorkerId::new(1);
+    let out = harness.step(START, Input::WorkerUp { group: GROUP, worker: bob });
+    let is_second = |batch: BatchId| batch.get() == 2;
+    assert!(matches!(out.last(), Some(&Output::Deliver { worker, batch, .. })
+        if worker == bob && is_second(batch)));
+    assert_eq!(returned(&harness.step(START + RETURN_AFTER / 2, Input::Wake)), []);
+    let out = harness.step(START + RETURN_AFTER, Input::Wake);
+    assert_eq!(returned(&out), [(3, 2)]);
+    let is_recall = |it: &&Output| matches!(it, Output::Recall { when: Recall::IfStarted, .. });
+    assert_eq!(out.iter().filter(is_recall).count(), 2, "the workers know what has started");
+}
+
+/// A draining member must give up its unstarted events at once, including events that arrive later.
+#[test]
+fn draining_member_returns_unstarted_events() {
+    let mut harness = Harness::new();
+    harness.deliver(1, &[0, 1]);
+    harness.deliver(2, &[2]);
+    let out = harness.step(START, Input::Drain);
+    assert_eq!(returned(&out), [(2, 1)]);
+    assert!(out.iter().any(|it| matches!(it, Output::Recall { when: Recall::Always, .. })));
+    harness.step(START, Input::WorkerUp { group: GROUP, worker: WorkerId::new(1) });
+    assert_eq!(harness.deliver(3, &[3]), 0);
+    assert_eq!(harness.resume().len(), 1);
+}
+
+/// A removed member must recall events that have not started, report no outcomes of the events that
+/// it held, and ask to join again. Later deliveries count again.
+#[test]
+fn removed_member_drops_what_it_holds() {
+    let mut harness = Harness::new();
+    harness.deliver(1, &[0, 1]);
+    harness.step(START, report(1, &[0], &DeliveryResult::Done, false));
+    let out = harness.receive(START, ToMember::Removed { group: GROUP, n_removals: 1 });
+    assert!(matches!(
+        out[..],
+        [
+            Output::Recall { .. },
+            Output::Send { message: ToLeader::Workers { n_workers: 0, .. }, .. },
+            Output::Removed { group: GROUP, n_removals: 1 }
+        ]
+    ));
+    assert_eq!(harness.resume(), []);
+    let out = harness.step(START, report(1, &[1], &DeliveryResult::Done, true));
+    assert_eq!(returned(&out), [], "its outcome is not reported");
+    assert!(harness.member.is_idle());
+    assert_eq!(harness.deliver(2, &[1]), 1);
+    assert_eq!(harness.step(START, report(2, &[1], &DeliveryResult::Done, true)).len(), 1);
+}
+
+/// Resumes and reports must be cut into messages that fit on a link, and lose nothing. Each of 40
+/// events emits 20 KB.
+#[test]
+fn large_messages_are_split() {
+    let mut harness = Harness::new();
+    let offsets: Vec<u64> = (0..40).collect();
+    harness.deliver(1, &offsets);
+    let emitted = DeliveryResult::DoneEmitting(vec![vec![0; 20_000].into()]);
+    let reports = harness.step(START, report(1, &offsets, &emitted, true));
+    assert!((4..8).contains(&reports.len()), "{}", reports.len());
+    let n_outcomes = reports.iter().map(|output| match output {
+        Output::Send { message: ToLeader::Report { report, .. }, .. } => report.outcomes.len(),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(n_outcomes.sum::<usize>(), 40);
+    let batches = harness.resume();
+    assert!((4..8).contains(&batches.len()), "{}", batches.len());
+    assert_eq!(batches.iter().map(|batches| batches.events.len()).sum::<usize>(), 40);
+}

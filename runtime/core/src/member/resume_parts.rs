@@ -1,0 +1,97 @@
+//! Cuts resumes and reports into messages that fit on a link.
+
+use bytes::Bytes;
+use tidings_types::limits::RESUME_PART_BYTES_MAX;
+
+use crate::session::{Resume, ResumeBatch};
+use crate::worker_batches::{BatchReport, DeliveryResult};
+
+/// Approximate size of an event without the content of its result.
+const EVENT_BYTES: usize = 64;
+
+fn n_bytes(result: &DeliveryResult) -> usize {
+    EVENT_BYTES
+        + match result {
+            DeliveryResult::DoneEmitting(emitted) | DeliveryResult::Reacted(emitted) => {
+                emitted.iter().map(Bytes::len).sum()
+            }
+            DeliveryResult::Retry { message, .. }
+            | DeliveryResult::DeadLetter { message, .. }
+            | DeliveryResult::GiveUp { message, .. } => message.len(),
+            DeliveryResult::Skipped { reason } => reason.len(),
+            DeliveryResult::Done | DeliveryResult::Ignored | DeliveryResult::NotStarted => 0,
+        }
+}
+
+/// The parts of one resume.
+#[derive(Debug, Default)]
+pub(super) struct ResumeParts {
+    pub(super) done: Vec<Resume>,
+    current: Resume,
+    n_bytes: usize,
+}
+
+impl ResumeParts {
+    pub(super) fn new(first: Resume) -> Self {
+        Self { done: Vec::new(), current: first, n_bytes: 0 }
+    }
+
+    /// Adds a batch, in as many pieces as it needs.
+    pub(super) fn add(&mut self, batch: ResumeBatch) {
+        let ResumeBatch { group, worker, batch, n_events, n_reported: n_ended, events } = batch;
+        let empty = || ResumeBatch {
+            group,
+            worker,
+            batch,
+            n_events,
+            n_reported: n_ended,
+            events: Vec::new(),
+        };
+        let mut piece = empty();
+        for event in events {
+            let n_more = event.result.as_ref().map_or(EVENT_BYTES, n_bytes);
+            if 0 < self.n_bytes && RESUME_PART_BYTES_MAX < self.n_bytes + n_more {
+                let full = std::mem::replace(&mut piece, empty());
+                self.current.batches.extend(Some(full).filter(|full| !full.events.is_empty()));
+                let number = self.current.part_idx + 1;
+                self.done.push(std::mem::replace(
+                    &mut self.current,
+                    Resume { part_idx: number, ..Resume::default() },
+                ));
+                self.n_bytes = 0;
+            }
+            self.n_bytes += n_more;
+            piece.events.push(event);
+        }
+        self.current.batches.push(piece);
+    }
+
+    pub(super) fn finish(mut self) -> Vec<Resume> {
+        self.current.is_last = true;
+        self.done.push(self.current);
+        self.done
+    }
+}
+
+/// Splits a report if it is too large for one message.
+pub(super) fn split_report(report: BatchReport, mut each: impl FnMut(BatchReport)) {
+    let total: usize = report.outcomes.iter().map(|outcome| n_bytes(&outcome.result)).sum();
+    if total <= RESUME_PART_BYTES_MAX {
+        return each(report);
+    }
+    let BatchReport { batch, outcomes, n_returned, is_last, duration } = report;
+    let mut piece =
+        BatchReport { batch, outcomes: Vec::new(), n_returned: 0, is_last: false, duration };
+    let mut n_piece = 0;
+    for outcome in outcomes {
+        let n_more = n_bytes(&outcome.result);
+        if 0 < n_piece && RESUME_PART_BYTES_MAX < n_piece + n_more {
+            let outcomes = std::mem::take(&mut piece.outcomes);
+            each(BatchReport { outcomes, ..piece });
+            n_piece = 0;
+        }
+        n_piece += n_more;
+        piece.outcomes.push(outcome);
+    }
+    each(BatchReport { n_returned, is_last, ..piece });
+}

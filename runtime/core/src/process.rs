@@ -1,0 +1,396 @@
+//! The process: passes messages between its parts, and I/O to its driver.
+//!
+//! ```text
+//!   callers ─▶ producer ─▶ replica ─▶ log          `step`: at once, with each input
+//!                             │
+//!                             ▼
+//!   workers ◀─▶ member ◀─▶ dispatcher              `deliver`: afterwards, in pieces
+//! ```
+//!
+//! If another process leads, the producer, the member and commands reach it over the connection to
+//! the leader.
+//!
+//! Invariants:
+//! - Time is checked in every step. No heartbeat has to wait for other inputs.
+//! - The log goes first: its next write is output before any delivery work is done.
+//! - A change of leadership reaches all parts in the same step. Pending delivery work is dropped,
+//!   because the leader's snapshot has it. So nothing that was decided in one term is proposed in
+//!   another.
+
+mod commands;
+
+mod connected_peers;
+
+mod delivery;
+
+mod drain;
+
+mod leader;
+
+mod memberships;
+
+mod peers;
+
+mod replica;
+
+mod requests;
+
+mod scheduled;
+
+mod scheduler;
+
+#[cfg(test)]
+mod process_test;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_log::Reader;
+use tidings_replica::{Proposal, Replica, StepTime};
+use tidings_types::effect::Effect;
+use tidings_types::id::{GroupId, Incarnation, NodeId, Token};
+use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::limits::TICK;
+use tidings_types::seam::{Rng, SplitMix};
+
+use crate::backlog::Backlog;
+use crate::dispatcher::{self, Dispatcher, GroupCounts};
+use crate::failure_detector::{self, FailureDetector};
+use crate::interface::{Input, Output};
+use crate::member::{self, Member};
+use crate::message::{Message, NotProposed};
+use crate::process::connected_peers::ConnectedPeers;
+use crate::process::leader::LeaderSearch;
+use crate::process::memberships::GroupMemberships;
+use crate::process::requests::Requests;
+use crate::process::scheduler::Scheduler;
+use crate::producer::{self, BatchSender, OpenBatches, Producer};
+use crate::task::Done;
+
+pub use leader::Leader;
+
+/// The stage that a stopping process has reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Drain {
+    /// The process is not stopping.
+    No,
+    /// Events are in flight, or outcomes are not committed.
+    Finishing,
+    /// The process is handing over, until this time at most.
+    HandingOver(Duration),
+    Done,
+}
+
+/// The parts that a process starts with.
+pub struct Parts {
+    pub node: NodeId,
+    /// How often the node has started, including this start.
+    pub incarnation: Incarnation,
+    /// The replica, and the outputs of opening it. A process without a replica only runs services.
+    pub replica: Option<(Box<Replica>, Vec<tidings_replica::Output>)>,
+    /// Scales the leases between processes: 1, or more for longer timeouts. `None` if there are no
+    /// other processes, so that leases are not needed.
+    pub timeout_factor: Option<u32>,
+    /// The events that the last process of this node was handling when it crashed.
+    pub poison_events: Vec<PoisonEvent>,
+    /// Bytes of events that the dispatcher may hold, over all groups.
+    pub payload_bytes: usize,
+    /// Unsettled events that the dispatcher may track, over all groups.
+    pub tracked_events: usize,
+    /// The batches that callers fill.
+    pub batches: Arc<OpenBatches>,
+    /// Generates producer ids, so its seed must be random.
+    pub rng: SplitMix,
+}
+
+/// After this time, all services of this process have had the time to join their groups.
+const FORMER_GROUPS_AFTER: Duration = Duration::from_secs(10);
+
+/// One process of the cluster. `R` is the value that its driver needs to reply to a caller.
+pub struct Process<R> {
+    node: NodeId,
+    incarnation: Incarnation,
+    replica: Option<Box<Replica>>,
+    reader: Option<Reader>,
+    producer: Producer<SplitMix>,
+    sender: BatchSender,
+    requests: Requests<R>,
+    search: LeaderSearch,
+    connected_peers: ConnectedPeers,
+    /// Connected nodes that have asked to be added to the cluster.
+    joining: BTreeSet<NodeId>,
+    memberships: GroupMemberships<R>,
+    drain: Drain,
+    /// Until the log has them, no group is joined: a possible poison event must not be delivered
+    /// with other events.
+    poison_events: Vec<PoisonEvent>,
+    /// When they are reported again, unless there is a reply.
+    report_crash_at: Duration,
+    scheduler: Scheduler,
+    /// When the last process of this node is removed from the groups that this process has not
+    /// joined. `None` if that is done, or if the failure detector does it.
+    leave_former_at: Option<Duration>,
+    dispatcher: Dispatcher,
+    /// `None` if there are no other processes.
+    detector: Option<FailureDetector>,
+    member: Member,
+    /// Pending delivery work, in order.
+    work: VecDeque<Work>,
+    tick_at: Duration,
+    /// The earliest time that any part except for the replica has requested.
+    wake_at: Duration,
+    is_stopping: bool,
+    // Outputs of the parts that are not carried out yet. Empty between steps.
+    proposals: Vec<Proposal>,
+    producer_outputs: Vec<producer::Output>,
+    dispatcher_outputs: Vec<dispatcher::Output>,
+    detector_outputs: Vec<failure_detector::Output>,
+    member_outputs: Vec<member::Output>,
+}
+
+/// A piece of delivery work.
+#[derive(Debug)]
+enum Work {
+    /// Applied entries, from the effect with this index on.
+    Effects(Arc<Vec<Effect>>, usize),
+    Dispatcher(dispatcher::Input<'static>),
+    Member(member::Input),
+    Wake,
+}
+
+/// Maximum delivery work in one piece, as events × groups: about 150 µs. One entry can bring a
+/// hundred times as much, and heartbeats and writes must not wait for that.
+const PIECE_MAX: usize = 1_000;
+
+/// The parts of a process exchange a few messages per step. More than this is an endless loop.
+const ROUNDS_MAX: usize = 10_000;
+
+impl<R> Process<R> {
+    /// Starts a process, and appends its first outputs to `out`.
+    pub fn new(parts: Parts, now: StepTime, out: &mut Vec<Output<R>>) -> Self {
+        let Parts {
+            node,
+            incarnation,
+            replica,
+            timeout_factor,
+            poison_events,
+            batches,
+            mut rng,
+            payload_bytes,
+            tracked_events,
+        } = parts;
+        let (replica, opened) = replica.unzip();
+        let search = LeaderSearch::new(SplitMix::new(rng.next_u64()));
+        let member = match timeout_factor {
+            Some(factor) => Member::new(incarnation, factor),
+            None => Member::alone(incarnation),
+        };
+        let mut process = Self {
+            node,
+            incarnation,
+            reader: replica.as_deref().map(Replica::reader),
+            replica,
+            producer: Producer::new(rng),
+            sender: BatchSender::new(batches),
+            requests: Requests::new(),
+            search,
+            connected_peers: ConnectedPeers::default(),
+            joining: BTreeSet::new(),
+            memberships: GroupMemberships::new(),
+            drain: Drain::No,
+            poison_events,
+            report_crash_at: now.mono,
+            scheduler: Scheduler::default(),
+            leave_former_at: timeout_factor.is_none().then(|| now.mono + FORMER_GROUPS_AFTER),
+            dispatcher: Dispatcher::new(Token::new(1))
+                .with_payload_bytes(payload_bytes)
+                .with_tracked_events(tracked_events),
+            detector: timeout_factor.map(FailureDetector::new),
+            member,
+            work: VecDeque::new(),
+            tick_at: now.mono,
+            wake_at: Duration::MAX,
+            is_stopping: false,
+            proposals: Vec::new(),
+            producer_outputs: Vec::new(),
+            dispatcher_outputs: Vec::new(),
+            detector_outputs: Vec::new(),
+            member_outputs: Vec::new(),
+        };
+        for output in opened.into_iter().flatten() {
+            process.execute_replica_outputs(now, output, out);
+        }
+        process.exchange_messages(now, out);
+        process
+    }
+
+    /// The replica, for status and reads. `None` if the process only runs services.
+    pub fn replica(&self) -> Option<&Replica> {
+        self.replica.as_deref()
+    }
+
+    /// Which process leads.
+    pub const fn leader(&self) -> Leader {
+        self.search.leader()
+    }
+
+    /// When [`Input::Wake`] is needed, by the monotonic clock.
+    pub fn wake_at(&self) -> Duration {
+        let replica = self.replica.as_deref().and_then(Replica::wake_at);
+        let others = [replica, self.sender.overdue_at()].into_iter().flatten();
+        others.fold(self.tick_at.min(self.wake_at), Duration::min)
+    }
+
+    /// Until when workers may start events, because this process has a lease from the leader.
+    pub fn lease_end(&self) -> Duration {
+        self.member.lease_end()
+    }
+
+    /// Whether no event of a group is in flight and every outcome is committed. Dead letters that
+    /// wait for free quota do not count. `None` if this process does not lead.
+    pub fn is_group_idle(&self, group: GroupId) -> Option<bool> {
+        let leads = self.leader() == Leader::This;
+        leads.then(|| self.work.is_empty() && self.dispatcher.is_group_idle(group))
+    }
+
+    /// Number of a group's events in each state, if this process leads.
+    pub fn observe(&self, group: GroupId) -> Option<GroupCounts> {
+        self.dispatcher.observe(group)
+    }
+
+    /// Which events of a group wait, and why, if this process leads. It visits every key.
+    pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
+        self.dispatcher.backlog(group)
+    }
+
+    /// Handles one input, and appends its outputs to `out`, in order.
+    ///
+    /// Then call [`Process::deliver`] until it returns `false`. Other inputs may come in between.
+    pub fn step(&mut self, now: StepTime, input: Input<R>, out: &mut Vec<Output<R>>) {
+        self.wake(now, out);
+        match input {
+            Input::Wake => {}
+            Input::BatchReady(topic) => self.sender.batch_ready(topic),
+            Input::Command { command, reply } => self.command(now, command, reply, out),
+            Input::JoinGroup { group, declaration, reply } => {
+                self.join_group(now, group, (declaration, reply), out);
+            }
+            Input::ChangeReplicas { change, reply } => {
+                self.change_replicas(now, change, reply, out)
+            }
+            Input::TransferLeadership { to } => {
+                self.step_replica(now, tidings_replica::Input::TransferLeadership { to }, out);
+            }
+            Input::RecoverWithout(nodes) => {
+                self.step_replica(now, tidings_replica::Input::RecoverWithout(nodes), out);
+            }
+            Input::Written(written) => {
+                self.step_replica(now, tidings_replica::Input::Persisted(written), out);
+            }
+            Input::TaskDone(result) => match result.0 {
+                Done::Replica(input) | Done::Written { input, .. } => {
+                    self.step_replica(now, input, out)
+                }
+                Done::EventsRead { group, topic, from, result } => {
+                    let input = dispatcher::Input::ReadDone { group, topic, from, result };
+                    self.work.push_back(Work::Dispatcher(input));
+                }
+                Done::ScheduledRead(read) => self.scheduled_read(now, read),
+            },
+            Input::Member(input) => self.service_input(input),
+            Input::HandlersBlocked(group) => self.handlers_blocked(group),
+            Input::HandlersUnblocked(group) => self.memberships.unblock(group),
+            Input::SuspendDelivery { group, is_suspended } => {
+                let input = dispatcher::Input::SuspendDelivery { group, is_suspended };
+                self.work.push_back(Work::Dispatcher(input));
+            }
+            Input::LinkUp { peer, version } => self.search.link_up(peer, version),
+            Input::LinkDown(peer) => {
+                self.search.link_down(peer);
+                self.disconnected(now, peer, out);
+            }
+            Input::Message { from, message } => self.message(now, from, message, out),
+            Input::Stop => {
+                self.is_stopping = true;
+                self.producer.step(now.mono, producer::Input::Stop, &mut self.producer_outputs);
+            }
+        }
+        self.exchange_messages(now, out);
+    }
+
+    /// Does everything that is due.
+    fn wake(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        let replica_at = self.replica.as_deref().and_then(Replica::wake_at);
+        if self.tick_at <= now.mono {
+            self.tick_at = now.mono + TICK;
+            self.step_replica(now, tidings_replica::Input::Tick, out);
+            self.find_leader(now, out);
+            self.join_due_groups(now, out);
+            self.leave_former_groups(now);
+            self.hand_over(now, out);
+            self.join_cluster(now, out);
+            self.refuse_expired(now, out);
+            self.append_scheduled(now, out);
+        } else if replica_at.is_some_and(|at| at <= now.mono) {
+            self.step_replica(now, tidings_replica::Input::Wake, out);
+        }
+        if self.wake_at <= now.mono {
+            // Each part requests its next wake-up again.
+            self.wake_at = Duration::MAX;
+            self.producer.step(now.mono, producer::Input::Wake, &mut self.producer_outputs);
+            self.work.push_back(Work::Wake);
+            self.append_scheduled(now, out);
+        }
+    }
+
+    fn wake_before(&mut self, at: Duration) {
+        self.wake_at = self.wake_at.min(at);
+    }
+
+    /// Repeats until the producer and the replica have no more messages for each other.
+    fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        for _ in 0..ROUNDS_MAX {
+            if !self.is_stopping {
+                self.sender.send(now.mono, &mut self.producer, &mut self.producer_outputs);
+            }
+            self.execute_producer_outputs(now, out);
+            if self.proposals.is_empty() {
+                return;
+            }
+            let proposals = std::mem::take(&mut self.proposals);
+            self.step_replica(now, tidings_replica::Input::Propose(proposals), out);
+        }
+        unreachable!("a refused proposal was repeated without a pause");
+    }
+
+    fn execute_producer_outputs(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        for output in std::mem::take(&mut self.producer_outputs) {
+            match output {
+                producer::Output::Propose { proposal, section, .. } => match self.leader() {
+                    Leader::This => self.propose(proposal, SectionKind::Records, section),
+                    Leader::Peer(to) => {
+                        let (id, producer) = (proposal, self.producer.producer());
+                        let message = Message::Propose { id, producer, section };
+                        out.push(Output::Send { to, message });
+                    }
+                    // The leader was lost in this step.
+                    Leader::Unknown => {
+                        let reason = NotProposed::NotLeader;
+                        let input = producer::Input::ProposalRefused { proposal, reason };
+                        self.producer.step(now.mono, input, &mut self.producer_outputs);
+                    }
+                },
+                producer::Output::Done { token, result } => {
+                    out.extend(self.sender.done(token, result).map(Output::Published));
+                }
+                producer::Output::WakeAt(at) => self.wake_before(at),
+            }
+        }
+    }
+
+    fn propose(&mut self, token: Token, kind: SectionKind, body: bytes::Bytes) {
+        self.proposals.push(Proposal { token, kind, body, may_wait: false });
+    }
+}

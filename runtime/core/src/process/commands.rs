@@ -1,0 +1,254 @@
+//! Commands and group joins of this process: sends them to the leader, and passes on the results.
+
+use std::mem;
+
+use tidings_replica::{Input as ReplicaInput, MembershipChange, StepTime};
+use tidings_types::bugs::{Bug, is_planted};
+use tidings_types::id::{GroupId, Incarnation, NodeId, Token};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::SectionKind;
+
+use crate::declaration::Declaration;
+use crate::interface::{Note, Output};
+use crate::member;
+use crate::message::{CommandFailure, CommandResult, Message};
+use crate::process::leader::Leader;
+use crate::process::memberships::{JoinOutcome, REPLY_TIMEOUT, RETRY_INTERVAL};
+use crate::process::requests::Requester;
+use crate::process::{Drain, Process, Work};
+
+/// Version of the messages between nodes from which on nodes can be added and removed. Older
+/// versions cannot read these changes.
+const CHANGES_SINCE: u16 = 2;
+
+impl<R> Process<R> {
+    pub(super) fn command(
+        &mut self,
+        now: StepTime,
+        command: Command,
+        reply: R,
+        out: &mut Vec<Output<R>>,
+    ) {
+        if self.leader() != Leader::Unknown {
+            self.send_command(now, command, Requester::Caller(reply), out);
+        } else if let Some(reply) = self.requests.wait(now.mono, command, reply) {
+            out.push(Output::Reply { reply, result: Err(CommandFailure::NotProposed) });
+        }
+    }
+
+    /// Sends a command to the leader, and returns the token of the request.
+    pub(super) fn send_command(
+        &mut self,
+        now: StepTime,
+        command: Command,
+        requester: Requester<R>,
+        out: &mut Vec<Output<R>>,
+    ) -> Token {
+        let token = self.requests.issue_for(requester);
+        match self.leader() {
+            Leader::This => self.propose(token, SectionKind::Command, command.encode().into()),
+            Leader::Peer(to) => {
+                out.push(Output::Send { to, message: Message::Command { id: token, command } });
+            }
+            Leader::Unknown => self.reply(now, token, Err(CommandFailure::NotProposed), out),
+        }
+        token
+    }
+
+    /// There is a leader: sends the commands that have waited for a leader.
+    pub(super) fn send_waiting(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        self.refuse_expired(now, out);
+        for (_, command, reply) in self.requests.take_waiting() {
+            self.send_command(now, command, Requester::Caller(reply), out);
+        }
+    }
+
+    pub(super) fn refuse_expired(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        while let Some(reply) = self.requests.take_expired(now.mono) {
+            out.push(Output::Reply { reply, result: Err(CommandFailure::NotProposed) });
+        }
+    }
+
+    pub(super) fn change_replicas(
+        &mut self,
+        now: StepTime,
+        change: MembershipChange,
+        reply: R,
+        out: &mut Vec<Output<R>>,
+    ) {
+        let token = self.requests.issue_for(Requester::Caller(reply));
+        match self.leader() {
+            Leader::This => {
+                self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out)
+            }
+            _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
+        }
+    }
+
+    /// Asks the leader to add this node to the cluster, or adds the nodes that have asked.
+    pub(super) fn join_cluster(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        let Some(replica) = self.replica().filter(|_| self.search.all_know(CHANGES_SINCE)) else {
+            return;
+        };
+        match self.leader() {
+            Leader::This => {
+                // The change is repeated until it is applied.
+                if let Some(change) = replica.growth(&self.joining) {
+                    let token = self.requests.issue();
+                    self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out);
+                }
+            }
+            Leader::Peer(to) if !replica.is_member() => {
+                out.push(Output::Send { to, message: Message::JoinCluster });
+            }
+            Leader::Peer(_) | Leader::Unknown => {}
+        }
+    }
+
+    /// Passes the result of a request to its requester.
+    pub(super) fn reply(
+        &mut self,
+        now: StepTime,
+        token: Token,
+        result: CommandResult,
+        out: &mut Vec<Output<R>>,
+    ) {
+        if let Some(requester) = self.requests.take(token) {
+            self.reply_to(now, token, requester, result, out);
+        }
+    }
+
+    pub(super) fn reply_to(
+        &mut self,
+        now: StepTime,
+        token: Token,
+        requester: Requester<R>,
+        result: CommandResult,
+        out: &mut Vec<Output<R>>,
+    ) {
+        match requester {
+            Requester::Caller(reply) => out.push(Output::Reply { reply, result }),
+            Requester::Join(group) => self.join_replied(now, (group, token), result, out),
+            Requester::Leave(group) => match result {
+                Ok(_) | Err(CommandFailure::Refused(_)) => self.memberships.forget(group),
+                Err(CommandFailure::NotProposed | CommandFailure::Unknown) => {
+                    self.memberships.retry_to_leave(group, now.mono);
+                }
+            },
+            Requester::CrashReport => self.crash_report_replied(now, &result, out),
+            Requester::Scheduler => self.scheduled_appended(),
+            Requester::PeerCommand(to, id) => {
+                out.push(Output::Send { to, message: Message::CommandReply { id, result } });
+            }
+            // Batches are answered by an effect. Only a malformed section has no effect, and our
+            // sections are valid.
+            Requester::PeerBatch(..) => {}
+        }
+    }
+
+    pub(super) fn join_group(
+        &mut self,
+        now: StepTime,
+        group: GroupId,
+        (declaration, reply): (Declaration, R),
+        out: &mut Vec<Output<R>>,
+    ) {
+        if let Some((reply, result)) = self.memberships.add(group, declaration, reply) {
+            out.push(Output::Reply { reply, result });
+        }
+        self.join_due_groups(now, out);
+    }
+
+    pub(super) fn join_due_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        self.report_crash(now, out);
+        // A new node first receives the log: its services need the topics.
+        let is_new = self.replica().is_some_and(|replica| !replica.is_member());
+        while !is_new
+            && self.leader() != Leader::Unknown
+            && self.poison_events.is_empty()
+            && let Some((group, n_removals)) = self.memberships.next_due(now.mono)
+        {
+            let n_removals = if is_planted(Bug::ForgottenRemovals) { 0 } else { n_removals };
+            let command = Command::join(group, self.node, self.incarnation, n_removals);
+            let token = self.send_command(now, command, Requester::Join(group), out);
+            self.memberships.joining(group, token, now.mono);
+        }
+    }
+
+    /// Removes the last process of this node from the groups that this process has not joined.
+    pub(super) fn leave_former_groups(&mut self, now: StepTime) {
+        let is_due = self.leave_former_at.is_some_and(|at| at <= now.mono);
+        let Some(replica) = self.replica.as_ref().filter(|_| is_due) else { return };
+        if self.search.leader() != Leader::This {
+            return;
+        }
+        self.leave_former_at = None;
+        let (node, current) = (self.node, self.incarnation);
+        let former = replica.state().groups().filter_map(|group| {
+            let is_former =
+                |member: &&(NodeId, Incarnation)| member.0 == node && member.1 < current;
+            group.members.iter().find(is_former).map(|&(_, incarnation)| (group.id, incarnation))
+        });
+        for (group, incarnation) in former.collect::<Vec<_>>() {
+            let command = Command::LeaveGroup { group, node, incarnation };
+            let token = self.requests.issue();
+            self.propose(token, SectionKind::Command, command.encode().into());
+        }
+    }
+
+    /// Reports the events that the last process of this node was handling when it crashed, if the
+    /// report is due.
+    fn report_crash(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        let is_due = !self.poison_events.is_empty() && self.report_crash_at <= now.mono;
+        if !is_due || self.leader() == Leader::Unknown {
+            return;
+        }
+        self.report_crash_at = now.mono + REPLY_TIMEOUT;
+        let command = Command::ReportCrash { events: self.poison_events.clone() };
+        self.send_command(now, command, Requester::CrashReport, out);
+    }
+
+    fn crash_report_replied(
+        &mut self,
+        now: StepTime,
+        result: &CommandResult,
+        out: &mut Vec<Output<R>>,
+    ) {
+        match result {
+            Ok(_) | Err(CommandFailure::Refused(_)) => {
+                if !mem::take(&mut self.poison_events).is_empty() {
+                    out.push(Output::CrashReported);
+                }
+                self.join_due_groups(now, out);
+            }
+            Err(CommandFailure::NotProposed | CommandFailure::Unknown) => {
+                self.report_crash_at = now.mono + RETRY_INTERVAL;
+            }
+        }
+    }
+
+    fn join_replied(
+        &mut self,
+        now: StepTime,
+        (group, token): (GroupId, Token),
+        result: CommandResult,
+        out: &mut Vec<Output<R>>,
+    ) {
+        match self.memberships.replied(group, token, &result, now.mono) {
+            JoinOutcome::Up { declaration, reply } => {
+                let service_up = member::Input::ServiceUp { group, declaration };
+                self.work.push_back(Work::Member(service_up));
+                if self.drain != Drain::No {
+                    self.memberships.leave(group);
+                }
+                out.extend(reply.map(|reply| Output::Reply { reply, result }));
+            }
+            JoinOutcome::Removed { n_removals } => {
+                self.work.push_back(Work::Member(member::Input::JoinRefused { group, n_removals }));
+            }
+            JoinOutcome::Refused(reply) => out.push(Output::Reply { reply, result }),
+            JoinOutcome::Deleted => out.push(Output::Note(Note::GroupDeleted(group))),
+            JoinOutcome::Nothing => {}
+        }
+    }
+}

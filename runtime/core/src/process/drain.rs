@@ -1,0 +1,85 @@
+//! Hands over the work of services that have stopped, and of a process that is about to stop.
+//!
+//! When the outcomes of its events are committed, a process leaves its groups and gives up
+//! leadership. Then other processes continue at once, and repeat nothing.
+
+use std::time::Duration;
+
+use tidings_replica::StepTime;
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::Command;
+
+use crate::interface::Output;
+use crate::member;
+use crate::process::leader::Leader;
+use crate::process::requests::Requester;
+use crate::process::{Drain, Process, Work};
+
+/// How long a drained process tries to hand over. The other processes also continue without a
+/// hand-over, after a second of silence.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl<R> Process<R> {
+    /// Whether this process can stop after [`Input::Drain`](crate::member::Input::Drain):
+    /// all of its events are settled, and it has tried to hand over.
+    pub fn is_drained(&self) -> bool {
+        self.drain == Drain::Done
+    }
+
+    /// Starts to leave a group whose handlers are blocked. The member drains first, so that it starts
+    /// no further event if the handlers run again before it has learned of its removal.
+    pub(super) fn handlers_blocked(&mut self, group: GroupId) {
+        if self.detector.is_some() && self.memberships.block(group) {
+            self.work.push_back(Work::Member(member::Input::ServiceDraining { group }));
+        }
+    }
+
+    /// Does the next step of a drain, if there is one.
+    pub(super) fn hand_over(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        self.leave_groups(now, out);
+        match self.drain {
+            Drain::Finishing if self.work.is_empty() && self.member.is_idle() => {
+                self.drain = match self.detector {
+                    Some(_) => Drain::HandingOver(now.mono + HAND_OVER_TIMEOUT),
+                    None => Drain::Done,
+                };
+            }
+            Drain::HandingOver(until) if until <= now.mono => self.drain = Drain::Done,
+            Drain::HandingOver(_) if self.memberships.leaving().next().is_none() => {
+                let successor = self.replica().and_then(|replica| replica.successor(&[]));
+                match (self.leader(), successor) {
+                    (Leader::This, Some(to)) => {
+                        let transfer = tidings_replica::Input::TransferLeadership { to };
+                        self.step_replica(now, transfer, out);
+                    }
+                    (Leader::Peer(_), _) => self.drain = Drain::Done,
+                    (Leader::This | Leader::Unknown, _) => {}
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Leaves the groups whose services have stopped. Otherwise their events would wait until
+    /// this process is silent for too long, or for ever if it keeps running.
+    fn leave_groups(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        if self.detector.is_none() {
+            // No other node could take over.
+            return self.memberships.forget_leaving();
+        }
+        // The member has not processed the latest messages of its services yet.
+        if self.work.iter().any(|work| matches!(work, Work::Member(_))) {
+            return;
+        }
+        for group in self.memberships.leaving().collect::<Vec<_>>() {
+            if self.leader() != Leader::Unknown
+                && (self.memberships.is_blocked(group) || self.member.is_drained(group))
+                && self.memberships.tries_to_leave(group, now.mono)
+            {
+                let (node, incarnation) = (self.node, self.incarnation);
+                let command = Command::LeaveGroup { group, node, incarnation };
+                self.send_command(now, command, Requester::Leave(group), out);
+            }
+        }
+    }
+}

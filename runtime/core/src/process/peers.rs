@@ -1,0 +1,145 @@
+//! Messages from other processes, and both ends of the connection to the leader.
+
+use tidings_replica::{CommitMark, Input as ReplicaInput, Replica, StepTime};
+use tidings_types::id::NodeId;
+use tidings_types::layout::entry::SectionKind;
+
+use crate::dispatcher;
+use crate::interface::Output;
+use crate::member;
+use crate::message::Message;
+use crate::process::leader::Leader;
+use crate::process::requests::Requester;
+use crate::process::{Process, Work};
+use crate::producer;
+use crate::session::{SessionId, ToLeader};
+
+impl<R> Process<R> {
+    pub(super) fn message(
+        &mut self,
+        now: StepTime,
+        from: NodeId,
+        message: Message,
+        out: &mut Vec<Output<R>>,
+    ) {
+        match message {
+            Message::Raft(bytes) => {
+                self.step_replica(now, ReplicaInput::Message { from, bytes }, out);
+            }
+            Message::FindLeader(mark) => self.asked_for_leader(from, mark, out),
+            Message::IsLeader => match self.leader() {
+                Leader::Unknown => self.leader_found(now, Leader::Peer(from), out),
+                Leader::Peer(leader) if leader == from => {}
+                _ => out.push(Output::Send { to: from, message: Message::Disconnect }),
+            },
+            Message::NotLeader { leader } => {
+                if let Some(to) = self.search.redirected(now.mono, from, leader) {
+                    out.push(Output::Send { to, message: self.leader_request() });
+                }
+            }
+            Message::Disconnect => self.disconnected(now, from, out),
+            message if self.leader() == Leader::Peer(from) => {
+                self.leader_message(now, from, message, out);
+            }
+            message if self.connected_peers.is_connected(from) => {
+                self.client_message(from, message)
+            }
+            // A late message of a connection that has ended.
+            _ => {}
+        }
+    }
+
+    /// Asks a process for the leader, if that is unknown and an attempt is due.
+    pub(super) fn find_leader(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        if let Some(to) = self.search.next(now.mono, self.raft_leader()) {
+            out.push(Output::Send { to, message: self.leader_request() });
+        }
+    }
+
+    /// The leader as the replica knows it. It may have changed since.
+    fn raft_leader(&self) -> Option<NodeId> {
+        self.replica.as_ref().and_then(|replica| replica.status().leader)
+    }
+
+    fn leader_request(&self) -> Message {
+        Message::FindLeader(self.replica().map(Replica::commit_mark).unwrap_or_default())
+    }
+
+    fn asked_for_leader(&mut self, from: NodeId, mark: CommitMark, out: &mut Vec<Output<R>>) {
+        let message = match self.leader() {
+            // The other process would publish into a history that is not its own.
+            Leader::This if !self.replica().is_some_and(|replica| replica.contains(mark)) => {
+                Message::NotLeader { leader: None }
+            }
+            Leader::This => {
+                self.connected_peers.connect(from);
+                Message::IsLeader
+            }
+            Leader::Peer(leader) => Message::NotLeader { leader: Some(leader) },
+            Leader::Unknown => Message::NotLeader { leader: self.raft_leader() },
+        };
+        out.push(Output::Send { to: from, message });
+    }
+
+    /// The connection to another process has ended, whichever of the two was the leader.
+    pub(super) fn disconnected(&mut self, now: StepTime, peer: NodeId, out: &mut Vec<Output<R>>) {
+        if self.leader() == Leader::Peer(peer) {
+            return self.leader_lost(now, out);
+        }
+        self.requests.forget_peer(peer);
+        self.joining.remove(&peer);
+        if let Some(session) = self.connected_peers.disconnect(peer) {
+            let input = dispatcher::Input::MemberDisconnected { member: peer, session };
+            self.work.push_back(Work::Dispatcher(input));
+        }
+    }
+
+    fn leader_message(
+        &mut self,
+        now: StepTime,
+        leader: NodeId,
+        message: Message,
+        out: &mut Vec<Output<R>>,
+    ) {
+        let input = match message {
+            Message::BatchReply(result) => producer::Input::BatchReply(result),
+            Message::BatchRefused { id: proposal, reason } => {
+                producer::Input::ProposalRefused { proposal, reason }
+            }
+            Message::BatchUnknown { id: proposal } => producer::Input::ProposalUnknown { proposal },
+            Message::CommandReply { id, result } => return self.reply(now, id, result, out),
+            Message::ToMember { session, message } => {
+                if let Err(reason) = message.check() {
+                    return out.push(Output::CloseLink { peer: leader, reason });
+                }
+                let input = member::Input::LeaderMessage { session, message };
+                return self.work.push_back(Work::Member(input));
+            }
+            _ => return,
+        };
+        self.producer.step(now.mono, input, &mut self.producer_outputs);
+    }
+
+    fn client_message(&mut self, from: NodeId, message: Message) {
+        match message {
+            Message::Propose { id, producer, section } => {
+                self.connected_peers.set_producer(from, producer);
+                let token = self.requests.issue_for(Requester::PeerBatch(from, id));
+                self.propose(token, SectionKind::Records, section);
+            }
+            Message::Command { id, command } => {
+                let token = self.requests.issue_for(Requester::PeerCommand(from, id));
+                self.propose(token, SectionKind::Command, command.encode().into());
+            }
+            Message::ToLeader { session, message } => self.member_message(from, session, message),
+            Message::JoinCluster => drop(self.joining.insert(from)),
+            _ => {}
+        }
+    }
+
+    fn member_message(&mut self, member: NodeId, session: SessionId, message: ToLeader) {
+        self.connected_peers.set_session(member, session);
+        let input = dispatcher::Input::MemberMessage { member, session, message };
+        self.work.push_back(Work::Dispatcher(input));
+    }
+}

@@ -1,0 +1,303 @@
+//! Supervision: which children of a service restart when one of them exits.
+//!
+//! ```text
+//!   one for one     a   b†  c   d      b restarts
+//!   one for all     a†  b†  c†  d†     all restart, in order
+//!   rest for one    a   b†  c†  d†     b and all after it restart, in order
+//! ```
+//!
+//! The decision is pure: time is passed in. Children that must restart with another child are
+//! stopped first, and none of them starts before all have exited. So two incarnations of a child
+//! never overlap.
+//!
+//! A crash with an event to blame costs that event an attempt, and no restart. Any other crash
+//! counts against the child's own [`RestartBudget`]. When that is used up, the whole service stops.
+
+mod restart;
+
+use std::time::Duration;
+
+use crate::supervision::restart::{RestartBudget, RestartDecision};
+
+/// Which other children restart when one child restarts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Strategy {
+    /// No other child.
+    #[default]
+    OneForOne,
+    /// All other children.
+    OneForAll,
+    /// The children that were started after the child that exited.
+    RestForOne,
+}
+
+/// When a child that exited by itself is restarted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Restart {
+    /// Always.
+    #[default]
+    Permanent,
+    /// Only after a crash.
+    Transient,
+    /// Never.
+    Temporary,
+}
+
+/// Why a child exited without being asked to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExitReason {
+    /// The child had finished.
+    Done,
+    /// The child crashed because of an event. The event is charged with a failed attempt.
+    OverEvent,
+    /// The child crashed.
+    Crashed,
+}
+
+/// An action that the supervisor must carry out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SupervisorAction {
+    /// Ask this child to stop, and report its exit.
+    Stop(usize),
+    /// Start this child after the delay, if [`Supervision::starts`] still allows it.
+    Start {
+        idx: usize,
+        after: Duration,
+        /// For [`Supervision::starts`].
+        ticket: u64,
+    },
+    /// The service stops because of this child. The other children are asked to stop.
+    GiveUp(usize),
+}
+
+/// Decides over the children of one service. Children are numbered in start order.
+///
+/// ```
+/// use std::time::Duration;
+/// use crate::supervision::{
+///     ExitReason, Restart, Strategy, Supervision, SupervisorAction,
+/// };
+/// let (mut actions, children) = (Vec::new(), [Restart::Permanent; 3]);
+/// let mut supervision = Supervision::new(Strategy::RestForOne, &children, &mut actions);
+/// for action in actions.drain(..) {
+///     let SupervisorAction::Start { idx, ticket, .. } = action else { panic!("all start") };
+///     assert!(supervision.starts(idx, ticket));
+/// }
+/// // The second child crashes: the third one must stop before both restart.
+/// supervision.ended(1, ExitReason::Crashed, Duration::ZERO, &mut actions);
+/// assert_eq!(actions, [SupervisorAction::Stop(2)]);
+/// ```
+#[derive(Clone, Debug)]
+pub struct Supervision {
+    strategy: Strategy,
+    children: Vec<Child>,
+    /// A child and the other children that restart with it, while some of them have not exited.
+    joint_restart: Option<JointRestart>,
+    /// Children that were asked to stop and have not exited. Counted, because there can be thousands.
+    n_stopping: usize,
+    n_tickets: u64,
+    has_given_up: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Child {
+    restart: Restart,
+    restarts: RestartBudget,
+    phase: ChildPhase,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ChildPhase {
+    /// The child is about to start, with this ticket.
+    Starting(u64),
+    Running,
+    /// The child was asked to stop.
+    Stopping,
+    /// The child waits until other children have exited.
+    Waiting,
+    /// The child does not restart.
+    Stopped,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct JointRestart {
+    first: usize,
+    after: Duration,
+}
+
+impl Supervision {
+    /// Starts the children, in this order.
+    pub fn new(
+        strategy: Strategy,
+        restarts: &[Restart],
+        actions: &mut Vec<SupervisorAction>,
+    ) -> Self {
+        let child = |&restart| Child {
+            restart,
+            restarts: RestartBudget::default(),
+            phase: ChildPhase::Waiting,
+        };
+        let children = restarts.iter().map(child).collect();
+        let joint_restart = Some(JointRestart { first: 0, after: Duration::ZERO });
+        let mut supervision = Self {
+            strategy,
+            children,
+            joint_restart,
+            n_stopping: 0,
+            n_tickets: 0,
+            has_given_up: false,
+        };
+        supervision.continue_restart(actions);
+        supervision
+    }
+
+    /// Whether a child must be started now that its delay is over. Then it counts as running.
+    pub fn starts(&mut self, idx: usize, ticket: u64) -> bool {
+        let child =
+            self.children.get_mut(idx).filter(|child| child.phase == ChildPhase::Starting(ticket));
+        child.map(|child| child.phase = ChildPhase::Running).is_some()
+    }
+
+    /// A child has exited, or could not be started.
+    ///
+    /// # Panics
+    /// If there is no child with this number, or if time goes backwards.
+    pub fn ended(
+        &mut self,
+        idx: usize,
+        exit_reason: ExitReason,
+        now: Duration,
+        actions: &mut Vec<SupervisorAction>,
+    ) {
+        let child = self.children.get_mut(idx).expect("the number is that of a child");
+        self.n_stopping -= usize::from(child.phase == ChildPhase::Stopping);
+        if self.has_given_up {
+            child.phase = ChildPhase::Stopped;
+            return;
+        }
+        if child.phase == ChildPhase::Stopping {
+            child.phase = ChildPhase::Waiting;
+            return self.continue_restart(actions);
+        }
+        child.phase = ChildPhase::Waiting;
+        let must_restart = match child.restart {
+            Restart::Permanent => true,
+            Restart::Transient => exit_reason != ExitReason::Done,
+            Restart::Temporary => false,
+        };
+        if !must_restart {
+            child.phase = ChildPhase::Stopped;
+            return self.continue_restart(actions);
+        }
+        let after = match exit_reason {
+            ExitReason::OverEvent => Duration::ZERO,
+            ExitReason::Done | ExitReason::Crashed => match child.restarts.on_crash(now) {
+                RestartDecision::RestartAfter(after) => after,
+                RestartDecision::GiveUp => return self.give_up(idx, actions),
+            },
+        };
+        self.restart(idx, after, actions);
+    }
+
+    /// Restarts all children, including children that have stopped for good, and resets their
+    /// restart limits.
+    pub fn restart_all(&mut self, actions: &mut Vec<SupervisorAction>) {
+        self.has_given_up = false;
+        for child in &mut self.children {
+            child.restarts = RestartBudget::default();
+            if child.phase == ChildPhase::Stopped {
+                child.phase = ChildPhase::Waiting;
+            }
+        }
+        self.joint_restart = Some(JointRestart { first: 0, after: Duration::ZERO });
+        self.stop_from(0, actions);
+        self.continue_restart(actions);
+    }
+
+    /// Stops all children for good.
+    pub fn end(&mut self, actions: &mut Vec<SupervisorAction>) {
+        self.has_given_up = true;
+        self.joint_restart = None;
+        self.stop_from(0, actions);
+        for child in &mut self.children {
+            if matches!(child.phase, ChildPhase::Starting(_) | ChildPhase::Waiting) {
+                child.phase = ChildPhase::Stopped;
+            }
+        }
+    }
+
+    /// Whether all children have stopped for good.
+    pub fn is_over(&self) -> bool {
+        self.n_stopping == 0 && self.children.iter().all(|child| child.phase == ChildPhase::Stopped)
+    }
+
+    /// Whether a child was asked to stop and has not exited.
+    pub fn is_ending(&self, idx: usize) -> bool {
+        self.children.get(idx).is_some_and(|child| child.phase == ChildPhase::Stopping)
+    }
+
+    /// Whether a child has stopped for good.
+    pub fn is_gone(&self, idx: usize) -> bool {
+        self.children.get(idx).is_none_or(|child| child.phase == ChildPhase::Stopped)
+    }
+
+    fn give_up(&mut self, idx: usize, actions: &mut Vec<SupervisorAction>) {
+        actions.push(SupervisorAction::GiveUp(idx));
+        self.end(actions);
+    }
+
+    fn restart(&mut self, idx: usize, after: Duration, actions: &mut Vec<SupervisorAction>) {
+        let first = match self.strategy {
+            Strategy::OneForOne => return self.start(idx, after, actions),
+            Strategy::OneForAll => 0,
+            Strategy::RestForOne => idx,
+        };
+        // A joint restart that is in progress is extended.
+        let joint_restart = self.joint_restart.unwrap_or(JointRestart { first, after });
+        let (first, after) = (joint_restart.first.min(first), joint_restart.after.max(after));
+        self.joint_restart = Some(JointRestart { first, after });
+        self.stop_from(first, actions);
+        self.continue_restart(actions);
+    }
+
+    /// Stops children in reverse start order.
+    fn stop_from(&mut self, first: usize, actions: &mut Vec<SupervisorAction>) {
+        for (idx, child) in self.children.iter_mut().enumerate().skip(first).rev() {
+            match child.phase {
+                ChildPhase::Running => {
+                    child.phase = ChildPhase::Stopping;
+                    self.n_stopping += 1;
+                    actions.push(SupervisorAction::Stop(idx));
+                }
+                ChildPhase::Starting(_) => child.phase = ChildPhase::Waiting,
+                ChildPhase::Stopping | ChildPhase::Waiting | ChildPhase::Stopped => {}
+            }
+        }
+    }
+
+    /// Starts the children of a joint restart once all of them have exited.
+    fn continue_restart(&mut self, actions: &mut Vec<SupervisorAction>) {
+        let Some(JointRestart { first, after }) = self.joint_restart else { return };
+        if 0 < self.n_stopping {
+            return;
+        }
+        self.joint_restart = None;
+        for idx in first..self.children.len() {
+            if self.children.get(idx).is_some_and(|child| child.phase == ChildPhase::Waiting) {
+                self.start(idx, after, actions);
+            }
+        }
+    }
+
+    fn start(&mut self, idx: usize, after: Duration, actions: &mut Vec<SupervisorAction>) {
+        self.n_tickets += 1;
+        let ticket = self.n_tickets;
+        let child = self.children.get_mut(idx).expect("the number is that of a child");
+        child.phase = ChildPhase::Starting(ticket);
+        actions.push(SupervisorAction::Start { idx, after, ticket });
+    }
+}
+
+#[cfg(test)]
+#[path = "supervision/supervision_test.rs"]
+mod tests;

@@ -1,0 +1,190 @@
+//! Tasks: disk work that a process requests and its driver runs on another thread.
+
+use std::io;
+
+use bytes::Bytes;
+use tidings_log::disk::Disk;
+use tidings_log::{Block, Checkpoint, Reader, checkpoint};
+use tidings_replica as replica;
+use tidings_state::StateMachine;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::records::Event;
+use tidings_types::offset::{LogIndex, Offset, Term};
+use tracing::error;
+
+use crate::dispatcher::{ReadBlock, ReadResult};
+
+/// A piece of disk work. No two tasks of one kind run at the same time, except for reads of events.
+#[derive(Debug)]
+pub enum Task {
+    /// Encode and write a checkpoint of the state.
+    WriteCheckpoint {
+        /// The last entry in it.
+        index: LogIndex,
+        /// The term of that entry.
+        term: Term,
+        /// The membership and the history of the log, as of that entry.
+        consensus: Vec<u8>,
+        /// The state after that entry.
+        state: Box<StateMachine>,
+        /// The log's own part.
+        local: Vec<u8>,
+        /// Older checkpoints that must be kept.
+        keep: Vec<LogIndex>,
+    },
+    /// Write a snapshot that came from the leader.
+    WriteSnapshot(Checkpoint),
+    /// Read log entries for a follower that is behind.
+    ReadEntries {
+        first: LogIndex,
+        /// Stop after about this many bytes.
+        max_bytes: usize,
+    },
+    /// Read a part of a checkpoint for a follower that needs a snapshot.
+    ReadCheckpoint {
+        index: LogIndex,
+        /// Start of the part.
+        at: u64,
+        /// Maximum size.
+        max_bytes: usize,
+    },
+    /// Read events for a group that is behind the events in memory.
+    ReadEvents {
+        group: GroupId,
+        topic: TopicId,
+        from: Offset,
+        /// Stop after about this many bytes.
+        max_bytes: usize,
+    },
+    /// Read scheduled events, each with the topic that it is for.
+    ReadScheduled(Vec<(Offset, TopicId)>),
+}
+
+/// The result of a [`Task`], for the process that asked for it.
+#[derive(Debug)]
+pub struct TaskResult(pub(crate) Done);
+
+#[derive(Debug)]
+pub(crate) enum Done {
+    Replica(replica::Input),
+    /// A checkpoint or snapshot was written, or was not, with the reason.
+    Written {
+        input: replica::Input,
+        error: Option<String>,
+    },
+    EventsRead {
+        group: GroupId,
+        topic: TopicId,
+        from: Offset,
+        result: ReadResult,
+    },
+    ScheduledRead(ReadScheduled),
+}
+
+/// The result of [`Task::ReadScheduled`].
+#[derive(Debug, Default)]
+pub(crate) struct ReadScheduled {
+    pub(crate) events: Vec<(Offset, TopicId, Event)>,
+    /// Some events could not be read.
+    pub(crate) has_failed: bool,
+}
+
+impl TaskResult {
+    /// Whether the task succeeded.
+    pub const fn is_ok(&self) -> bool {
+        !matches!(
+            self.0,
+            Done::Written { error: Some(_), .. }
+                | Done::EventsRead { result: ReadResult::Failed(_), .. }
+                | Done::ScheduledRead(ReadScheduled { has_failed: true, .. })
+        )
+    }
+
+    /// Whether a checkpoint or snapshot was written, or the error. `None` for the other tasks.
+    pub fn checkpoint_written(&self) -> Option<Result<(), &str>> {
+        let Done::Written { error, .. } = &self.0 else { return None };
+        Some(error.as_deref().map_or(Ok(()), Err))
+    }
+}
+
+impl Task {
+    /// Runs the task, which can take a long time. After an error, the process tries again. The
+    /// reader logs and remembers every read that fails because of damage.
+    pub fn run(self, disk: &dyn Disk, reader: &Reader) -> TaskResult {
+        TaskResult(match self {
+            Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
+                let made = Checkpoint { index, term, consensus, state: state.encode(), local };
+                let written = checkpoint::write_keeping(disk, &made, &keep);
+                let done = written.map(|()| replica::Input::CheckpointWritten { index });
+                written_or(done, replica::Input::CheckpointFailed { index })
+            }
+            Self::WriteSnapshot(snapshot) => {
+                let index = snapshot.index;
+                let written = checkpoint::write_installed(disk, &snapshot);
+                let done = written.map(|digest| replica::Input::SnapshotWritten { index, digest });
+                written_or(done, replica::Input::SnapshotFailed { index })
+            }
+            Self::ReadEntries { first, max_bytes } => {
+                let entries = reader.read_entries(first, max_bytes).unwrap_or_default();
+                Done::Replica(replica::Input::EntriesRead(entries))
+            }
+            Self::ReadCheckpoint { index, at, max_bytes } => {
+                let part = reader.read_snapshot(index, at, max_bytes);
+                let (bytes, total) =
+                    part.map_or((None, 0), |(bytes, total)| (Some(Bytes::from(bytes)), total));
+                Done::Replica(replica::Input::CheckpointRead { index, at, bytes, total })
+            }
+            Self::ReadEvents { group, topic, from, max_bytes } => {
+                let result = match reader.read_disk(topic, from, max_bytes) {
+                    Ok(blocks) if blocks.is_empty() => ReadResult::End,
+                    Ok(blocks) => found(blocks),
+                    Err(error) => ReadResult::Failed(error.to_string()),
+                };
+                Done::EventsRead { group, topic, from, result }
+            }
+            Self::ReadScheduled(events) => Done::ScheduledRead(read_scheduled(reader, &events)),
+        })
+    }
+}
+
+fn written_or(done: io::Result<replica::Input>, failed: replica::Input) -> Done {
+    match done {
+        Ok(input) => Done::Written { input, error: None },
+        Err(error) => Done::Written { input: failed, error: Some(error.to_string()) },
+    }
+}
+
+fn read_scheduled(reader: &Reader, wanted: &[(Offset, TopicId)]) -> ReadScheduled {
+    let mut read = ReadScheduled::default();
+    // Events of one batch often have the same time.
+    let mut last: Option<Block> = None;
+    for &(offset, topic) in wanted {
+        let found = match last.take().filter(|block| block.offset_range.contains(offset)) {
+            Some(block) => Ok(Some(block)),
+            None => {
+                reader.read(TopicId::SCHEDULED, offset, 1).map(|blocks| blocks.into_iter().next())
+            }
+        };
+        last = found.unwrap_or_else(|error| {
+            // Damage has its own log line, and lasts.
+            if !read.has_failed && !reader.is_damaged() {
+                error!(%topic, %error, "cannot read a scheduled event; trying again");
+            }
+            None
+        });
+        let event = last.as_ref().and_then(|block| block.event(offset));
+        read.has_failed |= event.is_none();
+        read.events.extend(event.map(|event| (offset, topic, event)));
+    }
+    read
+}
+
+/// Converts blocks of the log for the dispatcher.
+pub(crate) fn found(blocks: Vec<Block>) -> ReadResult {
+    let convert = |Block { offset_range, index, at, records, .. }| ReadBlock {
+        offset_range,
+        log_order: (index, at),
+        records,
+    };
+    ReadResult::Blocks(blocks.into_iter().map(convert).collect())
+}
