@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 15] = [
+const LAYERS: [(&str, &str); 18] = [
     ("runtime/types", "tidings-types"),
     ("cluster-config", "tidings-config"),
     ("runtime/resources", "tidings-resources"),
@@ -24,6 +24,9 @@ const LAYERS: [(&str, &str); 15] = [
     ("runtime/tidings", "tidings"),
     ("runtime/bridges", "tidings-bridges"),
     ("runtime/verify", "tidings-verify"),
+    ("runtime/client", "tidings-client"),
+    ("runtime/command", "tidings-command"),
+    ("runtime/devtools", "tidings-devtools"),
     ("runtime/cli", "tidings-cli"),
 ];
 
@@ -57,12 +60,14 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 8] = [
+const EDGES: [&str; 10] = [
     "runtime/bridges/",
     "runtime/link/",
     "runtime/node/",
     "runtime/gateway/",
-    "runtime/verify/src/harness/",
+    "runtime/client/",
+    "runtime/command/",
+    "runtime/devtools/",
     "runtime/cli/",
     "runtime/log/src/thread.rs",
     "runtime/log/src/disk/real.rs",
@@ -123,7 +128,7 @@ fn crates_use_only_those_below() {
             Some(rank) => LAYERS.iter().take(rank).map(|(_, package)| *package).collect(),
             None => vec!["tidings"],
         };
-        // The binary runs the example services in its demo.
+        // The demo runs the example services.
         let is_service = |used: &str| {
             ["users", "notifications", "analytics"]
                 .iter()
@@ -131,7 +136,7 @@ fn crates_use_only_those_below() {
         };
         for used in own_dependencies(&folder) {
             n_uses += 1;
-            let is_shown = folder == "runtime/cli" && is_service(&used);
+            let is_shown = folder == "runtime/devtools" && is_service(&used);
             if !below.contains(&used.as_str()) && !is_shown {
                 wrong.push(format!("{folder} must not use {used}"));
             }

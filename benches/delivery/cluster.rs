@@ -1,7 +1,6 @@
 //! Nodes as child processes in a temporary directory, and a client for them.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -10,10 +9,9 @@ use tempfile::TempDir;
 use tidings::Event;
 use tidings::api::GroupInfo;
 use tidings::handler_journal::now_us;
-use tidings_link::certs;
-use tidings_types::id::NodeId;
-use tidings_verify::harness::http_client::{HttpClient, JSON, PublishOutcome};
-use tidings_verify::harness::node_process::{NodeCommand, NodeProcess};
+use tidings_client::launcher::process::{NodeCommand, NodeProcess};
+use tidings_client::launcher::temporary::{self, TemporaryNode};
+use tidings_client::{Connection, JSON, PublishOutcome};
 use tokio::time::sleep;
 
 use crate::Failed;
@@ -30,8 +28,7 @@ pub(crate) struct Cluster {
 }
 
 struct ClusterNode {
-    http_port: u16,
-    link_port: u16,
+    setup: TemporaryNode,
     process: Option<NodeProcess>,
 }
 
@@ -41,17 +38,8 @@ impl Cluster {
         // Not the directory for temporary files, which may be in memory.
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
         fs::write(dir.path().join(OUTAGE), "")?;
-        // The kernel gives higher ports to outgoing connections, also while a node is down.
-        let candidates = 10_000 + (now_us() % 20_000) as u16..32_000;
-        let mut ports = candidates.filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-        let mut nodes = Vec::new();
-        certs::create_authority(dir.path(), None)?;
-        for id in 1..=n_nodes {
-            let target = dir.path().join(format!("certs-n{id}"));
-            certs::issue(dir.path(), NodeId::new(id as u32), &target)?;
-            let (http_port, link_port) = ports.next().zip(ports.next()).ok_or("no free ports")?;
-            nodes.push(ClusterNode { http_port, link_port, process: None });
-        }
+        let nodes = temporary::cluster(dir.path(), n_nodes.try_into()?, 0)?;
+        let nodes = nodes.into_iter().map(|setup| ClusterNode { setup, process: None }).collect();
         let mut cluster = Self { nodes, dir };
         (1..=n_nodes).try_for_each(|id| cluster.spawn(id, version))?;
         cluster.wait_for_group("all members", |group| group.members.len() == n_nodes).await?;
@@ -63,26 +51,9 @@ impl Cluster {
     }
 
     fn spawn(&mut self, id: usize, version: &str) -> Result<(), Failed> {
-        let mut variables = vec![
-            ("NODE__ID", format!("n{id}")),
-            ("NODE__DATA_DIR", format!("n{id}")),
-            ("HTTP__PORT", self.node(id).http_port.to_string()),
-        ];
-        if 1 < self.nodes.len() {
-            let address =
-                |(id, node): (u32, &ClusterNode)| format!("n{id}=127.0.0.1:{}", node.link_port);
-            let addresses: Vec<_> = (1..).zip(&self.nodes).map(address).collect();
-            variables.push(("CLUSTER__NODES", addresses.join(",")));
-            variables.push(("CLUSTER__CERTS", format!("certs-n{id}")));
-        }
-        let variables = variables.into_iter().map(|(key, value)| (format!("TIDINGS_{key}"), value));
-        let command = NodeCommand {
-            path: std::env::current_exe()?,
-            arguments: vec!["node".to_owned(), version.to_owned()],
-            variables: variables.collect(),
-            log: self.dir().join(format!("n{id}.log")),
-        };
-        let mut command = command.command()?;
+        let log = self.dir().join(format!("n{id}.log"));
+        let command = NodeCommand::new(std::env::current_exe()?, ["node", version], log);
+        let mut command = self.node(id).setup.configure(command).command()?;
         command.current_dir(self.dir());
         self.node(id).process = Some(NodeProcess::start(command)?);
         Ok(())
@@ -91,11 +62,9 @@ impl Cluster {
     /// Starts a node that is down, and waits until it is ready. Nodes are numbered from 1.
     pub(crate) async fn revive(&mut self, id: usize, version: &str) -> Result<(), Failed> {
         self.spawn(id, version)?;
-        let port = self.node(id).http_port;
-        let is_ready = async || {
-            HttpClient::new(port).get("/readyz").await.is_ok_and(|answer| answer.status == 200)
-        };
-        wait_for(&format!("n{id} to be ready"), is_ready).await
+        let ClusterNode { setup, process } = self.node(id);
+        let process = process.as_mut().expect("it was just started");
+        Ok(process.wait_until_ready(setup.port, PATIENCE).await?)
     }
 
     /// SIGKILL.
@@ -106,8 +75,7 @@ impl Cluster {
     /// SIGTERM.
     pub(crate) async fn stop(&mut self, id: usize) -> Result<(), Failed> {
         let mut process = self.node(id).process.take().ok_or("the node is down")?;
-        process.terminate()?;
-        process.wait(PATIENCE).await?.ok_or("the node does not stop")?;
+        process.stop(PATIENCE).await?.ok_or("the node does not stop")?;
         Ok(())
     }
 
@@ -128,12 +96,12 @@ impl Cluster {
     }
 
     pub(crate) fn http_ports(&self) -> Vec<u16> {
-        self.nodes.iter().map(|node| node.http_port).collect()
+        self.nodes.iter().map(|node| node.setup.port).collect()
     }
 
-    fn client(&self) -> HttpClient {
+    fn client(&self) -> Connection {
         let running = self.nodes.iter().find(|node| node.process.is_some());
-        HttpClient::new(running.expect("a node runs").http_port)
+        Connection::local(running.expect("a node runs").setup.port)
     }
 
     /// Publishes up to 1 MiB of jobs together. Returns the time of the acknowledgement.
@@ -187,7 +155,7 @@ impl Cluster {
 
 /// Publishes jobs together, as events of type `E`.
 pub(crate) async fn publish<E: Event>(
-    client: &mut HttpClient,
+    client: &mut Connection,
     jobs: impl IntoIterator<Item = Job>,
 ) -> PublishOutcome {
     let line = |job: Job| json!({ "type": E::TYPE, "key": job.key, "data": job }).to_string();

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tidings_verify::harness::http_client::{HttpClient, PublishOutcome};
+use tidings_client::{Connection, PublishOutcome};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, publish};
@@ -68,7 +68,7 @@ async fn deploy(cluster: &mut Cluster) -> Result<(), Failed> {
 /// Publishes the three types in turn, one request at a time, so that the numbers of the acknowledged
 /// events are in the order of the log. Returns these numbers.
 async fn load(ports: Vec<u16>, is_over: &Cell<bool>) -> BTreeSet<u64> {
-    let mut clients: Vec<_> = ports.into_iter().map(HttpClient::new).collect();
+    let mut clients: Vec<_> = ports.into_iter().map(Connection::local).collect();
     let mut acked = BTreeSet::new();
     for round in (0..).take_while(|_| !is_over.get()) {
         let numbers = round * PUBLISH_EVENTS..(round + 1) * PUBLISH_EVENTS;

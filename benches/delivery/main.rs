@@ -21,7 +21,7 @@ mod tenants;
 use std::pin::Pin;
 use std::process::ExitCode;
 
-use tidings_verify::harness::http_client::NoAnswer as Failed;
+type Failed = Box<dyn std::error::Error + Send + Sync>;
 
 /// The measurements of a workload.
 struct Figure {

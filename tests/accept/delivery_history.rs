@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tidings_verify::harness::http_client::{HttpClient, JSON};
+use tidings_client::{Connection, JSON};
 use tokio::time::sleep;
 
 use crate::node::Process;
@@ -16,7 +16,7 @@ pub(crate) async fn run(binary: PathBuf) -> Result<Item, Failed> {
     let mut node = Process::new(&binary, &["demo", "--rate", "0"], &folder.path().join("data"))?;
     node.start()?;
     node.ready().await?;
-    let mut client = HttpClient::new(node.port);
+    let mut client = Connection::local(node.port);
     let body = r#"{"email":"ada@example.org","name":"Ada"}"#;
     let began = Instant::now();
     let answer = client.post("/users", JSON, body).await?;

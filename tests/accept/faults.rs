@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use tidings_verify::harness::http_client::HttpClient;
+use tidings_client::Connection;
 use tokio::time::sleep;
 
 use crate::load::{Outcome, Request, SignUps, judge, refusals};
@@ -161,7 +161,7 @@ pub(crate) async fn full(binary: PathBuf, disk: Option<PathBuf>) -> Result<Item,
     let first = first.await.ok_or("no publish was refused for want of space")?;
     // Events acknowledged before are delivered and acked although the disk is full.
     node.settled().await?;
-    let mut client = HttpClient::new(node.port);
+    let mut client = Connection::local(node.port);
     let page = client.get("/v1/topics/users/events?from=0&limit=5").await?;
     let ready = client.get("/readyz").await?;
     let is_still_full = load.so_far().iter().rev().take(20).any(is_full);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tidings_verify::harness::http_client::{HttpClient, JSON};
+use tidings_client::{Connection, JSON};
 use tokio::time::sleep;
 
 use crate::node::Process;
@@ -27,7 +27,7 @@ fn orders() -> BTreeMap<u64, Harm> {
 
 async fn dead_letters(node: &Process) -> Result<Vec<Value>, Failed> {
     let page: Value =
-        HttpClient::new(node.port).get("/v1/groups/payment/dead?limit=1000").await?.json()?;
+        Connection::local(node.port).get("/v1/groups/payment/dead?limit=1000").await?.json()?;
     Ok(page["dead_letters"].as_array().cloned().unwrap_or_default())
 }
 
@@ -37,7 +37,7 @@ pub(crate) async fn killers() -> Result<Item, Failed> {
     let mut node = start(&folder).await?;
     let mut expected = orders();
     // All orders are there before the first order is handled.
-    let mut client = HttpClient::new(node.port);
+    let mut client = Connection::local(node.port);
     client.post("/v1/groups/payment/pause", JSON, "{}".to_owned()).await?.json::<Value>()?;
     let all: Vec<_> = expected.iter().map(|(&number, &harm)| (number, harm)).collect();
     publish(&node, "order.placed.v1", &all).await?;

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
-use tidings_verify::harness::http_client::{HttpClient, JSON};
-use tidings_verify::harness::load::{Address, Load, LoadClient};
+use tidings_client::{Connection, JSON};
+use tidings_devtools::harness::load::{Address, Load, LoadClient};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -101,7 +101,7 @@ pub(crate) struct Judgement {
 /// Compares the responses with the node, the outbox and the projection. Every group must have
 /// settled all events.
 pub(crate) async fn judge(node: &mut Process, requests: &[Request]) -> Result<Judgement, Failed> {
-    let mut client = HttpClient::new(node.port);
+    let mut client = Connection::local(node.port);
     let stored: Value = client.get("/v1/topics/users").await?.json()?;
     let stored = stored["end"].as_u64().ok_or("topic users has no end")?;
     let shown = analytics(&mut client, stored).await?;
@@ -155,7 +155,7 @@ pub(crate) fn refusals(requests: &[Request]) -> BTreeMap<String, usize> {
 }
 
 /// The total of analytics, once it has reached the stored number or the timeout has passed.
-async fn analytics(client: &mut HttpClient, stored: u64) -> Result<u64, Failed> {
+async fn analytics(client: &mut Connection, stored: u64) -> Result<u64, Failed> {
     let began = Instant::now();
     loop {
         let shown: Value = client.get("/analytics/signups").await?.json()?;

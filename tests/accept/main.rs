@@ -56,7 +56,7 @@ use std::process::ExitCode;
 use args::Args;
 use traced::Files;
 
-use tidings_verify::harness::http_client::NoAnswer as Failed;
+type Failed = Box<dyn std::error::Error + Send + Sync>;
 
 /// Name of an item, and whether it passed.
 struct Item {

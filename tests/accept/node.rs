@@ -5,8 +5,8 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
-use tidings_verify::harness::http_client::HttpClient;
-use tidings_verify::harness::node_process::{NodeCommand, NodeProcess};
+use tidings_client::Connection;
+use tidings_client::launcher::process::{NodeCommand, NodeProcess};
 use tokio::time::sleep;
 
 use crate::Failed;
@@ -24,15 +24,13 @@ pub(crate) struct Process {
 impl Process {
     /// Does not start the process yet: `program arguments… --port P --data D`.
     pub(crate) fn new(command: &Path, arguments: &[&str], data: &Path) -> Result<Self, Failed> {
-        let arguments = arguments.iter().map(ToString::to_string).collect();
-        let (path, log) = (command.to_owned(), data.with_extension("log"));
-        let command = NodeCommand { path, arguments, log, ..NodeCommand::default() };
+        let command = NodeCommand::new(command, arguments, data.with_extension("log"));
         Ok(Self { port: free_port()?, data: data.to_owned(), command, process: None })
     }
 
     /// Changes the program for the next start.
     pub(crate) fn become_program(&mut self, program: &Path, arguments: Vec<String>) {
-        (self.command.path, self.command.arguments) = (program.to_owned(), arguments);
+        self.command = NodeCommand::new(program, arguments, &self.command.log);
     }
 
     pub(crate) fn start(&mut self) -> Result<(), Failed> {
@@ -47,7 +45,7 @@ impl Process {
     pub(crate) async fn ready(&mut self) -> Result<Duration, Failed> {
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(60) {
-            let answer = HttpClient::new(self.port).get("/readyz").await;
+            let answer = Connection::local(self.port).get("/readyz").await;
             if answer.is_ok_and(|answer| answer.status == 200) {
                 return Ok(began.elapsed());
             }
@@ -96,7 +94,7 @@ impl Process {
 
     /// Waits until every group has settled all events.
     pub(crate) async fn settled(&mut self) -> Result<(), Failed> {
-        let mut client = HttpClient::new(self.port);
+        let mut client = Connection::local(self.port);
         let began = Instant::now();
         let mut seen = String::new();
         while began.elapsed() < Duration::from_secs(120) {

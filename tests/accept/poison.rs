@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 
 use serde_json::Value;
 use tidings::prelude::*;
-use tidings_verify::harness::http_client::HttpClient;
+use tidings_client::Connection;
 
 use crate::args::Args;
 use crate::node::Process;
@@ -81,7 +81,7 @@ pub(crate) async fn run(binary: PathBuf, events: u64) -> Result<Item, Failed> {
     unique.dedup();
     let in_order = handled.values().all(|numbers| first_times(numbers).is_sorted());
     let dead_letters: Value =
-        HttpClient::new(node.port).get("/v1/groups/drinkers/dead").await?.json()?;
+        Connection::local(node.port).get("/v1/groups/drinkers/dead").await?.json()?;
     let dead_letters = dead_letters["dead_letters"].as_array().cloned().unwrap_or_default();
     let kept = dead_letters.iter().filter(|dead_letter| {
         let has_reason =
@@ -125,7 +125,7 @@ pub(crate) async fn run(binary: PathBuf, events: u64) -> Result<Item, Failed> {
 }
 
 async fn publish(port: u16, events: u64) -> Result<(), Failed> {
-    let mut client = HttpClient::new(port);
+    let mut client = Connection::local(port);
     let numbers: Vec<u64> = (0..events).collect();
     for chunk in numbers.chunks(500) {
         let line = |n: &u64| {

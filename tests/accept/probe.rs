@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tidings_verify::harness::http_client::HttpClient;
+use tidings_client::Connection;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -57,7 +57,7 @@ impl Probes {
 }
 
 async fn probe(port: u16, path: &'static str, is_over: Arc<AtomicBool>) -> OfPath {
-    let mut client = HttpClient::new(port);
+    let mut client = Connection::local(port);
     let mut seen = OfPath { n_asked: 0, n_bad: 0, slowest: Duration::ZERO };
     while !is_over.load(Ordering::Relaxed) {
         let began = Instant::now();

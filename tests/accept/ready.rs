@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use serde_json::Value;
-use tidings_verify::harness::http_client::{HttpClient, JSON, NDJSON};
+use tidings_client::{Connection, JSON, NDJSON};
 
 use crate::node::Process;
 use crate::{Failed, Item};
@@ -18,7 +18,7 @@ pub(crate) async fn run(binary: PathBuf, gib: u64) -> Result<Item, Failed> {
     let folder = tempfile::tempdir()?;
     let mut node = Process::new(&binary, &["demo", "--rate", "0"], &folder.path().join("data"))?;
     let empty = start(&mut node).await?;
-    let mut client = HttpClient::new(node.port);
+    let mut client = Connection::local(node.port);
     client.post("/v1/topics", JSON, r#"{"name":"filling"}"#).await?;
     let pad = "x".repeat(EVENT_BYTES);
     let line = format!(r#"{{"type":"filling.v1","data":"{pad}"}}"#);
@@ -34,7 +34,7 @@ pub(crate) async fn run(binary: PathBuf, gib: u64) -> Result<Item, Failed> {
     }
     node.kill()?;
     let full = start(&mut node).await?;
-    let topic: Value = HttpClient::new(node.port).get("/v1/topics/filling").await?.json()?;
+    let topic: Value = Connection::local(node.port).get("/v1/topics/filling").await?.json()?;
     let is_whole = topic["end"] == n_requests * REQUEST_EVENTS as u64;
     node.terminate().await?;
     // A debug build has more time, because CI runs it on a busy disk.

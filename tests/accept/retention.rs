@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tidings::prelude::*;
-use tidings_verify::harness::http_client::HttpClient;
+use tidings_client::Connection;
 use tokio::time::sleep;
 
 use crate::args::Args;
@@ -115,7 +115,7 @@ pub(crate) async fn run(gib: u64) -> Result<Item, Failed> {
 
     let n_requests = (gib << 30) / (EVENT_BYTES as u64 * REQUEST_EVENTS);
     let (image, mut printed, mut disk_max) = ("x".repeat(EVENT_BYTES), Instant::now(), 0);
-    let mut client = HttpClient::new(node.port);
+    let mut client = Connection::local(node.port);
     for request in 0..n_requests {
         let line = |n| {
             let number = request * REQUEST_EVENTS + n;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tidings::prelude::*;
+use tidings_client::Connection;
 use tidings_types::seam::{Rng, SplitMix};
-use tidings_verify::harness::http_client::HttpClient;
 use tokio::time::sleep;
 
 use crate::args::Args;
@@ -74,7 +74,7 @@ pub(crate) async fn scheduled() -> Result<Item, Failed> {
     node.start()?;
     node.ready().await?;
     let mut rng = SplitMix::new(7);
-    let mut client = HttpClient::new(node.port);
+    let mut client = Connection::local(node.port);
     let numbers: Vec<u64> = (0..N_EVENTS).collect();
     let began = Instant::now();
     for chunk in numbers.chunks(500) {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use tidings::Node;
 use tidings::config::config::Config;
 use tidings::config::load::{Options, load};
-use tidings_verify::harness::http_client::{HttpClient, NDJSON};
+use tidings_client::{Connection, NDJSON};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::Failed;
@@ -62,7 +62,7 @@ impl Journal {
 
 /// Publishes one event per line.
 pub(crate) async fn publish(
-    client: &mut HttpClient,
+    client: &mut Connection,
     topic: &str,
     lines: impl Iterator<Item = String>,
 ) -> Result<(), Failed> {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tidings::prelude::*;
-use tidings_verify::harness::http_client::HttpClient;
+use tidings_client::Connection;
 use tokio::time::sleep;
 
 use crate::args::Args;
@@ -100,7 +100,7 @@ pub(crate) async fn publish(
     kind: &str,
     orders: &[(u64, Harm)],
 ) -> Result<(), Failed> {
-    let mut client = HttpClient::new(node.port);
+    let mut client = Connection::local(node.port);
     for chunk in orders.chunks(500) {
         let line = |&(number, harm): &(u64, Harm)| {
             let data = json!(OrderPlaced { number, harm });
@@ -131,7 +131,7 @@ pub(crate) async fn unknown_versions() -> Result<Item, Failed> {
     }
     let (took, n_handled) = (began.elapsed(), handled(&node)?.len());
     node.settled().await?;
-    let group: Value = HttpClient::new(node.port).get("/v1/groups/payment").await?.json()?;
+    let group: Value = Connection::local(node.port).get("/v1/groups/payment").await?.json()?;
     node.terminate().await?;
     let (dead_letters, state) = (&group["dead_letters"], &group["state"]);
     let holds = n_handled == orders.len()
@@ -155,7 +155,7 @@ pub(crate) async fn endless_loops() -> Result<Item, Failed> {
     let mut detail = String::new();
     while detail.is_empty() && began.elapsed() < Duration::from_secs(30) {
         sleep(Duration::from_millis(50)).await;
-        let answer = HttpClient::new(node.port).get("/readyz").await?;
+        let answer = Connection::local(node.port).get("/readyz").await?;
         if answer.status == 503 {
             detail = String::from_utf8_lossy(&answer.body).into_owned();
         }

@@ -5,13 +5,7 @@ mod event_ref;
 
 mod event_text;
 
-mod progress;
-
-mod process;
-
 mod cluster_flags;
-
-mod bench;
 
 mod bridge;
 
@@ -20,8 +14,6 @@ mod certs;
 mod config;
 
 mod dead;
-
-mod demo;
 
 mod detached;
 
@@ -61,19 +53,19 @@ mod topic;
 
 mod up;
 
-mod verify;
-
 use std::future::Future;
 
 use clap::Subcommand;
-
-use crate::context::Context;
-use crate::error::CliError;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+#[cfg(feature = "devtools")]
+use tidings_devtools::{bench, demo, verify};
 
 /// All subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a node with three example services and simulated sign-ups
+    #[cfg(feature = "devtools")]
     Demo(demo::Args),
     /// Run a node without services, until SIGTERM or Ctrl-C
     Serve(serve::Args),
@@ -125,12 +117,15 @@ pub(crate) enum Command {
     Scheduled(scheduled::Command),
     /// Show node status
     Status(status::Args),
+    #[cfg(feature = "devtools")]
     Verify(verify::Args),
     /// The node under test; started by `verify`
     #[command(hide = true)]
+    #[cfg(feature = "devtools")]
     VerifyNode(verify::node::Args),
     /// Run benchmarks
     #[command(subcommand)]
+    #[cfg(feature = "devtools")]
     Bench(bench::Command),
     /// Node certificates: create, show
     #[command(subcommand)]
@@ -146,6 +141,7 @@ pub(crate) enum Command {
 impl Command {
     pub(crate) fn run(self, context: &Context) -> Result<(), CliError> {
         match self {
+            #[cfg(feature = "devtools")]
             Self::Demo(args) => demo::run(context, args),
             Self::Serve(args) => serve::run(context, args),
             Self::Up(args) => wait_for(up::run(context, args)),
@@ -168,8 +164,11 @@ impl Command {
             Self::Dead(command) => wait_for(dead::run(context, command)),
             Self::Scheduled(command) => wait_for(scheduled::run(context, command)),
             Self::Status(args) => wait_for(status::run(context, args)),
+            #[cfg(feature = "devtools")]
             Self::Verify(args) => verify::run(context, args),
+            #[cfg(feature = "devtools")]
             Self::VerifyNode(args) => verify::node::run(args),
+            #[cfg(feature = "devtools")]
             Self::Bench(command) => bench::run(context, command),
             Self::Certs(command) => certs::run(context, command),
             Self::Log(command) => log::run(context, command),

@@ -3,26 +3,15 @@
 //! Results go to standard output, messages to standard error. Exit codes: 0 done, 1 failed, 2
 //! usage, 3 not healthy, 4 timeout or outcome unknown, 78 bad configuration or data directory.
 
-// In dependency order: each module uses only the modules above it.
-mod error;
-
-mod output;
-
-mod client;
-
-mod launcher;
-
-mod context;
-
 mod command;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::Parser;
+use tidings_command::context::{Context, Global};
 
 use crate::command::Command;
-use crate::context::{Context, Global};
 
 const EXIT_CODES: &str = "\
 Exit codes:

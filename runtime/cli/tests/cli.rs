@@ -3,7 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+use tidings_client::launcher::process::NodeProcess;
 
 fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidings"));
@@ -23,7 +26,7 @@ fn tidings(args: &[&str]) -> Output {
 
 /// A node in a child process, stopped on drop.
 struct Node {
-    process: Child,
+    process: NodeProcess,
     url: String,
 }
 
@@ -31,10 +34,10 @@ impl Node {
     fn serve(data: &Path, log: impl Into<Stdio>) -> Self {
         let data = data.to_string_lossy();
         let mut serve = command(&["serve", "--port", "0", "--data", &data, "-o", "json"]);
-        let serve = serve.stdout(Stdio::piped()).stderr(log);
-        let mut process = serve.spawn().expect("the binary was built for this test");
+        let (stdout, writer) = std::io::pipe().expect("the system has room for a pipe");
+        serve.stdout(writer).stderr(log);
+        let process = NodeProcess::start(serve).expect("the binary was built for this test");
         let mut ready = String::new();
-        let stdout = process.stdout.take().expect("it is piped");
         BufReader::new(stdout).read_line(&mut ready).expect("we print UTF-8");
         let ready: serde_json::Value =
             serde_json::from_str(&ready).expect("it says when it is ready");
@@ -51,17 +54,9 @@ impl Node {
 
     /// Stops it with SIGTERM and returns its exit code.
     fn terminate(mut self) -> Option<i32> {
-        let kill = Command::new("kill").args(["-TERM", &self.process.id().to_string()]).status();
-        assert!(kill.is_ok_and(|status| status.success()));
-        self.process.wait().expect("it is our child").code()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // The kill fails if the node has already exited.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        let runtime = tokio::runtime::Runtime::new().expect("the system has room for threads");
+        let status = runtime.block_on(self.process.stop(Duration::from_secs(60)));
+        status.expect("it is our child").expect("it stops within a minute").code()
     }
 }
 
@@ -79,10 +74,14 @@ fn help_names_every_command() {
     assert!(output.status.success());
     let help = stdout(&output);
     for command in [
-        "demo", "serve", "publish", "tail", "event", "topic", "group", "dead", "status", "bench",
-        "log", "config", "verify", "up", "down", "ps", "logs", "kill", "pause", "revive", "certs",
+        "serve", "publish", "tail", "event", "topic", "group", "dead", "status", "log", "config",
+        "up", "down", "ps", "logs", "kill", "pause", "revive", "certs",
     ] {
         assert!(help.contains(&format!("\n  {command} ")), "{command} is not in\n{help}");
+    }
+    for tool in ["demo", "verify", "bench"] {
+        let is_named = help.contains(&format!("\n  {tool} "));
+        assert_eq!(is_named, cfg!(feature = "devtools"), "{tool} in\n{help}");
     }
 }
 
@@ -139,6 +138,7 @@ fn publish_without_response_is_an_unknown_outcome() {
 }
 
 #[test]
+#[cfg(feature = "devtools")]
 fn bench_disk_ends_with_one_object() {
     let dir = tempfile::tempdir().expect("the system has room for temporary files");
     let data = dir.path().to_string_lossy();

@@ -8,10 +8,11 @@ mod browser;
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use serde_json::{Value, json};
+use tidings_client::launcher::process::NodeProcess;
 
 use browser::{Browser, Look};
 
@@ -64,7 +65,7 @@ fn run(dir: &Path, args: &[&str]) -> String {
 
 /// `tidings demo` in a directory of its own, stopped on drop.
 struct Demo {
-    process: Child,
+    _process: NodeProcess,
     dir: tempfile::TempDir,
     url: String,
 }
@@ -73,15 +74,16 @@ impl Demo {
     fn start(options: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("the system has room for temporary files");
         let mut demo = tidings(dir.path(), &[&["demo", "--port", "0"], options].concat());
-        let demo = demo.stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut process = demo.spawn().expect("the binary was built for this test");
-        let mut lines = BufReader::new(process.stderr.take().expect("it is piped")).lines();
+        let (stderr, writer) = std::io::pipe().expect("the system has room for a pipe");
+        demo.stdout(Stdio::null()).stderr(writer);
+        let process = NodeProcess::start(demo).expect("the binary was built for this test");
+        let mut lines = BufReader::new(stderr).lines();
         let first = lines.next().expect("it says something").expect("we print UTF-8");
         let url = first.split_whitespace().next().expect("the address comes first").to_owned();
         assert!(url.starts_with("http://"), "{first}");
         // Nobody reads the rest, and the pipe must not fill up.
         std::thread::spawn(move || lines.for_each(drop));
-        Self { process, dir, url }
+        Self { _process: process, dir, url }
     }
 
     fn run(&self, args: &[&str]) -> String {
@@ -90,14 +92,6 @@ impl Demo {
 
     fn page(&self, hash: &str) -> String {
         format!("{}/ui/#{hash}", self.url)
-    }
-}
-
-impl Drop for Demo {
-    fn drop(&mut self) {
-        // The kill fails if the demo has already ended.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
-use tidings_verify::harness::handler_script::ATTEMPTS_MAX;
+use tidings_devtools::harness::handler_script::ATTEMPTS_MAX;
 use tidings_verify::history::{HandlerOutcome, HistoryEvent, jsonl};
 
 fn verify(folder: &Path, args: &[&str]) -> Command {

@@ -67,7 +67,3 @@ mod findings;
 mod invariant;
 
 pub mod verdict;
-
-#[cfg(feature = "harness")]
-#[allow(missing_docs, reason = "internal: a name says enough, or has a comment")]
-pub mod harness;

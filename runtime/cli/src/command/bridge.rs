@@ -2,12 +2,11 @@
 
 use clap::{Args, Subcommand};
 use tidings::api::{BridgeInfo, GroupInfo};
+use tidings_client::{JSON, NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count, count_noun, table};
 use tidings_node::bridge_status::bridge_group;
-
-use crate::client::{JSON, NodeClient, segment};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{Output, count, count_noun, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -49,7 +48,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 }
 
 async fn list(client: &NodeClient) -> Result<Vec<BridgeInfo>, CliError> {
-    client.get("/v1/bridges").await
+    Ok(client.get("/v1/bridges").await?)
 }
 
 async fn set(

@@ -8,15 +8,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::Subcommand;
 use serde::Serialize;
 use tidings::api::time_text;
+use tidings_client::launcher::certificates::{create_authority, issue};
+use tidings_client::launcher::cluster::{Cluster, DEFAULT_DIR};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
 use tidings_link::certs::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, CertsError, cluster_id};
 use tidings_types::id::{ClusterId, NodeId};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::launcher::certificates::{create_authority, issue};
-use crate::launcher::cluster::{Cluster, DEFAULT_DIR};
 
 const ABOUT_DEV: &str = "\
 Make certificates for the nodes of cluster.nodes

@@ -2,13 +2,12 @@
 
 use std::path::PathBuf;
 
+use tidings_client::launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
+use tidings_client::launcher::node::ClusterNode;
+use tidings_client::launcher::readiness::NodeReport;
+use tidings_command::error::CliError;
+use tidings_command::output::Output;
 use tidings_types::id::NodeId;
-
-use crate::error::CliError;
-use crate::launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
-use crate::launcher::node::ClusterNode;
-use crate::launcher::readiness::NodeReport;
-use crate::output::Output;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterFlags {
@@ -68,16 +67,4 @@ pub(super) fn show(output: &Output, reports: &[NodeReport]) -> Result<(), CliErr
             format!("{}{}", report.state, reason.unwrap_or_default()),
         ]
     })
-}
-
-/// Parses a number of nodes. An even number only adds costs.
-pub(crate) fn parse_n_nodes(text: &str) -> Result<u16, String> {
-    match text.parse() {
-        Ok(n_nodes @ (1 | 3 | 5 | 7 | 9)) => Ok(n_nodes),
-        Ok(2 | 4 | 6 | 8) => {
-            let why = "an even number of nodes tolerates no more failures than one node fewer";
-            Err(format!("{why}; use 1, 3, 5, 7 or 9"))
-        }
-        _ => Err("it must be 1, 3, 5, 7 or 9".to_owned()),
-    }
 }

@@ -2,12 +2,11 @@
 
 use clap::Subcommand;
 use serde::Serialize;
+use tidings_command::context::{Context, NodeFlags};
+use tidings_command::error::CliError;
 use tidings_config::file::reference;
 use tidings_config::load;
 use tidings_config::load::Row;
-
-use crate::context::{Context, NodeFlags};
-use crate::error::CliError;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

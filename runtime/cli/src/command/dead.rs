@@ -6,18 +6,18 @@ mod pages;
 
 use clap::Subcommand;
 use serde_json::json;
+use tidings::api::{DeadLetterInfo, DiscardInfo, RedriveInfo};
+use tidings_client::{JSON, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::count_noun;
 
-use crate::client::{JSON, segment};
 use crate::command::dead::pages::{DeadLetterList, each, place_of, redrive_at};
 use crate::command::dead::selection::{DeadLetterArgs, DeadLetterFilterArgs};
 use crate::command::event::tell;
 use crate::command::event_ref::EventRef;
 use crate::command::event_text;
 use crate::command::publish::{content, given};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::count_noun;
-use tidings::api::{DeadLetterInfo, DiscardInfo, RedriveInfo};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

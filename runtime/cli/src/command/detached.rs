@@ -9,7 +9,7 @@ use std::process::Command;
 #[cfg(target_os = "linux")]
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::error::CliError;
+use tidings_command::error::CliError;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 use serde::Serialize;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
 
 use crate::command::cluster_flags::ClusterFlags;
-use crate::context::Context;
-use crate::error::CliError;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

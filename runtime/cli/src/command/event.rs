@@ -1,16 +1,18 @@
 //! `tidings event`: the delivery history of one event.
 
-use crate::client::{NodeClient, segment};
-use crate::command::event_ref::EventRef;
-use crate::command::event_text;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{count, count_noun};
 use tidings::api::{
     AttemptInfo, DeliveryHistoryInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs, printable,
 };
+use tidings_client::ClientError;
+use tidings_client::{NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count, count_noun};
 use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
+
+use crate::command::event_ref::EventRef;
+use crate::command::event_text;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -44,11 +46,11 @@ async fn find(server: &NodeClient, id: &str) -> Result<DeliveryHistoryInfo, CliE
         && TopicName::new(&topic).is_ok()
     {
         match server.get(&format!("/v1/topics/{topic}/events/{offset}")).await {
-            Err(CliError::Refused(problem)) if problem.status == 404 => {}
-            history => return history,
+            Err(ClientError::Refused(problem)) if problem.status == 404 => {}
+            history => return Ok(history?),
         }
     }
-    server.get(&format!("/v1/events/{}", segment(id))).await
+    Ok(server.get(&format!("/v1/events/{}", segment(id))).await?)
 }
 
 fn show(history: &DeliveryHistoryInfo) -> String {

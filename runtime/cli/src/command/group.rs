@@ -3,16 +3,16 @@
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-
-use crate::client::{JSON, NodeClient, segment};
-use crate::command::event_ref::{EventArgs, EventRef};
-use crate::command::{group_forget, group_text};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{Output, count, count_noun, removed, table};
 use tidings::api::{
     DeadLetterInfo, GroupInfo, RetryInfo, RetryingEventInfo, SeekInfo, SubscriptionInfo,
 };
+use tidings_client::{JSON, NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count, count_noun, removed, table};
+
+use crate::command::event_ref::{EventArgs, EventRef};
+use crate::command::{group_forget, group_text};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

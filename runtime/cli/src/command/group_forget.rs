@@ -4,10 +4,9 @@ use std::io::{self, IsTerminal};
 
 use serde_json::json;
 use tidings::api::ForgetInfo;
-
-use crate::client::{JSON, NodeClient, segment};
-use crate::error::CliError;
-use crate::output::{Output, count_noun};
+use tidings_client::{JSON, NodeClient, segment};
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count_noun};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -1,8 +1,7 @@
 //! Formats the backlog and the event types of a group for people.
 
 use tidings::api::{BacklogInfo, EventTypeInfo, GroupInfo, printable};
-
-use crate::output::{count, count_noun, table};
+use tidings_command::output::{count, count_noun, table};
 
 /// Paragraphs on the waiting events, on the workers of each node, and on the event types. Empty
 /// paragraphs are left out.

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde::Serialize;
+use tidings_client::launcher::cluster::Cluster;
+use tidings_client::launcher::node::{ClusterNode, StartedNode};
+use tidings_client::launcher::node_lock::is_paused;
+use tidings_client::launcher::readiness::{wait_until_noticed, wait_until_ready};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::count_noun;
 use tokio::time::sleep;
 
 use crate::command::cluster_flags::NodeNames;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::launcher::cluster::Cluster;
-use crate::launcher::node::{ClusterNode, StartedNode};
-use crate::launcher::node_lock::is_paused;
-use crate::launcher::readiness::{wait_until_noticed, wait_until_ready};
-use crate::output::count_noun;
 
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const PAUSE_POLLS_MAX: usize = 100;

@@ -4,13 +4,12 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use serde::Serialize;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count, count_noun, shell_quote, table};
 use tidings_config::error::ConfigError;
 use tidings_log::RealDisk;
 use tidings_log::check::{Diagnosis, LogReport, SegmentReport, check};
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{count, count_noun, shell_quote, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

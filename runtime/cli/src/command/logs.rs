@@ -5,12 +5,12 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
 
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::Output;
 use tidings_types::id::NodeId;
 
 use crate::command::cluster_flags::{ClusterFlags, find};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::Output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -7,15 +7,16 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tidings::api::{NodeInfo, StatusInfo};
+use tidings_client::ClientError;
+use tidings_client::launcher::node_lock::is_paused;
+use tidings_client::{JSON, NodeClient};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::table;
 use tidings_config::quantity::show_size;
 use tidings_types::id::NodeId;
 
-use crate::client::{JSON, NodeClient};
 use crate::command::cluster_flags::ClusterFlags;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::launcher::node_lock::is_paused;
-use crate::output::table;
 
 /// How long a new node may take to receive the log before it can replace another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -205,7 +206,7 @@ async fn request_removal(
     let mut has_told = false;
     loop {
         match server.post::<Affected>("/v1/nodes/remove", JSON, body.clone()).await {
-            Err(CliError::Refused(problem))
+            Err(ClientError::Refused(problem))
                 if problem.retry == "same" && Instant::now() < deadline =>
             {
                 if !std::mem::replace(&mut has_told, true) {
@@ -216,10 +217,10 @@ async fn request_removal(
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             // A node that is removed ends, also if it was the node that got the request.
-            Err(CliError::Lost { .. }) if !dry_run && are_gone(server, &names).await => {
+            Err(ClientError::Lost { .. }) if !dry_run && are_gone(server, &names).await => {
                 return Ok(Affected { nodes: names });
             }
-            result => return result,
+            result => return Ok(result?),
         }
     }
 }

@@ -1,9 +1,10 @@
 //! `tidings ps`: shows the nodes that `tidings up` has started.
 
+use tidings_client::launcher::readiness::{NodeState, reports};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+
 use crate::command::cluster_flags::{ClusterFlags, show};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::launcher::readiness::{NodeState, reports};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

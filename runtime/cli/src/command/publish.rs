@@ -12,14 +12,14 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tidings_client::{ClientError, JSON, NDJSON, NodeClient, Problem, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count, count_noun, shell_quote};
+use tidings_command::progress;
 use tidings_types::offset::EventPosition;
 
-use crate::client::{JSON, NDJSON, NodeClient, segment};
-use crate::command::progress;
 use crate::command::publish::chunks::{Chunk, Chunks, open, unreadable, without_line};
-use crate::context::Context;
-use crate::error::{CliError, Problem};
-use crate::output::{count, count_noun, shell_quote};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -172,7 +172,7 @@ async fn publish_file(
         let published: BatchPublished = client
             .post(&path, NDJSON, body)
             .await
-            .map_err(|cause| partly(last_line_stored, &lines, cause))?;
+            .map_err(|cause| partly(last_line_stored, &lines, cause.into()))?;
         last_line_stored = lines.last().copied().unwrap_or(last_line_stored);
         n_events += published.count;
         first_offset = first_offset.or(published.first_offset);
@@ -222,19 +222,20 @@ fn partly(last_line_stored: u64, lines: &[u64], cause: CliError) -> CliError {
 
 /// Whether a request that failed this way may have been carried out.
 fn may_be_done(cause: &CliError) -> bool {
+    let CliError::Client(cause) = cause else { return false };
     match cause {
         // A success that we cannot parse: the server may not be a node.
-        CliError::NotUnderstood { .. } => true,
+        ClientError::NotUnderstood { .. } => true,
         // Errors without one of our codes come from a proxy between client and node.
-        CliError::Refused(problem) if problem.code.is_empty() && problem.status >= 500 => true,
-        cause => cause.exit() == 4,
+        ClientError::Refused(problem) if problem.code.is_empty() && problem.status >= 500 => true,
+        cause => cause.is_outcome_unknown(),
     }
 }
 
 /// Converts the line number in the request to the line number in the file.
 fn in_file(lines: &[u64], cause: CliError) -> CliError {
-    let CliError::Refused(mut problem) = cause else { return cause };
-    let Some(of_request) = problem.line else { return CliError::Refused(problem) };
+    let CliError::Client(ClientError::Refused(mut problem)) = cause else { return cause };
+    let Some(of_request) = problem.line else { return ClientError::Refused(problem).into() };
     let idx = usize::try_from(of_request).ok().and_then(|line| line.checked_sub(1));
     if let Some(line) = idx.and_then(|idx| lines.get(idx)) {
         let Problem { detail, title, .. } = &*problem;
@@ -243,7 +244,7 @@ fn in_file(lines: &[u64], cause: CliError) -> CliError {
         problem.detail = format!("line {line}: {}", without_line(said));
         problem.line = Some(*line);
     }
-    CliError::Refused(problem)
+    ClientError::Refused(problem).into()
 }
 
 fn events_path(topic: &str) -> String {
@@ -280,7 +281,7 @@ mod tests {
 
     fn refused(line: Option<u64>, retry: &str) -> CliError {
         let at = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-        CliError::Refused(Box::new(Problem {
+        ClientError::Refused(Box::new(Problem {
             detail: format!("{at}missing field `data` at line 1 column 12"),
             code: "T0203".to_owned(),
             status: 422,
@@ -289,14 +290,20 @@ mod tests {
             line,
             ..Problem::default()
         }))
+        .into()
     }
 
     /// After a failure users publish the rest of the file. So events that may be stored are not
     /// reported as lost, and stored events are not ignored.
     #[test]
     fn what_is_stored_is_told() {
-        let lost = || CliError::Lost { server: "http://x".to_owned(), reason: "reset".to_owned() };
-        let foreign = CliError::Refused(Box::new(Problem { status: 502, ..Problem::default() }));
+        let lost = || {
+            CliError::from(ClientError::Lost {
+                server: "http://x".to_owned(),
+                reason: "reset".to_owned(),
+            })
+        };
+        let foreign = ClientError::Refused(Box::new(Problem { status: 502, ..Problem::default() }));
         for (stored, lines, cause, expected) in [
             (
                 10,
@@ -305,7 +312,7 @@ mod tests {
                 "lines 1 to 10 are stored, lines 11 to 20 may be stored, the rest is not; ",
             ),
             (0, &[1, 2], lost(), "lines 1 to 2 may be stored, the rest is not; "),
-            (0, &[3], foreign, "line 3 may be stored, the rest is not; "),
+            (0, &[3], foreign.into(), "line 3 may be stored, the rest is not; "),
             (0, &[1, 2], refused(None, "never"), "nothing is stored; missing"),
             (
                 1,

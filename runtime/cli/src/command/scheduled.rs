@@ -2,12 +2,11 @@
 
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
-
-use crate::client::segment;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::count_noun;
 use tidings::api::{CancelInfo, ScheduledEventInfo};
+use tidings_client::segment;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::count_noun;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

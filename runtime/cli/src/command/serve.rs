@@ -6,11 +6,10 @@ use serde::Serialize;
 use tidings::Node;
 use tidings::signals::ShutdownSignal;
 use tidings_bridges::Bridges;
+use tidings_command::context::{Context, NodeFlags};
+use tidings_command::error::CliError;
+use tidings_command::process;
 use tidings_config::load;
-
-use crate::command::process;
-use crate::context::{Context, NodeFlags};
-use crate::error::CliError;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use tidings::api::{ChildInfo, RestartInfo, ServiceInfo};
+use tidings_client::{JSON, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::count_noun;
 use tidings_config::quantity::show_duration;
 use tidings_types::offset::EventPosition;
-
-use crate::client::{JSON, segment};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::count_noun;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

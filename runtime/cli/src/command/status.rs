@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use tidings::api::{CheckInfo, ProblemInfo, StatusInfo, printable};
+use tidings_client::ClientError;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count, count_noun};
 use tidings_config::quantity::{show_duration, show_size};
 
 use crate::command::node::nodes_table;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{count, count_noun};
-use tidings::api::{CheckInfo, ProblemInfo, StatusInfo, printable};
 
 /// Commands that are suggested for problems.
 const PROBLEMS_SHOWN: usize = 3;
@@ -39,7 +40,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         let status = server.get::<StatusInfo>("/v1/status").await;
         let is_ready = matches!(&status, Ok(status) if unready(status).is_none());
         let is_worth_waiting = match &status {
-            Ok(_) | Err(CliError::Unreachable { .. } | CliError::Lost { .. }) => true,
+            Ok(_) | Err(ClientError::Unreachable { .. } | ClientError::Lost { .. }) => true,
             Err(_) => false,
         };
         if is_ready || !args.until_healthy || !is_worth_waiting || deadline <= Instant::now() {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::value::RawValue;
-
-use crate::client::{NodeClient, segment};
-use crate::command::event_text;
-use crate::context::Context;
-use crate::error::CliError;
 use tidings::api::{EventInfo, TopicInfo};
+use tidings_client::{NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+
+use crate::command::event_text;
 
 /// Interval at which topics are polled for new events.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

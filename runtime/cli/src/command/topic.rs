@@ -2,12 +2,11 @@
 
 use clap::Subcommand;
 use serde_json::json;
-
-use crate::client::{JSON, segment};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{count, count_noun, removed};
 use tidings::api::TopicInfo;
+use tidings_client::{JSON, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count, count_noun, removed};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -59,8 +58,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Show { topic } => {
             let path = format!("/v1/topics/{}", segment(&topic));
             let topic: TopicInfo = server.get(&path).await?;
-            output
-                .one(&topic, |topic| crate::output::table(&HEADER, [cells(topic)].into_iter()))?;
+            output.one(&topic, |topic| {
+                tidings_command::output::table(&HEADER, [cells(topic)].into_iter())
+            })?;
             match topic.broker {
                 Some(_) => output.next(&["tidings bridge ls"]),
                 None => output.next(&[&format!("tidings tail {} --from start", topic.name)]),

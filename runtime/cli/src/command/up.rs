@@ -1,23 +1,23 @@
 //! `tidings up`: starts the nodes of a cluster on this machine, or only the nodes that do not run.
 
+use tidings_client::launcher::cluster::Cluster;
+use tidings_client::launcher::lone_node::LoneNode;
+use tidings_client::launcher::node::ClusterNode;
+use tidings_client::launcher::ports;
+use tidings_client::launcher::readiness::{reports, wait_until_ready, wait_until_voting};
+use tidings_command::context::{Context, parse_n_nodes};
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count_noun};
 use tidings_config::config::HTTP_PORT_DEFAULT;
 use tidings_types::limits::DISK_FREE_BYTES_MIN;
 
-use crate::command::cluster_flags::{ClusterFlags, parse_n_nodes, show};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::launcher::cluster::Cluster;
-use crate::launcher::lone_node::LoneNode;
-use crate::launcher::node::ClusterNode;
-use crate::launcher::ports;
-use crate::launcher::readiness::{reports, wait_until_ready, wait_until_voting};
-use crate::output::{Output, count_noun};
+use crate::command::cluster_flags::{ClusterFlags, show};
 
 const NODES_DEFAULT: u16 = 3;
 const MIB: u64 = 1 << 20;
 
 const ABOUT: &str = "\
-Start a cluster on this machine, or those of its nodes that do not run
+Start a cluster on this machine, or only its nodes that do not run
 
 The nodes are processes that survive this command and its terminal. They keep their data; the next \
 `up` starts them with it again. Settings come from --config and TIDINGS_* variables at the first \
@@ -116,7 +116,7 @@ fn create(output: &Output, args: &Args) -> Result<Cluster, CliError> {
     let (dir, port) = (&args.cluster.dir, args.port.unwrap_or(HTTP_PORT_DEFAULT));
     let ports = ports::choose(port, args.nodes.unwrap_or(NODES_DEFAULT))?;
     let Some(lone) = LoneNode::find(dir)? else {
-        return Cluster::create(dir, &ports, None);
+        return Ok(Cluster::create(dir, &ports, None)?);
     };
     let (first, others) = ports.split_first().expect("a cluster has nodes");
     let mut cluster = Cluster::create(dir, &[*first], Some(&lone))?;

@@ -13,10 +13,9 @@ mod program;
 use std::net::TcpStream;
 use std::time::Instant;
 
-use tidings_link::certs;
-use tidings_types::id::NodeId;
+use tidings_client::launcher::temporary;
 
-use crate::process::{Client, EVENTS, FILES_MAX, Process, free_port, head};
+use crate::process::{Client, EVENTS, FILES_MAX, Process, head};
 
 /// Twenty such events fill more than the first segment of the log.
 const EVENT_BYTES: usize = 500_000;
@@ -131,22 +130,14 @@ fn idle_and_slow_clients_do_not_keep_probes_out() {
 #[test]
 fn nodes_link_despite_junk_and_leaks() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, ports) = (dir.path(), [free_port(), free_port(), free_port()]);
-    certs::create_authority(dir, None).unwrap();
-    let certs_of = |number: u32| dir.join(format!("certs-{number}"));
-    (1..=3).for_each(|n| certs::issue(dir, NodeId::new(n), &certs_of(n)).unwrap());
-    let start = |number: u32| {
-        let nodes = [1, 2, 3].map(|n| format!("n{n}=127.0.0.1:{}", ports[n - 1])).join(",");
-        let certs = certs_of(number).display().to_string();
-        let settings = [("TIDINGS_CLUSTER__NODES", nodes), ("TIDINGS_CLUSTER__CERTS", certs)];
-        Process::start(dir, &format!("n{number}"), &settings)
-    };
+    let nodes = temporary::cluster(dir.path(), 3, 0).unwrap();
+    let start = |number: usize| Process::start(&nodes[number - 1]);
     let (mut n1, mut n2, n3) = (start(1), start(2), start(3));
     n1.wait_until_ready();
     n2.wait_until_ready();
 
     let connect = |port| (0..FLOOD).map(move |_| TcpStream::connect(("127.0.0.1", port)).unwrap());
-    let junk: Vec<_> = connect(ports[0]).chain(connect(n1.port)).collect();
+    let junk: Vec<_> = connect(n1.port + 1).chain(connect(n1.port)).collect();
     n1.assert_probes_answer();
     n1.assert_is_reported("out_of_cluster_connections");
     assert!(!n1.client().problems().contains(&"out_of_file_descriptors".to_owned()));

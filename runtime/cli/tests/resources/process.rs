@@ -2,13 +2,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::{Value, json};
+use tidings_client::launcher::process::{NodeCommand, NodeProcess};
+use tidings_client::launcher::temporary::{self, TemporaryNode};
 
 /// The limit of open files of every node.
 pub(crate) const FILES_MAX: u64 = 256;
@@ -21,7 +22,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A node, killed on drop.
 pub(crate) struct Process {
-    child: Child,
+    process: NodeProcess,
     log: PathBuf,
     pub(crate) port: u16,
 }
@@ -29,23 +30,22 @@ pub(crate) struct Process {
 impl Process {
     /// Starts node 1 alone, and waits until it is ready.
     pub(crate) fn start_alone(dir: &Path) -> Self {
-        let mut node = Self::start(dir, "n1", &[]);
+        let mut node = Self::start(&temporary::lone_node(dir).unwrap());
         node.wait_until_ready();
         node
     }
 
-    pub(crate) fn start(dir: &Path, name: &str, settings: &[(&str, String)]) -> Self {
-        let (log, port) = (dir.join(format!("{name}.log")), free_port());
-        let mut command = Command::new("sh");
-        command.args(["-c", &format!("ulimit -n {FILES_MAX}; exec \"$@\""), "sh"]);
+    pub(crate) fn start(node: &TemporaryNode) -> Self {
+        let log = node.data.with_extension("log");
+        // The lines of an earlier process must not satisfy a test.
+        File::create(&log).unwrap();
+        let limited = format!("ulimit -n {FILES_MAX}; exec \"$@\"");
+        let command = node.configure(NodeCommand::new("sh", ["-c", &limited, "sh"], &log));
+        let mut command = command.setting("replica.timeouts", "relaxed").command().unwrap();
         command.arg(std::env::current_exe().unwrap());
         command.args(["--exact", "program::run", "--ignored", "--nocapture"]);
         command.env("RUST_MIN_STACK", STACK_BYTES.to_string());
-        command.env("TIDINGS_NODE__ID", name).env("TIDINGS_NODE__DATA_DIR", dir.join(name));
-        command.env("TIDINGS_HTTP__PORT", port.to_string());
-        command.env("TIDINGS_REPLICA__TIMEOUTS", "relaxed").envs(settings.iter().cloned());
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log).unwrap());
-        Self { child: command.spawn().unwrap(), log, port }
+        Self { process: NodeProcess::start(command).unwrap(), log, port: node.port }
     }
 
     pub(crate) fn log(&self) -> String {
@@ -56,7 +56,7 @@ impl Process {
     pub(crate) fn wait_until(&mut self, what: &str, mut is_so: impl FnMut(&Self) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let ended = self.child.try_wait().unwrap();
+            let ended = self.process.ended().unwrap();
             assert_eq!(ended, None, "the node ended before {what}");
             if is_so(self) {
                 return;
@@ -133,7 +133,8 @@ impl Process {
     }
 
     fn limit(&self, resource: Resource, limit: Rlimit) {
-        prlimit(Some(Pid::from_child(&self.child)), resource, limit).unwrap();
+        let pid = Pid::from_raw(self.process.id().try_into().unwrap()).unwrap();
+        prlimit(Some(pid), resource, limit).unwrap();
     }
 
     /// CPU time of all threads so far.
@@ -143,7 +144,7 @@ impl Process {
 
     /// A field of `/proc/PID/stat`, by its number in proc(5).
     fn stat(&self, field: usize) -> u64 {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.process.id())).unwrap();
         let after_name = stat.rsplit(')').next().unwrap();
         after_name.split_whitespace().nth(field - 3).unwrap().parse().unwrap()
     }
@@ -152,17 +153,13 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{:?}; its log:\n{}", self.child.try_wait(), self.log());
+            eprintln!("{:?}; its log:\n{}", self.process.ended(), self.log());
         }
-        self.child.kill().and_then(|()| self.child.wait()).unwrap();
     }
 }
 
-pub(crate) fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
-/// One HTTP connection.
+/// One raw HTTP connection. It can send half a request, and unlike the real client it never
+/// connects again, so a test notices when the node closes it.
 pub(crate) struct Client(BufReader<TcpStream>);
 
 impl Client {

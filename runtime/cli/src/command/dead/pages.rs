@@ -5,14 +5,14 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::json;
 use tidings::api::{DeadLetterInfo, RedriveInfo};
+use tidings_client::{JSON, NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::progress::bar;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::client::{JSON, NodeClient, segment};
 use crate::command::dead::selection::{DeadLetterArgs, DeadLetterFilterArgs};
 use crate::command::event_ref::EventRef;
-use crate::command::progress::bar;
-use crate::context::Context;
-use crate::error::CliError;
 
 #[derive(Deserialize)]
 pub(super) struct DeadLetterList {

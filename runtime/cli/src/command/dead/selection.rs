@@ -1,10 +1,10 @@
 //! Arguments that select dead letters: by name, by condition, or all.
 
 use serde_json::{Map, Value, json};
+use tidings_client::segment;
+use tidings_command::error::CliError;
 
-use crate::client::segment;
 use crate::command::event_ref::EventRef;
-use crate::error::CliError;
 
 /// Conditions that dead letters must meet.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -7,8 +7,7 @@ use std::path::Path;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
-
-use crate::error::CliError;
+use tidings_command::error::CliError;
 
 /// Most lines in one request.
 const LINES_MAX: usize = 1_000;

@@ -1,0 +1,57 @@
+//! Why nodes could not be started, signalled or stopped.
+
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use rustix::process::Pid;
+use thiserror::Error;
+use tidings_config::error::ConfigError;
+use tidings_link::certs::CertsError;
+use tidings_types::id::NodeId;
+
+use crate::error::ClientError;
+
+/// A failure of the launcher. `dir` is the directory of the cluster.
+#[derive(Debug, Error)]
+pub enum LaunchError {
+    #[error("{}: {reason}", path.display())]
+    File { path: PathBuf, reason: String },
+    /// The settings of a node are invalid.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Certificates(#[from] CertsError),
+    /// A node did not report its status.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("there is no program `{program}`")]
+    NoProgram { program: String },
+    #[error("process {pid} runs a node with the data in {}", data_dir.display())]
+    DataInUse { pid: Pid, data_dir: PathBuf },
+    #[error("not enough ports above {first} for {n_nodes} nodes")]
+    TooFewPorts { first: u16, n_nodes: u16 },
+    #[error("port {port} cannot be used: {cause}")]
+    PortInUse { port: u16, cause: io::Error },
+    #[error("found no two free ports in a row in {searched:?}")]
+    NoFreePorts { searched: Range<u16> },
+    #[error("cannot signal {node} (process {pid}): {cause}")]
+    NotSignalled { node: NodeId, pid: Pid, cause: io::Error },
+    #[error("{node} still runs {waited:?} after SIGKILL, as process {pid}")]
+    NotKilled { node: NodeId, pid: Pid, waited: Duration },
+    /// `log` has the last lines of the node's log, each after a line break.
+    #[error("{node} did not start: `{program}` ended with {status}{log}")]
+    NotStarted { dir: PathBuf, node: NodeId, program: String, status: ExitStatus, log: String },
+    #[error("{node} is not ready after {waited:?}: {reason}")]
+    NotReady { dir: PathBuf, node: NodeId, waited: Duration, reason: String },
+    #[error("the new nodes have not received the whole log after {waited:?}")]
+    NotVoting { waited: Duration },
+}
+
+impl LaunchError {
+    pub(crate) fn file(path: &Path, error: impl ToString) -> Self {
+        Self::File { path: path.to_owned(), reason: error.to_string() }
+    }
+}

@@ -1,0 +1,82 @@
+//! Which process runs a node: a lock says that there is such a process, and a file names it.
+
+use std::fs::{self, File, TryLockError};
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::{Pid, test_kill_process};
+
+/// The process that holds this lock, if any. `pid_file` names it.
+pub(crate) fn owner(lock: &Path, pid_file: &Path) -> Option<Pid> {
+    let pid = fs::read_to_string(pid_file).ok()?;
+    let pid: u32 = pid.trim().parse().ok()?;
+    let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
+    // A node that starts at this moment would find the directory in use. So the lock is only tried
+    // when the process exists, and then almost always fails.
+    test_kill_process(pid).ok()?;
+    matches!(File::open(lock).ok()?.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(pid)
+}
+
+/// Whether the process was stopped by a signal.
+pub fn is_paused(pid: Pid) -> bool {
+    let state = if cfg!(target_os = "linux") { state_in_proc(pid) } else { state_by_ps(pid) };
+    state == Some('T')
+}
+
+/// Small images of Linux have no `ps`.
+fn state_in_proc(pid: Pid) -> Option<char> {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    stat.rsplit_once(") ")?.1.chars().next()
+}
+
+/// macOS has no `/proc`.
+fn state_by_ps(pid: Pid) -> Option<char> {
+    let pid = pid.as_raw_nonzero().to_string();
+    let output = Command::new("ps").args(["-o", "state=", "-p", &pid]).output().ok()?;
+    output.stdout.trim_ascii().first().map(|&state| state.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The way of macOS also works on Linux, where it is tested if `ps` is installed.
+    #[test]
+    fn paused_process_is_recognized_in_both_ways() {
+        use rustix::process::{Signal, WaitOptions, kill_process, waitpid};
+
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        let pid = Pid::from_child(&child);
+        let before = (is_paused(pid), state_by_ps(pid));
+        kill_process(pid, Signal::STOP).unwrap();
+        waitpid(Some(pid), WaitOptions::UNTRACED).unwrap();
+        let after = (is_paused(pid), state_by_ps(pid));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!((before.0, after.0), (false, true));
+        if Command::new("ps").output().is_ok() {
+            assert!(before.1.is_some_and(|state| state != 'T'), "{before:?}");
+            assert_eq!(after.1, Some('T'));
+        }
+    }
+
+    /// A file that is left from an earlier run must not lead to a signal for another process.
+    #[test]
+    fn only_the_holder_of_the_lock_counts() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        let owner = || owner(&path, &path);
+        assert_eq!(owner(), None);
+        let own = rustix::process::getpid();
+        for left in ["", "no pid", "-1", &own.to_string()] {
+            fs::write(&path, left).unwrap();
+            assert_eq!(owner(), None, "{left:?}");
+        }
+        let held = File::open(&path).unwrap();
+        held.lock().unwrap();
+        assert_eq!(owner(), Some(own));
+        assert!(!is_paused(own));
+        drop(held);
+        assert_eq!(owner(), None);
+    }
+}

@@ -1,0 +1,96 @@
+//! Ports and addresses of nodes on this machine.
+//!
+//! Each node has a port for HTTP, and the next port for other nodes.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+use std::ops::Range;
+
+use tidings_types::id::NodeId;
+
+use crate::launcher::error::LaunchError;
+
+/// Distance between the HTTP ports of two nodes.
+const STEP: u16 = 10;
+/// Where free ports are looked for. Systems give higher ports to outgoing connections, which could
+/// take the port of a node while it is down.
+const FREE_PORTS: Range<u16> = 10_000..32_000;
+/// Few ports are taken.
+const ATTEMPTS: usize = 100;
+
+/// HTTP ports for this many nodes, from `first` on; 0 chooses free ports.
+pub fn choose(first: u16, n_nodes: u16) -> Result<Vec<u16>, LaunchError> {
+    // The ports stay open until all are chosen, so that no port is chosen twice.
+    let mut open = Vec::new();
+    if first == 0 {
+        return (0..n_nodes).map(|_| free_pair(&mut open)).collect();
+    }
+    let ports =
+        (0..n_nodes).map(|idx| first.checked_add(idx * STEP).filter(|port| *port < u16::MAX));
+    let ports: Option<Vec<u16>> = ports.collect();
+    let ports = ports.ok_or(LaunchError::TooFewPorts { first, n_nodes })?;
+    for port in ports.iter().flat_map(|port| [*port, port + 1]) {
+        open.push(listen(port).map_err(|cause| LaunchError::PortInUse { port, cause })?);
+    }
+    Ok(ports)
+}
+
+/// The HTTP port of a further node, which is the port after the last node's port if that port is
+/// free.
+pub(crate) fn choose_after(last: u16) -> Result<u16, LaunchError> {
+    let next = last.checked_add(STEP).and_then(|port| choose(port, 1).ok());
+    let ports = next.map_or_else(|| choose(0, 1), Ok)?;
+    Ok(ports.first().copied().expect("one was chosen"))
+}
+
+/// The address at which the other nodes reach the node with this HTTP port.
+pub(crate) fn link_address(http_port: u16) -> String {
+    format!("127.0.0.1:{}", http_port + 1)
+}
+
+/// The addresses in the settings of a node. The first nodes know each other. A node that joins
+/// later knows all others, because the first nodes may have been replaced.
+pub(crate) fn known_addresses(
+    addresses: &BTreeMap<NodeId, String>,
+    node: NodeId,
+    is_joining: bool,
+    is_first: impl Fn(&NodeId) -> bool,
+) -> BTreeMap<NodeId, String> {
+    let mut known = addresses.clone();
+    known.retain(|other, _| if is_joining { *other != node } else { is_first(other) });
+    known
+}
+
+fn free_pair(open: &mut Vec<TcpListener>) -> Result<u16, LaunchError> {
+    for _ in 0..ATTEMPTS {
+        let n_ports = u64::from(FREE_PORTS.end - FREE_PORTS.start);
+        let port = FREE_PORTS.start + (RandomState::new().hash_one(0) % n_ports) as u16;
+        if let (Ok(first), Ok(next)) = (listen(port), listen(port + 1)) {
+            open.extend([first, next]);
+            return Ok(port);
+        }
+    }
+    Err(LaunchError::NoFreePorts { searched: FREE_PORTS })
+}
+
+fn listen(port: u16) -> io::Result<TcpListener> {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_come_in_free_pairs() {
+        let mut ports = choose(0, 3).unwrap();
+        ports.sort_unstable();
+        assert!(ports.windows(2).all(|pair| pair[0] + 1 < pair[1]), "{ports:?}");
+        let taken = listen(0).unwrap();
+        let port = taken.local_addr().unwrap().port();
+        assert!(matches!(choose(port, 1), Err(LaunchError::PortInUse { .. })));
+        assert!(matches!(choose(65_530, 3), Err(LaunchError::TooFewPorts { .. })));
+    }
+}

@@ -1,0 +1,253 @@
+//! The client of a node or a cluster: every request has a timeout, and every response is checked.
+//!
+//! If several nodes are configured, the next node is asked when a node does not answer. Only a
+//! request that was certainly not carried out is sent again, or a request that changes nothing.
+
+use std::fmt::{self, Write};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use hyper::Method;
+use hyper::body::Bytes;
+use serde::de::DeserializeOwned;
+use tidings_config::config::{Config, Secret};
+
+use crate::connection::{Call, Connection, JSON, NDJSON, Response};
+use crate::error::ClientError;
+
+/// A node that does not answer a probe for this long is skipped.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+type OnSwitch = Arc<dyn Fn(&ClientError, &str) + Send + Sync>;
+
+/// A client that talks to one node at a time. Its clones share their connections.
+#[derive(Clone)]
+pub struct NodeClient {
+    shared: Arc<Shared>,
+    on_switch: Option<OnSwitch>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    /// There is at least one.
+    servers: Vec<Server>,
+    /// Index of the node that answered last.
+    current: AtomicUsize,
+    has_answered: AtomicBool,
+    token: Secret,
+    wait_max: Duration,
+}
+
+#[derive(Debug)]
+struct Server {
+    url: String,
+    /// There are at most as many connections as there have been concurrent requests.
+    idle: Mutex<Vec<Connection>>,
+}
+
+impl NodeClient {
+    /// A client with the servers, token and timeout of these settings.
+    pub fn new(config: &Config) -> Self {
+        let server = |url| Server { url, idle: Mutex::default() };
+        let shared = Shared {
+            servers: config.server_urls().into_iter().map(server).collect(),
+            current: AtomicUsize::new(0),
+            has_answered: AtomicBool::new(false),
+            token: config.client_token().clone(),
+            wait_max: config.client.timeout,
+        };
+        Self { shared: Arc::new(shared), on_switch: None }
+    }
+
+    /// Calls `report` with the error of each node that was given up, and the URL of the node that
+    /// was asked instead.
+    #[must_use]
+    pub fn on_switch(self, report: impl Fn(&ClientError, &str) + Send + Sync + 'static) -> Self {
+        Self { on_switch: Some(Arc::new(report)), ..self }
+    }
+
+    /// The URL of the node that answered last, or that will be asked first.
+    pub fn url(&self) -> &str {
+        let Shared { servers, current, .. } = &*self.shared;
+        &servers.get(current.load(Ordering::Relaxed)).expect("it is an index of `servers`").url
+    }
+
+    /// Requests JSON.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        self.send(Call { method: Method::GET, path, accept: JSON, body: None }).await?.json()
+    }
+
+    /// Requests one JSON value per line.
+    pub async fn lines<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ClientError> {
+        self.send(Call { method: Method::GET, path, accept: NDJSON, body: None }).await?.lines()
+    }
+
+    /// Posts a body of this content type and expects JSON.
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        content_type: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<T, ClientError> {
+        let body = Some((content_type, body.into()));
+        self.send(Call { method: Method::POST, path, accept: JSON, body }).await?.json()
+    }
+
+    /// Puts a body of this content type and expects JSON.
+    pub async fn put<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        content_type: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<T, ClientError> {
+        let body = Some((content_type, body.into()));
+        self.send(Call { method: Method::PUT, path, accept: JSON, body }).await?.json()
+    }
+
+    /// Deletes a resource, and returns its description.
+    pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        self.send(Call { method: Method::DELETE, path, accept: JSON, body: None }).await?.json()
+    }
+
+    /// Sends the request to one node after the other.
+    async fn send(&self, call: Call<'_>) -> Result<Response, ClientError> {
+        let Shared { servers, current, has_answered, wait_max, .. } = &*self.shared;
+        let deadline = Instant::now() + *wait_max;
+        let in_turn = servers.iter().enumerate().cycle().skip(current.load(Ordering::Relaxed));
+        let mut n_left = servers.len() as u32;
+        let mut failed = Vec::new();
+        for (idx, server) in in_turn.take(servers.len()) {
+            let left = deadline.saturating_duration_since(Instant::now());
+            // A request that may be repeated leaves time for the other nodes.
+            let wait_max = if call.method.is_safe() { left / n_left } else { left };
+            n_left -= 1;
+            // A suspended node accepts connections, and a change must not be sent twice.
+            let must_probe =
+                n_left > 0 && !call.method.is_safe() && !has_answered.load(Ordering::Relaxed);
+            if must_probe && let Err(error) = self.probe(server).await {
+                failed.push(error);
+                continue;
+            }
+            match self.send_to(server, &call, wait_max).await {
+                Err(error) if n_left > 0 && can_ask_another(&call.method, &error) => {
+                    failed.push(error);
+                }
+                Err(ClientError::Unreachable { reason, .. }) => {
+                    // A refusal from one node is more informative than the fact that other nodes
+                    // are down.
+                    let refusal =
+                        failed.into_iter().find(|it| matches!(it, ClientError::Refused(_)));
+                    let urls: Vec<_> = servers.iter().map(|server| server.url.as_str()).collect();
+                    let server = urls.join(", ");
+                    return Err(refusal.unwrap_or(ClientError::Unreachable { server, reason }));
+                }
+                result => {
+                    current.store(idx, Ordering::Relaxed);
+                    has_answered.store(true, Ordering::Relaxed);
+                    if let Some(report) = &self.on_switch {
+                        failed.iter().for_each(|error| report(error, &server.url));
+                    }
+                    return result;
+                }
+            }
+        }
+        unreachable!("the last node's result is returned")
+    }
+
+    /// Fails if the node does not answer at all.
+    async fn probe(&self, server: &Server) -> Result<(), ClientError> {
+        let call = Call { method: Method::GET, path: "/livez", accept: JSON, body: None };
+        match self.send_to(server, &call, PROBE_TIMEOUT).await {
+            Err(error @ (ClientError::TimedOut { .. } | ClientError::Unreachable { .. })) => {
+                Err(error)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn send_to(
+        &self,
+        server: &Server,
+        call: &Call<'_>,
+        wait_max: Duration,
+    ) -> Result<Response, ClientError> {
+        let idle = server.idle().pop();
+        let mut connection = idle.unwrap_or_else(|| {
+            // A machine that is off does not refuse a connection.
+            let connect_timeout = self.shared.wait_max / self.shared.servers.len() as u32;
+            Connection::new(server.url.clone(), self.shared.token.clone(), connect_timeout)
+        });
+        let response = connection.send(call, wait_max).await?;
+        server.idle().push(connection);
+        response.success()
+    }
+}
+
+impl fmt::Debug for NodeClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeClient").field("shared", &self.shared).finish_non_exhaustive()
+    }
+}
+
+impl Server {
+    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether the next node may be asked after a node has failed with this error.
+fn can_ask_another(method: &Method, error: &ClientError) -> bool {
+    match error {
+        ClientError::Unreachable { .. } => true,
+        // The node is starting or stopping, or has no leader: nothing was changed.
+        ClientError::Refused(problem) => problem.status == 503 && problem.retry == "same",
+        ClientError::TimedOut { .. } | ClientError::Lost { .. } => method.is_safe(),
+        ClientError::NotUnderstood { .. } => false,
+    }
+}
+
+/// Percent-encodes one path segment (RFC 3986).
+pub fn segment(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            escaped.push(char::from(byte));
+        } else {
+            write!(escaped, "%{byte:02X}").expect("writing to a string cannot fail");
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Problem;
+
+    /// A publish that may have been stored must not be sent to a second node. A read may.
+    #[test]
+    fn only_requests_without_an_effect_are_sent_to_another_node() {
+        let server = || "http://x".to_owned();
+        let refused = |status, body| ClientError::Refused(Box::new(Problem::parse(status, body)));
+        let unreachable = ClientError::Unreachable { server: server(), reason: String::new() };
+        let lost = ClientError::Lost { server: server(), reason: String::new() };
+        let stopping = refused(503, br#"{"retry":"same"}"#.as_slice());
+        let unknown = refused(504, br#"{"retry":"unknown"}"#);
+        for (error, may_publish, may_read) in [
+            (unreachable, true, true),
+            (stopping, true, true),
+            (lost, false, true),
+            (unknown, false, false),
+        ] {
+            assert_eq!(can_ask_another(&Method::POST, &error), may_publish, "{error}");
+            assert_eq!(can_ask_another(&Method::GET, &error), may_read, "{error}");
+        }
+    }
+
+    #[test]
+    fn segments_cannot_leave_their_path() {
+        assert_eq!(segment("orders.eu"), "orders.eu");
+        assert_eq!(segment("../a?b c/ü"), "..%2Fa%3Fb%20c%2F%C3%BC");
+    }
+}

@@ -1,0 +1,100 @@
+//! Publishes over a connection, and tells whether the events are stored, not stored, or perhaps stored.
+
+use serde::Deserialize;
+use tidings_types::offset::{EventPosition, Offset};
+
+use crate::connection::{Connection, JSON, NDJSON};
+use crate::error::{ClientError, Problem};
+
+/// The outcome of a publish.
+#[derive(Debug, PartialEq, Eq)]
+pub enum PublishOutcome {
+    /// All events are stored, from this offset on.
+    Stored { first: u64 },
+    /// No event is stored: the node has said so, or the request was not sent.
+    Refused { error: String },
+    /// The events may be stored or not.
+    Unknown { error: String },
+}
+
+#[derive(Deserialize)]
+struct Stored {
+    #[serde(default)]
+    partition: u32,
+    #[serde(alias = "first_offset")]
+    offset: u64,
+}
+
+impl Connection {
+    /// Posts one event, or a batch with one event per line, to the path of a topic's events.
+    pub async fn publish(&mut self, path: &str, is_batch: bool, body: String) -> PublishOutcome {
+        match self.post(path, if is_batch { NDJSON } else { JSON }, body).await {
+            Ok(response) => outcome(response.status, &response.body),
+            Err(error @ ClientError::Unreachable { .. }) => {
+                PublishOutcome::Refused { error: error.to_string() }
+            }
+            Err(error) => PublishOutcome::Unknown { error: error.to_string() },
+        }
+    }
+}
+
+/// Only explicit statements of the node count: after any other response the events may be stored.
+fn outcome(status: u16, body: &[u8]) -> PublishOutcome {
+    if status == 201 {
+        return match serde_json::from_slice(body) {
+            Ok(Stored { partition, offset }) => {
+                let offset = Offset::new(offset);
+                PublishOutcome::Stored { first: EventPosition { partition, offset }.number() }
+            }
+            Err(error) => {
+                PublishOutcome::Unknown { error: format!("201 without an offset: {error}") }
+            }
+        };
+    }
+    let Problem { code, retry, .. } = Problem::parse(status, body);
+    if code.is_empty() || retry.is_empty() {
+        return PublishOutcome::Unknown { error: format!("{status} no code") };
+    }
+    let error = format!("{status} {code}");
+    if matches!(status, 400..500 | 503) && retry != "unknown" {
+        PublishOutcome::Refused { error }
+    } else {
+        PublishOutcome::Unknown { error }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Inconclusive responses count as unknown: as a refusal they would make a stored event look
+    /// made up, and as an acknowledgement they would make a missing event look lost.
+    #[test]
+    fn only_plain_words_are_believed() {
+        let of = |status, body: &str| outcome(status, body.as_bytes());
+        assert_eq!(
+            of(201, r#"{"id":"x","topic":"t","offset":7}"#),
+            PublishOutcome::Stored { first: 7 }
+        );
+        assert_eq!(
+            of(201, r#"{"topic":"t","first_offset":3,"count":2}"#),
+            PublishOutcome::Stored { first: 3 }
+        );
+        let busy = r#"{"code":"T0123","retry":"same"}"#;
+        let open = r#"{"code":"T0127","retry":"unknown"}"#;
+        for (status, body) in [(429, busy), (503, busy), (404, busy)] {
+            assert!(matches!(of(status, body), PublishOutcome::Refused { .. }), "{status}");
+        }
+        for (status, body) in [
+            (201, "{}"),
+            (504, open),
+            (503, open),
+            (503, "down"),
+            (503, "{}"),
+            (500, busy),
+            (200, busy),
+        ] {
+            assert!(matches!(of(status, body), PublishOutcome::Unknown { .. }), "{status} {body}");
+        }
+    }
+}

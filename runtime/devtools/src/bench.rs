@@ -1,0 +1,240 @@
+//! `tidings bench`: benchmarks with results that scripts can compare.
+
+mod disk;
+
+mod sample;
+
+mod keys;
+
+mod load;
+
+mod commits;
+
+mod sink;
+
+mod member;
+
+mod node;
+
+mod ideal;
+
+mod publish;
+
+mod e2e;
+
+mod latency;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count, count_noun};
+
+use crate::bench::ideal::Ideal;
+
+/// The benchmarks.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Publish as fast as possible: durably stored events per second
+    Publish(publish::Args),
+    #[command(about = e2e::ABOUT.lines().next(), long_about = e2e::ABOUT)]
+    E2e(e2e::Args),
+    /// Publish at a steady rate: age of each event when its handler starts
+    Latency(latency::Args),
+    /// Write and fdatasync as the log does: the upper bound for durable publishes
+    Disk(disk::Args),
+    /// A further node of a benchmark; started by `e2e`
+    #[command(hide = true)]
+    Member(member::Args),
+}
+
+pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Publish(args) => publish::run(context, args),
+        Command::E2e(args) => e2e::run(context, args),
+        Command::Latency(args) => latency::run(context, args),
+        Command::Disk(args) => disk::run(context, args),
+        Command::Member(args) => member::run(args),
+    }
+}
+
+/// Result of a benchmark. Scripts rely on the names: fields are added and never renamed.
+#[derive(Debug, Serialize)]
+struct BenchResult {
+    bench: &'static str,
+    events: u64,
+    wall_s: f64,
+    events_per_s: f64,
+    p50_us: f64,
+    p99_us: f64,
+    p999_us: f64,
+    max_us: f64,
+    size: usize,
+    groups: usize,
+    nodes: u16,
+    /// When an event counts as published.
+    durable: &'static str,
+    /// Requested events per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate: Option<u64>,
+    /// Time from the call to the result of the publish.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ack_p50_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ack_p99_us: Option<f64>,
+    /// Delay of the calls behind the requested rate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    late_p99_us: Option<f64>,
+    #[serde(flatten)]
+    delivery: Option<Delivery>,
+}
+
+/// The part of a result that describes workers and handlers.
+#[derive(Debug, Serialize)]
+struct Delivery {
+    /// Workers of each group, summed over all nodes.
+    workers: u64,
+    failing_keys: u64,
+    /// Failed attempts of all groups.
+    failed_attempts: u64,
+    /// `None` if handlers do nothing.
+    #[serde(flatten)]
+    ideal: Option<Ideal>,
+}
+
+impl Delivery {
+    /// Indented lines.
+    fn text(&self) -> String {
+        let mut text = format!("  {} in each group", count_noun(self.workers, "worker"));
+        if 0 < self.failing_keys {
+            let keys = count_noun(self.failing_keys, "failing key");
+            text += &format!("; {keys} had {}", count_noun(self.failed_attempts, "attempt"));
+        }
+        self.ideal.iter().fold(text, |text, ideal| format!("{text}\n{}", ideal.text()))
+    }
+}
+
+impl BenchResult {
+    /// `n_events` counts each event once, however many groups handled it.
+    fn of_events(mut self, n_events: u64) -> Self {
+        self.events = n_events;
+        self.events_per_s = per_second(n_events, self.wall_s);
+        self
+    }
+
+    fn at_rate(mut self, rate: u64, answers: &Times, late: &Times) -> Self {
+        self.rate = Some(rate);
+        (self.ack_p50_us, self.ack_p99_us) = (Some(answers.us(0.5)), Some(answers.us(0.99)));
+        self.late_p99_us = Some(late.us(0.99));
+        self
+    }
+}
+
+fn per_second(n_events: u64, wall_s: f64) -> f64 {
+    (n_events as f64 / wall_s.max(1e-9)).round()
+}
+
+/// Histogram of durations: nanosecond resolution, up to one hour.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(into = "TimeCounts", from = "TimeCounts")]
+struct Times(Histogram<u64>);
+
+/// Nanoseconds, and how often they were recorded.
+type TimeCounts = Vec<(u64, u64)>;
+
+impl From<Times> for TimeCounts {
+    fn from(times: Times) -> Self {
+        times.0.iter_recorded().map(|it| (it.value_iterated_to(), it.count_at_value())).collect()
+    }
+}
+
+impl From<TimeCounts> for Times {
+    fn from(counts: TimeCounts) -> Self {
+        let mut times = Self::new();
+        counts.into_iter().for_each(|(time, count)| times.0.saturating_record_n(time, count));
+        times
+    }
+}
+
+impl Default for Times {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Times {
+    fn new() -> Self {
+        let longest = 3_600_000_000_000;
+        Self(Histogram::new_with_bounds(1, longest, 3).expect("the bounds are valid"))
+    }
+
+    fn add(&mut self, time: Duration) {
+        let time = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        self.0.saturating_record(time.max(1));
+    }
+
+    fn add_all(&mut self, other: &Self) {
+        self.0.add(&other.0).expect("all have the same bounds");
+    }
+
+    fn n_events(&self) -> u64 {
+        self.0.len()
+    }
+
+    fn us(&self, quantile: f64) -> f64 {
+        let us = self.0.value_at_quantile(quantile) as f64 / 1e3;
+        (us * 10.0).round() / 10.0
+    }
+
+    fn result(&self, bench: &'static str, wall: Duration, of: &Setup) -> BenchResult {
+        let (events, wall_s) = (self.0.len(), wall.as_secs_f64());
+        BenchResult {
+            bench,
+            events,
+            wall_s,
+            events_per_s: per_second(events, wall_s),
+            p50_us: self.us(0.5),
+            p99_us: self.us(0.99),
+            p999_us: self.us(0.999),
+            max_us: self.us(1.0),
+            size: of.size,
+            groups: of.groups,
+            nodes: of.nodes,
+            durable: of.durable,
+            rate: None,
+            ack_p50_us: None,
+            ack_p99_us: None,
+            late_p99_us: None,
+            delivery: None,
+        }
+    }
+}
+
+/// Event size, groups and durability of a benchmark.
+#[derive(Clone, Copy, Debug)]
+struct Setup {
+    size: usize,
+    groups: usize,
+    nodes: u16,
+    durable: &'static str,
+}
+
+fn give(output: &Output, result: &BenchResult, unit: &str) -> Result<(), CliError> {
+    output.one(result, |result| {
+        let BenchResult { bench, events, wall_s, p50_us, p99_us, p999_us, max_us, .. } = result;
+        let per_second = count(result.events_per_s as u64);
+        let n_mib_per_second = result.events_per_s * result.size as f64 / f64::from(1 << 20);
+        let delivery = result.delivery.as_ref().map(|it| it.text() + "\n").unwrap_or_default();
+        format!(
+            "{bench}: {per_second} {unit}/s ~ {n_mib_per_second:.2} MiB/s   ({} {unit} of {} B in \
+             {wall_s:.2} s)\n{delivery}  p50 {p50_us} µs   p99 {p99_us} µs   p99.9 {p999_us} µs   \
+             max {max_us} µs\n  durable: {}",
+            count(*events),
+            result.size,
+            result.durable
+        )
+    })
+}

@@ -1,0 +1,249 @@
+//! The services of the benchmarks: each takes its time for an event, and records the event's age.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use tidings::Node;
+use tidings::plan::WORKERS_DEFAULT;
+use tidings::prelude::{Cx, Failure, Handled, Plan, Retry, Service};
+use tidings_config::quantity::{parse_duration, show_duration};
+use tidings_types::limits::{
+    GROUP_WORKERS_MAX, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
+};
+use tidings_types::name::GroupName;
+
+use crate::bench::Times;
+use crate::bench::sample::Sample;
+
+/// Without the warnings about events that fail on purpose.
+pub(super) const LOG_LEVEL: &str = "warn,tidings::worker_context=error";
+/// Most groups in one benchmark.
+const GROUPS_MAX: u64 = 32;
+/// A worker whose handler does nothing takes the lock of the tally once for this many events.
+const AGES_BUFFERED_MAX: usize = 256;
+const HANDLER_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// A plan has no arguments, and a process runs one benchmark.
+static HANDLERS: OnceLock<Handlers> = OnceLock::new();
+
+/// The groups of a benchmark, and the behaviour of their handlers.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Handlers {
+    /// Number of groups; each handles every event
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=GROUPS_MAX))]
+    pub(super) groups: usize,
+    /// Workers of each group in each process
+    #[arg(long, default_value_t = WORKERS_DEFAULT as u64, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
+    pub(super) workers: u64,
+    /// How long a handler sleeps, as if it called another system
+    #[arg(long, default_value = "0s", value_parser = parse_handler_time, value_name = "DURATION")]
+    pub(super) handler_time: Duration,
+    /// How long a handler sleeps before it fails; by default the handler time
+    #[arg(long, value_parser = parse_handler_time, value_name = "DURATION")]
+    fail_after: Option<Duration>,
+}
+
+impl Handlers {
+    /// One group whose handlers do nothing.
+    pub(super) const IDLE: Self = Self {
+        groups: 1,
+        workers: WORKERS_DEFAULT as u64,
+        handler_time: Duration::ZERO,
+        fail_after: None,
+    };
+
+    pub(super) const fn is_slow(&self) -> bool {
+        !self.handler_time.is_zero()
+    }
+
+    fn failure_time(&self) -> Duration {
+        self.fail_after.unwrap_or(self.handler_time)
+    }
+
+    /// The longest call of a handler.
+    pub(super) fn longest_time(&self) -> Duration {
+        self.handler_time.max(self.failure_time())
+    }
+
+    pub(super) fn group_names(&self) -> Vec<GroupName> {
+        let name = |number| GroupName::new(format!("bench-{number}")).expect("it is valid");
+        (0..self.groups).map(name).collect()
+    }
+
+    /// The flags that give another process the same handlers.
+    pub(super) fn flags(&self) -> [String; 4] {
+        [
+            format!("--groups={}", self.groups),
+            format!("--workers={}", self.workers),
+            format!("--handler-time={}", show_duration(self.handler_time)),
+            format!("--fail-after={}", show_duration(self.failure_time())),
+        ]
+    }
+}
+
+fn parse_handler_time(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
+    if HANDLER_TIME_MAX < time {
+        return Err(format!("{text} exceeds {}", show_duration(HANDLER_TIME_MAX)));
+    }
+    Ok(time)
+}
+
+/// The measurements of the handlers.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Tally {
+    /// Age of each event at the start of a handler that succeeded.
+    pub(super) ages: Times,
+    /// The sum over these handlers.
+    handler_time: Duration,
+    pub(super) n_failures: u64,
+}
+
+impl Tally {
+    pub(super) fn add(&mut self, other: &Self) {
+        self.ages.add_all(&other.ages);
+        self.handler_time += other.handler_time;
+        self.n_failures += other.n_failures;
+    }
+
+    pub(super) fn mean_handler_time(&self) -> Duration {
+        self.handler_time.div_f64(self.ages.n_events().max(1) as f64)
+    }
+}
+
+/// The tally of all workers of a process.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SharedTally(Arc<Mutex<Tally>>);
+
+impl SharedTally {
+    /// Slow handlers record at once, and other handlers at the latest when their worker stops.
+    pub(super) fn take(&self) -> Tally {
+        std::mem::take(&mut self.lock())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Tally> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A worker of group number `N`.
+struct Sink<const N: usize> {
+    handlers: Handlers,
+    tally: SharedTally,
+    /// Not in the tally yet.
+    ages: Vec<Duration>,
+}
+
+impl<const N: usize> Sink<N> {
+    fn new(handlers: Handlers, tally: &SharedTally) -> Self {
+        Self { handlers, tally: tally.clone(), ages: Vec::new() }
+    }
+
+    fn record(&mut self, handler_time: Duration) {
+        let mut tally = self.tally.lock();
+        self.ages.drain(..).for_each(|age| tally.ages.add(age));
+        tally.handler_time += handler_time;
+    }
+
+    async fn sample(&mut self, sample: Sample, cx: &mut Cx) -> Handled {
+        if Sample::is_failing_key(cx.key()) {
+            sleep(self.handlers.failure_time()).await;
+            self.tally.lock().n_failures += 1;
+            return Err(Failure::retryable("failed on purpose"));
+        }
+        let age = sample.age();
+        let handler_time = sleep(self.handlers.handler_time).await;
+        self.ages.push(age);
+        if self.handlers.is_slow() || AGES_BUFFERED_MAX <= self.ages.len() {
+            self.record(handler_time);
+        }
+        Ok(())
+    }
+}
+
+impl<const N: usize> Drop for Sink<N> {
+    fn drop(&mut self) {
+        self.record(Duration::ZERO);
+    }
+}
+
+/// Returns how long it really took. A timer would take up to a millisecond even for no time.
+async fn sleep(time: Duration) -> Duration {
+    if time.is_zero() {
+        return time;
+    }
+    let began = Instant::now();
+    tokio::time::sleep(time).await;
+    began.elapsed()
+}
+
+fn plan<const N: usize>(plan: Plan<Sink<N>>) -> Plan<Sink<N>> {
+    let handlers = HANDLERS.get().expect("`add` has set it");
+    // Failing keys must fail for the whole run.
+    let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
+    let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
+    let plan = plan.from_now().workers(handlers.workers as usize);
+    plan.on(Sink::sample).retry(retry).timeout(timeout)
+}
+
+macro_rules! groups {
+    ($($number:literal $group:literal)*) => {
+        $(
+            impl Service for Sink<$number> {
+                const GROUP: &'static str = $group;
+
+                fn plan(empty: Plan<Self>) -> Plan<Self> {
+                    plan(empty)
+                }
+            }
+        )*
+
+        /// Adds the groups to the one node of this process.
+        pub(super) fn add(mut node: Node, handlers: &Handlers, tally: &SharedTally) -> Node {
+            let handlers = *HANDLERS.get_or_init(|| *handlers);
+            $(
+                if $number < handlers.groups {
+                    let tally = tally.clone();
+                    node = node.service(move || Sink::<$number>::new(handlers, &tally));
+                }
+            )*
+            node
+        }
+    };
+}
+
+groups! {
+    0 "bench-0"
+    1 "bench-1"
+    2 "bench-2"
+    3 "bench-3"
+    4 "bench-4"
+    5 "bench-5"
+    6 "bench-6"
+    7 "bench-7"
+    8 "bench-8"
+    9 "bench-9"
+    10 "bench-10"
+    11 "bench-11"
+    12 "bench-12"
+    13 "bench-13"
+    14 "bench-14"
+    15 "bench-15"
+    16 "bench-16"
+    17 "bench-17"
+    18 "bench-18"
+    19 "bench-19"
+    20 "bench-20"
+    21 "bench-21"
+    22 "bench-22"
+    23 "bench-23"
+    24 "bench-24"
+    25 "bench-25"
+    26 "bench-26"
+    27 "bench-27"
+    28 "bench-28"
+    29 "bench-29"
+    30 "bench-30"
+    31 "bench-31"
+}

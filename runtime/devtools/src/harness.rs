@@ -1,0 +1,41 @@
+//! Test harness of `tidings verify`: runs nodes under load, injects faults, records a history.
+//!
+//! This process publishes and records. Each node is a child process whose services write
+//! every handling to a socket of this process, so the record survives every crash of the node.
+//! `tests/accept` uses the load for its own tests.
+
+// In dependency order: each module uses only the modules above it.
+pub mod payload;
+
+pub mod key_class;
+
+pub mod handler_script;
+
+pub mod workload;
+
+pub mod schedule;
+
+pub mod load;
+
+mod recorder;
+
+mod in_flight;
+
+mod journal;
+
+pub mod services;
+
+pub mod publish;
+
+pub mod nemesis;
+
+mod inspect;
+
+pub mod broker;
+
+mod breaker;
+
+pub mod run;
+
+/// Why a node did not give the answer that the harness needs.
+type NoAnswer = Box<dyn std::error::Error + Send + Sync>;

@@ -1,0 +1,56 @@
+//! `tidings verify-node`: a node with the services of the test. Only `tidings verify` starts it.
+
+use std::time::Duration;
+
+use tidings::Node;
+use tidings::signals::ShutdownSignal;
+use tidings_bridges::Bridges;
+use tidings_command::error::CliError;
+use tidings_command::process;
+
+use crate::harness::handler_script::HandlerScript;
+use crate::harness::services::add_to;
+
+/// Arguments that `tidings verify` passes. The settings come from variables, as for any program.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    #[arg(long)]
+    seed: u64,
+    #[arg(long)]
+    dead_every: u64,
+    #[arg(long)]
+    handler_ms: u64,
+    #[arg(long)]
+    workers: usize,
+    /// Whether a broker stores the topic.
+    #[arg(long)]
+    broker: bool,
+    #[cfg(feature = "bugs")]
+    #[arg(long, value_parser = crate::verify::bug::parse)]
+    bug: Option<tidings_types::bugs::Bug>,
+}
+
+/// Runs until SIGTERM.
+pub fn run(args: Args) -> Result<(), CliError> {
+    #[cfg(feature = "bugs")]
+    tidings_types::bugs::plant(args.bug);
+    let loaded = tidings_config::load(tidings_config::load::Options::default())?;
+    // The services fail on purpose, which would fill the log with warnings.
+    process::start_logging(&loaded, "error")?;
+    process::run(async move {
+        let mut node = Node::with(loaded.config);
+        node.take_bridges();
+        if !args.broker {
+            node.take_broker();
+        }
+        let node = node.bridges().map_err(process::not_started)?;
+        let mut signal = ShutdownSignal::listen(Duration::from_secs(10))?;
+        let slow_key_time = Duration::from_millis(args.handler_ms);
+        let script = HandlerScript::new(args.seed, args.dead_every, slow_key_time);
+        let node = add_to(node, script, args.workers);
+        let (running, _) = process::start(node).await?;
+        signal.wait().await;
+        running.stop().await;
+        Ok(())
+    })
+}
