@@ -20,6 +20,10 @@ proof:
     cargo build --release --bin tidings
     tests/accept/proof.sh target/release/tidings
 
+# Plants each bug of tests/bugs in a copy of the sources; the simulator must catch all of them.
+bugs *patches="":
+    tests/bugs/run.sh {{patches}}
+
 # Each fuzz target for so many seconds; needs nightly and cargo-fuzz.
 fuzz seconds="600" *targets="":
     tests/fuzz/run.sh {{seconds}} {{targets}}

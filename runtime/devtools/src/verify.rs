@@ -1,8 +1,5 @@
 //! `tidings verify`: kills and pauses nodes under load, and checks that no acknowledged event was lost.
 
-#[cfg(feature = "bugs")]
-mod bug;
-
 mod outages;
 
 mod publishers;
@@ -143,10 +140,6 @@ pub struct Args {
     /// Program with your own services, which each node runs, built on Node::from_env()
     #[arg(last = true, value_name = "PROGRAM", requires = "publish")]
     program: Vec<String>,
-    /// Plant a bug in the nodes
-    #[cfg(feature = "bugs")]
-    #[arg(long, hide = true, value_name = "NAME", value_parser = bug::parse)]
-    bug: Option<tidings_types::bugs::Bug>,
 }
 
 impl Args {
@@ -270,9 +263,6 @@ fn program(args: &Args, workload: &Workload) -> Result<Vec<String>, CliError> {
         format!("--workers={}", args.workers),
     ]);
     let program = program.chain(args.broker.iter().map(|_| "--broker".to_owned()));
-    #[cfg(feature = "bugs")]
-    let program =
-        program.chain(args.bug.iter().flat_map(|bug| ["--bug".to_owned(), bug.name().to_owned()]));
     Ok(program.collect())
 }
 

@@ -19,7 +19,6 @@
 use std::io;
 use std::sync::Arc;
 
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::layout::frame::FrameKind;
 use tidings_types::offset::Position;
 
@@ -294,7 +293,7 @@ fn find_end(disk: &dyn Disk, last: &UsedSegment) -> Result<LogEnd, OpenError> {
         n_frames += 1;
     }
     let is_torn = !frames.is_zero_from(cut).map_err(reading())?;
-    if is_torn && !is_planted(Bug::TruncateOnMidlogCrc) {
+    if is_torn {
         let was_durable = |frame: &Frame| frame.header.durable > cut;
         if frames.find(cut, was_durable).map_err(reading())?.is_some() {
             return Err(damaged(cut, "invalid frame that was durable before"));

@@ -10,7 +10,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::Accepted;
 use tidings_types::id::NodeId;
 use tidings_types::layout::frame::FrameHeader;
@@ -299,15 +298,10 @@ impl Log {
     /// # Panics
     /// If the entry is not persisted.
     pub fn accepted(&mut self, accepted: &Accepted, stored_ms: u64) {
-        let position = self.position(accepted.index);
-        // With this planted bug, entries are applied before they have a position. They are only
-        // readable from memory.
-        let has_place = !is_planted(Bug::AckBeforeFsync) || position.is_some();
+        let position = self.position(accepted.index).expect("only persisted entries are applied");
         let section = SectionLocation {
             first: accepted.offset_range.first,
-            position: position
-                .or((!has_place).then_some(Position::ZERO))
-                .expect("only persisted entries are applied"),
+            position,
             at: accepted.at,
             len: u32::try_from(accepted.records.len()).expect("a section fits a frame"),
             n_events: accepted.offset_range.n_events,
@@ -317,9 +311,7 @@ impl Log {
         let is_in_tail = self.tail_entry(accepted.index).is_some();
         let records = Records::parse(accepted.records.clone());
         let mut events = self.shared.events();
-        if has_place {
-            events.index.accept(&accepted.offset_range, section);
-        }
+        events.index.accept(&accepted.offset_range, section);
         if let (true, Ok(records)) = (is_in_tail, records) {
             let &Accepted { offset_range, index, at, .. } = accepted;
             events.tail.push(Block { offset_range, index, at, stored_ms, records });

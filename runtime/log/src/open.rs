@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::offset::{LogIndex, Position, Term};
 
@@ -342,17 +341,13 @@ fn repair(
     let from = log_end.mark.max(last.first_frame());
     let unsynced = frames.raw(from, log_end.cut).map_err(repairing())?;
     let file = frames.file().clone();
-    if !is_planted(Bug::TailCountedBeforeRewrite) {
-        file.write_at(&mut [IoSlice::new(&unsynced)], last.at(from)).map_err(repairing())?;
-    }
+    file.write_at(&mut [IoSlice::new(&unsynced)], last.at(from)).map_err(repairing())?;
     let cut = last.at(log_end.cut);
-    if !is_planted(Bug::SkipTruncateSync) {
-        // No write reaches beyond `zero_bytes`, but damage can, and every start would find it again.
-        let beyond = log_end.cut.plus(options.zero_bytes).min(last.end());
-        let is_damaged = log_end.is_torn && !frames.is_zero_from(beyond).map_err(repairing())?;
-        let end = if is_damaged { last.size } else { last.size.min(cut + options.zero_bytes) };
-        zero(&*file, cut, end).map_err(repairing())?;
-    }
+    // No write reaches beyond `zero_bytes`, but damage can, and every start would find it again.
+    let beyond = log_end.cut.plus(options.zero_bytes).min(last.end());
+    let is_damaged = log_end.is_torn && !frames.is_zero_from(beyond).map_err(repairing())?;
+    let end = if is_damaged { last.size } else { last.size.min(cut + options.zero_bytes) };
+    zero(&*file, cut, end).map_err(repairing())?;
     file.sync().map_err(repairing())?;
     Ok(file)
 }

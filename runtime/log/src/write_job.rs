@@ -30,11 +30,6 @@ pub(crate) struct Reset {
 }
 
 impl WriteJob {
-    /// Whether the job only contains term, vote and commit.
-    pub(crate) fn is_hard_state(&self) -> bool {
-        self.reset.is_none() && self.entries.is_empty() && self.purge.is_none()
-    }
-
     /// Size in the log.
     pub fn n_bytes(&self) -> usize {
         self.frames().sum()

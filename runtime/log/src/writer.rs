@@ -15,14 +15,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_resources::descriptors::is_exhausted;
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::layout::frame::FrameKind;
 use tidings_types::limits::SEGMENTS_PREPARED;
 use tidings_types::offset::{LogIndex, Position, Term};
 
 use crate::block::DiskSpace;
 use crate::disk::File;
-use crate::entry::{Entry, HardState};
+use crate::entry::Entry;
 use crate::error::WriteError;
 use crate::fill_throttle::FillThrottle;
 use crate::identity::{IdentityFile, KnownEnd};
@@ -119,11 +118,7 @@ impl Writer {
 
     /// Writes the Head of a new segment.
     pub(crate) fn write_head(&mut self) -> Result<(), WriteError> {
-        let body = match is_planted(Bug::PurgeDropsHardState) {
-            true => SegmentHead { hard_state: HardState::default(), ..self.head.clone() }.encode(),
-            false => self.head.encode(),
-        };
-        let head = NewFrame::new(FrameKind::Head, self.head.last, body);
+        let head = NewFrame::new(FrameKind::Head, self.head.last, self.head.encode());
         self.writer.put(head)?;
         Ok(())
     }
@@ -144,14 +139,11 @@ impl Writer {
     /// If `jobs` is empty.
     pub fn write(&mut self, jobs: Vec<WriteJob>) -> Result<Persisted, WriteError> {
         let last = jobs.last().expect("a batch has at least one job").id;
-        let is_vote = jobs.iter().all(WriteJob::is_hard_state);
         let is_tail_recovered = jobs.iter().any(|job| job.is_tail_recovered);
         for job in jobs {
             self.push_job(job)?;
         }
-        if !(is_vote && is_planted(Bug::VoteNotSynced)) {
-            self.writer.flush()?;
-        }
+        self.writer.flush()?;
         if let Some(cut) = self.identity.tail_cut.as_mut().filter(|_| is_tail_recovered) {
             cut.is_pending = false;
         }

@@ -6,7 +6,6 @@
 use bytes::Bytes;
 use tidings_log::Log;
 use tidings_state::StateMachine;
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::Effect;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::entry::stored_ms;
@@ -20,15 +19,13 @@ pub(crate) struct Applier {
     /// The last applied entry that did more than request a checkpoint.
     changed: LogIndex,
     effects: Vec<Effect>,
-    /// Planted bug: the state including entries that are only appended.
-    ahead: Option<StateMachine>,
 }
 
 impl Applier {
     /// Continues from the state of a checkpoint, or from an empty one.
     pub(crate) fn new(state: StateMachine, term: Term) -> Self {
         let changed = state.applied();
-        Self { state, term, changed, effects: Vec::new(), ahead: None }
+        Self { state, term, changed, effects: Vec::new() }
     }
 
     /// Applies an entry and returns its effects. A membership change has no data.
@@ -56,31 +53,7 @@ impl Applier {
             self.changed = index;
         }
         log.applied(index);
-        if is_planted(Bug::DispatchOnAppend) && self.ahead.is_some() {
-            // Events were delivered when they were appended.
-            let mut effects = self.effects.split_off(n_before);
-            effects.retain(|effect| !matches!(effect, Effect::Accepted(_)));
-            self.effects.append(&mut effects);
-        }
-        Ok(self.effects.get(n_before..).unwrap_or_default())
-    }
-
-    /// Planted bug: effects of an entry that is appended and not committed.
-    pub(crate) fn appended(&mut self, index: LogIndex, data: &Bytes) {
-        if is_planted(Bug::DispatchOnAppend) {
-            let mut ahead = self.ahead.take().unwrap_or_else(|| self.state.clone());
-            let mut effects = Vec::new();
-            if ahead.apply(index, data, &mut effects).is_ok() {
-                let is_event = |effect: &Effect| matches!(effect, Effect::Accepted(_));
-                self.effects.extend(effects.into_iter().filter(is_event));
-                self.ahead = Some(ahead);
-            }
-        }
-    }
-
-    /// Appended entries may never be committed.
-    pub(crate) fn discard_ahead(&mut self) {
-        self.ahead = None;
+        Ok(effects)
     }
 
     /// Takes all effects since the last call, in log order.

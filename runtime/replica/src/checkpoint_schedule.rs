@@ -20,7 +20,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::limits::{
     CHECKPOINT_EVERY_BYTES, CHECKPOINT_INTERVAL, CHECKPOINT_RETRY_AFTER, CHECKPOINTS_KEPT,
     RETENTION_CHECK_INTERVAL,
@@ -169,9 +168,6 @@ impl CheckpointSchedule {
     /// Takes the index to purge up to, once that is safe. `None` if that much is already purged.
     pub(crate) fn take_purge(&mut self, purged: LogIndex) -> Option<LogIndex> {
         let wanted = self.requested_purge?;
-        if is_planted(Bug::PurgeBeforeSnapshotSync) {
-            return self.requested_purge.take();
-        }
         // The new checkpoint may allow a later purge, and its write may delete the checkpoint that
         // this purge would need.
         if self.writing.is_some() {

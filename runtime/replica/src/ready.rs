@@ -24,7 +24,6 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 use tidings_log::{Log, Persisted, WriteJob};
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::id::NodeId;
 use tidings_types::offset::{LogIndex, Term};
 
@@ -191,14 +190,14 @@ impl Consensus {
     }
 
     /// Adds the checksum to the data of an entry, and appends the entry to the leader's log. Returns
-    /// its position and its final data, or `None` if that is not possible now.
-    pub(crate) fn propose(&mut self, data: Bytes) -> Option<((LogIndex, Term), Bytes)> {
+    /// its position, or `None` if that is not possible now.
+    pub(crate) fn propose(&mut self, data: Bytes) -> Option<(LogIndex, Term)> {
         let history = self.history();
         let unstable = &self.raft.raft.raft_log.unstable;
         let stable = history.checksum(unstable.offset - 1).expect("unstable entries are unapplied");
         let previous = unstable.entries.iter().fold(stable, checksum_after);
         let data = previous.chain((self.last_index().next(), self.term()), data);
-        Some((self.propose_entry(Entry { data: data.clone(), ..Entry::default() })?, data))
+        self.propose_entry(Entry { data, ..Entry::default() })
     }
 
     fn propose_entry(&mut self, entry: Entry) -> Option<(LogIndex, Term)> {
@@ -297,15 +296,11 @@ impl Consensus {
         let job = must_write.then(|| storage.append(entries));
         self.raft.advance_append_async(ready);
 
-        if is_planted(Bug::ResponseBeforePersist) {
-            self.send(std::mem::take(&mut messages), out);
-        }
         if let Some(job) = job {
-            let id = job.id;
             let restored = restored.map(|(index, _)| index);
             let (since, n_bytes) = (self.now, job.n_bytes());
             self.writes.push(PendingWrite {
-                job: id,
+                job: job.id,
                 since,
                 n_bytes,
                 number,
@@ -315,9 +310,6 @@ impl Consensus {
                 messages,
             });
             out.push(Output::Write(job));
-            if is_planted(Bug::AckBeforeFsync) {
-                self.written(id, out);
-            }
         } else if let Some(last) = self.writes.newest() {
             last.number = number;
             last.messages.append(&mut messages);

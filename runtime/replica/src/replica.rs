@@ -383,13 +383,12 @@ impl Replica {
         while let Some(sealed) = self.proposals.seal(now.mono) {
             let data = sealed.entry.finish(self.node, self.clock.read_ms(now), now.wall_ms);
             let n_bytes = data.len();
-            let Some((position, data)) = self.consensus.propose(data) else {
+            let Some(position) = self.consensus.propose(data) else {
                 // Leadership is being transferred.
                 proposal_results::refused(sealed.recipients, ProposeRefused::Busy, out);
                 self.checkpoints.leadership_lost();
                 break;
             };
-            self.applier.appended(position.0, &data);
             self.proposals.appended(position, n_bytes, sealed.recipients);
             has_proposed = true;
         }

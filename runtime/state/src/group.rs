@@ -9,7 +9,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::{
     Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, given_up, given_up_ms,
 };
@@ -151,8 +150,7 @@ impl Group {
         topics: &Topics,
     ) -> Result<(), OutcomeRefused> {
         self.check_open(topic, offset, topics)?;
-        let is_current = epoch == self.epoch || is_planted(Bug::NoLeaseEpoch);
-        if is_current { Ok(()) } else { Err(OutcomeRefused::StaleEpoch) }
+        if epoch == self.epoch { Ok(()) } else { Err(OutcomeRefused::StaleEpoch) }
     }
 
     /// Settles events that were handled, including redriven events. A success always counts, even
@@ -228,7 +226,7 @@ impl Group {
         let failures =
             failures.or_else(|| self.dead_letters.failures(topic, offset)).unwrap_or_default();
         if let Some(n_crashes) = self.poison_events.get_mut(&(topic, offset)) {
-            if n_known < *n_crashes || is_planted(Bug::UncountedCrash) {
+            if n_known < *n_crashes {
                 return None;
             }
             // The event was delivered alone, so it has caused this crash.

@@ -1,6 +1,7 @@
 //! Compares the state machine with a naive model: random entries, effect by effect.
 
 use std::collections::BTreeMap;
+use std::panic::catch_unwind;
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -570,6 +571,15 @@ fn next_at(at: &mut usize, body: &Bytes) -> u32 {
 /// restarted from its checkpoint repeatedly. A checkpoint is a clone and must not change with its
 /// original. Reports every effect to `report`.
 fn compare(entries: Entries, report: &mut impl FnMut(&Effect)) -> StateMachine {
+    compare_doctored(entries, |_| {}, report)
+}
+
+/// Like [`compare`], but the replicas get each operation after `doctor` has changed it.
+fn compare_doctored(
+    entries: Entries,
+    doctor: fn(&mut Op),
+    report: &mut impl FnMut(&Effect),
+) -> StateMachine {
     let (mut model, mut state, mut restarted) =
         (Model::default(), StateMachine::new(), StateMachine::new());
     let mut checkpoint = (state.clone(), state.encode());
@@ -579,8 +589,10 @@ fn compare(entries: Entries, report: &mut impl FnMut(&Effect)) -> StateMachine {
         let mut builder = EntryBuilder::with_capacity(0);
         let mut at = ENTRY_HEADER_BYTES;
         for op in &ops {
+            let mut doctored = op.clone();
+            doctor(&mut doctored);
             let (kind, body) = section(op, &model);
-            builder.push(kind, &body);
+            builder.push(kind, &section(&doctored, &model).1);
             model.apply(next_at(&mut at, &body), kind, body);
         }
         model.finish();
@@ -701,40 +713,35 @@ fn random_entries_cause_every_kind_of_effect() {
     assert!(missing.is_empty(), "never occurred: {missing:?}; seen: {seen:#?}");
 }
 
-/// The model must detect each planted bug of the state. A bug is planted for a whole process, so
-/// each bug gets its own process.
-#[cfg(feature = "bugs")]
+/// The comparison must be able to fail. Each doctored operation makes the replicas behave as if they
+/// had a bug, while the model gets the true operation.
 #[test]
-#[expect(clippy::disallowed_methods, reason = "passes the name of the bug to the child process")]
-fn planted_bugs_are_caught() {
-    use std::panic::catch_unwind;
-
-    use tidings_types::bugs::{Bug, plant};
-
-    const PLANT: &str = "TIDINGS_STATE_BUG";
-    const RUNS_MAX: usize = 200;
-    if let Ok(name) = std::env::var(PLANT) {
-        plant(Some(Bug::named(&name).unwrap()));
+fn model_detects_a_state_that_misbehaves() {
+    type Misbehaviour = (&'static str, fn(&mut Op));
+    let misbehaviours: [Misbehaviour; 3] = [
+        ("a batch is accepted after a gap", |op| {
+            if let Op::Records { behind, .. } = op {
+                *behind = 3.max(*behind);
+            }
+        }),
+        ("an ack also settles all earlier events", |op| {
+            if let Op::Acks { ranges, .. } = op {
+                ranges.iter_mut().for_each(|range| *range = (0, range.0 as u32 + range.1));
+            }
+        }),
+        ("an outcome of an earlier epoch counts", |op| {
+            if let Op::Transaction { fence, .. } | Op::DeadLetter { fence, .. } = op {
+                *fence = 0;
+            }
+        }),
+    ];
+    for (name, doctor) in misbehaviours {
         let mut runner = TestRunner::deterministic();
-        let mut entries = (1..=RUNS_MAX).map(|n| (n, entries().new_tree(&mut runner).unwrap()));
-        let caught = entries.find(|(_, tree)| {
-            let entries = tree.current();
-            catch_unwind(|| drop(compare(entries, &mut |_| {}))).is_err()
+        let is_detected = (0..200).any(|_| {
+            let entries = entries().new_tree(&mut runner).unwrap().current();
+            catch_unwind(|| drop(compare_doctored(entries, doctor, &mut |_| {}))).is_err()
         });
-        let (n_runs, _) = caught.expect("the model detects the bug");
-        plant(None);
-        println!("\n{name}: caught in run {n_runs} of at most 60 entries");
-        return;
-    }
-    for bug in [Bug::HwmDedup, Bug::CursorMaxNotContiguous, Bug::NoLeaseEpoch] {
-        let this_test = "model_test::planted_bugs_are_caught";
-        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let child = child.args([this_test, "--exact", "--nocapture"]).env(PLANT, bug.name());
-        let output = child.output().unwrap();
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let caught = text.lines().find(|line| line.contains(": caught in run"));
-        assert!(output.status.success(), "{}: {text}", bug.name());
-        println!("{}", caught.expect("the child reports the run"));
+        assert!(is_detected, "the model did not notice that {name}");
     }
 }
 

@@ -19,7 +19,6 @@ use std::sync::Arc;
 use serde::de::Deserializer;
 use serde::ser::{SerializeMap, Serializer};
 use serde::{Deserialize, Serialize};
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::{OffsetRange, Refused};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::limits::{PRODUCER_IDLE_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX};
@@ -69,8 +68,7 @@ struct ProducerState {
 impl ProducerState {
     fn check(&self, sequence: Sequence) -> SequenceCheck {
         let expected = self.next;
-        let is_past_mark = is_planted(Bug::HwmDedup) && expected < sequence;
-        if sequence == expected || is_past_mark {
+        if sequence == expected {
             return SequenceCheck::Next;
         }
         if expected < sequence {
@@ -83,7 +81,7 @@ impl ProducerState {
     }
     /// Stores the result of the next batch.
     fn record(&mut self, sequence: Sequence, answer: AppendResult) {
-        assert!(self.next == sequence || is_planted(Bug::HwmDedup), "the sequence was checked");
+        assert_eq!(self.next, sequence, "the sequence was checked");
         if self.answers.len() == PRODUCER_RESULTS_KEPT {
             self.answers.pop_front();
         }
@@ -112,7 +110,7 @@ impl Producers {
         ts_ms: u64,
     ) -> SequenceCheck {
         let Some(producer_state) = self.shard(producer).by_id.get(&producer) else {
-            let is_first = sequence == Sequence::new(0) || is_planted(Bug::HwmDedup);
+            let is_first = sequence == Sequence::new(0);
             let expired = SequenceCheck::Known(Err(Refused::ProducerExpired));
             return if is_first { SequenceCheck::Next } else { expired };
         };

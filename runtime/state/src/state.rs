@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::{GroupSnapshot, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::name::GroupName;
@@ -97,7 +96,6 @@ impl StateMachine {
     ) -> impl Iterator<Item = (Offset, &ScheduledEvent)> {
         let starts = self.purge_points.starts_after(index);
         let start = starts.and_then(|starts| offset_of(&starts, TopicId::SCHEDULED));
-        let start = start.filter(|_| !is_planted(Bug::PurgeDeletesScheduled));
         self.schedule.before(start.unwrap_or_default())
     }
 

@@ -6,7 +6,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::{
     FailedEvent, FailureRecord, NEVER_MS, SubscriptionSnapshot, is_retry_waiting,
 };
@@ -63,8 +62,6 @@ impl Subscription {
 
     /// Settles events and deletes their failed attempts.
     pub(crate) fn settle(&mut self, events: Range<Offset>, quota: &mut Quota) {
-        let over_gaps = Offset::ZERO..events.end;
-        let events = if is_planted(Bug::CursorMaxNotContiguous) { over_gaps } else { events };
         self.cursor.ack(events.clone());
         while let Some((_, failed)) = self.failed.pop_first_in(events.clone()) {
             self.release(&failed, quota);

@@ -6,8 +6,6 @@
 // In reading order; each module uses only the modules above it.
 pub mod limits;
 
-pub mod bugs;
-
 pub mod id;
 
 pub mod offset;

@@ -32,8 +32,6 @@ mod bit_flips;
 
 use tidings_log::MemoryDisk;
 use tidings_log::disk::{CrashOutcome, Fault, Survivors};
-#[cfg(feature = "bugs")]
-use tidings_types::bugs::{Bug, plant};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::crash::bit_flips::flip_bits;
@@ -81,9 +79,6 @@ pub fn run(args: Args) -> Summary {
     let mut summary = Summary::default();
     for (name, make) in KINDS {
         enumerate(name, make, args, &mut summary);
-        if args.stops && !summary.is_clean() {
-            return summary;
-        }
     }
     for (name, make) in KINDS {
         for ending in [Ending::Closed, Ending::Idle] {
@@ -91,15 +86,6 @@ pub fn run(args: Args) -> Summary {
         }
     }
     summary
-}
-
-/// Plants the bug, and returns the number of runs until it is found.
-#[cfg(feature = "bugs")]
-pub fn catches(bug: Bug) -> Option<u64> {
-    plant(Some(bug));
-    let summary = run(Args { stops: true, ..Args::default() });
-    plant(None);
-    (!summary.is_clean()).then_some(summary.n_runs + summary.n_flips)
 }
 
 fn enumerate(name: &str, make: fn() -> Box<dyn CrashSubject>, args: Args, summary: &mut Summary) {
@@ -114,9 +100,6 @@ fn enumerate(name: &str, make: fn() -> Box<dyn CrashSubject>, args: Args, summar
             summary.n_runs += 1;
             let result = guarded(|| point(&mut *make(), at, end, SplitMix::new(seed)));
             summary.note(format!("{name}, call {at}, {end:?}, seed {seed}"), result);
-            if args.stops && !summary.is_clean() {
-                return;
-            }
         }
     }
     let n_runs = summary.n_runs - before;

@@ -43,9 +43,6 @@ mod seed_sweep;
 
 pub mod results;
 
-#[cfg(feature = "bugs")]
-pub mod bugs;
-
 pub mod crash;
 
 #[cfg(test)]

@@ -45,22 +45,6 @@ enum What {
         #[arg(long, default_value_t = 1)]
         every: u64,
     },
-    /// Plant each bug in turn and report what finds it
-    #[cfg(feature = "bugs")]
-    Bugs {
-        /// Plant only this bug
-        #[arg(long)]
-        only: Option<String>,
-        /// Run crash enumeration even if seeds find the bug
-        #[arg(long)]
-        crashes: bool,
-        /// Maximum number of seeds for each number of replicas
-        #[arg(long, default_value_t = 2_000)]
-        seeds: u64,
-        /// Number of threads
-        #[arg(long, default_value_t = 2)]
-        threads: usize,
-    },
     /// Run one seed again and write its trace or history
     Replay {
         /// Number of replicas
@@ -113,13 +97,9 @@ fn main() -> ExitCode {
             code(summary.failure.is_none())
         }
         What::Crash { seed, every } => {
-            let summary = crash::run(crash::Args { seed, every, ..crash::Args::default() });
+            let summary = crash::run(crash::Args { seed, every });
             println!("{summary}");
             code(summary.is_clean())
-        }
-        #[cfg(feature = "bugs")]
-        What::Bugs { only, crashes, seeds, threads } => {
-            hunt(only.as_deref(), (seeds, threads), crashes)
         }
         What::Replay { nodes, seed, trace, history } => replay(nodes, seed, trace, history),
     }
@@ -127,7 +107,7 @@ fn main() -> ExitCode {
 
 fn run_seeds(seeds: &Seeds) -> Summary {
     let range = seeds.seeds.0..seeds.seeds.1;
-    let summary = sweep(seeds.nodes, range, seeds.threads, true);
+    let summary = sweep(seeds.nodes, range, seeds.threads);
     print_summary(seeds.nodes, &summary);
     summary
 }
@@ -141,19 +121,6 @@ fn checked_out() -> String {
     let head = git(&["rev-parse", "--short", "HEAD"]).unwrap_or_default();
     let is_clean = git(&["status", "--porcelain"]).is_some_and(|changes| changes.is_empty());
     format!("{}{}", head.trim(), if is_clean { "" } else { "+" })
-}
-
-#[cfg(feature = "bugs")]
-fn hunt(only: Option<&str>, (n_seeds, n_threads): (u64, usize), crashes: bool) -> ExitCode {
-    use tidings_types::bugs::Bug;
-    println!("| bug | 1 node | 3 nodes | crash enumeration |\n|---|---|---|---|");
-    let mut all_found = true;
-    for bug in Bug::ALL.into_iter().filter(|bug| only.is_none_or(|only| only == bug.name())) {
-        let found = tidings_sim::bugs::hunt(bug, n_seeds, n_threads, crashes);
-        println!("{found}");
-        all_found &= found.is_caught();
-    }
-    code(all_found)
 }
 
 fn code(is_ok: bool) -> ExitCode {

@@ -33,10 +33,10 @@ impl Summary {
     }
 }
 
-/// Runs these seeds with `n_nodes` replicas, optionally with a progress bar.
-pub fn sweep(n_nodes: usize, seeds: Range<u64>, n_threads: usize, has_bar: bool) -> Summary {
+/// Runs these seeds with `n_nodes` replicas, with a progress bar.
+pub fn sweep(n_nodes: usize, seeds: Range<u64>, n_threads: usize) -> Summary {
     let n_seeds = seeds.end.saturating_sub(seeds.start);
-    let bar = if has_bar { ProgressBar::new(n_seeds) } else { ProgressBar::hidden() };
+    let bar = ProgressBar::new(n_seeds);
     let style = "{bar:30} {pos}/{len} seeds · {per_sec} · {eta} left";
     bar.set_style(ProgressStyle::with_template(style).expect("the template is fixed"));
     let summary = Mutex::new(Summary::default());

@@ -19,7 +19,6 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::ops::Range;
 
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused};
 use tidings_types::id::{Incarnation, NodeId, TopicId};
 use tidings_types::offset::{GroupEpoch, Offset};
@@ -252,9 +251,7 @@ impl GroupDispatcher {
             && let Some(scanned) = self.scan.next(step)
         {
             n_scanned += 1;
-            if !(is_planted(Bug::DropOnFull) && 16 < self.scheduler.events().len()) {
-                self.scheduler.add_scanned(scanned);
-            }
+            self.scheduler.add_scanned(scanned);
         }
         0 < n_scanned
     }

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::{given_up, given_up_ms};
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, cut_message};
@@ -176,9 +175,6 @@ impl OutcomeQueue {
             None => self.dead_letters.push_back(pending),
         }
         scheduler.await_commit(id, Stage::DeadLettering);
-        if is_planted(Bug::DlqAfterCursor) {
-            self.ack(topic, offset);
-        }
     }
 
     fn give_up(&mut self, id: TrackedId, why: (DeadReason, &str), scheduler: &mut Scheduler) {

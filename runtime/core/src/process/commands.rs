@@ -3,7 +3,6 @@
 use std::mem;
 
 use tidings_replica::{Input as ReplicaInput, MembershipChange, StepTime};
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::id::{GroupId, Incarnation, NodeId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
@@ -168,7 +167,6 @@ impl<R> Process<R> {
             && self.poison_events.is_empty()
             && let Some((group, n_removals)) = self.memberships.next_due(now.mono)
         {
-            let n_removals = if is_planted(Bug::ForgottenRemovals) { 0 } else { n_removals };
             let command = Command::join(group, self.node, self.incarnation, n_removals);
             let token = self.send_command(now, command, Requester::Join(group), out);
             self.memberships.joining(group, token, now.mono);

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use tidings_replica::{Input, Output as ReplicaOutput, ProposeRefused, StepTime};
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::Token;
 
@@ -72,14 +71,9 @@ impl<R> Process<R> {
             }
             ReplicaOutput::OutcomeApplied { token } => match proposer(token) {
                 Proposer::Producer => {}
-                Proposer::Dispatcher(token)
-                    if is_planted(Bug::LostReply) && token.get().is_multiple_of(16) => {}
                 Proposer::Dispatcher(token) => {
                     let applied = Work::Dispatcher(dispatcher::Input::ProposalApplied { token });
-                    match is_planted(Bug::ReplyBeforeEffects) {
-                        true => self.work.push_front(applied),
-                        false => self.work.push_back(applied),
-                    }
+                    self.work.push_back(applied);
                 }
                 Proposer::Request => {
                     if let Some(Requester::Scheduler) = self.requests.take(token) {

@@ -25,15 +25,10 @@ pub struct Args {
     /// Whether a broker stores the topic.
     #[arg(long)]
     broker: bool,
-    #[cfg(feature = "bugs")]
-    #[arg(long, value_parser = crate::verify::bug::parse)]
-    bug: Option<tidings_types::bugs::Bug>,
 }
 
 /// Runs until SIGTERM.
 pub fn run(args: Args) -> Result<(), CliError> {
-    #[cfg(feature = "bugs")]
-    tidings_types::bugs::plant(args.bug);
     let loaded = tidings_config::load(tidings_config::load::Options::default())?;
     // The services fail on purpose, which would fill the log with warnings.
     process::start_logging(&loaded, "error")?;

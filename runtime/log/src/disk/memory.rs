@@ -28,7 +28,6 @@ use disk_state::DiskState;
 pub use faults::Fault;
 use file::{Inode, MemoryFile, lock};
 use pages::{CrashPolicy, Durable, Pages};
-use tidings_types::bugs::{Bug, is_planted};
 
 use super::observer::DiskObserver;
 use super::{Disk, File, Stamp};
@@ -243,9 +242,6 @@ impl Disk for MemoryDisk {
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
-        if is_planted(Bug::NoDirFsync) {
-            return Ok(());
-        }
         self.ask(DiskCall::SyncDir, path)?;
         lock(&self.dir_entries).sync(path);
         Ok(())

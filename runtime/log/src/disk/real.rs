@@ -11,7 +11,6 @@ use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
 use tidings_resources::descriptors::{LOG, Refill};
-use tidings_types::bugs::{Bug, is_planted};
 
 use super::{Disk, File, Stamp};
 use crate::error::OpenError;
@@ -192,9 +191,6 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
-        if is_planted(Bug::NoDirFsync) {
-            return Ok(());
-        }
         let dir = self.dirs().get(path).cloned();
         match dir {
             Some(dir) => dir.sync_as_dir(),

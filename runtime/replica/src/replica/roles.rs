@@ -30,7 +30,6 @@ impl Replica {
     pub(super) fn leadership_lost(&mut self, out: &mut Vec<Output>) {
         proposal_results::lost(self.proposals.clear(), out);
         self.checkpoints.leadership_lost();
-        self.applier.discard_ahead();
         if let Some((_, _, token)) = self.change_in_flight.take() {
             out.push(Output::ProposalUnknown { token });
         }

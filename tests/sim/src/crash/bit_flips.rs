@@ -37,9 +37,6 @@ pub(crate) fn flip_bits(
                     Err(stop) => Err(stop.into_text()),
                 });
                 summary.note(format!("{name}, {ending:?}, bit {bit} of {path} flipped"), result);
-                if args.stops && !summary.is_clean() {
-                    return;
-                }
             }
         }
     }

@@ -10,13 +10,11 @@ pub struct Args {
     pub seed: u64,
     /// Tries only every n-th disk call.
     pub every: u64,
-    /// Whether to stop at the first violation.
-    pub stops: bool,
 }
 
 impl Default for Args {
     fn default() -> Self {
-        Self { seed: 1, every: 1, stops: false }
+        Self { seed: 1, every: 1 }
     }
 }
 

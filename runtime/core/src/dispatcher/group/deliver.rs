@@ -1,6 +1,5 @@
 //! Delivers ready events: each batch goes to the least busy member.
 
-use tidings_types::bugs::{Bug, is_planted};
 use tidings_types::limits::EVENT_CRASHES_MAX;
 
 use super::GroupDispatcher;
@@ -73,9 +72,6 @@ impl GroupDispatcher {
         }
         let deliveries = ids.iter().map(|&id| scheduler.delivery(id, outcome_queue.epoch()));
         let deliveries: Vec<_> = deliveries.collect();
-        if is_planted(Bug::CursorBeforeEffect) {
-            deliveries.iter().for_each(|it| outcome_queue.ack(it.topic, it.offset));
-        }
         let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
         let redriven = (0..).zip(ids).filter_map(redrive).collect();
         let (group, batch) = (step.group, step.batch_ids.next());
