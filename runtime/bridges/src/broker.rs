@@ -9,6 +9,7 @@ use thiserror::Error;
 use tidings_config::config::BridgeConfig;
 use tidings_node::api::BridgeInfo;
 use tidings_node::bridge_status::{BridgeStatus, bridge_group};
+use tidings_types::backoff;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 use tidings_types::seam::millis;
@@ -94,21 +95,21 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// An attempt that lasted this long counts as stable, so the next delay is short again.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
-/// Pauses between attempts, each twice as long as the one before.
+/// Waits between attempts to reach a broker, and backs off unless the last attempt was stable.
 #[derive(Debug)]
 pub(crate) struct Backoff {
-    delay: Duration,
+    delays: backoff::Backoff,
     retried_at: Option<Instant>,
 }
 
 impl Backoff {
     pub(crate) const fn new() -> Self {
-        Self { delay: RETRY_DELAY_MIN, retried_at: None }
+        Self { delays: backoff::Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX), retried_at: None }
     }
 
     /// Whether the last attempt failed.
-    pub(crate) fn has_failed(&self) -> bool {
-        RETRY_DELAY_MIN < self.delay
+    pub(crate) const fn has_failed(&self) -> bool {
+        !self.delays.is_reset()
     }
 
     pub(crate) async fn wait(&mut self) {
@@ -116,9 +117,10 @@ impl Backoff {
     }
 
     fn next_delay(&mut self, now: Instant) -> Duration {
-        let was_stable = self.retried_at.is_some_and(|at| at + STABLE_AFTER <= now);
-        let delay = if was_stable { RETRY_DELAY_MIN } else { self.delay };
-        self.delay = (delay * 2).min(RETRY_DELAY_MAX);
+        if self.retried_at.is_some_and(|at| at + STABLE_AFTER <= now) {
+            self.delays.reset();
+        }
+        let delay = self.delays.next_delay();
         self.retried_at = Some(now + delay);
         delay
     }

@@ -37,6 +37,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use tidings_types::backoff::Backoff;
 use tidings_types::effect::{BatchReply, OffsetRange, Refused};
 use tidings_types::id::{ProducerId, Sequence, Token};
 use tidings_types::limits::{
@@ -87,7 +88,7 @@ pub struct Producer<R> {
     paused_until: Duration,
     /// When everything is resent, unless there is a reply before.
     resend_at: Option<Duration>,
-    resend_after: Duration,
+    resend_backoff: Backoff,
     /// The last requested wake-up.
     wake_at: Option<Duration>,
 }
@@ -109,7 +110,7 @@ impl<R: Rng> Producer<R> {
             n_proposals: 0,
             paused_until: Duration::ZERO,
             resend_at: None,
-            resend_after: PUBLISH_RESEND_AFTER,
+            resend_backoff: Backoff::new(PUBLISH_RESEND_AFTER, PUBLISH_RESEND_AFTER_MAX),
             wake_at: None,
         }
     }
@@ -176,7 +177,7 @@ impl<R: Rng> Producer<R> {
         self.fail_overdue(now, outputs);
         self.propose(now, outputs);
         if self.has_leader && self.in_flight.iter().any(|batch| batch.proposal.is_some()) {
-            self.resend_at.get_or_insert(now + self.resend_after);
+            self.resend_at.get_or_insert(now + self.resend_backoff.delay());
         }
         self.request_wake(now, outputs);
     }
@@ -200,7 +201,7 @@ impl<R: Rng> Producer<R> {
             return;
         }
         self.resend_at = None;
-        self.resend_after = PUBLISH_RESEND_AFTER;
+        self.resend_backoff.reset();
         if result == Err(Refused::ProducerExpired) {
             self.is_renewing = true;
             let batch = self.in_flight.get_mut(idx).expect("just found");
@@ -251,7 +252,7 @@ impl<R: Rng> Producer<R> {
     fn on_leader(&mut self, has_leader: bool) {
         self.has_leader = has_leader;
         self.resend_at = None;
-        self.resend_after = PUBLISH_RESEND_AFTER;
+        self.resend_backoff.reset();
         if has_leader {
             self.paused_until = Duration::ZERO;
             self.in_flight.iter_mut().for_each(ProducerBatch::lose_proposal);
@@ -269,7 +270,7 @@ impl<R: Rng> Producer<R> {
     fn resend_if_due(&mut self, now: Duration) {
         if self.resend_at.is_some_and(|at| at <= now) {
             self.resend_at = None;
-            self.resend_after = PUBLISH_RESEND_AFTER_MAX.min(self.resend_after * 2);
+            self.resend_backoff.next_delay();
             self.in_flight.iter_mut().for_each(ProducerBatch::lose_proposal);
         }
     }

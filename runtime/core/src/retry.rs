@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use tidings_types::backoff::Backoff;
 use tidings_types::limits::{ATTEMPTS_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN};
 use tidings_types::seam::Rng;
 
@@ -43,15 +44,9 @@ pub fn decide(policy: &RetryPolicy, attempts_so_far: u32, rng: &mut impl Rng) ->
     if policy.attempts <= attempts_so_far {
         return RetryDecision::Dead;
     }
-    let bound = delay_bound(policy, attempts_so_far);
+    let bound = Backoff::new(policy.min, policy.max).delay_after(attempts_so_far.saturating_sub(1));
     let bound_ns = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX - 1);
     RetryDecision::Again { after: Duration::from_nanos(rng.below(bound_ns.saturating_add(1))) }
-}
-
-fn delay_bound(policy: &RetryPolicy, attempts_so_far: u32) -> Duration {
-    let n_doublings = attempts_so_far.saturating_sub(1);
-    let factor = 2_u32.checked_pow(n_doublings).unwrap_or(u32::MAX);
-    policy.min.saturating_mul(factor).min(policy.max)
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use thiserror::Error;
 use tidings_node::handle::NodeHandle;
 use tidings_resources::descriptors::{HTTP, is_exhausted};
+use tidings_types::backoff::Backoff;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
@@ -240,12 +241,12 @@ async fn accept(
     graceful: &GracefulShutdown,
     tasks: &mut JoinSet<()>,
 ) -> Infallible {
-    let mut pause = ACCEPT_PAUSE_MIN;
+    let mut backoff = Backoff::new(ACCEPT_PAUSE_MIN, ACCEPT_PAUSE_MAX);
     loop {
         connections.wait_for_room().await;
         match listeners.accept().await {
             Ok((stream, peer, audience)) => {
-                pause = ACCEPT_PAUSE_MIN;
+                backoff.reset();
                 // Drop the handles of closed connections.
                 while tasks.try_join_next().is_some() {}
                 let (connection, handler) = (connections.add(peer.ip()), Arc::clone(handler));
@@ -261,9 +262,9 @@ async fn accept(
             // The client disconnected before its connection was accepted.
             Err(error) if is_of_one_client(&error) => {}
             Err(error) => {
+                let pause = backoff.next_delay();
                 tracing::warn!(%error, ?pause, "cannot accept connections; retrying after a pause");
                 sleep(pause).await;
-                pause = next_pause(pause);
             }
         }
     }
@@ -277,10 +278,6 @@ fn is_of_one_client(error: &io::Error) -> bool {
             | io::ErrorKind::ConnectionRefused
             | io::ErrorKind::Interrupted
     )
-}
-
-fn next_pause(pause: Duration) -> Duration {
-    (pause * 2).min(ACCEPT_PAUSE_MAX)
 }
 
 /// Serves one connection until it ends or is evicted.
@@ -388,12 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn accepting_backs_off() {
-        let pauses =
-            std::iter::successors(Some(ACCEPT_PAUSE_MIN), |&pause| Some(next_pause(pause)));
-        let pauses: Vec<_> = pauses.take(8).collect();
-        assert!(pauses.is_sorted());
-        assert_eq!(pauses.last(), Some(&ACCEPT_PAUSE_MAX));
+    fn accepting_backs_off_unless_one_client_has_failed() {
         assert!(is_of_one_client(&io::ErrorKind::ConnectionAborted.into()));
         assert!(!is_of_one_client(&io::Error::from_raw_os_error(24)), "EMFILE must make it wait");
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tidings_types::backoff::Backoff;
 use tidings_types::limits::{LINK_PING_INTERVAL, LINK_REDIAL_DELAY_MAX, LINK_REDIAL_DELAY_MIN};
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::mpsc;
@@ -25,7 +26,7 @@ use crate::session::Session;
 /// Dials the peer whenever there is no link.
 pub(crate) async fn keep_dialling(network: Arc<Network>, peer: Arc<Peer>) {
     let mut rng = SplitMix::new(random());
-    let mut delay = LINK_REDIAL_DELAY_MIN;
+    let mut backoff = Backoff::new(LINK_REDIAL_DELAY_MIN, LINK_REDIAL_DELAY_MAX);
     while !network.peers.is_removed(peer.id()) {
         let dialled_at = Instant::now();
         match dial(&network, &peer).await {
@@ -33,7 +34,7 @@ pub(crate) async fn keep_dialling(network: Arc<Network>, peer: Arc<Peer>) {
                 run(&network, &peer, connection, false, pending::<()>()).await;
                 // Two nodes that always end their links must not do so in a tight loop.
                 if dialled_at.elapsed() > LINK_REDIAL_DELAY_MAX {
-                    delay = LINK_REDIAL_DELAY_MIN;
+                    backoff.reset();
                 }
             }
             Err(problem) => {
@@ -43,9 +44,9 @@ pub(crate) async fn keep_dialling(network: Arc<Network>, peer: Arc<Peer>) {
                 peer.fail(&problem);
             }
         }
+        let delay = backoff.next_delay();
         let jitter = rng.below(delay.as_micros() as u64 / 2);
         sleep(delay - Duration::from_micros(jitter)).await;
-        delay = LINK_REDIAL_DELAY_MAX.min(delay * 2);
     }
 }
 

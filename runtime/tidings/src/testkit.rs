@@ -19,6 +19,7 @@ use tidings_node::error::{FindError, ReadError};
 use tidings_node::handle::NodeHandle;
 use tidings_node::service::ServiceSpec;
 use tidings_node::testkit::{TestCore, TestDisk, TestNetwork};
+use tidings_types::backoff::Backoff;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -239,16 +240,16 @@ impl TestNode {
     /// If events are unsettled after an hour. The message shows the state of the group.
     pub async fn wait_until_settled(&self, group: &str) {
         let mut waited = Duration::ZERO;
-        let mut poll = POLL_MIN;
+        let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
         loop {
             let found = self.group(group).await;
             if found.as_ref().is_some_and(|group| group.lag == 0 && group.redriven == 0) {
                 return;
             }
             assert!(waited < SETTLE_TIMEOUT, "group {group} is not settled: {found:?}");
+            let poll = backoff.next_delay();
             sleep(poll).await;
             waited += poll;
-            poll = (poll * 2).min(POLL_MAX);
         }
     }
 

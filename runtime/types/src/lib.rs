@@ -14,6 +14,8 @@ pub mod name;
 
 pub mod retry;
 
+pub mod backoff;
+
 pub mod seam;
 
 pub mod codec;

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use tidings_types::backoff::Backoff;
 use tidings_types::limits::{RESTART_DELAY_MIN, RESTART_WINDOW, RESTARTS_MAX};
 
 /// The decision about a restart after a crash.
@@ -40,7 +41,8 @@ impl RestartBudget {
             return RestartDecision::GiveUp;
         }
         self.crashes.push_back(now);
-        RestartDecision::RestartAfter(RESTART_DELAY_MIN * 2_u32.pow(n_recent))
+        let backoff = Backoff::new(RESTART_DELAY_MIN, RESTART_WINDOW);
+        RestartDecision::RestartAfter(backoff.delay_after(n_recent))
     }
 
     /// Number of recent crashes at the time of the last crash. For display only.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use tidings_types::backoff::Backoff;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tokio::time::sleep;
@@ -92,7 +93,7 @@ impl Publisher {
         // A service that has just started may not have subscribed yet, so that is no reason to give up.
         let mut is_subscribed = true;
         let settled = async {
-            let mut pause = POLL_MIN;
+            let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
             loop {
                 let event = (topic_name.clone(), offset);
                 match self.handle.is_settled(group_name.clone(), event).await {
@@ -101,8 +102,7 @@ impl Publisher {
                     // The node is too busy to answer, or is stopping.
                     Err(_) => {}
                 }
-                sleep(pause).await;
-                pause = POLL_MAX.min(2 * pause);
+                sleep(backoff.next_delay()).await;
             }
         };
         match tokio::time::timeout(timeout, settled).await {
