@@ -6,9 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::nodes::split_address;
+use serde::{Deserialize, Serialize};
 use tidings_types::id::NodeId;
 use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT};
+
+use crate::nodes::split_address;
+use crate::value::{self, SettingValue};
 
 /// Default HTTP port of a node.
 pub const HTTP_PORT_DEFAULT: u16 = 7270;
@@ -19,8 +22,10 @@ pub const fn http_port(cluster_port: u16) -> u16 {
     if cluster_port > 1 { cluster_port - 1 } else { 1 }
 }
 
-/// All settings. `Default` has the values that `reference.toml` shows.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// All settings. `Default` has the values that `reference.toml` shows. The serialized form is a
+/// configuration file, so it contains the secrets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Config {
     pub node: NodeConfig,
     pub cluster: ClusterConfig,
@@ -29,32 +34,40 @@ pub struct Config {
     pub delivery: DeliveryConfig,
     pub retention: RetentionConfig,
     pub log: LogConfig,
+    pub broker: BrokerConfig,
     /// Settings of the commands that talk to a node.
     pub client: ClientConfig,
     /// The bridges, by name.
+    #[serde(rename = "bridge", skip_serializing_if = "BTreeMap::is_empty")]
     pub bridges: BTreeMap<String, BridgeConfig>,
-    pub broker: BrokerConfig,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct NodeConfig {
     /// Id in the cluster; the name of node 1 is `n1`.
+    #[serde(with = "value")]
     pub id: NodeId,
+    #[serde(with = "value")]
     pub data_dir: PathBuf,
     /// How long shutdown waits for running handlers.
+    #[serde(with = "value")]
     pub drain_timeout: Duration,
 }
 
 /// The nodes that start together, and how they know each other.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
     /// The address, `host:port`, at which each node listens for other nodes, including this node's
     /// address. Empty: a lone node.
+    #[serde(with = "value")]
     pub nodes: BTreeMap<NodeId, String>,
     /// Address of this node for the other nodes, if `nodes` does not name it. Then it joins their
     /// cluster.
     pub address: String,
     /// Directory with `ca.crt`, `tls.crt` and `tls.key`.
+    #[serde(with = "value")]
     pub certs: PathBuf,
 }
 
@@ -67,21 +80,27 @@ impl ClusterConfig {
 }
 
 /// The HTTP API of a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
     /// Address to listen on; addresses other than loopback need a token.
+    #[serde(with = "value")]
     pub address: IpAddr,
     /// Port to listen on; 0 takes a free one.
+    #[serde(with = "value")]
     pub port: u16,
     /// Bearer token that callers must send; empty: none required.
     pub token: Secret,
     /// Serves only the routes of services here, to everybody.
+    #[serde(with = "value")]
     pub routes_listen: Option<SocketAddr>,
 }
 
 /// The Raft replica of a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct ReplicaConfig {
+    #[serde(with = "value")]
     pub timeouts: TimeoutProfile,
 }
 
@@ -95,31 +114,54 @@ pub enum TimeoutProfile {
     Relaxed,
 }
 
+impl SettingValue for TimeoutProfile {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "normal" => Ok(Self::Normal),
+            "relaxed" => Ok(Self::Relaxed),
+            _ => Err(format!("{text:?} is not one of normal, relaxed")),
+        }
+    }
+
+    fn show(&self) -> impl Serialize {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
 /// Delivery of events to the groups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct DeliveryConfig {
     /// Memory of the leader for events that wait for a worker or are being handled, over all groups.
+    #[serde(with = "value")]
     pub bytes: u64,
 }
 
 /// How long events are kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct RetentionConfig {
     /// Older events may be deleted.
+    #[serde(with = "value")]
     pub age: Duration,
     /// The oldest events beyond this size may be deleted; 0: no limit.
+    #[serde(with = "value")]
     pub bytes: u64,
     /// A group without a member for this time no longer holds back its events.
+    #[serde(with = "value")]
     pub idle_group: Duration,
 }
 
 /// Logging of the process.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct LogConfig {
     /// A level, or directives such as `info,tidings_node=debug`.
     pub level: String,
+    #[serde(with = "value")]
     pub format: LogFormat,
     /// Unix socket that is told when each handler starts and ends; empty: none.
+    #[serde(with = "value")]
     pub handlers: PathBuf,
 }
 
@@ -132,31 +174,53 @@ pub enum LogFormat {
     Json,
 }
 
+impl SettingValue for LogFormat {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "text" => Ok(Self::Text),
+            "json" => Ok(Self::Json),
+            _ => Err(format!("{text:?} is not one of text, json")),
+        }
+    }
+
+    fn show(&self) -> impl Serialize {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
 /// Settings of commands that talk to a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct ClientConfig {
     /// URLs of nodes, with commas; empty: the nodes of this configuration.
     pub server: String,
     /// Token to send; empty: `http.token`.
     pub token: Secret,
     /// Timeout of one request.
+    #[serde(with = "value")]
     pub timeout: Duration,
 }
 
 /// A broker that stores some of the topics.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct BrokerConfig {
     /// The broker's servers, separated by commas; empty if there is no broker.
     pub url: String,
     /// Topics that the broker stores, each with its name at the broker.
+    #[serde(with = "value")]
     pub topics: BTreeMap<String, String>,
     /// Partitions of the topics that tidings creates there.
+    #[serde(with = "value")]
     pub partitions: u16,
     pub user: String,
     pub password: Secret,
+    #[serde(with = "value")]
     pub credentials_file: PathBuf,
+    #[serde(with = "value")]
     pub ca_file: PathBuf,
     /// Settings of the client for Kafka.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, Secret>,
 }
 
@@ -170,7 +234,8 @@ impl BrokerConfig {
 }
 
 /// Copies events between a topic and another broker.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct BridgeConfig {
     /// Servers of the broker, with commas.
     pub url: String,
@@ -185,14 +250,19 @@ pub struct BridgeConfig {
     /// Name of the consumer at the broker; empty: made from the name of the bridge.
     pub group: String,
     /// Whether missing streams, topics or queues are created at the broker.
+    #[serde(with = "value")]
     pub create: bool,
     /// Whether NATS stores a batch of events completely or not at all.
+    #[serde(with = "value")]
     pub atomic: bool,
     pub user: String,
     pub password: Secret,
+    #[serde(with = "value")]
     pub credentials_file: PathBuf,
+    #[serde(with = "value")]
     pub ca_file: PathBuf,
     /// Settings of the client for Kafka.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, Secret>,
 }
 
@@ -296,7 +366,8 @@ impl Default for ClientConfig {
 }
 
 /// A value that is never printed: not by `Debug`, `config show` or an error.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct Secret(String);
 
 impl Secret {

@@ -1,4 +1,4 @@
-//! Errors in a configuration: all of them at once, each with its origin and key.
+//! Errors in a configuration, each with its origin and key.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::origin::Origin;
 /// A configuration with errors.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub struct ConfigError {
-    /// All problems, at least one.
+    /// The first setting that cannot be read, or else all rules that the settings violate.
     pub problems: Vec<ConfigProblem>,
 }
 
@@ -43,6 +43,12 @@ impl ConfigError {
     /// Retrying cannot help.
     pub const fn retry(&self) -> RetryClass {
         RetryClass::Never
+    }
+}
+
+impl From<ConfigProblem> for ConfigError {
+    fn from(problem: ConfigProblem) -> Self {
+        Self { problems: vec![problem] }
     }
 }
 

@@ -4,9 +4,9 @@
 //!   defaults < file (TOML) < TIDINGS_* < flags  ──▶ one typed [`config::Config`], validated as a whole
 //! ```
 //!
-//! Each value remembers its origin, and each error names that origin, the key, and the most similar
-//! key that exists. [`key::KEYS`] and [`bridge::BRIDGE_KEYS`] list all settings: files, variables,
-//! flags, `reference.toml` and `tidings config show` use them.
+//! The fields of [`config::Config`] are the settings; the `config` crate merges the sources and serde
+//! fills the fields. Each value remembers its origin. Each error names that origin and the key, and for
+//! an unknown key the most similar one. `reference.toml` describes all settings for users.
 //!
 //! This is the only crate that reads environment variables.
 
@@ -15,15 +15,13 @@ pub mod quantity;
 
 pub mod nodes;
 
+mod value;
+
 pub mod config;
 
-pub mod key;
-
-pub mod bridge;
-
-mod setting;
-
 pub mod file;
+
+pub mod key;
 
 pub mod origin;
 

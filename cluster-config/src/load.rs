@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use crate::bridge;
 use crate::config::{Config, http_port};
 use crate::error::{ConfigError, ConfigProblem};
-use crate::key::{Key, find};
+use crate::file::entries_of;
+use crate::key::{default_of, is_secret, is_setting};
 use crate::nodes::split_address;
 use crate::origin::Origin;
-use crate::setting::{BRIDGES, Setting};
-use crate::source::{FILE_VARIABLE, Found, Settings, from_file, from_variables};
-use crate::validate::{validate, validate_node};
+use crate::source::{FILE_VARIABLE, Setting, from_file, from_variables};
+use crate::validate::{validate, validate_bridges, validate_node};
 
 /// Stands for the node's name in paths.
 const NODE_PLACEHOLDER: &str = "{node}";
@@ -21,15 +20,8 @@ const NODE_PLACEHOLDER: &str = "{node}";
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     file: Option<PathBuf>,
-    flags: Vec<Flag>,
+    flags: Vec<Setting>,
     is_client: bool,
-}
-
-#[derive(Clone, Debug)]
-struct Flag {
-    name: String,
-    key: &'static Key,
-    value: String,
 }
 
 impl Options {
@@ -50,9 +42,10 @@ impl Options {
     /// If the key does not exist.
     #[must_use]
     pub fn flag(mut self, name: &str, key: &str, value: Option<impl ToString>) -> Self {
-        let key = find(key).expect("flags only set existing keys");
+        assert!(is_setting(key), "{name} sets {key}, which is not a setting");
         if let Some(value) = value {
-            self.flags.push(Flag { name: name.to_owned(), key, value: value.to_string() });
+            let origin = Origin::Flag(name.to_owned());
+            self.flags.push(Setting { key: key.to_owned(), text: value.to_string(), origin });
         }
         self
     }
@@ -83,21 +76,21 @@ impl Loaded {
 
     /// All keys with their values and origins.
     pub fn rows(&self) -> Vec<Row> {
-        let default = Config::default();
-        let row = |setting: Setting| Row {
-            key: setting.name(),
-            value: setting.show(&self.config),
-            default: setting.show(&default),
-            origin: self.origin(&setting.name()),
+        let row = |(key, value): (String, String)| {
+            let default = default_of(&key).expect("every field is a setting").to_owned();
+            let value =
+                if is_secret(&key) && value != default { "(set)".to_owned() } else { value };
+            Row { origin: self.origin(&key), key, value, default }
         };
-        Setting::all(&self.config).map(row).collect()
+        entries_of(&self.config).into_iter().map(row).collect()
     }
 }
 
 /// Loads the configuration of this process.
 ///
 /// # Errors
-/// Returns all problems at once, each with its origin and key.
+/// For the first setting that is unknown or cannot be read, or else for all rules that the settings
+/// violate. Each problem has its origin and key.
 pub fn load(options: Options) -> Result<Loaded, ConfigError> {
     let variables: Vec<_> = std::env::vars_os().collect();
     load_from(&options, &variables)
@@ -114,63 +107,46 @@ pub fn load_from(
     let named = variables.iter().find(|(name, _)| name == FILE_VARIABLE);
     let named = named.map(|(_, value)| Path::new(value)).filter(|file| *file != Path::new(""));
     let file = options.file.as_deref().or(named);
-    let flags = options.flags.iter().map(|flag| Found {
-        setting: Setting::Node(flag.key),
-        value: flag.value.clone(),
-        origin: Origin::Flag(flag.name.clone()),
-    });
-    let flags = Settings { settings: flags.collect(), problems: Vec::new() };
-    let places = [file.map(from_file).unwrap_or_default(), from_variables(variables), flags];
+    let mut settings = file.map(from_file).transpose()?.unwrap_or_default();
+    settings.extend(from_variables(variables)?);
+    settings.extend(options.flags.iter().cloned());
+    let mut loaded = merge(settings)?;
+    resolve(&mut loaded);
 
-    let mut loaded = Loaded { config: Config::default(), origins: BTreeMap::new() };
-    let mut problems = Vec::new();
-    for Settings { settings, problems: found } in places {
-        problems.extend(found);
-        for setting in settings {
-            apply(&mut loaded, setting, &mut problems);
-        }
+    let mut wrong = validate(&loaded.config);
+    if !options.is_client {
+        let is_id_set = loaded.origin("node.id") != Origin::Default;
+        wrong.extend(validate_node(&loaded.config, is_id_set));
     }
-    // Unreadable values keep their defaults, and validating these defaults with the other values
-    // would mislead.
-    if problems.is_empty() {
-        resolve(&mut loaded);
-        let mut wrong = validate(&loaded.config);
-        if !options.is_client {
-            let is_id_set = loaded.origin("node.id") != Origin::Default;
-            wrong.extend(validate_node(&loaded.config, is_id_set));
-        }
-        let wrong = wrong.into_iter().map(|(key, reason)| (key.to_owned(), reason));
-        let wrong = wrong.chain(validate_bridges(&loaded.config)).map(|(key, reason)| {
-            ConfigProblem::BadValue { origin: loaded.origin(&key), key, reason }
-        });
-        problems.extend(wrong);
-    }
+    let wrong = wrong.into_iter().map(|(key, reason)| (key.to_owned(), reason));
+    let problem = |(key, reason): (String, _)| ConfigProblem::BadValue {
+        origin: loaded.origin(&key),
+        key,
+        reason,
+    };
+    let problems: Vec<_> = wrong.chain(validate_bridges(&loaded.config)).map(problem).collect();
     if problems.is_empty() { Ok(loaded) } else { Err(ConfigError { problems }) }
 }
 
-fn apply(loaded: &mut Loaded, found: Found, problems: &mut Vec<ConfigProblem>) {
-    let Found { setting, value, origin } = found;
-    let key = setting.name();
-    match setting.set(&mut loaded.config, &value) {
-        Ok(()) => {
-            loaded.origins.insert(key, origin);
-        }
-        Err(reason) => problems.push(ConfigProblem::BadValue { origin, key, reason }),
-    }
-}
-
-fn validate_bridges(config: &Config) -> Vec<(String, String)> {
-    let of_bridge = |(name, bridge): (&String, _)| {
-        let wrong = bridge::validate(name, bridge).into_iter();
-        wrong.map(|(key, reason)| (format!("{BRIDGES}.{name}.{key}"), reason)).collect::<Vec<_>>()
+/// A later setting of a key replaces an earlier one.
+fn merge(settings: Vec<Setting>) -> Result<Loaded, ConfigProblem> {
+    let origins = settings.iter().map(|setting| (setting.key.clone(), setting.origin.clone()));
+    let mut origins: BTreeMap<_, _> = origins.collect();
+    let merged = ::config::Config::builder().add_source(settings).build();
+    let (key, reason) = match merged.and_then(::config::Config::try_deserialize) {
+        Ok(config) => return Ok(Loaded { config, origins }),
+        Err(::config::ConfigError::At { key: Some(key), error, .. }) => (key, error.to_string()),
+        Err(error) => ("configuration".to_owned(), error.to_string()),
     };
-    config.bridges.iter().flat_map(of_bridge).collect()
+    let origin = origins.remove(&key).unwrap_or(Origin::Default);
+    Err(ConfigProblem::BadValue { origin, key, reason })
 }
 
 /// Fills in the settings that depend on the node, so that all nodes of a cluster can share a file.
 fn resolve(loaded: &mut Loaded) {
     let name = loaded.config.node_name();
     let config = &mut loaded.config;
+    config.cluster.address = config.cluster.address.trim().to_owned();
     for path in [&mut config.node.data_dir, &mut config.cluster.certs] {
         if let Some(text) = path.to_str().filter(|text| text.contains(NODE_PLACEHOLDER)) {
             *path = text.replace(NODE_PLACEHOLDER, &name).into();
@@ -192,7 +168,6 @@ mod tests {
 
     use super::*;
     use crate::file::file_of;
-    use crate::key::KEYS;
 
     fn variables(pairs: &[(&str, &str)]) -> Vec<(OsString, OsString)> {
         pairs.iter().map(|(name, value)| (name.into(), value.into())).collect()
@@ -229,7 +204,21 @@ mod tests {
         let line = format!("{}:7", dir.path().join("node.toml").display());
         assert_eq!(loaded.origin("log.level").to_string(), line);
         assert_eq!(loaded.origin("node.data_dir"), Origin::Default);
-        assert_eq!(loaded.rows().len(), KEYS.len());
+        let rows = loaded.rows();
+        let Row { key, value, default, origin } = &rows[0];
+        assert_eq!([key, value, default, &origin.to_string()], ["node.id", "7", "1", set[1].0]);
+        assert_eq!(rows.len(), 28);
+    }
+
+    /// Tokens must not reach a terminal: nothing that is printed contains one.
+    #[test]
+    fn secrets_are_not_shown() {
+        let token = ("TIDINGS_HTTP__TOKEN", "open-sesame-open-sesame");
+        let loaded = load_from(&Options::default(), &variables(&[token])).unwrap();
+        let rows = loaded.rows();
+        assert!(!format!("{rows:?} {loaded:?}").contains("sesame"));
+        let shown = |key| rows.iter().find(|row| row.key == key).unwrap().value.as_str();
+        assert_eq!([shown("http.token"), shown("client.token")], ["(set)", "\"\""]);
     }
 
     /// Programs pass a configuration on in a file, secrets included.
@@ -253,18 +242,32 @@ mod tests {
     /// Errors name the origin, the key, and the most similar key.
     #[test]
     fn errors_name_place_and_key_and_the_nearest_key() {
-        let (_dir, options) =
-            with_file("[http]\nprot = 7270\nport = \"no\"\nx = 1\n[nod]\nid = 1\n");
-        let text =
-            complaint(&options, &[("TIDINGS_HTTP_PORT", "1"), ("TIDINGS_LOG__FORMAT", "xml")]);
-        for expected in [
-            "node.toml:2: http.prot is not a setting; did you mean http.port?",
-            "node.toml:3: http.port: \"no\" is not a whole number",
-            "node.toml:5: nod is not a setting; did you mean node.id?",
-            "TIDINGS_HTTP_PORT: TIDINGS_HTTP_PORT is not a setting; did you mean TIDINGS_HTTP__PORT?",
-            "TIDINGS_LOG__FORMAT: log.format: \"xml\" is not one of text, json",
+        for (file, expected) in [
+            (
+                "[http]\nprot = 7270",
+                "node.toml:2: http.prot is not a setting; did you mean http.port?",
+            ),
+            (
+                "[http]\n\nport = \"no\"",
+                "node.toml:3: http.port: \"no\" is not a whole number up to 65535",
+            ),
+            ("[http.port]\nx = 1", "node.toml:1: http.port: expected a string or a whole number"),
+            ("[nod]\nid = 1", "node.toml:1: nod is not a setting; did you mean node.id?"),
+            ("retention.age = \"1s\"", "node.toml:1: retention.age: 1s is less than 1m"),
         ] {
+            let (_dir, options) = with_file(file);
+            let text = complaint(&options, &[]);
             assert!(text.contains(expected), "no {expected:?} in\n{text}");
+        }
+        for (name, expected) in [
+            (
+                "TIDINGS_HTTP_PORT",
+                "TIDINGS_HTTP_PORT is not a setting; did you mean TIDINGS_HTTP__PORT?",
+            ),
+            ("TIDINGS_LOG__FORMAT", "log.format: \"xml\" is not one of text, json"),
+        ] {
+            let text = complaint(&Options::default(), &[(name, "xml")]);
+            assert_eq!(text, format!("{name}: {expected}"));
         }
     }
 
@@ -319,6 +322,11 @@ mod tests {
         assert!(!format!("{loaded:?} {:?}", loaded.rows()).contains("sesame"));
         let (_dir, options) = with_file(&file_of(&loaded.config));
         assert_eq!(load_from(&options, &[]).unwrap().config, loaded.config);
+
+        // The name of one option can be the start of another name.
+        let short = ("TIDINGS_BROKER__OPTIONS__FETCH__MIN", "1");
+        let broker = load_from(&options, &variables(&[short])).unwrap().config.broker;
+        assert!(["fetch.min", "fetch.min.bytes"].iter().all(|it| broker.options.contains_key(*it)));
     }
 
     /// The user chooses the names of bridges, in files and in variables.
@@ -364,6 +372,7 @@ mod tests {
     fn values_are_checked_together() {
         for (name, value) in [
             ("TIDINGS_NODE__ID", "0"),
+            ("TIDINGS_NODE__DATA_DIR", ""),
             ("TIDINGS_NODE__DRAIN_TIMEOUT", "1h"),
             ("TIDINGS_HTTP__PORT", "65536"),
             ("TIDINGS_CLUSTER__NODES", "n1=a:1,n1=b:1"),
@@ -436,8 +445,8 @@ mod tests {
         let of = |name| Options::with_file(file(name));
         let reference = load_from(&of("reference.toml"), &[]).unwrap();
         assert_eq!(reference.config, Config::default());
-        let is_set = |key: &Key| reference.origin(key.name) != Origin::Default;
-        assert!(KEYS.iter().all(is_set), "reference.toml lists every key");
+        let is_set = |row: &Row| row.origin != Origin::Default;
+        assert!(reference.rows().iter().all(is_set), "reference.toml lists every key");
         assert!(load_from(&of("dev.toml"), &[]).is_ok());
     }
 }

@@ -6,11 +6,12 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use jiff::civil::date;
 use jiff::fmt::temporal::Pieces;
 use jiff::{SignedDuration, Span, SpanRelativeTo};
 
-/// Units in bytes, from largest to smallest. A number without a unit is in bytes.
+/// Units in bytes, from largest to smallest.
 const SIZES: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
     ("TB", 1_000_000_000_000),
@@ -93,20 +94,14 @@ pub fn show_duration(duration: Duration) -> String {
     if parts.is_empty() { "0s".to_owned() } else { parts.join(" ") }
 }
 
-/// Parses a size: `1048576`, `512 MiB`, `10GB`.
+/// Parses a size: `1048576`, `512 MiB`, `1.5GB`. A number without a unit is in bytes.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let expected = || format!("{text:?} is not a size such as 1048576, 512MiB or 10GB");
-    let text = text.trim();
-    let unit_idx = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(unit_idx);
-    let number: u64 = number.parse().map_err(|_| expected())?;
-    let unit = unit.trim();
-    let is_unit = |(name, _): &&(&str, u64)| name.eq_ignore_ascii_case(unit);
-    let unit_bytes = match unit {
-        "" => 1,
-        _ => SIZES.iter().find(is_unit).ok_or_else(expected)?.1,
-    };
-    number.checked_mul(unit_bytes).ok_or_else(|| format!("{text:?} is too large"))
+    match text.trim().parse() {
+        // The parser saturates.
+        Ok(ByteSize(u64::MAX)) => Err(format!("{text:?} is too large: sizes must be below 16 EiB")),
+        Ok(ByteSize(bytes)) => Ok(bytes),
+        Err(_) => Err(format!("{text:?} is not a size such as 1048576, 512MiB or 10GB")),
+    }
 }
 
 /// Formats a size exactly, in the unit with the smallest number.
@@ -171,13 +166,14 @@ mod tests {
             ("1048576", 1 << 20, "1 MiB"),
             ("512MiB", 512 << 20, "512 MiB"),
             ("10 gb", 10_000_000_000, "10 GB"),
+            ("1.5GiB", 3 << 29, "1536 MiB"),
             ("1001", 1001, "1001 B"),
         ] {
             assert_eq!(parse_size(text), Ok(bytes), "{text}");
             assert_eq!(show_size(bytes), shown);
             assert_eq!(parse_size(shown), Ok(bytes));
         }
-        for bad in ["", "MiB", "-1", "1.5GiB", "12 parsecs", "99999999999 TiB"] {
+        for bad in ["", "MiB", "-1", "1.5", "12 parsecs", "99999999999 TiB"] {
             assert!(parse_size(bad).is_err(), "{bad}");
         }
     }

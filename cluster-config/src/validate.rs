@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use tidings_types::limits::{EVENT_BYTES_MAX, SEGMENT_BYTES};
+use tidings_types::id::NodeId;
+use tidings_types::limits::{EVENT_BYTES_MAX, ID_BYTES_MAX, SEGMENT_BYTES};
 use tidings_types::name::TopicName;
 
-use crate::config::{BrokerConfig, Config, Secret};
+use crate::config::{BridgeConfig, BrokerConfig, Config, NodeConfig, Secret};
 use crate::nodes::split_address;
-use crate::setting::BROKER_OPTIONS;
+use crate::quantity::{show_duration, show_size};
 
 const TOKEN_BYTES_MIN: usize = 16;
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
@@ -18,6 +19,11 @@ const PARTITIONS_MAX: u16 = 256;
 const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
 /// Only whole segments are deleted, and never the last two.
 const RETENTION_BYTES_MIN: u64 = 4 * SEGMENT_BYTES;
+const BRIDGE_NAME_BYTES_MAX: usize = 32;
+/// The limit for names at the broker. Positions that contain these names are ids of events.
+const REMOTE_NAME_BYTES_MAX: usize = 200;
+/// How URLs of brokers can begin.
+const SCHEMES: [&str; 5] = ["nats", "tls", "kafka", "amqp", "amqps"];
 
 /// All violated rules, each with the key to change.
 pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
@@ -27,10 +33,15 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
             wrong.push((key, reason));
         }
     };
+    let too_short =
+        |time, min| format!("{} is less than {}", show_duration(time), show_duration(min));
+    let too_small = |size, min| format!("{} is less than {}", show_size(size), show_size(min));
+    let NodeConfig { data_dir, drain_timeout, .. } = &config.node;
+    check("node.data_dir", !data_dir.as_os_str().is_empty(), "a path is needed".to_owned());
     check(
         "node.drain_timeout",
-        config.node.drain_timeout <= DRAIN_TIMEOUT_MAX,
-        format!("must be at most {DRAIN_TIMEOUT_MAX:?}"),
+        *drain_timeout <= DRAIN_TIMEOUT_MAX,
+        format!("{} exceeds {}", show_duration(*drain_timeout), show_duration(DRAIN_TIMEOUT_MAX)),
     );
     let http = &config.http;
     check(
@@ -45,18 +56,18 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     check(
         "delivery.bytes",
         config.delivery.bytes >= DELIVERY_BYTES_MIN,
-        format!("must be at least {} MiB", DELIVERY_BYTES_MIN >> 20),
+        too_small(config.delivery.bytes, DELIVERY_BYTES_MIN),
     );
     let retention = &config.retention;
     check(
         "retention.age",
         retention.age >= RETENTION_AGE_MIN,
-        format!("must be at least {RETENTION_AGE_MIN:?}"),
+        too_short(retention.age, RETENTION_AGE_MIN),
     );
     check(
         "retention.bytes",
         retention.bytes == 0 || retention.bytes >= RETENTION_BYTES_MIN,
-        format!("must be at least {} MiB, four segments", RETENTION_BYTES_MIN >> 20),
+        too_small(retention.bytes, RETENTION_BYTES_MIN) + ", four segments",
     );
     check(
         "log.level",
@@ -73,7 +84,7 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     check(
         "client.timeout",
         config.client.timeout >= TIMEOUT_MIN,
-        format!("must be at least {TIMEOUT_MIN:?}"),
+        too_short(config.client.timeout, TIMEOUT_MIN),
     );
     validate_broker(&config.broker, &mut check);
     wrong
@@ -92,7 +103,7 @@ fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, b
     let reason = "set user and password by themselves, so that they stay secret";
     check("broker.url", !has_password, reason.to_owned());
     let has_options = scheme == "kafka" || broker.options.is_empty();
-    check(BROKER_OPTIONS, has_options, "only Kafka has options".to_owned());
+    check("broker.options", has_options, "only Kafka has options".to_owned());
     check("broker.topics", !topics.is_empty(), "must name the topics that it stores".to_owned());
     for (topic, there) in topics {
         let error = TopicName::new(topic).err();
@@ -104,7 +115,11 @@ fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, b
         check("broker.topics", is_name, format!("{there:?} is not a name that brokers allow"));
     }
     let is_in_bounds = (1..=PARTITIONS_MAX).contains(partitions);
-    check("broker.partitions", is_in_bounds, format!("must be 1 to {PARTITIONS_MAX}"));
+    check(
+        "broker.partitions",
+        is_in_bounds,
+        format!("{partitions} is not within 1 to {PARTITIONS_MAX}"),
+    );
 }
 
 /// The violated rules that only matter to a process that runs a node.
@@ -156,6 +171,100 @@ pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static s
         wrong.push(("http.port", reason));
     }
     wrong
+}
+
+/// The violated rules of all bridges.
+pub(crate) fn validate_bridges(config: &Config) -> impl Iterator<Item = (String, String)> {
+    config.bridges.iter().flat_map(|(name, bridge)| {
+        let wrong = validate_bridge(name, bridge).into_iter();
+        wrong.map(move |(key, reason)| (format!("bridge.{name}.{key}"), reason))
+    })
+}
+
+/// The violated rules of one bridge, each with the key to change in its table.
+fn validate_bridge(name: &str, bridge: &BridgeConfig) -> Vec<(&'static str, String)> {
+    let mut wrong = Vec::new();
+    let mut check = |key, holds: bool, reason: String| {
+        if !holds {
+            wrong.push((key, reason));
+        }
+    };
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    // Groups that end in the name of a node belong to that node.
+    let is_node = name.parse::<NodeId>().is_ok();
+    let is_name = (1..=BRIDGE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
+    let is_name = is_name && !is_node;
+    let expected =
+        format!("1 to {BRIDGE_NAME_BYTES_MAX} of a to z, 0 to 9 and hyphens, and not a node");
+    check("url", is_name, format!("{name:?} is not a name of a bridge: {expected}"));
+    let scheme = bridge.scheme();
+    let is_url = |url: &str| {
+        // Kafka's servers are usually listed after one scheme.
+        let server = url.strip_prefix(scheme).and_then(|rest| rest.strip_prefix("://"));
+        server.or((scheme == "kafka").then_some(url)).is_some_and(|server| !server.is_empty())
+    };
+    let has_url = SCHEMES.contains(&scheme) && bridge.url.split(',').all(|url| is_url(url.trim()));
+    let url = if bridge.url.contains('@') { "a URL with a password" } else { &bridge.url };
+    check("url", has_url, format!("{url:?} is not a URL such as nats://host:port"));
+    let has_secret = bridge.url.contains('@');
+    check(
+        "url",
+        !has_secret,
+        "set user and password by themselves, so that they stay secret".to_owned(),
+    );
+    let (reads, writes) = (!bridge.read.is_empty(), !bridge.write.is_empty());
+    check("read", reads != writes, "set either read or write".to_owned());
+    for (key, name) in [("read", &bridge.read), ("write", &bridge.write)] {
+        if let Err(expected) = check_remote_name(scheme, key == "read", name) {
+            check(key, false, format!("{name:?} is not {expected}"));
+        }
+    }
+    let is_nats_out = ["nats", "tls"].contains(&scheme) && writes;
+    check(
+        "atomic",
+        is_nats_out || !bridge.atomic,
+        "only bridges that write to NATS have it".to_owned(),
+    );
+    let has_credentials = !["kafka", "amqp", "amqps"].contains(&scheme);
+    check(
+        "credentials_file",
+        has_credentials || bridge.credentials_file.as_os_str().is_empty(),
+        "only bridges to NATS have it; set user and password".to_owned(),
+    );
+    let has_options = scheme == "kafka" || bridge.options.is_empty();
+    check("options", has_options, "only bridges to Kafka have options".to_owned());
+    let is_type = bridge.r#type.len() <= ID_BYTES_MAX;
+    let is_type = is_type && bridge.r#type.bytes().all(|byte| byte.is_ascii_graphic());
+    check("type", is_type, format!("{:?} is not an event type", bridge.r#type));
+    let topic = TopicName::new(&bridge.topic);
+    let reason = match topic.err() {
+        Some(_) if bridge.topic.is_empty() => "must be set: the topic in tidings".to_owned(),
+        error => error.map(|it| it.to_string()).unwrap_or_default(),
+    };
+    check("topic", reason.is_empty(), reason);
+    wrong
+}
+
+/// Checks the name of a stream, topic, subject, queue or exchange, or describes a valid name.
+fn check_remote_name(scheme: &str, is_read: bool, name: &str) -> Result<(), &'static str> {
+    let is_short = name.len() <= REMOTE_NAME_BYTES_MAX && !name.contains('\0');
+    let is_graphic = name.bytes().all(|byte| byte.is_ascii_graphic());
+    let has_any = |chars: &[char]| name.contains(chars);
+    let (is_valid, expected) = match scheme {
+        "kafka" => {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+            (name.bytes().all(is_allowed), "a topic of Kafka")
+        }
+        "amqp" | "amqps" => (true, "the name of a queue or an exchange"),
+        _ if is_read => {
+            (is_graphic && !has_any(&['.', '/', '\\', '*', '>']), "the name of a stream")
+        }
+        _ => {
+            let has_empty_token = !name.is_empty() && name.split('.').any(str::is_empty);
+            (is_graphic && !has_any(&['*', '>']) && !has_empty_token, "a subject")
+        }
+    };
+    if is_valid && is_short { Ok(()) } else { Err(expected) }
 }
 
 fn is_token(token: &Secret) -> bool {

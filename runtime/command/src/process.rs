@@ -31,9 +31,8 @@ pub fn start_logging(loaded: &Loaded, level_else: &str) -> Result<(), CliError> 
     let is_set = origin != tidings_config::origin::Origin::Default;
     let directives = if is_set { level.as_str() } else { level_else };
     tidings::logging::start(directives, *format).map_err(|reason| {
-        let problems =
-            vec![ConfigProblem::BadValue { origin, key: "log.level".to_owned(), reason }];
-        CliError::Config(ConfigError { problems })
+        let key = "log.level".to_owned();
+        CliError::Config(ConfigProblem::BadValue { origin, key, reason }.into())
     })
 }
 

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use tidings_command::context::{Context, NodeFlags};
 use tidings_command::error::CliError;
-use tidings_config::file::reference;
+use tidings_config::file::REFERENCE;
 use tidings_config::load;
 use tidings_config::load::Row;
 
@@ -39,7 +39,7 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
             output.next_here(&["tidings config reference", "tidings serve"]);
         }
         Command::Reference => {
-            output.text(&reference())?;
+            output.text(REFERENCE)?;
             output.next_here(&[
                 "tidings config reference > tidings.toml",
                 "tidings serve --config FILE",

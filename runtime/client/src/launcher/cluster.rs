@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tidings::api::shell_quote;
 use tidings_config::config::{ClientConfig, Config};
 use tidings_config::file::file_of;
-use tidings_config::key::{find, variable};
+use tidings_config::key::variable;
 use tidings_link::certs::{AUTHORITY, AUTHORITY_KEY};
 use tidings_types::id::NodeId;
 
@@ -226,7 +226,7 @@ impl Cluster {
             self.file.program.split_first().expect("checked when the file was read");
         command.arg(if name == OWN_NAME { own.as_os_str() } else { name.as_ref() }).args(arguments);
         for key in OWN_KEYS {
-            command.env_remove(variable(find(key).expect("it is a setting").name));
+            command.env_remove(variable(key));
         }
         command.env("TIDINGS_CONFIG", absolute(&node.settings_file())?);
         command.current_dir(&self.file.work_dir);
