@@ -27,7 +27,7 @@ x-node: &node
     start_interval: 1s
 
 services:
-  # Makes the certificates by which the nodes know each other, and ends. Those that exist stay.
+  # Makes the certificates by which the nodes know each other, and ends. Existing certificates stay.
   certs:
     image: tidings
     build:

@@ -128,7 +128,7 @@ pub struct Args {
     /// Data directory, new or empty, which is kept; by default a temporary one
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// What to publish to the services of PROGRAM: a file with topic, type, rate, keys and data
+    /// Events to publish to the services of PROGRAM: a file with topic, type, rate, keys and data
     ///
     /// The run fails if no handler ran for a type or in a group, or if a group has dead letters. A
     /// section [group.NAME] of the file can allow `dead_letters = 10` and `idle = true`.

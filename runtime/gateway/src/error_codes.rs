@@ -123,7 +123,7 @@ codes! {
     COMMAND_REFUSED = "T0307" 409 Never "command refused"
         "see the detail for the reason; nothing was done";
     LOG_UNREADABLE = "T0308" 500 SameRequest "log cannot be read"
-        "ask another node; `tidings status` says whether this one is damaged, and what helps";
+        "ask another node; `tidings status` says whether this node is damaged, and how to repair it";
     NOT_READY = "T0309" 503 SameRequest "node is not ready"
         "wait; the detail names what is missing";
     TOO_EARLY = "T0310" 409 SameRequest "not possible yet"

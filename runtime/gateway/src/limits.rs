@@ -100,5 +100,5 @@ pub const TOKEN_BYTES_MIN: usize = 16;
 
 const _: () = assert!(
     HEAD_BYTES_MAX < READ_AHEAD_BYTES_MAX,
-    "a head that is allowed must fit into what is read ahead"
+    "a head that is allowed must fit into the read-ahead buffer"
 );

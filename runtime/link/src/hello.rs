@@ -69,7 +69,7 @@ pub(crate) enum Refusal {
     Removed(NodeId),
     #[error("{0} must wait for {1} to connect, because its id is smaller")]
     WrongWay(NodeId, NodeId),
-    #[error("the certificate is not that of {0}")]
+    #[error("the certificate does not belong to {0}")]
     OtherCertificate(NodeId),
 }
 

@@ -18,10 +18,10 @@ type Sample = (Vec<(&'static str, String)>, u64);
 type Gauge = (&'static str, &'static str, fn(&BacklogInfo) -> Vec<Sample>);
 
 const GAUGES: [Gauge; 12] = [
-    ("group_waiting_events", "Events that wait, by what their key waits for", |backlog| {
+    ("group_waiting_events", "Events that wait, by the reason why their key waits", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.events)).collect()
     }),
-    ("group_waiting_keys", "Keys with waiting events, by what they wait for", |backlog| {
+    ("group_waiting_keys", "Keys with waiting events, by the reason why they wait", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.keys)).collect()
     }),
     ("group_largest_key_events", "Waiting events of the key that has the most", |backlog| {

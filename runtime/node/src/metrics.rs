@@ -180,7 +180,7 @@ impl Metrics {
     fn register(&mut self, node: &str) {
         let build = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
         let r = &mut self.registry;
-        r.register("build", "What runs", Info::new(build));
+        r.register("build", "The build of the running program", Info::new(build));
         r.register("node", "Which node", Info::new(vec![("name", node.to_owned())]));
         r.register("events_published", "Events stored durably", self.published.clone());
         let text = "From sending a batch to its result";

@@ -216,10 +216,7 @@ mod tests {
         assert!(checkpoints.start(index(12), Vec::new(), at(1)));
         checkpoints.request_purge(index(12));
         checkpoints.failed(index(11), at(2));
-        assert!(
-            !checkpoints.start(index(13), Vec::new(), at(2)),
-            "the failure was that of an older one"
-        );
+        assert!(!checkpoints.start(index(13), Vec::new(), at(2)), "an older checkpoint has failed");
         checkpoints.failed(index(12), at(5));
         assert_eq!(checkpoints.take_purge(index(10)), None, "no newer one is durable");
         assert!(!checkpoints.is_due(index(11), enough, at(64)), "the pause");

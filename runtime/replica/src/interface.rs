@@ -222,7 +222,7 @@ pub enum Damage {
     /// The log of the leader, or of another voter, has another history. Either of the two may be
     /// the original log.
     #[error(
-        "the log of this node has another history than that of {peer}, at entry \
+        "the log of this node has another history than the log of {peer}, at entry \
          {index} or before: data directories were restored from old copies, or nodes have lost \
          data. Keep this data directory: it may hold acknowledged events that the other nodes lack"
     )]

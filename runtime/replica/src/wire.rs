@@ -117,7 +117,7 @@ pub(crate) fn encode(message: &Message, lineage: &Lineage) -> Option<Bytes> {
         bytes.put_u64_le(entry.term);
         bytes.put_slice(body);
     }
-    assert!(bytes.len() <= FRAME_BYTES_MAX, "a message exceeds what peers accept");
+    assert!(bytes.len() <= FRAME_BYTES_MAX, "a message exceeds the size that peers accept");
     Some(bytes.freeze())
 }
 

@@ -248,7 +248,8 @@ impl<P: PartitionReader> Feed<P> {
                 let Some(((group, _), _)) = late else { break };
                 if REPORT_INTERVAL <= reported.elapsed() {
                     // Until then, nothing is committed, and after some time nothing more is read.
-                    let reason = format!("waits for {group} to send what handlers have emitted");
+                    let reason =
+                        format!("waits for {group} to send the events that handlers have emitted");
                     self.bridge.status.failed(&reason, wall_ms());
                     (reported, has_waited) = (Instant::now(), true);
                 }

@@ -29,7 +29,7 @@ pub(crate) enum Command {
     #[command(long_about = ABOUT_DEV)]
     /// Make certificates for the nodes of cluster.nodes
     Dev {
-        /// Directory for those of all nodes; by default the directories of cluster.certs
+        /// Directory for the certificates of all nodes; by default the directories of cluster.certs
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
         /// Also replace the certificates that exist; running nodes read them within seconds
@@ -41,7 +41,7 @@ pub(crate) enum Command {
     },
     /// Show node, cluster and validity of certificates
     Show {
-        /// Directories with certificates; by default those of the configured nodes that exist here
+        /// Directories with certificates; by default the directories of the configured nodes that exist here
         #[arg(value_name = "DIR")]
         dirs: Vec<PathBuf>,
     },

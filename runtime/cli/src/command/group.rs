@@ -63,7 +63,7 @@ pub(crate) enum Command {
         /// Name of the group
         group: String,
     },
-    /// Retry events now, including those of paused keys; one more attempt each
+    /// Retry events now, including the events of paused keys; one more attempt each
     Retry {
         /// Name of the group
         group: String,

@@ -26,7 +26,7 @@ pub(crate) enum Command {
     Set {
         /// Name of the topic
         topic: String,
-        /// What retention does with events that a group has not settled: keep or drop
+        /// Whether retention keeps or drops events that a group has not settled: keep or drop
         #[arg(long)]
         overrun: String,
     },
@@ -49,7 +49,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let topics: Vec<TopicInfo> = server.get("/v1/topics").await?;
             output.list(&topics, &HEADER, cells)?;
             if topics.is_empty() {
-                output.hint("no topics yet: a service creates those that it subscribes to");
+                output.hint("no topics yet: a service creates the topics that it subscribes to");
                 output.next(&["tidings topic create NAME"]);
             } else {
                 output.next(&["tidings topic show NAME", "tidings tail NAME"]);

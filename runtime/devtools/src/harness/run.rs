@@ -172,7 +172,7 @@ async fn all(
             recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
         }
     } else {
-        doubts.push("a node did not come back, so nobody knows what it has".to_owned());
+        doubts.push("a node did not come back, so its events could not be read".to_owned());
     }
     nodes.zip(&logs).for_each(|(node, log)| tell_panics(node, log, &recorder));
     match journal.n_garbled() {

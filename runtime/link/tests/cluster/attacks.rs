@@ -71,7 +71,7 @@ async fn strangers_are_refused_and_the_healthy_link_stays() {
     let mut stream = connect(port, ca, Some(read_identity(&n3_dir))).await.unwrap();
     stream.write_all(&hello(ca, 2)).await.unwrap();
     let answer = is_closed(&mut stream).await;
-    assert!(String::from_utf8_lossy(&answer).contains("the certificate is not that of n2"));
+    assert!(String::from_utf8_lossy(&answer).contains("the certificate does not belong to n2"));
 
     // As n3, which is accepted, and then announces a frame of 2^64 - 1 bytes.
     let mut stream = connect(port, ca, Some(read_identity(&n3_dir))).await.unwrap();

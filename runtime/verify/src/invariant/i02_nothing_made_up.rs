@@ -47,7 +47,7 @@ fn look(
     let topic = facts.topic(topic);
     let why = match is_whole {
         true => wrong(facts, sent, at, topic, key),
-        false => Some("is not what was published: its payload was altered"),
+        false => Some("is not the event that was published: its payload was altered"),
     };
     if let Some(why) = why {
         let place = topic.map(|topic| (topic, offset));

@@ -41,7 +41,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         if is_same && later_first <= earlier_last {
             breaks.add(line.max(earlier_line), || {
                 let what = format!(
-                    "publisher {publisher} sent what lies at offset {earlier_last} before what lies at {later_first}"
+                    "publisher {publisher} sent the event at offset {earlier_last} before the event at {later_first}"
                 );
                 let place = Some((topic, later_first));
                 (Point { event: None, place, lines: vec![earlier_line, line] }, what)

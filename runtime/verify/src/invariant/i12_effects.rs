@@ -67,7 +67,7 @@ fn chains(facts: &Facts<'_>, breaks: &mut Breaks, subscription: &SubscriptionFac
                     breaks.add(earlier, || {
                         let other = topic.offsets.number(other);
                         let what = format!(
-                            "group {group} has the effect of offset {offset} (event {number}) before that of {other}, of the same key"
+                            "group {group} has the effect of offset {offset} (event {number}) before the effect of {other}, which has the same key"
                         );
                         (point(vec![done]), what)
                     });

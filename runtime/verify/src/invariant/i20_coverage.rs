@@ -18,9 +18,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         doubt(format!("line {number} {}; {n} lines fit to nothing", orphan.why));
     }
     let Some(run) = facts.run else {
-        return doubt(
-            "nothing says what the run was to do: its history has no first line".to_owned(),
-        );
+        return doubt("the plan of the run is unknown: its history has no first line".to_owned());
     };
     if tally.acknowledged < run.acknowledged_min {
         let (n, min) = (tally.acknowledged, run.acknowledged_min);
