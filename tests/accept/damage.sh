@@ -35,7 +35,7 @@ settle_orders() {
         if [ "$running" -lt "$fewest" ]; then fewest=$running; fi
         if [ "$running" -lt 3 ] && cluster revive n1 n2 n3; then restarts=$((restarts + 3 - running)); fi
         handled=$(sort -u "$work/orders.journal" | wc -l)
-        dead=$(client dead ls payment -o jsonl | grep -c '"reason":"process_died"' || true)
+        dead=$(client dead ls payment -o jsonl | grep -c '"reason":"process_crashed"' || true)
     done
     line="$handled others handled, $dead dead letters, $restarts restarts, never fewer than $fewest nodes, $((SECONDS - began)) s"
 }

@@ -97,7 +97,7 @@ async fn judge(
     let n_starts_max = n_starts.values().copied().max().unwrap_or_default();
     let n_missing = expected.keys().filter(|number| !done.contains(number)).count();
     let is_killer = |dead: &&Value| {
-        dead["reason"] == "process_died" && dead["event"]["data"]["harm"] != json!(Harm::None)
+        dead["reason"] == "process_crashed" && dead["event"]["data"]["harm"] != json!(Harm::None)
     };
     let killers: BTreeSet<_> = dead
         .iter()
@@ -111,7 +111,7 @@ async fn judge(
         && took < TIME_MAX;
     let line = format!(
         "{N_ORDERS} orders of which {n_killers} end the process: {n_missing} others not handled, {} \
-         dead letters with reason process_died and their payload, each handled at most \
+         dead letters with reason process_crashed and their payload, each handled at most \
          {n_starts_max} times; {n_crashes} crashes, {n_kills} kills, {n_new} new orders accepted \
          meanwhile, {:.1} s",
         killers.len(),

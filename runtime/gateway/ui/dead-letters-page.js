@@ -12,7 +12,7 @@ const REASONS = {
   attempts_exhausted: 'all attempts failed',
   undecodable: 'cannot be decoded',
   operator: 'given up by an operator',
-  process_died: 'its handler ended the process',
+  process_crashed: 'its handler crashed the process',
   waited_too_long: 'its handler asked to wait for too long',
 };
 const SHOWN = 6;

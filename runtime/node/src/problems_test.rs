@@ -159,7 +159,7 @@ fn lag_is_explained_by_its_bottleneck() {
         (BacklogInfo { busy_workers: 8, ..waiting_for(FreeWorker) }, "behind", "Add workers"),
         (BacklogInfo { payload_bytes: 31 << 20, ..waiting_for(Read) }, "behind", "delivery.bytes"),
         (BacklogInfo { unread: 9_000, ..waiting_for(Retry) }, "behind", "9000 events are left"),
-        (waiting_for(PoisonEvent), "behind", "after a process died"),
+        (waiting_for(PoisonEvent), "behind", "after a process crashed"),
         (waiting_for(EarlierEvent), "hot_key", r#"Key "acme:\u{1b}": 600 events"#),
         (waiting_for(Retry), "blocked_key", "the failed event users@7"),
         (waiting_for(GroupLimit), "limited", "raise the limit"),

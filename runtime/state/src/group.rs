@@ -235,11 +235,11 @@ impl Group {
             let failed_attempt = FailedAttempt {
                 offset,
                 epoch: self.epoch,
-                class: FailureClass::ProcessDied,
+                class: FailureClass::ProcessCrashed,
                 is_counted: true,
                 // An event that is given up stays so.
                 retry_at_ms: given_up(failures.retry_at_ms).map_or(0, given_up_ms),
-                message: "the process died while it handled the event".to_owned(),
+                message: "the process crashed while it handled the event".to_owned(),
             };
             return Some((n_crashes, self.record_failure(topic, &failed_attempt, now_ms, quota)));
         }

@@ -486,7 +486,7 @@ impl Model {
                 None => found.failed.get(&event_ref).map(|failed| failed.0).unwrap_or_default(),
             };
             if 1 < n_crashes {
-                let message = "the process died while it handled the event".to_owned();
+                let message = "the process crashed while it handled the event".to_owned();
                 let retry_at_ms =
                     given_up(failures.retry_at_ms).map_or(0, |_| failures.retry_at_ms);
                 failures = found.fail(event_ref, (true, retry_at_ms, message), now_ms);

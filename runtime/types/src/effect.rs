@@ -28,7 +28,7 @@ pub const fn given_up_ms(reason: DeadReason) -> u64 {
         DeadReason::Fatal => 2,
         DeadReason::Undecodable => 3,
         DeadReason::Operator => 4,
-        DeadReason::ProcessDied => 5,
+        DeadReason::ProcessCrashed => 5,
         DeadReason::WaitedTooLong => 6,
     }
 }
@@ -40,7 +40,7 @@ pub const fn given_up(retry_at_ms: u64) -> Option<DeadReason> {
         2 => Some(DeadReason::Fatal),
         3 => Some(DeadReason::Undecodable),
         4 => Some(DeadReason::Operator),
-        5 => Some(DeadReason::ProcessDied),
+        5 => Some(DeadReason::ProcessCrashed),
         6 => Some(DeadReason::WaitedTooLong),
         _ => None,
     }
@@ -271,7 +271,7 @@ mod tests {
             DeadReason::AttemptsExhausted,
             DeadReason::Undecodable,
             DeadReason::Operator,
-            DeadReason::ProcessDied,
+            DeadReason::ProcessCrashed,
             DeadReason::WaitedTooLong,
         ] {
             assert_eq!(given_up(given_up_ms(reason)), Some(reason));

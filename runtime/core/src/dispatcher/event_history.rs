@@ -57,7 +57,7 @@ impl EventHistory {
     /// Why the event is given up, if it is.
     pub(super) const fn given_up(&self) -> Option<DeadReason> {
         if EVENT_CRASHES_MAX <= self.n_crashes {
-            return Some(DeadReason::ProcessDied);
+            return Some(DeadReason::ProcessCrashed);
         }
         given_up(self.failures.retry_at_ms)
     }
@@ -67,8 +67,8 @@ impl EventHistory {
     pub(super) fn final_error(&self) -> Option<FinalError> {
         let reason = self.given_up()?;
         let message = match (reason, &self.last_error) {
-            (DeadReason::ProcessDied, _) => {
-                format!("{} processes died while they handled the event", self.n_crashes)
+            (DeadReason::ProcessCrashed, _) => {
+                format!("{} processes crashed while they handled the event", self.n_crashes)
             }
             (_, Some(error)) => error.to_string(),
             (_, None) => String::new(),

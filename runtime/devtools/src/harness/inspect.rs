@@ -193,7 +193,7 @@ impl Inspector {
     fn count_dead(&self, DeadLetterInfo { group, reason, message, event, .. }: &DeadLetterInfo) {
         // The run has killed three processes during a slow handler. A process that crashes by
         // itself fails the run anyway.
-        if reason == "process_died" {
+        if reason == "process_crashed" {
             return;
         }
         self.journal.update_group(group, |summary| {

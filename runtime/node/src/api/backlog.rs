@@ -60,7 +60,6 @@ pub enum WaitReason {
     DeadLetterQuota,
     /// The event is a possible poison event: a process crashed while it handled the event. It waits
     /// for its turn among such events.
-    #[serde(rename = "suspect")]
     PoisonEvent,
     /// The event is read from the log again, or waits for free memory to be read.
     Read,
@@ -136,7 +135,7 @@ impl WaitReason {
             Self::CircuitBreaker => "circuit_breaker",
             Self::NoHandler => "no_handler",
             Self::DeadLetterQuota => "dead_letter_quota",
-            Self::PoisonEvent => "suspect",
+            Self::PoisonEvent => "poison_event",
             Self::Read => "read",
         }
     }
@@ -157,7 +156,7 @@ impl WaitInfo {
             WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
             WaitReason::NoHandler => &format!("a node that handles {shown}"),
             WaitReason::DeadLetterQuota => "room for a dead letter",
-            WaitReason::PoisonEvent => "a turn to run alone, after a process died",
+            WaitReason::PoisonEvent => "a turn to run alone, after a process crashed",
             WaitReason::Read => "a read from the log",
         };
         Self { reason, kind: kind.map(str::to_owned), text: text.to_owned() }

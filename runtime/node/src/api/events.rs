@@ -102,7 +102,7 @@ pub struct CancelInfo {
 pub struct DeadLetterInfo {
     pub group: String,
     pub topic: String,
-    /// `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_died` or `waited_too_long`.
+    /// `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_crashed` or `waited_too_long`.
     pub reason: String,
     /// Text of the last error.
     pub message: String,

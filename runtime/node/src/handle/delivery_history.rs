@@ -166,11 +166,14 @@ impl NodeHandle {
                 partition = (position.partition != 0).then_some(position.partition),
                 offset = position.offset.get(),
                 event_id = event.as_ref().map(Event::id),
-                "process died while this event was handled; it is delivered alone"
+                "process crashed while this event was handled; it is delivered alone"
             );
         }
         if 0 < n_more {
-            warn!(n_more, "process died while more events were handled; they are delivered alone");
+            warn!(
+                n_more,
+                "process crashed while more events were handled; they are delivered alone"
+            );
         }
     }
 

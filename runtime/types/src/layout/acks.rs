@@ -29,7 +29,7 @@ pub enum FailureClass {
     /// The handler chose when the event is retried.
     RetryIn = 4,
     /// The process crashed while the handler ran.
-    ProcessDied = 5,
+    ProcessCrashed = 5,
 }
 
 impl FailureClass {
@@ -39,7 +39,7 @@ impl FailureClass {
             2 => Some(Self::Panic),
             3 => Some(Self::Timeout),
             4 => Some(Self::RetryIn),
-            5 => Some(Self::ProcessDied),
+            5 => Some(Self::ProcessCrashed),
             _ => None,
         }
     }
@@ -51,7 +51,7 @@ impl FailureClass {
             Self::Panic => "panic",
             Self::Timeout => "timeout",
             Self::RetryIn => "retry_in",
-            Self::ProcessDied => "process_died",
+            Self::ProcessCrashed => "process_crashed",
         }
     }
 }

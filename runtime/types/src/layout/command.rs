@@ -201,7 +201,7 @@ pub enum DeadReason {
     /// An operator gave the event up.
     Operator,
     /// The process crashed each time that the event was handled.
-    ProcessDied,
+    ProcessCrashed,
     /// The handler kept asking to wait, beyond its limit.
     WaitedTooLong,
 }
@@ -214,7 +214,7 @@ impl DeadReason {
             Self::AttemptsExhausted => "attempts_exhausted",
             Self::Undecodable => "undecodable",
             Self::Operator => "operator",
-            Self::ProcessDied => "process_died",
+            Self::ProcessCrashed => "process_crashed",
             Self::WaitedTooLong => "waited_too_long",
         }
     }

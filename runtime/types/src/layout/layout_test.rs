@@ -90,7 +90,7 @@ fn dead_letter() -> impl Strategy<Value = DeadLetter> {
         DeadReason::AttemptsExhausted,
         DeadReason::Undecodable,
         DeadReason::Operator,
-        DeadReason::ProcessDied,
+        DeadReason::ProcessCrashed,
         DeadReason::WaitedTooLong,
     ];
     let place = (group(), topic(), offset(), epoch());

@@ -15,7 +15,7 @@ pub(crate) struct DeadLetterFilterArgs {
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// Only with this reason: fatal, attempts_exhausted, undecodable, operator, process_died or
+    /// Only with this reason: fatal, attempts_exhausted, undecodable, operator, process_crashed or
     /// waited_too_long
     #[arg(long)]
     reason: Option<String>,
