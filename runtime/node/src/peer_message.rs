@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tidings_core::Message;
 use tidings_replica::CommitMark;
 use tidings_types::id::NodeId;
+use tidings_types::name::GroupName;
 use tidings_types::offset::LogIndex;
 
 use crate::clock_agreement::ClockReading;
@@ -52,11 +53,11 @@ pub(crate) enum PeerRequest {
     /// The recent incidents of the node.
     Incidents,
     /// Restarts the service with this name, if the node runs it. The reply is `true` or `false`.
-    RestartService(String),
+    RestartService(GroupName),
     /// Finishes its handlers and hands over. The reply is `true`. From version 2 on.
     Drain,
     /// The supervision tree of the service with this name, or `null` if the node does not run it.
-    ServiceTree(String),
+    ServiceTree(GroupName),
     /// Stops waiting for these nodes after a cut of the log. The reply says whether it has waited.
     ContinueWithout(Vec<NodeId>),
 }
@@ -98,7 +99,7 @@ mod tests {
     fn layout_is_pinned() {
         let part = Bytes::from_static(b"ab");
         let mark = CommitMark { index: LogIndex::new(9), timeline: None };
-        let restart = PeerRequest::RestartService("a".to_owned());
+        let restart = PeerRequest::RestartService(GroupName::new("a").unwrap());
         let messages: [(PeerMessage, &[u8]); 8] = [
             (PeerMessage::Removed, &[4, 0, 0, 0]),
             (

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tidings_core::supervision::{Restart, Strategy};
+use tidings_types::id::NodeId;
 use tidings_types::name::GroupName;
 
 use crate::worker_inbox::WorkerInbox;
@@ -158,15 +159,14 @@ impl ServiceRegistry {
         self.lock().clone()
     }
 
-    /// The group of a service. One that runs everywhere is also found without the node's name.
-    pub(crate) fn find(&self, name: &str, node: &str) -> Option<GroupName> {
-        let names = [name.to_owned(), format!("{name}.{node}")];
-        let names = names.into_iter().filter_map(|name| GroupName::new(name).ok());
-        self.read(|services| names.into_iter().find(|name| services.contains_key(name)))
+    /// The group of a service. A broadcast service is also found without the node's name.
+    pub(crate) fn find(&self, name: &GroupName, node: NodeId) -> Option<GroupName> {
+        let mut names = [name.clone()].into_iter().chain(name.on_node(node));
+        self.read(|services| names.find(|name| services.contains_key(name)))
     }
 
     /// Requests a restart. `false` if there is no such service in this process.
-    pub(crate) fn restart(&self, name: &str, node: &str) -> bool {
+    pub(crate) fn restart(&self, name: &GroupName, node: NodeId) -> bool {
         let group = self.find(name, node);
         let supervisors = self.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
         let request_restart = group.and_then(|group| supervisors.get(&group));

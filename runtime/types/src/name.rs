@@ -40,7 +40,7 @@ fn check(name: &str) -> Result<(), BadName> {
     Ok(())
 }
 
-/// The service of a group, and its node if the service runs is_broadcast: `users.n2` is `users` on
+/// The service of a group, and its node for a broadcast service: `users.n2` is `users` on
 /// `n2`. Other groups have the name of their service.
 pub fn service_of(group: &str) -> (&str, Option<&str>) {
     let is_node = |name: &str| name.starts_with('n') && name.parse::<NodeId>().is_ok();
@@ -110,6 +110,17 @@ name!(
     GroupName
 );
 
+impl GroupName {
+    /// The group that a broadcast service with this name has on a node, such as `users.n2`.
+    /// [`service_of`] is the reverse.
+    ///
+    /// # Errors
+    /// [`BadName::Length`] if the name leaves no room for the name of the node.
+    pub fn on_node(&self, node: NodeId) -> Result<Self, BadName> {
+        Self::new(format!("{self}.{node}"))
+    }
+}
+
 /// Separates the topic from the group in the name of a copy.
 const COPY: &str = "._copy.";
 
@@ -146,7 +157,8 @@ mod tests {
 
     #[test]
     fn groups_of_nodes_belong_to_one_service() {
-        assert_eq!(service_of("users.n12"), ("users", Some("n12")));
+        let group = GroupName::new("users").unwrap().on_node(NodeId::new(12)).unwrap();
+        assert_eq!(service_of(group.as_str()), ("users", Some("n12")));
         for group in ["users", "users.eu", "users.north", "n2", "users.n"] {
             assert_eq!(service_of(group), (group, None));
         }

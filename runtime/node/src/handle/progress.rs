@@ -42,7 +42,7 @@ impl NodeHandle {
         service: GroupName,
         (topic, offset): (TopicName, Offset),
     ) -> Result<Option<bool>, CallError> {
-        let own = GroupName::new(format!("{service}.{}", self.shared.identity.node)).ok();
+        let own = service.on_node(self.shared.identity.node).ok();
         // A service that replays its topics still has the acks of its previous start.
         let is_starting = self.shared.registry.read(|services| {
             let status = own.as_ref().and_then(|own| services.get(own));

@@ -24,7 +24,7 @@ impl NodeHandle {
     /// The service of a group; `None` if it does not run in this process. A service that runs
     /// everywhere is also found by its plain name.
     pub fn service(&self, group: &GroupName) -> Option<ServiceInfo> {
-        self.shared.service_tree(group.as_str())
+        self.shared.service_tree(group)
     }
 
     /// As [`service`](Self::service). If this process does not run the service, the tree comes from
@@ -36,7 +36,7 @@ impl NodeHandle {
         if let Some(service) = self.service(group) {
             return Ok(service);
         }
-        let request = PeerRequest::ServiceTree(group.to_string());
+        let request = PeerRequest::ServiceTree(group.clone());
         let others = self.ask_peers::<Option<ServiceInfo>>(&request, PEER_TIMEOUT).await;
         let found = others.into_values().flatten().next();
         found.ok_or_else(|| FindError::NotFound { what: format!("running service {group}") })
@@ -48,9 +48,9 @@ impl NodeHandle {
     /// # Errors
     /// If no node that can be reached runs it.
     pub async fn restart_service(&self, name: &GroupName) -> Result<RestartInfo, FindError> {
-        let request = PeerRequest::RestartService(name.to_string());
+        let request = PeerRequest::RestartService(name.clone());
         let others = self.ask_peers::<bool>(&request, PEER_TIMEOUT).await;
-        let is_here = self.shared.registry.restart(name.as_str(), &self.shared.name);
+        let is_here = self.shared.registry.restart(name, self.shared.identity.node);
         let here = is_here.then_some(self.shared.identity.node);
         let restarted = others.into_iter().filter_map(|(node, is_there)| is_there.then_some(node));
         let nodes: BTreeSet<_> = restarted.chain(here).collect();

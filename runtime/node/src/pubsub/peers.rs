@@ -212,7 +212,7 @@ impl PubSubActor {
                 });
             }
             PeerRequest::RestartService(name) => {
-                send_json(&shared, from, id, &shared.registry.restart(&name, &shared.name));
+                send_json(&shared, from, id, &shared.registry.restart(&name, shared.identity.node));
             }
         }
     }

@@ -145,7 +145,7 @@ impl ServiceSpec {
         if !self.is_broadcast {
             return self.group.clone();
         }
-        GroupName::new(format!("{}.{node}", self.group)).expect("checked when the node starts")
+        self.group.on_node(node).expect("checked when the node starts")
     }
 }
 
