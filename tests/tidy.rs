@@ -9,8 +9,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 18] = [
+const LAYERS: [(&str, &str); 20] = [
     ("runtime/types", "tidings-types"),
+    ("runtime/api", "tidings-api"),
     ("cluster-config", "tidings-config"),
     ("runtime/resources", "tidings-resources"),
     ("runtime/log", "tidings-log"),
@@ -19,6 +20,7 @@ const LAYERS: [(&str, &str); 18] = [
     ("runtime/core", "tidings-core"),
     ("runtime/link", "tidings-link"),
     ("runtime/node", "tidings-node"),
+    ("runtime/admin", "tidings-admin"),
     ("runtime/gateway", "tidings-gateway"),
     ("runtime/tidings/derive", "tidings-derive"),
     ("runtime/tidings", "tidings"),

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use thiserror::Error;
+use tidings_api::BridgeInfo;
 use tidings_config::config::BridgeConfig;
-use tidings_node::api::BridgeInfo;
 use tidings_node::bridge_status::{BridgeStatus, bridge_group};
 use tidings_types::backoff;
 use tidings_types::name::{GroupName, TopicName};

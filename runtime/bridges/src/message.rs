@@ -204,7 +204,7 @@ fn headers_of(
         ("id", id),
         ("type", kind),
         ("source", find(headers::SOURCE).unwrap_or(topic).to_owned()),
-        ("time", tidings_node::api::time_text(event.time_ms)),
+        ("time", tidings_api::time_text(event.time_ms)),
     ];
     let key = String::from_utf8_lossy(event.key());
     if !key.is_empty() {

@@ -6,6 +6,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tidings_admin::Admin;
 use tidings_node::handle::NodeHandle;
 use tidings_node::publish::RawPublisher;
 
@@ -43,20 +44,24 @@ pub(crate) struct Api {
 }
 
 struct Shared {
-    handle: NodeHandle,
+    admin: Arc<Admin>,
     publisher: RawPublisher,
     budget: BodyBudget,
     live: Live,
 }
 
 impl Api {
-    pub(crate) fn new(handle: NodeHandle) -> Self {
-        let (publisher, live) = (handle.publisher(), Live::new(handle.clone()));
-        Self { shared: Arc::new(Shared { handle, publisher, budget: BodyBudget::default(), live }) }
+    pub(crate) fn new(admin: Arc<Admin>) -> Self {
+        let (publisher, live) = (admin.node().publisher(), Live::new(Arc::clone(&admin)));
+        Self { shared: Arc::new(Shared { admin, publisher, budget: BodyBudget::default(), live }) }
     }
 
     pub(crate) fn handle(&self) -> &NodeHandle {
-        &self.shared.handle
+        self.shared.admin.node()
+    }
+
+    pub(crate) fn admin(&self) -> &Arc<Admin> {
+        &self.shared.admin
     }
 
     fn publisher(&self) -> &RawPublisher {

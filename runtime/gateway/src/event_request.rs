@@ -206,7 +206,7 @@ impl<'de> Visitor<'de> for TextVisitor {
 mod tests {
     use proptest::prelude::{Strategy as _, any, prop_assert_eq, proptest};
     use serde_json::json;
-    use tidings_node::json::DEPTH_MAX;
+    use tidings_api::json::DEPTH_MAX;
     use tidings_types::limits::HEADERS_BYTES_MAX;
 
     use super::*;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::channel::Channel;
-use tidings_node::handle::NodeHandle;
+use tidings_admin::Admin;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::sleep;
 
@@ -25,7 +25,7 @@ pub(crate) struct Live {
 
 #[derive(Debug)]
 struct Shared {
-    handle: NodeHandle,
+    admin: Arc<Admin>,
     /// The newest tick, as a server-sent event.
     tick: watch::Sender<Bytes>,
     phase: Mutex<Phase>,
@@ -43,11 +43,11 @@ enum Phase {
 }
 
 impl Live {
-    pub(crate) fn new(handle: NodeHandle) -> Self {
+    pub(crate) fn new(admin: Arc<Admin>) -> Self {
         let (tick, _) = watch::channel(Bytes::new());
         let free = Arc::new(Semaphore::new(LIVE_VIEWERS_MAX));
         let phase = Mutex::new(Phase::Idle);
-        Self { shared: Arc::new(Shared { handle, tick, phase, free }) }
+        Self { shared: Arc::new(Shared { admin, tick, phase, free }) }
     }
 
     /// The body of a response that ends with the client or the node. `None` if there are too many
@@ -63,12 +63,12 @@ impl Live {
             Phase::Ticking => {}
             Phase::Idle => {
                 *phase = Phase::Ticking;
-                self.shared.handle.core().spawn(send_ticks(Arc::clone(&self.shared)));
+                self.shared.admin.node().core().spawn(send_ticks(Arc::clone(&self.shared)));
             }
         }
         drop(phase);
         let (sender, body) = Channel::new(1);
-        self.shared.handle.core().spawn(forward(ticks, sender, permit));
+        self.shared.admin.node().core().spawn(forward(ticks, sender, permit));
         Some(Body::new(body))
     }
 
@@ -89,7 +89,7 @@ impl Shared {
 async fn send_ticks(shared: Arc<Shared>) {
     loop {
         // An error means that the node is stopping or overloaded. Viewers then see no new tick.
-        if let Ok(overview) = shared.handle.overview().await {
+        if let Ok(overview) = shared.admin.overview().await {
             let json = serde_json::to_string(&overview).expect("what a node shows is always JSON");
             let tick = format!("event: tick\ndata: {json}\n\n");
             // The lock is held meanwhile, so that nothing follows the end of the stream.

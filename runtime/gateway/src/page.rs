@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use serde::Serialize;
-use tidings_node::api::EventInfo;
+use tidings_api::EventInfo;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
-use tidings_node::json;
+use tidings_api::json;
 
 use crate::error_codes;
 use crate::problem::Problem;

@@ -5,11 +5,9 @@ use std::time::Duration;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
+use tidings_admin::error::{EditError, FindError, ForgetError, MembershipError, SeekError};
 use tidings_core::error::PublishError;
-use tidings_node::error::{
-    CallError, CommandError, EditError, FindError, ForgetError, MembershipError, ReadError,
-    SeekError,
-};
+use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::retry::RetryClass;

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 
 use axum::Router;
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use tidings_node::handle::NodeHandle;
+use tidings_admin::Admin;
 
 use crate::access::AccessControl;
 use crate::api::Api;
@@ -49,19 +50,19 @@ pub(crate) struct RequestHandler {
     users: UserRoutes,
     labels: RouteLabels,
     live: Live,
-    handle: NodeHandle,
+    admin: Arc<Admin>,
 }
 
 impl RequestHandler {
-    pub(crate) fn new(access: AccessControl, handle: NodeHandle, users: Router) -> Self {
-        let api = Api::new(handle.clone());
+    pub(crate) fn new(access: AccessControl, admin: Arc<Admin>, users: Router) -> Self {
+        let api = Api::new(Arc::clone(&admin));
         Self {
             access,
             live: api.live().clone(),
             ours: TowerToHyperService::new(router(api)),
-            users: UserRoutes::new(users, handle.services_runtime().clone()),
+            users: UserRoutes::new(users, admin.node().services_runtime().clone()),
             labels: RouteLabels::new(),
-            handle,
+            admin,
         }
     }
 
@@ -108,7 +109,7 @@ impl RequestHandler {
         if is_start_page && (is_refused || response.status() == StatusCode::NOT_FOUND) {
             response = ui::redirect().await;
         }
-        self.handle.metrics().http_request(label, response.status().as_u16());
+        self.admin.count_request(label, response.status().as_u16());
         response
     }
 }

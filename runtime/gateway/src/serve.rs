@@ -25,7 +25,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use thiserror::Error;
-use tidings_node::handle::NodeHandle;
+use tidings_admin::Admin;
 use tidings_resources::descriptors::{HTTP, is_exhausted};
 use tidings_types::backoff::Backoff;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -136,19 +136,20 @@ impl RunningGateway {
 /// If the address needs a token, or cannot be listened on.
 pub fn serve(
     options: GatewayOptions,
-    handle: NodeHandle,
+    admin: Arc<Admin>,
     user_routes: Router,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<RunningGateway, BindError> {
     let access = AccessControl::new(checked_token(&options)?);
+    let handle = admin.node().clone();
     let core = handle.core().clone();
     let entered = core.enter();
     let (node, local_addr) = listen(options.listen)?;
     let (routes, routes_addr) = options.routes_listen.map(listen).transpose()?.unzip();
     drop(entered);
     let listeners = Listeners { node, routes };
-    let handler = Arc::new(RequestHandler::new(access, handle.clone(), user_routes));
-    // Weak, because the handler has the handle.
+    let handler = Arc::new(RequestHandler::new(access, admin, user_routes));
+    // Weak, because the handler holds the node.
     let weak = Arc::downgrade(&handler);
     handle.set_http_handler(Box::new(move |request| {
         let handler = weak.upgrade();

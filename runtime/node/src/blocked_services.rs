@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidings_types::limits::{HANDLER_BLOCKED_AFTER, SERVICES_SILENT_MAX};
 use tidings_types::name::GroupName;
 
-use crate::api::{BlockedHandlerInfo, ProblemInfo};
+use tidings_api::BlockedHandlerInfo;
 
 /// After this time without blocked handlers, a process leaves as quickly as the first time.
 const CALM: Duration = Duration::from_secs(600);
@@ -69,23 +69,6 @@ impl Blockage {
         };
         let names: Vec<_> = self.groups.iter().take(CULPRITS_MAX).map(name).collect();
         if names.is_empty() { "unknown code".to_owned() } else { names.join(", ") }
-    }
-
-    /// The problem of a node whose services run nothing.
-    pub(crate) fn problem(&self, node: &str) -> Option<ProblemInfo> {
-        (SERVICES_SILENT_MAX <= self.silent).then(|| ProblemInfo {
-            severity: 3,
-            kind: "handlers_blocked".to_owned(),
-            title: format!("The handlers of {node} are blocked"),
-            detail: format!(
-                "All threads of its services are blocked by {}. {node} leaves the groups that \
-                 another node can serve, and joins them again when its handlers run. If this lasts, \
-                 restart {node}. Move blocking calls into `spawn_blocking`.",
-                self.culprits()
-            ),
-            command: "tidings group ls".to_owned(),
-            ..ProblemInfo::default()
-        })
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::api::{BridgeInfo, time_text};
+use tidings_api::{BridgeInfo, time_text};
 
 /// Seconds over which the rate is averaged.
 const RATE_SAMPLES: usize = 10;

@@ -131,7 +131,7 @@ impl CopiedFrom {
 }
 
 /// The position that users see: the broker's position for a copy, otherwise the local offset.
-pub(crate) fn shown_position(offset: Offset, copy: Option<&Event>) -> EventPosition {
+pub fn shown_position(offset: Offset, copy: Option<&Event>) -> EventPosition {
     copy.and_then(CopiedFrom::of).map_or(offset.into(), |copied| copied.position)
 }
 

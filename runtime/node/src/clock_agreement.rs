@@ -24,9 +24,9 @@ use tidings_types::seam::millis;
 /// Smaller differences are drift or errors of measurement.
 pub(crate) const PRECISION_MS: u64 = 100;
 /// Clocks that are further apart disagree.
-pub(crate) const TOLERANCE_MS: u64 = 1_000;
+pub const TOLERANCE_MS: u64 = 1_000;
 /// A jump that lasts this long is taken as a correction.
-pub(crate) const JUMP_WAIT: Duration = Duration::from_secs(5 * 60);
+pub const JUMP_WAIT: Duration = Duration::from_secs(5 * 60);
 
 /// The best evidence that a node has had for its agreed time, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,14 +71,14 @@ impl PeerClock {
 
 /// How the clock of a node compares with the agreed time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClockStatus {
+pub struct ClockStatus {
     /// How far the clock of the machine is ahead of the agreed time; negative if it is behind.
-    pub(crate) offset_ms: i64,
+    pub offset_ms: i64,
     /// The majority has jumped, and the jump is not followed yet.
-    pub(crate) has_jumped: bool,
+    pub has_jumped: bool,
     /// A linked node that uses another time, and how far that time is ahead. This happens only if no
     /// majority can decide.
-    pub(crate) dissent: Option<(NodeId, i64)>,
+    pub dissent: Option<(NodeId, i64)>,
 }
 
 /// The agreed time of one node, and the clocks that it is based on.

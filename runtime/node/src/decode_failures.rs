@@ -10,7 +10,7 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;
 use tidings_types::seam::Clock;
 
-use crate::api::{UndecodableInfo, time_text};
+use tidings_api::{UndecodableInfo, time_text};
 
 /// Fewer undecodable events in a row are the mistakes of a publisher, and only dead letters.
 const EVENTS_MIN: u64 = 5;

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::GroupName;
 
-use crate::api::BacklogInfo;
 use crate::recent_durations::RecentDurations;
 use crate::recent_rate::RecentRate;
 
@@ -44,7 +43,8 @@ pub(crate) struct Pause {
     pub(crate) since_ms: Option<u64>,
 }
 
-pub(crate) fn operator_pause(group: &str) -> String {
+/// The reason that is shown for a group that an operator has paused.
+pub fn operator_pause(group: &str) -> String {
     format!("paused by an operator; resume with `tidings group resume {group}`")
 }
 
@@ -63,23 +63,20 @@ pub(crate) struct AttemptSummary {
     pub(crate) failing_since_ms: u64,
 }
 
-/// How delivery to a group is going, for the other nodes.
+/// How delivery to a group is going, as far as this node knows. Only the leader knows all of it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct DeliverySummary {
-    /// As in [`GroupInfo`](crate::api::GroupInfo).
-    pub(crate) paused_by: Option<String>,
-    pub(crate) reason: Option<String>,
+pub struct DeliverySummary {
+    /// As in [`GroupInfo`](tidings_api::GroupInfo).
+    pub paused_by: Option<String>,
+    pub reason: Option<String>,
     /// Wall time of the pause, or of the first failure.
-    pub(crate) since_ms: Option<u64>,
-    pub(crate) consecutive_failures: u32,
+    pub since_ms: Option<u64>,
+    pub consecutive_failures: u32,
     /// Run time of recent successful attempts: 50th and 99th percentile.
-    pub(crate) duration_us: Option<(u64, u64)>,
-    pub(crate) handled_per_second: f64,
-    pub(crate) ignored_per_second: f64,
-    pub(crate) backlog: Option<BacklogInfo>,
-    /// Workers that have an event, by node.
-    pub(crate) busy: BTreeMap<String, u32>,
+    pub duration_us: Option<(u64, u64)>,
+    pub handled_per_second: f64,
+    pub ignored_per_second: f64,
 }
 
 impl AttemptSummary {
@@ -169,13 +166,8 @@ impl GroupTable {
         change(attempts.entry(group).or_default());
     }
 
-    /// Everything that is known of delivery, by the groups' names. `of_backlog` gives the
-    /// fields that come from a group's backlog.
-    pub(crate) fn deliveries(
-        &self,
-        now: Duration,
-        of_backlog: impl Fn(GroupId) -> DeliverySummary,
-    ) -> BTreeMap<String, DeliverySummary> {
+    /// Everything that is known of delivery, by the groups' names.
+    pub(crate) fn deliveries(&self, now: Duration) -> BTreeMap<String, DeliverySummary> {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner).clone();
         let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let summary = |(id, name): (GroupId, GroupName)| {
@@ -192,7 +184,6 @@ impl GroupTable {
                 duration_us: micros(50).zip(micros(99)),
                 handled_per_second: attempts.handled.per_second(now),
                 ignored_per_second: attempts.ignored.per_second(now),
-                ..of_backlog(id)
             };
             (summary != DeliverySummary::default()).then(|| (name.to_string(), summary))
         };

@@ -3,10 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
-use jiff::Timestamp;
 use tidings_types::layout::acks::cut_message;
 
-use crate::api::{IncidentInfo, time_text};
+use tidings_api::{IncidentInfo, time_text};
 
 const INCIDENTS_MAX: usize = 200;
 /// An incident that repeats within this time is noted once: a handler can panic thousands of times a
@@ -89,57 +88,9 @@ impl Incidents {
     }
 }
 
-/// The incidents of several nodes, the newest first. An incident that several nodes have noticed is
-/// listed once.
-pub(crate) fn merge(mut all: Vec<IncidentInfo>) -> Vec<IncidentInfo> {
-    all.sort_by(|a, b| b.time.cmp(&a.time));
-    let mut merged: Vec<IncidentInfo> = Vec::new();
-    for incident in all {
-        let is_same = |other: &&IncidentInfo| {
-            other.message == incident.message
-                && (other.node == incident.node || !is_of_one_node(&incident.kind))
-        };
-        let newer = merged.iter().rev().find(is_same);
-        let is_repeated = newer.is_some_and(|newer| ms_between(&incident, newer) < REPEAT_AFTER_MS);
-        if !is_repeated {
-            merged.push(incident);
-        }
-    }
-    merged.truncate(INCIDENTS_MAX);
-    merged
-}
-
-/// Whether each node reports only the incidents of its own workers.
-fn is_of_one_node(kind: &str) -> bool {
-    use IncidentKind::{Crash, ServiceRestarted, ServiceStopped};
-    [Crash, ServiceRestarted, ServiceStopped].iter().any(|it| it.as_str() == kind)
-}
-
-fn ms_between(older: &IncidentInfo, newer: &IncidentInfo) -> u64 {
-    let ms = |incident: &IncidentInfo| incident.time.parse().map(Timestamp::as_millisecond);
-    let (older, newer) = (ms(older).unwrap_or_default(), ms(newer).unwrap_or_default());
-    newer.abs_diff(older)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_two_nodes_notice_is_one_incident() {
-        let incident = |time: &str, node: &str| IncidentInfo {
-            time: format!("2026-01-01T00:00:{time}Z"),
-            kind: "node_unreachable".to_owned(),
-            node: node.to_owned(),
-            group: None,
-            message: "n3 is unreachable".to_owned(),
-        };
-        let all = vec![incident("01.2", "n1"), incident("01.3", "n2"), incident("30", "n1")];
-        assert_eq!(merge(all), [incident("30", "n1"), incident("01.3", "n2")]);
-
-        let crash = |node| IncidentInfo { kind: "crash".to_owned(), ..incident("01.2", node) };
-        assert_eq!(merge(vec![crash("n1"), crash("n2"), crash("n1")]).len(), 2);
-    }
 
     #[test]
     fn repeated_crashes_do_not_push_out_other_incidents() {

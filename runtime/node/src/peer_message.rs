@@ -6,8 +6,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_core::Message;
 use tidings_replica::CommitMark;
-use tidings_types::id::NodeId;
-use tidings_types::name::GroupName;
 use tidings_types::offset::LogIndex;
 
 use crate::clock_agreement::ClockReading;
@@ -48,34 +46,10 @@ pub(crate) enum PeerRequest {
     CommitIndex(CommitMark),
     /// An HTTP request for the leader, in the layout of the gateway.
     Http(Bytes),
-    /// How the node and its services are doing.
-    View,
-    /// The recent incidents of the node.
-    Incidents,
-    /// Restarts the service with this name, if the node runs it. The reply is `true` or `false`.
-    RestartService(GroupName),
-    /// Finishes its handlers and hands over. The reply is `true`. From version 2 on.
-    Drain,
-    /// The supervision tree of the service with this name, or `null` if the node does not run it.
-    ServiceTree(GroupName),
-    /// Stops waiting for these nodes after a cut of the log. The reply says whether it has waited.
-    ContinueWithout(Vec<NodeId>),
-}
-
-impl PeerRequest {
-    /// Version of the messages between nodes that has this request. An older node would end the
-    /// link.
-    pub(crate) const fn since(&self) -> u16 {
-        match self {
-            Self::Drain => 2,
-            Self::ServiceTree(_) | Self::ContinueWithout(_) => 3,
-            Self::CommitIndex(_)
-            | Self::Http(_)
-            | Self::View
-            | Self::Incidents
-            | Self::RestartService(_) => 1,
-        }
-    }
+    /// A question for the admin of the node. Question and reply are JSON.
+    Admin(Bytes),
+    /// The groups of which the node could take more events. The reply is a list of names in JSON.
+    ServedGroups,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,12 +73,12 @@ mod tests {
     fn layout_is_pinned() {
         let part = Bytes::from_static(b"ab");
         let mark = CommitMark { index: LogIndex::new(9), timeline: None };
-        let restart = PeerRequest::RestartService(GroupName::new("a").unwrap());
+        let question = PeerRequest::Admin(Bytes::from_static(b"a"));
         let messages: [(PeerMessage, &[u8]); 8] = [
             (PeerMessage::Removed, &[4, 0, 0, 0]),
             (
-                PeerMessage::Request { id: 7, request: PeerRequest::Drain },
-                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0],
+                PeerMessage::Request { id: 7, request: PeerRequest::ServedGroups },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0],
             ),
             (PeerMessage::Process(Message::IsLeader), &[0, 0, 0, 0, 2, 0, 0, 0]),
             (
@@ -121,8 +95,8 @@ mod tests {
             ),
             (PeerMessage::ShuttingDown { is_drained: true }, &[3, 0, 0, 0, 1]),
             (
-                PeerMessage::Request { id: 7, request: restart },
-                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a'],
+                PeerMessage::Request { id: 7, request: question },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a'],
             ),
         ];
         for (message, bytes) in messages {

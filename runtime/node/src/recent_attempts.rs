@@ -13,18 +13,20 @@ use tidings_types::offset::Offset;
 
 /// One attempt to handle an event.
 #[derive(Clone, Debug)]
-pub(crate) struct AttemptRecord {
-    pub(crate) group: GroupId,
-    pub(crate) topic: TopicId,
-    pub(crate) offset: Offset,
-    pub(crate) attempt: u32,
-    pub(crate) node: NodeId,
-    pub(crate) worker: WorkerId,
-    pub(crate) at_ms: u64,
-    pub(crate) duration: Duration,
-    pub(crate) outcome: &'static str,
+pub struct AttemptRecord {
+    pub group: GroupId,
+    pub topic: TopicId,
+    pub offset: Offset,
+    pub attempt: u32,
+    pub node: NodeId,
+    pub worker: WorkerId,
+    /// Wall time at which the attempt ended, in milliseconds since 1970.
+    pub at_ms: u64,
+    pub duration: Duration,
+    /// `done`, `skipped`, `ignored`, `failed` or `dead`.
+    pub outcome: &'static str,
     /// The error text. Only failures have a text, so successful attempts allocate nothing.
-    pub(crate) message: Option<Box<str>>,
+    pub message: Option<Box<str>>,
 }
 
 /// A ring buffer of attempts, oldest first.

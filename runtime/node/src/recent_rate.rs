@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Current rates are averages over this time.
-pub(crate) const RATE_WINDOW: Duration = Duration::from_secs(10);
+pub const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Events within this time share one entry, which bounds the memory.
 const BUCKET: Duration = Duration::from_millis(100);
 
@@ -34,12 +34,14 @@ impl RecentRate {
         let recent = self.buckets.iter().filter(|(start, _)| now < *start + RATE_WINDOW);
         let n_events: u64 = recent.map(|(_, n_events)| n_events).sum();
         let counted = now.saturating_sub(self.first_at.unwrap_or_default());
-        round(n_events as f64 / counted.clamp(Duration::from_secs(1), RATE_WINDOW).as_secs_f64())
+        round_rate(
+            n_events as f64 / counted.clamp(Duration::from_secs(1), RATE_WINDOW).as_secs_f64(),
+        )
     }
 }
 
-/// To one digit, because the exact moment of a sample is chance.
-pub(crate) fn round(rate: f64) -> f64 {
+/// Rounds a rate to one digit, because the exact moment of a sample is chance.
+pub fn round_rate(rate: f64) -> f64 {
     (rate * 10.0).round() / 10.0
 }
 

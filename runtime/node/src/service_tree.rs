@@ -9,10 +9,10 @@ use tidings_types::limits::HANDLER_BLOCKED_AFTER;
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 
-use crate::api::{ChildInfo, RunningInfo, ServiceInfo};
 use crate::broker_topics::shown_position;
 use crate::service_registry::{ChildState, ChildStatus, ServiceStatus};
 use crate::shared::Shared;
+use tidings_api::{ChildInfo, RunningInfo, ServiceInfo};
 
 /// Workers that a tree lists. The dashboard asks for the trees again and again.
 const LISTED_WORKERS_MAX: usize = 64;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_core::Leader;
 use tidings_core::producer::OpenBatches;
-use tidings_core::{Leader, Process};
 use tidings_link::Carrier;
 use tidings_log::{Disk, Identity, Reader};
 use tidings_state::Retention;
@@ -30,16 +30,13 @@ use crate::clock_agreement::ClockStatus;
 use crate::cluster_time::ClusterTime;
 use crate::decode_failures::DecodeFailures;
 use crate::group_table::GroupTable;
-use crate::history::History;
-use crate::history_problems::HistoryFindings;
 use crate::incidents::Incidents;
 use crate::metrics::Metrics;
 use crate::peer_message::PeerMessage;
-use crate::problem_log::ProblemLog;
 use crate::recent_attempts::RecentAttempts;
 use crate::recent_durations::RecentDurations;
 use crate::running_file::RunningFile;
-use crate::service_registry::ServiceRegistry;
+use crate::service_registry::{ServiceRegistry, ServiceState};
 use crate::shortages::Shortages;
 use crate::topics::TopicTable;
 use crate::worker_lease::WorkerLease;
@@ -48,8 +45,6 @@ pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) name: String,
     pub(crate) data: PathBuf,
-    /// Whether `tidings up` has started this node, and so its whole cluster.
-    pub(crate) is_launched: bool,
     /// This clock's wall time is the time on which the nodes agree.
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) clock_status: Mutex<ClockStatus>,
@@ -80,13 +75,10 @@ pub(crate) struct Shared {
     pub(crate) recent_attempts: RecentAttempts,
     pub(crate) incidents: Incidents,
     pub(crate) shortages: Arc<Shortages>,
-    pub(crate) problem_log: Mutex<ProblemLog>,
     /// Why the last checkpoint or snapshot could not be written.
     pub(crate) checkpoint_error: Mutex<Option<String>>,
-    pub(crate) history_findings: Mutex<HistoryFindings>,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
-    pub(crate) history: Mutex<History>,
     /// The durations of recent syncs of the log.
     pub(crate) syncs: Mutex<RecentDurations>,
     pub(crate) metrics: Arc<Metrics>,
@@ -98,7 +90,9 @@ pub(crate) struct Shared {
     /// Which node leads.
     pub(crate) leader: Mutex<Leader>,
     /// Answers HTTP requests that other nodes send to the leader.
-    pub(crate) http: OnceLock<HttpHandler>,
+    pub(crate) http: OnceLock<RequestHandler>,
+    /// Answers the questions of the admins of other nodes.
+    pub(crate) admin: OnceLock<RequestHandler>,
     /// Whether the log has the events that ran when the last process crashed.
     pub(crate) is_crash_reported: watch::Sender<bool>,
     /// The possible poison events among skipped copies, by their position at the broker.
@@ -112,8 +106,8 @@ pub(crate) struct Shared {
     pub(crate) blockage: Mutex<Blockage>,
 }
 
-/// Takes an HTTP request and gives its response, both in the layout of the gateway.
-pub(crate) type HttpHandler =
+/// Takes a request of another node and gives the response. An empty response declines the request.
+pub(crate) type RequestHandler =
     Box<dyn Fn(Bytes) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync>;
 
 impl Shared {
@@ -121,26 +115,28 @@ impl Shared {
         *self.leader.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads which events wait, if this node leads. Runs in the PubSub actor.
-    pub(crate) fn refresh_backlogs<R>(&self, process: &Process<R>) {
-        self.backlogs.refresh(process, self.groups.ids(), self.clock.now());
-    }
-
     pub(crate) fn lock_blockage(&self) -> MutexGuard<'_, Blockage> {
         self.blockage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn lock_history_findings(&self) -> MutexGuard<'_, HistoryFindings> {
-        self.history_findings.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The groups of which this process could take more events.
+    pub(crate) fn served_groups(&self) -> Vec<GroupName> {
+        if self.is_draining.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let blockage = self.lock_blockage().clone();
+        self.registry.read(|services| {
+            let running = services.iter().filter(|(_, it)| it.state == ServiceState::Running);
+            running
+                .map(|(group, _)| group)
+                .filter(|it| !blockage.is_stalling(it))
+                .cloned()
+                .collect()
+        })
     }
 
     pub(crate) fn lock_halted(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
         self.halted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn lock_history(&self) -> MutexGuard<'_, History> {
-        // A panic cannot leave the samples half-changed, so a poisoned lock is safe to use.
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) async fn wait_for_crash_report(&self) {

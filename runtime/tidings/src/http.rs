@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::response::{IntoResponse, Response};
+use tidings_admin::Admin;
 use tidings_config::config::Config;
 use tidings_gateway::error_codes;
 use tidings_gateway::problem::Problem;
@@ -56,7 +58,7 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    pub(crate) fn start(config: &Config, handle: &NodeHandle, routes: Routes) -> Result<Self> {
+    pub(crate) fn start(config: &Config, admin: &Arc<Admin>, routes: Routes) -> Result<Self> {
         let token = &config.http.token;
         let token = (!token.is_empty()).then(|| token.expose().to_owned());
         let options = GatewayOptions {
@@ -65,11 +67,11 @@ impl Http {
             routes_listen: config.http.routes_listen,
             drain_timeout: config.node.drain_timeout,
         };
-        let routes = routes.make(handle);
+        let routes = routes.make(admin.node());
         let (stop, stopped) = oneshot::channel();
         // Dropping the sender also stops the gateway.
         let shutdown = async move { drop(stopped.await) };
-        let gateway = serve(options, handle.clone(), routes, shutdown)?;
+        let gateway = serve(options, Arc::clone(admin), routes, shutdown)?;
         Ok(Self { gateway, stop })
     }
 

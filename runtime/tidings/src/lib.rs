@@ -172,4 +172,4 @@ pub use redb;
 pub use tidings_derive::Event;
 pub use tidings_types::offset::Offset;
 pub use tidings_types::retry::RetryClass;
-pub use {tidings_config as config, tidings_node::api};
+pub use {tidings_api as api, tidings_config as config};

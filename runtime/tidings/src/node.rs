@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tidings_admin::Admin;
 use tidings_config::config::{
     BridgeConfig, BrokerConfig, Config, LogConfig, RetentionConfig, TimeoutProfile,
 };
@@ -317,8 +318,9 @@ impl Node {
             ..NodeOptions::new(&self.config.node.data_dir)
         };
         let node = start(options).await?;
+        let admin = Admin::start(&node.handle);
         #[cfg(feature = "http")]
-        let http = match Http::start(&self.config, &node.handle, self.routes) {
+        let http = match Http::start(&self.config, &admin, self.routes) {
             Ok(http) => http,
             Err(error) => {
                 node.stop().await;
@@ -327,6 +329,7 @@ impl Node {
         };
         Ok(Running {
             node,
+            admin,
             #[cfg(feature = "http")]
             http,
         })
@@ -346,6 +349,7 @@ impl fmt::Debug for Node {
 #[derive(Debug)]
 pub struct Running {
     node: RunningNode,
+    admin: Arc<Admin>,
     #[cfg(feature = "http")]
     http: Http,
 }
@@ -361,6 +365,11 @@ impl Running {
     #[cfg(feature = "http")]
     pub const fn addr(&self) -> SocketAddr {
         self.http.addr()
+    }
+
+    /// The queries and commands of operators, without HTTP.
+    pub const fn admin(&self) -> &Arc<Admin> {
+        &self.admin
     }
 
     /// Access to the node without HTTP.

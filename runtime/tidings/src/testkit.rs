@@ -14,8 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tidings_node::api::{DeadLetterInfo, GroupInfo};
-use tidings_node::error::{FindError, ReadError};
+use tidings_admin::Admin;
+use tidings_admin::error::FindError;
+use tidings_api::{DeadLetterInfo, GroupInfo};
+use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::service::ServiceSpec;
 use tidings_node::testkit::{TestCore, TestDisk, TestNetwork};
@@ -74,6 +76,7 @@ const PAGE_EVENTS: usize = 1_000;
 #[derive(Debug)]
 pub struct TestNode {
     core: TestCore,
+    admin: Arc<Admin>,
     publisher: Publisher,
     n_attempts: Arc<AtomicU64>,
     /// Deleted at the end of the test.
@@ -194,7 +197,8 @@ impl TestNodeBuilder {
         let core = TestCore::start_at(wall_ms, node, network, disk, self.services, path).await;
         let core = core.unwrap_or_else(|error| panic!("node did not start: {error}"));
         let publisher = Publisher::new(core.handle.clone(), "test");
-        TestNode { core, publisher, n_attempts: self.n_attempts, data }
+        let admin = Admin::start(&core.handle);
+        TestNode { core, admin, publisher, n_attempts: self.n_attempts, data }
     }
 }
 
@@ -256,7 +260,7 @@ impl TestNode {
     async fn group(&self, group: &str) -> Option<GroupInfo> {
         self.core.handle.catch_up().await.ok()?;
         let name = GroupName::new(group).expect("services have valid group names");
-        match self.core.handle.group(&name).await {
+        match self.admin.group(&name).await {
             Ok(found) => Some(found),
             Err(FindError::NotFound { .. }) => None,
             Err(error) => panic!("group {group}: {error}"),
@@ -279,7 +283,7 @@ impl TestNode {
         let mut from = Offset::ZERO;
         self.catch_up().await;
         loop {
-            let page = match self.core.handle.read(&topic, from, PAGE_EVENTS).await {
+            let page = match self.admin.read(&topic, from, PAGE_EVENTS).await {
                 Ok(page) => page,
                 Err(ReadError::NoSuchTopic { .. }) => return events,
                 Err(error) => panic!("reading {topic}: {error}"),
@@ -303,7 +307,7 @@ impl TestNode {
     /// If the node does not reply.
     pub async fn dead_letters(&self) -> Vec<DeadLetterInfo> {
         self.catch_up().await;
-        let dead_letters = self.core.handle.dead_letters(None).await;
+        let dead_letters = self.admin.dead_letters(None).await;
         dead_letters.unwrap_or_else(|error| panic!("dead letters: {error}"))
     }
 
@@ -339,6 +343,11 @@ impl TestNode {
     /// The internal test node, for commands without an API call.
     pub const fn core(&self) -> &TestCore {
         &self.core
+    }
+
+    /// The queries and commands of operators, without HTTP.
+    pub const fn admin(&self) -> &Arc<Admin> {
+        &self.admin
     }
 
     /// Access to the node, for everything else.

@@ -164,7 +164,7 @@ async fn one_node_grows_to_three() {
         publish(&cluster, first..first + 50).await;
     }
     let members = async || {
-        let nodes = cluster.node(1).handle().nodes().await.unwrap();
+        let nodes = cluster.node(1).admin().nodes().await.unwrap();
         nodes.into_iter().map(|node| node.member).collect::<Vec<_>>()
     };
     while members().await != ["voter", "voter", "voter"] {

@@ -332,7 +332,7 @@ async fn crash_looping_service_stops_alone() {
     let events: Vec<_> = (100..200).map(|n| dose("ann", n)).collect();
     node.publisher().publish_all(&events).await.unwrap();
     sleep(Duration::from_secs(600)).await;
-    let groups = node.handle().groups().await.unwrap();
+    let groups = node.admin().groups().await.unwrap();
     let group = groups.iter().find(|group| group.name == "broken").unwrap();
     assert_eq!((group.lag, group.state.as_str()), (100, "stopped"));
     assert!(group.reason.as_ref().unwrap().contains("exceeded its restart limit"), "{group:?}");
@@ -379,7 +379,7 @@ async fn purge(node: &TestNode, index: LogIndex) -> Result<CommandReply, Command
 
 async fn read(node: &TestNode, from: u64) -> Result<usize, ReadError> {
     let topic = TopicName::new("doses").expect("the name is valid");
-    node.handle().read(&topic, Offset::new(from), 100).await.map(|events| events.len())
+    node.admin().read(&topic, Offset::new(from), 100).await.map(|events| events.len())
 }
 
 /// A purge must be refused while a group needs the events, and a reader of purged events must
@@ -423,8 +423,7 @@ async fn purge_is_refused_while_a_lagging_group_needs_the_events() {
     node.wait_until_settled("broken").await;
     assert_eq!(new_group.all().iter().map(|seen| seen.1).collect::<Vec<_>>(), [40]);
     let group = tidings_types::name::GroupName::new("drinkers").unwrap();
-    let redriven =
-        node.handle().redrive(&group, tidings_node::handle::DeadLetterSelection::All).await;
+    let redriven = node.admin().redrive(&group, tidings_admin::DeadLetterSelection::All).await;
     assert_eq!(redriven, Ok(1));
     node.wait_until_settled("drinkers").await;
     assert_eq!(journal.attempts("ann", 13).len(), 2 * ATTEMPTS as usize);

@@ -14,7 +14,7 @@ use std::mem;
 use std::time::Instant;
 
 use tidings_node::broker_topics::CopiedFrom;
-use tidings_node::handle::Progress;
+use tidings_node::progress::Progress;
 use tidings_types::offset::{EventPosition, Offset};
 
 /// The window of a partition: no further event is read while this many are unsettled. The copies

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::env;
 use std::process::{self, Command, Stdio};
 
+use tidings_admin::{DeadLetterSelection, RetrySelection, SeekTo};
 use tidings_node::broker_topics::CopiedFrom;
-use tidings_node::handle::{DeadLetterSelection, RetrySelection, SeekTo};
 use tidings_types::event::NewEvent;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 use tidings_types::name::{GroupName, TopicName};
@@ -74,8 +74,7 @@ async fn next_call(calls: &mut UnboundedReceiver<String>) -> String {
 pub(super) async fn ids_of_two_payments(running: &Running) -> [String; 2] {
     let ids = async {
         loop {
-            match running.handle().read(&topic("payments"), Default::default(), 2).await.as_deref()
-            {
+            match running.admin().read(&topic("payments"), Default::default(), 2).await.as_deref() {
                 Ok([(_, first), (_, second)]) => {
                     return [first, second].map(|it| it.id().to_owned());
                 }
@@ -127,7 +126,7 @@ async fn a_dead_letter_and_its_redrive_emit_different_ids() {
     publish(&brokers, &["fail once"]).await;
     let (running, _calls) = start_payments::<false>(config(&dir, &brokers)).await;
     wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
-    let node = running.handle();
+    let node = running.admin();
     assert_eq!(node.redrive(&group(), DeadLetterSelection::All).await, Ok(1));
     let [first, second] = ids_of_two_payments(&running).await;
     assert_ne!(first, second);
@@ -141,7 +140,7 @@ async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["wait"]).await;
     let (running, mut calls) = start_payments::<false>(config(&dir, &brokers)).await;
-    let (node, id) = (running.handle(), next_call(&mut calls).await);
+    let (node, id) = (running.admin(), next_call(&mut calls).await);
     node.add_dead_letter(&group(), &topic("orders"), Default::default(), "stuck").await.unwrap();
     wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
     assert_eq!(position(&brokers).await, Offset::Offset(1));
@@ -164,7 +163,7 @@ async fn a_restarted_service_replays_its_events() {
     let (running, mut calls) = start_payments::<true>(config(&dir, &brokers)).await;
     let id = next_call(&mut calls).await;
     wait_for_bridge(&running, "broker.orders.shop", |it| it.lag == Some(0)).await;
-    running.handle().restart_service(&group()).await.unwrap();
+    running.admin().restart_service(&group()).await.unwrap();
     assert_eq!(next_call(&mut calls).await, id);
     running.stop().await;
 }
@@ -175,7 +174,7 @@ async fn operators_name_events_by_their_position_at_the_broker() {
     let (cluster, dir) = (cluster(3), TempDir::new().unwrap());
     let (running, mut calls) =
         start_payments::<false>(config(&dir, &cluster.bootstrap_servers())).await;
-    let (node, group, orders) = (running.handle(), group(), topic("orders"));
+    let (node, group, orders) = (running.admin(), group(), topic("orders"));
     let mut ids = BTreeMap::new();
     for n in 0..8 {
         let stored =
@@ -221,7 +220,11 @@ async fn operators_name_events_by_their_position_at_the_broker() {
     }
     assert_eq!(node.delivery_history(last_id, false).await.unwrap().event.position(), last);
     assert_eq!(
-        node.edit(&group, &orders, last, br#"{"id":"a"}"#).await.unwrap().event.position(),
+        node.edit_dead_letter(&group, &orders, last, br#"{"id":"a"}"#)
+            .await
+            .unwrap()
+            .event
+            .position(),
         last
     );
     assert_eq!(node.redrive(&group, DeadLetterSelection::These(named)).await, Ok(1));
@@ -235,7 +238,7 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     let mut config = config(&dir, &cluster.bootstrap_servers());
     config.broker.options.clear();
     let (running, mut calls) = start_payments::<false>(config).await;
-    let (node, publisher) = (running.handle(), running.publisher());
+    let (node, publisher) = (running.admin(), running.publisher());
     let events = vec![Placed { id: "quiet".to_owned() }; 1_000];
     publisher.publish(&events[0]).await.unwrap();
     next_call(&mut calls).await;
@@ -259,7 +262,7 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
 async fn a_publisher_cannot_forge_a_position() {
     let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
     let running = start(node(&dir, &cluster.bootstrap_servers())).await;
-    let (node, mut headers) = (running.handle(), Vec::new());
+    let (node, mut headers) = (running.admin(), Vec::new());
     CopiedFrom { session: 1, position: EventPosition::new(3, 17) }.put(&mut headers, 0);
     let event =
         NewEvent { id: "a", kind: "a.v1", key: b"", time_ms: 1, headers: &headers, payload: b"" };
@@ -277,7 +280,7 @@ async fn the_local_copy_cannot_be_reached_by_its_name() {
     publish(&brokers, &["a"]).await;
     let (running, mut calls) = start_payments::<false>(config(&dir, &brokers)).await;
     next_call(&mut calls).await;
-    let (node, copy) = (running.handle(), topic("orders").copy_for(&group()).unwrap());
+    let (node, copy) = (running.admin(), topic("orders").copy_for(&group()).unwrap());
     assert!(node.topic(&copy).await.is_err());
     assert!(node.seek(&group(), &copy, SeekTo::End, false).await.is_err());
     running.stop().await;

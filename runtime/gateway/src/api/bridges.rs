@@ -5,5 +5,5 @@ use axum::extract::State;
 use crate::api::{Api, ApiResult, ok};
 
 pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
-    ok(&api.handle().bridges().await?)
+    ok(&api.admin().bridges().await?)
 }

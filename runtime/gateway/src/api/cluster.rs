@@ -26,7 +26,7 @@ pub(crate) async fn live(State(api): State<Api>) -> ApiResult {
 }
 
 pub(crate) async fn nodes(State(api): State<Api>) -> ApiResult {
-    ok(&api.handle().nodes().await?)
+    ok(&api.admin().nodes().await?)
 }
 
 /// Lets a node finish its events and hand over.
@@ -36,7 +36,7 @@ pub(crate) async fn drain(
     request: Request,
 ) -> ApiResult {
     api.read_empty(request).await?;
-    api.handle().drain_node(name.0).await?;
+    api.admin().drain_node(name.0).await?;
     let started = Done { nodes: vec![name.0.to_string()], done: "draining" };
     Ok(json(StatusCode::ACCEPTED, &started))
 }
@@ -56,7 +56,7 @@ pub(crate) async fn remove(State(api): State<Api>, request: Request) -> ApiResul
     let Removal { nodes, successor, dry_run } = api.read_json(request).await?;
     let nodes: Vec<NodeId> = nodes.into_iter().map(|name| name.0).collect();
     let names = nodes.iter().map(ToString::to_string).collect();
-    api.handle().remove_nodes(nodes, successor.map(|name| name.0), dry_run).await?;
+    api.admin().remove_nodes(nodes, successor.map(|name| name.0), dry_run).await?;
     let done = if dry_run { "checked" } else { "removed" };
     ok(&Done { nodes: names, done })
 }
@@ -70,7 +70,7 @@ struct LostNodes {
 /// Lets nodes that have cut off the end of their log vote without these nodes.
 pub(crate) async fn continue_without(State(api): State<Api>, request: Request) -> ApiResult {
     let LostNodes { nodes } = api.read_json(request).await?;
-    let waiting = api.handle().continue_without(nodes.iter().map(|name| name.0).collect()).await?;
+    let waiting = api.admin().continue_without(nodes.iter().map(|name| name.0).collect()).await?;
     ok(&Done { nodes: waiting.iter().map(ToString::to_string).collect(), done: "continued" })
 }
 
@@ -94,9 +94,9 @@ impl TryFrom<String> for NodeName {
 }
 
 pub(crate) async fn history(State(api): State<Api>) -> ApiResult {
-    ok(&api.handle().history())
+    ok(&api.admin().history())
 }
 
 pub(crate) async fn incidents(State(api): State<Api>) -> ApiResult {
-    ok(&api.handle().incidents().await)
+    ok(&api.admin().incidents().await)
 }

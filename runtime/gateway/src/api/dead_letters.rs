@@ -3,8 +3,8 @@
 use axum::extract::{Request, State};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use tidings_node::api::{DeadLetterInfo, DiscardInfo, RedriveInfo};
-use tidings_node::handle::{DeadLetterFilter, DeadLetterSelection};
+use tidings_admin::{DeadLetterFilter, DeadLetterSelection};
+use tidings_api::{DeadLetterInfo, DiscardInfo, RedriveInfo};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
@@ -80,7 +80,7 @@ async fn list_page(api: &Api, name: Option<GroupName>, query: DeadLetterQuery) -
     };
     let n_max = limit.unwrap_or(DEAD_LETTERS_MAX).clamp(1, DEAD_LETTERS_MAX);
     let (dead_letters, more) =
-        api.handle().find_dead_letters(name.as_ref(), filter, after, n_max).await?;
+        api.admin().find_dead_letters(name.as_ref(), filter, after, n_max).await?;
     ok(&bounded(&dead_letters, more))
 }
 
@@ -116,7 +116,7 @@ pub(crate) async fn show(
     PathParams((name, of, at)): PathParams<(String, String, String)>,
 ) -> ApiResult {
     let (name, of, at) = (group(name)?, topic(of)?, position(&at)?);
-    ok(&api.handle().dead_letter(&name, &of, at).await?)
+    ok(&api.admin().dead_letter(&name, &of, at).await?)
 }
 
 /// The replacement payload for a dead letter.
@@ -143,7 +143,7 @@ pub(crate) async fn edit(
 ) -> ApiResult {
     let (name, of, at) = (group(name)?, topic(of)?, position(&at)?);
     let payload = api.read_json_up_to::<Edit>(request, BODY_BYTES_MAX).await?.payload()?;
-    ok(&api.handle().edit(&name, &of, at, &payload).await?)
+    ok(&api.admin().edit_dead_letter(&name, &of, at, &payload).await?)
 }
 
 /// The position of an event.
@@ -197,8 +197,8 @@ pub(crate) async fn redrive(
 ) -> ApiResult {
     let (name, selection, dry_run) = read_selection(&api, name, request).await?;
     let redriven = match dry_run {
-        true => api.handle().count_dead(&name, selection).await?,
-        false => api.handle().redrive(&name, selection).await?,
+        true => api.admin().count_dead_letters(&name, selection).await?,
+        false => api.admin().redrive(&name, selection).await?,
     };
     ok(&RedriveInfo { redriven, dry_run })
 }
@@ -211,8 +211,8 @@ pub(crate) async fn discard(
 ) -> ApiResult {
     let (name, selection, dry_run) = read_selection(&api, name, request).await?;
     let discarded = match dry_run {
-        true => api.handle().count_dead(&name, selection).await?,
-        false => api.handle().discard(&name, selection).await?,
+        true => api.admin().count_dead_letters(&name, selection).await?,
+        false => api.admin().discard(&name, selection).await?,
     };
     ok(&DiscardInfo { discarded, dry_run })
 }

@@ -7,8 +7,8 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::IntoResponse;
 use serde::{Deserialize, Serialize};
-use tidings_node::api::EventInfo;
-use tidings_node::handle::EventFilter;
+use tidings_admin::EventFilter;
+use tidings_api::EventInfo;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
@@ -58,7 +58,7 @@ pub(crate) async fn read(
     }
     let from = match query.from {
         Some(from) => Offset::new(from),
-        None => Offset::new(api.handle().topic(&name).await?.start),
+        None => Offset::new(api.admin().topic(&name).await?.start),
     };
     let format = page_format(&headers);
     let page = fill(&api, &name, Page::new(format, &name, from, events_max)).await?;
@@ -88,7 +88,7 @@ async fn search(
         return Err(Problem::new(error_codes::BAD_QUERY, detail));
     }
     let before = query.before.map(Offset::new);
-    let page = api.handle().search(name, before, &filter, events_max).await?;
+    let page = api.admin().search(name, before, &filter, events_max).await?;
     let events = page.events.iter().map(|(offset, event)| EventInfo::new(*offset, event));
     let searched_to = page.searched_to.get();
     ok(&Found { topic: name.as_str(), events: events.collect(), searched_to })
@@ -100,7 +100,7 @@ async fn fill(api: &Api, name: &TopicName, mut page: Page) -> Result<Page, Probl
     let mut n_step = READ_EVENTS_FIRST;
     while !page.is_full() {
         let n_events = n_step.min(page.n_left());
-        let events = api.handle().read(name, page.next(), n_events).await?;
+        let events = api.admin().read(name, page.next(), n_events).await?;
         if events.is_empty() {
             break;
         }
@@ -135,7 +135,7 @@ pub(crate) async fn history(
     PathParams(id): PathParams<String>,
     QueryParams(query): QueryParams<HistoryQuery>,
 ) -> ApiResult {
-    ok(&api.handle().delivery_history(&id, query.related.unwrap_or(true)).await?)
+    ok(&api.admin().delivery_history(&id, query.related.unwrap_or(true)).await?)
 }
 
 /// `GET /v1/topics/{topic}/events/{offset}`.
@@ -145,7 +145,7 @@ pub(crate) async fn history_at(
     QueryParams(query): QueryParams<HistoryQuery>,
 ) -> ApiResult {
     let (name, with_related) = (topic(name)?, query.related.unwrap_or(true));
-    ok(&api.handle().delivery_history_at(&name, Offset::new(offset), with_related).await?)
+    ok(&api.admin().delivery_history_at(&name, Offset::new(offset), with_related).await?)
 }
 
 #[cfg(test)]

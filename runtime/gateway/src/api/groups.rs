@@ -2,8 +2,8 @@
 
 use axum::extract::{Request, State};
 use serde::{Deserialize, Serialize};
-use tidings_node::api::{RetryInfo, RetryingEventInfo};
-use tidings_node::handle::{RetrySelection, SeekTo};
+use tidings_admin::{RetrySelection, SeekTo};
+use tidings_api::{RetryInfo, RetryingEventInfo};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{EventPosition, Offset};
 
@@ -16,14 +16,14 @@ use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
 pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
-    ok(&api.handle().groups().await?)
+    ok(&api.admin().groups().await?)
 }
 
 pub(crate) async fn show(
     State(api): State<Api>,
     PathParams(name): PathParams<String>,
 ) -> ApiResult {
-    ok(&api.handle().group(&group(name)?).await?)
+    ok(&api.admin().group(&group(name)?).await?)
 }
 
 /// Removes a group that no node runs.
@@ -32,7 +32,7 @@ pub(crate) async fn remove(
     PathParams(name): PathParams<String>,
     QueryParams(DryRun { dry_run }): QueryParams<DryRun>,
 ) -> ApiResult {
-    ok(&api.handle().remove_group(&group(name)?, dry_run).await?)
+    ok(&api.admin().remove_group(&group(name)?, dry_run).await?)
 }
 
 /// Stops delivery to a group until it is resumed.
@@ -43,7 +43,7 @@ pub(crate) async fn pause(
 ) -> ApiResult {
     let name = group(name)?;
     api.read_empty(request).await?;
-    ok(&api.handle().pause(&name).await?)
+    ok(&api.admin().pause(&name).await?)
 }
 
 /// Resumes a paused group.
@@ -54,7 +54,7 @@ pub(crate) async fn resume(
 ) -> ApiResult {
     let name = group(name)?;
     api.read_empty(request).await?;
-    ok(&api.handle().resume(&name).await?)
+    ok(&api.admin().resume(&name).await?)
 }
 
 #[derive(Deserialize)]
@@ -74,7 +74,7 @@ pub(crate) async fn forget(
 ) -> ApiResult {
     let name = group(name)?;
     let Forget { kind, dry_run } = api.read_json(request).await?;
-    ok(&api.handle().forget_type(&name, &kind, dry_run).await?)
+    ok(&api.admin().forget_type(&name, &kind, dry_run).await?)
 }
 
 #[derive(Deserialize)]
@@ -103,7 +103,7 @@ pub(crate) async fn seek(
     let name = group(name)?;
     let Seek { topic, to: position, dry_run } = api.read_json(request).await?;
     let to = seek_target(position, api.handle().wall_ms())?;
-    ok(&api.handle().seek(&name, &topic, to, dry_run).await?)
+    ok(&api.admin().seek(&name, &topic, to, dry_run).await?)
 }
 
 fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
@@ -140,7 +140,7 @@ pub(crate) async fn dead_letter(
     let name = group(name)?;
     let DeadLetterRequest { topic, partition, offset, reason } = api.read_json(request).await?;
     let position = EventPosition::new(partition, offset);
-    ok(&api.handle().add_dead_letter(&name, &topic, position, &reason).await?)
+    ok(&api.admin().add_dead_letter(&name, &topic, position, &reason).await?)
 }
 
 #[derive(Serialize)]
@@ -154,7 +154,7 @@ pub(crate) async fn retrying(
     State(api): State<Api>,
     PathParams(name): PathParams<String>,
 ) -> ApiResult {
-    let (events, n_all) = api.handle().retrying(&group(name)?, DEAD_LETTERS_MAX).await?;
+    let (events, n_all) = api.admin().retrying(&group(name)?, DEAD_LETTERS_MAX).await?;
     let more = n_all - events.len();
     ok(&RetryingList { events, more })
 }
@@ -176,7 +176,7 @@ pub(crate) async fn retry(
 ) -> ApiResult {
     let name = group(name)?;
     let events = retry_selection(api.read_json(request).await?)?;
-    let retried = api.handle().retry_now(&name, events).await?;
+    let retried = api.admin().retry_now(&name, events).await?;
     ok(&RetryInfo { retried })
 }
 

@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::IntoResponse;
 use serde::{Deserialize, Serialize};
-use tidings_node::api::CheckInfo;
+use tidings_api::CheckInfo;
 
 use crate::api::{Api, ApiResult, json, ok};
 use crate::error_codes;
@@ -36,7 +36,7 @@ pub(crate) async fn ready(
     State(api): State<Api>,
     QueryParams(how): QueryParams<ReadyQuery>,
 ) -> ApiResult {
-    let checks = api.handle().checks();
+    let checks = api.admin().checks();
     let ready = checks.iter().all(|check| check.ok);
     if how.verbose.is_some() {
         let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -55,13 +55,13 @@ fn failing(checks: &[CheckInfo]) -> String {
 }
 
 pub(crate) async fn metrics(State(api): State<Api>) -> ApiResult {
-    api.handle().refresh_gauges(SCRAPE_TIMEOUT).await;
+    api.admin().refresh_gauges(SCRAPE_TIMEOUT).await;
     let content_type = HeaderValue::from_static(OPEN_METRICS);
-    Ok(([(header::CONTENT_TYPE, content_type)], api.handle().metrics().encode()).into_response())
+    Ok(([(header::CONTENT_TYPE, content_type)], api.admin().metrics()).into_response())
 }
 
 pub(crate) async fn status(State(api): State<Api>) -> ApiResult {
-    ok(&api.handle().status().await?)
+    ok(&api.admin().status().await?)
 }
 
 /// Explains an error code.

@@ -10,10 +10,10 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use serde::Serialize;
+use tidings_admin::error::FindError;
+use tidings_api::is_zero;
+use tidings_api::time_text;
 use tidings_core::error::PublishError;
-use tidings_node::api::is_zero;
-use tidings_node::api::time_text;
-use tidings_node::error::FindError;
 use tidings_node::publish::RawPublisher;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
@@ -86,7 +86,7 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
     }
     // The topic may be new, and this node may not have applied that yet.
     api.handle().catch_up().await?;
-    match api.handle().topic(name).await {
+    match api.admin().topic(name).await {
         Ok(_) => Ok(api.publisher().topic(name).await?),
         Err(FindError::NotFound { .. }) => {
             Err(PublishError::NoSuchTopic { name: name.clone() }.into())

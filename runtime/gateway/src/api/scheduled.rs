@@ -2,8 +2,8 @@
 
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use tidings_node::api::{CancelInfo, ScheduledEventInfo};
-use tidings_node::error::FindError;
+use tidings_admin::error::FindError;
+use tidings_api::{CancelInfo, ScheduledEventInfo};
 
 use crate::api::{Api, ApiResult, ok};
 use crate::error_codes;
@@ -42,7 +42,7 @@ pub(crate) async fn list(
         return Err(Problem::new(error_codes::BAD_QUERY, detail));
     }
     let name = name.map(topic).transpose()?;
-    let (events, n_all) = api.handle().scheduled(name.as_ref(), limit).await?;
+    let (events, n_all) = api.admin().scheduled(name.as_ref(), limit).await?;
     let more = n_all - events.len();
     ok(&ScheduledList { events, more })
 }
@@ -52,7 +52,7 @@ pub(crate) async fn cancel(
     State(api): State<Api>,
     PathParams(id): PathParams<String>,
 ) -> ApiResult {
-    match api.handle().cancel_scheduled(id.clone()).await? {
+    match api.admin().cancel_scheduled(id.clone()).await? {
         0 => Err(FindError::NotFound { what: format!("scheduled event {id}") }.into()),
         cancelled => ok(&CancelInfo { cancelled }),
     }

@@ -6,7 +6,7 @@ use crate::api::{Api, ApiResult, ok};
 use crate::params::{PathParams, group};
 
 pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
-    ok(&api.handle().services())
+    ok(&api.admin().services())
 }
 
 /// The service that runs for a group, on this node or else on another node.
@@ -15,7 +15,7 @@ pub(crate) async fn show(
     PathParams(name): PathParams<String>,
 ) -> ApiResult {
     let name = group(name)?;
-    ok(&api.handle().find_service(&name).await?)
+    ok(&api.admin().find_service(&name).await?)
 }
 
 /// Restarts a service on all nodes that run it.
@@ -26,5 +26,5 @@ pub(crate) async fn restart(
 ) -> ApiResult {
     let name = group(name)?;
     api.read_empty(request).await?;
-    ok(&api.handle().restart_service(&name).await?)
+    ok(&api.admin().restart_service(&name).await?)
 }

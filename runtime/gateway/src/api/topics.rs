@@ -15,22 +15,22 @@ struct Create {
 }
 
 pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
-    ok(&api.handle().topics().await?)
+    ok(&api.admin().topics().await?)
 }
 
 pub(crate) async fn show(
     State(api): State<Api>,
     PathParams(name): PathParams<String>,
 ) -> ApiResult {
-    ok(&api.handle().topic(&topic(name)?).await?)
+    ok(&api.admin().topic(&topic(name)?).await?)
 }
 
 /// Creates a topic: 201 if it is new, 200 if it already exists.
 pub(crate) async fn create(State(api): State<Api>, request: Request) -> ApiResult {
     let Create { name } = api.read_json(request).await?;
-    let is_new = api.handle().create_topic(name.clone()).await?;
+    let is_new = api.admin().create_topic(name.clone()).await?;
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    Ok(json(status, &api.handle().topic(&name).await?))
+    Ok(json(status, &api.admin().topic(&name).await?))
 }
 
 #[derive(Deserialize)]
@@ -53,7 +53,7 @@ pub(crate) async fn change(
     request: Request,
 ) -> ApiResult {
     let (name, Change { overrun }) = (topic(name)?, api.read_json(request).await?);
-    ok(&api.handle().set_drops(&name, overrun == Overrun::Drop).await?)
+    ok(&api.admin().set_drops(&name, overrun == Overrun::Drop).await?)
 }
 
 pub(crate) async fn remove(
@@ -61,5 +61,5 @@ pub(crate) async fn remove(
     PathParams(name): PathParams<String>,
     QueryParams(DryRun { dry_run }): QueryParams<DryRun>,
 ) -> ApiResult {
-    ok(&api.handle().remove_topic(&topic(name)?, dry_run).await?)
+    ok(&api.admin().remove_topic(&topic(name)?, dry_run).await?)
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::Router;
 use serde_json::Value;
 use tempfile::TempDir;
+use tidings_admin::Admin;
 use tidings_gateway::serve::{GatewayOptions, RunningGateway, serve};
 use tidings_node::handle::NodeHandle;
 use tidings_node::node::{NodeOptions, RunningNode, start};
@@ -26,6 +27,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node that serves.
 pub(crate) struct Served {
     pub(crate) addr: SocketAddr,
+    pub(crate) admin: Arc<Admin>,
     /// The services' threads.
     pub(crate) services_runtime: Runtime,
     pub(crate) running: Option<RunningGateway>,
@@ -102,16 +104,25 @@ impl Served {
         handle: &NodeHandle,
         (routes, token): (Router, Option<&str>),
     ) -> Self {
+        let admin = Admin::start(handle);
         let (end, ended) = oneshot::channel();
         let listen = "127.0.0.1:0".parse().unwrap();
         let (token, drain_timeout) = (token.map(str::to_owned), Duration::from_secs(10));
         let options = GatewayOptions { listen, token, routes_listen: Some(listen), drain_timeout };
         let shutdown = async move { drop(ended.await) };
-        let running = serve(options, handle.clone(), routes, shutdown).unwrap();
+        let running = serve(options, Arc::clone(&admin), routes, shutdown).unwrap();
         let addr = running.local_addr();
         let (running, end) = (Some(running), Some(end));
-        let served =
-            Self { addr, services_runtime, running, end, node: None, core: None, _data: data };
+        let served = Self {
+            addr,
+            admin,
+            services_runtime,
+            running,
+            end,
+            node: None,
+            core: None,
+            _data: data,
+        };
         let is_ready = || served.get("/readyz").status == 200;
         assert!((0..2_000).any(|_| is_ready() || pause()), "the node must become ready");
         served

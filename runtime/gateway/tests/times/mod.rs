@@ -1,7 +1,7 @@
 //! Times: the times that publishers choose, the times at which events are stored, and their forms.
 
 use serde_json::{Value, json};
-use tidings_node::api::time_text;
+use tidings_api::time_text;
 use tidings_types::layout::command::{Command, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
 

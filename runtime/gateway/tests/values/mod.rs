@@ -12,10 +12,9 @@ use crate::common::Served;
 use crate::{EVENTS, served};
 
 fn stored(served: &Served, topic: &str) -> Vec<Event> {
-    let handle = &served.core.as_ref().unwrap().handle;
     let (topic, mut events) = (TopicName::new(topic).unwrap(), Vec::new());
     loop {
-        let read = handle.read(&topic, Offset::new(events.len() as u64), 100);
+        let read = served.admin.read(&topic, Offset::new(events.len() as u64), 100);
         match served.services_runtime.block_on(read).unwrap() {
             page if page.is_empty() => return events,
             page => events.extend(page.into_iter().map(|(_, event)| event)),

@@ -8,96 +8,30 @@ use std::sync::Arc;
 
 use tidings_core::error::PublishError;
 use tidings_core::worker_batches::{Delivery, FinalError};
-use tidings_state::GroupView;
+use tidings_state::{GroupView, StateMachine};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, DeadLetter, PoisonEvent};
-use tidings_types::layout::records::Event;
-use tidings_types::offset::{EventPosition, Offset};
+use tidings_types::layout::records::only_event;
+use tidings_types::offset::EventPosition;
 
 use crate::broker_dead_letter::dead_letter;
-use crate::broker_topics::{CopiedFrom, shown_position};
-use crate::error::{CallError, CommandError, FindError};
+use crate::broker_topics::CopiedFrom;
+use crate::error::{CallError, CommandError};
 use crate::handle::NodeHandle;
-use crate::handle::dead_letter_filter::only_event;
-use crate::handle::lookup::LOOKUP_MAX;
 
 impl NodeHandle {
-    pub(super) fn is_copy(&self, topic: TopicId) -> bool {
-        self.shared.topics.name(topic).is_some_and(|name| name.copied().is_some())
-    }
-
-    /// The [`shown_position`] of an event in any topic.
-    pub(super) fn position_of(
-        &self,
-        topic: TopicId,
-        offset: Offset,
-        event: &Event,
-    ) -> EventPosition {
-        shown_position(offset, self.is_copy(topic).then_some(event))
-    }
-
-    /// Reads an unsettled event of a group. `None` if the topic is not a copy.
-    pub(super) async fn read_copy(
-        &self,
-        group: GroupId,
-        topic: TopicId,
-        offset: Offset,
-    ) -> Result<Option<Event>, FindError> {
-        if !self.is_copy(topic) {
-            return Ok(None);
-        }
-        // The log may no longer have a redriven event.
-        let redriven =
-            self.inspect(move |core| core.state().redriven(group, topic, offset).cloned());
-        let event = match redriven.await? {
-            Some(records) => only_event(records),
-            None => self.event_at(topic, offset).await?,
-        };
-        let what = format!("the local copy of an event of {}", self.topic_text(topic));
-        event.map(Some).ok_or(FindError::NotFound { what })
-    }
-
-    /// The reverse of [`Self::position_of`]. If there are several copies, it prefers a retrying
-    /// copy, and then the newest copy.
-    pub(super) async fn offset_at(
-        &self,
-        group: GroupId,
-        topic: TopicId,
-        position: EventPosition,
-    ) -> Result<Option<Offset>, FindError> {
-        if !self.is_copy(topic) {
-            return Ok((position.partition == 0).then_some(position.offset));
-        }
-        if let Some((_, offset)) = self.retrying_at(group, [(topic, position)].into()).await?.pop()
-        {
-            return Ok(Some(offset));
-        }
-        let Some(span) = self.spans().await?.into_iter().find(|span| span.topic == topic) else {
-            return Ok(None);
-        };
-        let matches =
-            |event: &Event| CopiedFrom::of(event).is_some_and(|it| it.position == position);
-        let page = self.search_back(span, matches, 1, self.shared.clock.now() + LOOKUP_MAX).await?;
-        if page.events.is_empty() && span.start < page.searched_to {
-            let what = format!("event {}@{position}", self.topic_text(topic));
-            return Err(FindError::Incomplete { what, limit: LOOKUP_MAX });
-        }
-        Ok(page.events.first().map(|(offset, _)| *offset))
-    }
-
     /// Settles the copies that the last process has left for a group, because these events are
     /// copied again.
     pub(crate) async fn skip_copies(&self, group: GroupId) -> Result<(), CommandError> {
         self.remember_poison_events(group).await?;
-        let query = move |core: &tidings_replica::Replica| {
-            let state = core.state();
+        let query = move |state: &StateMachine| {
             let of_group = |view: GroupView| (view.id == group).then_some(view.subscriptions);
             let subscriptions = state.groups().find_map(of_group).unwrap_or_default();
             let topics = subscriptions.into_iter().filter_map(|it| state.topic(it.topic));
             topics.filter(|topic| topic.name.copied().is_some()).collect::<Vec<_>>()
         };
-        for topic in self.inspect(query).await? {
+        for topic in self.read_state(query).await? {
             self.run(Command::Seek { group, topic: topic.id, to: topic.end }).await?;
         }
         Ok(())
@@ -105,13 +39,13 @@ impl NodeHandle {
 
     async fn remember_poison_events(&self, group: GroupId) -> Result<(), CallError> {
         self.shared.wait_for_crash_report().await;
-        let snapshots = self.inspect(|core| core.state().group_snapshots()).await?;
+        let snapshots = self.read_state(|state| state.group_snapshots()).await?;
         let Some(snapshot) = snapshots.into_iter().find(|it| it.group == group) else {
             return Ok(());
         };
         for (topic, offset, n_crashes) in snapshot.poison_events {
             // If the copy cannot be read, counting starts again.
-            let event = self.event_at(topic, offset).await.ok().flatten();
+            let event = self.reader().event_at(topic, offset).await.ok().flatten();
             if let Some(CopiedFrom { position, .. }) = event.as_ref().and_then(CopiedFrom::of) {
                 let poison_event = PoisonEvent { group, topic, offset, n_crashes };
                 self.shared
@@ -143,7 +77,7 @@ impl NodeHandle {
         };
         // No copy may be delivered before its crashes are known. The lock keeps other partitions
         // from ending the suspension early.
-        let _suspension = self.suspend_delivery(group);
+        let _suspension = self.control().suspend_delivery(group);
         let stored = self.publisher.publish_all(topic, copies).await?;
         let mut events = Vec::new();
         for (from, &EventPosition { offset, .. }) in from.iter().zip(&stored) {
@@ -161,7 +95,10 @@ impl NodeHandle {
 
     /// Before an operator gives up a copy, publishes its dead letter for the broker, as a worker would.
     /// Does nothing for other events.
-    pub(super) async fn send_to_broker(&self, forced: &DeadLetter) -> Result<(), CommandError> {
+    ///
+    /// # Errors
+    /// If the dead letter was not published, or the result is unknown.
+    pub async fn send_to_broker(&self, forced: &DeadLetter) -> Result<(), CommandError> {
         let &DeadLetter { topic, offset, epoch, reason, attempts, .. } = forced;
         let target = self.shared.topics.name(topic).and_then(|name| name.dead_letter_topic());
         let event = only_event(forced.records.clone().into());

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ractor::{ActorRef, RpcReplyPort};
-use serde::Serialize;
 use tidings_core::{Input, Leader};
 use tidings_link::LinkEvent;
 use tidings_log::damage_marker::mark;
@@ -18,12 +17,11 @@ use tracing::{error, warn};
 use crate::call::send_reply;
 use crate::error::CommandError;
 use crate::incidents::IncidentKind;
-use crate::local_view::LocalView;
 use crate::messages::ToPubSub;
 use crate::peer_message::{PeerMessage, PeerReply, PeerRequest};
 use crate::peers::PeerResult;
 use crate::pubsub::{EXIT_REPLACE, PubSubActor, State};
-use crate::shared::Shared;
+use crate::shared::{RequestHandler, Shared};
 
 /// Version of the messages between nodes from which on a node is told that it was removed.
 const REMOVED_SINCE: u16 = 2;
@@ -83,17 +81,6 @@ impl PubSubActor {
             PeerMessage::Process(message) => {
                 self.step(myself, Input::Message { from, message }, state);
             }
-            PeerMessage::Request { id, request: PeerRequest::Drain } => {
-                self.drain(myself, state);
-                send_json(&self.shared, from, id, &true);
-            }
-            PeerMessage::Request { id, request: PeerRequest::ContinueWithout(nodes) } => {
-                let has_waited = state.history.awaits(&nodes);
-                if has_waited {
-                    self.step(myself, Input::RecoverWithout(nodes), state);
-                }
-                send_json(&self.shared, from, id, &has_waited);
-            }
             PeerMessage::Request { id, request } => self.answer(from, id, request, state),
             PeerMessage::Reply { id, reply } => state.peers.requests.replied(from, id, reply),
             PeerMessage::ShuttingDown { is_drained: false } => {
@@ -143,8 +130,7 @@ impl PubSubActor {
         port: RpcReplyPort<PeerResult>,
         state: &mut State,
     ) {
-        let version = state.peers.linked.get(&peer);
-        if version.is_none_or(|version| *version < request.since()) {
+        if !state.peers.linked.contains_key(&peer) {
             return send_reply(port, Err(CommandError::NotProposed));
         }
         let id = state.peers.requests.add(peer, port);
@@ -184,41 +170,27 @@ impl PubSubActor {
     }
 
     fn answer(&self, from: NodeId, id: u64, request: PeerRequest, state: &State) {
-        let shared = Arc::clone(&self.shared);
         match request {
             PeerRequest::CommitIndex(mark) => {
                 let reply = self.commit_index(mark, state);
-                shared.send(from, &PeerMessage::Reply { id, reply });
+                self.shared.send(from, &PeerMessage::Reply { id, reply });
             }
-            PeerRequest::Http(request) => self.answer_http(from, id, request, state),
-            PeerRequest::View => {
-                let Some(replica) = state.process.replica() else {
-                    return shared.send(from, &PeerMessage::Reply { id, reply: None });
-                };
-                shared.refresh_backlogs(&state.process);
-                let (status, members) = (replica.status(), replica.member_statuses());
-                self.shared.core.spawn(async move {
-                    send_json(&shared, from, id, &LocalView::new(&shared, &status, members));
-                });
+            PeerRequest::Http(request) => {
+                let is_leader = state.process.leader() == Leader::This;
+                self.pass_on(from, id, request, self.shared.http.get().filter(|_| is_leader));
             }
-            PeerRequest::Incidents => {
-                send_json(&shared, from, id, &shared.incidents.list(&shared.name));
+            PeerRequest::Admin(question) => {
+                self.pass_on(from, id, question, self.shared.admin.get())
             }
-            // These need the actor, and were answered before.
-            PeerRequest::Drain | PeerRequest::ContinueWithout(_) => {}
-            PeerRequest::ServiceTree(name) => {
-                self.shared.core.spawn(async move {
-                    send_json(&shared, from, id, &shared.service_tree(&name));
-                });
-            }
-            PeerRequest::RestartService(name) => {
-                send_json(&shared, from, id, &shared.registry.restart(&name, shared.identity.node));
+            PeerRequest::ServedGroups => {
+                let groups = serde_json::to_vec(&self.shared.served_groups());
+                send_parts(&self.shared, from, id, groups.expect("names are strings").into());
             }
         }
     }
 
-    fn answer_http(&self, from: NodeId, id: u64, request: Bytes, state: &State) {
-        let handler = self.shared.http.get().filter(|_| state.process.leader() == Leader::This);
+    /// Lets a handler answer on the core runtime. Without a handler, the request is declined.
+    fn pass_on(&self, from: NodeId, id: u64, request: Bytes, handler: Option<&RequestHandler>) {
         let Some(handler) = handler else {
             return self.shared.send(from, &PeerMessage::Reply { id, reply: None });
         };
@@ -227,7 +199,6 @@ impl PubSubActor {
         self.shared.core.spawn(async move {
             let response = response.await;
             if response.is_empty() {
-                // This node is shutting down: the next leader answers.
                 return shared.send(from, &PeerMessage::Reply { id, reply: None });
             }
             send_parts(&shared, from, id, response.into());
@@ -256,11 +227,6 @@ impl PubSubActor {
             carrier.close(peer, reason);
         }
     }
-}
-
-fn send_json(shared: &Shared, to: NodeId, id: u64, value: &impl Serialize) {
-    let json = serde_json::to_vec(value).expect("what a node shows is always JSON");
-    send_parts(shared, to, id, json.into());
 }
 
 /// Splits a reply, because it can be larger than a message.

@@ -11,7 +11,6 @@ use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 use tracing::warn;
 
-use crate::api::{BlockedHandlerInfo, time_text};
 use crate::blocked_services::{Blockage, BlockedWorkers};
 use crate::broker_topics::shown_position;
 use crate::metrics::GroupLabel;
@@ -19,6 +18,7 @@ use crate::service::policy::PolicyLookup;
 use crate::service_registry::ServiceStatus;
 use crate::shared::Shared;
 use crate::worker_inbox::WorkerInbox;
+use tidings_api::{BlockedHandlerInfo, time_text};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -94,7 +94,7 @@ async fn warn_of_forgotten_types(
     handled: &[String],
 ) -> Result<(), CommandError> {
     let name = group.clone();
-    let known = node.inspect(move |core| core.state().group(&name)).await?;
+    let known = node.read_state(move |state| state.group(&name)).await?;
     for event_type in known.iter().flat_map(|it| &it.types).filter(|it| !handled.contains(it)) {
         warn!(
             %group,

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::fmt::Display;
 
 use serde::ser::{self, Error, Serialize, Serializer};
-use tidings_node::json::DEPTH_MAX;
+use tidings_api::json::DEPTH_MAX;
 
 /// Counts the places where `Some` holds a value that is written as `null`, as `None` is.
 #[derive(Debug, Default)]

@@ -94,7 +94,7 @@ impl TestCluster {
     /// If there is no leader for an hour, in virtual time.
     pub async fn leader(&self) -> u16 {
         for _ in 0..3_600 {
-            let is_ready = |node: &TestNode| node.handle().checks().iter().all(|check| check.ok);
+            let is_ready = |node: &TestNode| node.admin().checks().iter().all(|check| check.ok);
             let leads =
                 |slot: &Slot| matches!(slot, Slot::Running(node) if node.handle().is_leader());
             if let Some(idx) = self.nodes.iter().position(leads)

@@ -2,8 +2,8 @@
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
-use tidings_node::error::{EditError, FindError};
-use tidings_node::handle::{DeadLetterFilter, DeadLetterSelection};
+use tidings_admin::error::{EditError, FindError};
+use tidings_admin::{DeadLetterFilter, DeadLetterSelection};
 use tidings_types::event::BadEvent;
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
@@ -57,7 +57,7 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
 
     for (topic, at, bytes) in [("doses", 7, 9), ("nothing", 0, 9), ("doses", 0, EVENT_BYTES_MAX)] {
         let (topic, at) = (TopicName::new(topic).unwrap(), Offset::new(at).into());
-        match node.handle().edit(&group, &topic, at, &vec![b' '; bytes]).await {
+        match node.admin().edit_dead_letter(&group, &topic, at, &vec![b' '; bytes]).await {
             Err(EditError::Find(FindError::NotFound { what })) => {
                 assert_eq!(what, format!("dead letter {topic}@{at} of group strict"));
             }
@@ -65,24 +65,27 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
             other => panic!("{other:?}"),
         }
     }
-    let shown = node.handle().dead_letter(&group, &doses, first.into()).await.unwrap();
+    let shown = node.admin().dead_letter(&group, &doses, first.into()).await.unwrap();
     assert!(shown.original.is_none());
     assert_eq!(shown.attempt_history.len(), 1, "{shown:?}");
 
-    let edited =
-        node.handle().edit(&group, &doses, first.into(), &payload("ann", 150)).await.unwrap();
+    let edited = node
+        .admin()
+        .edit_dead_letter(&group, &doses, first.into(), &payload("ann", 150))
+        .await
+        .unwrap();
     assert_eq!(edited.event.data.as_ref().unwrap().get(), r#"{"who":"ann","number":150}"#);
     let node = TestNode::builder().service(strict(&journal)).start_on(node.crash().await).await;
-    let redriven = node.handle().redrive(&group, DeadLetterSelection::All).await;
+    let redriven = node.admin().redrive(&group, DeadLetterSelection::All).await;
     assert_eq!(redriven, Ok(1));
     node.wait_until_settled("strict").await;
-    let again = node.handle().dead_letter(&group, &doses, first.into()).await.unwrap();
+    let again = node.admin().dead_letter(&group, &doses, first.into()).await.unwrap();
     assert_eq!((again.message.as_str(), again.event.id), ("too large", edited.event.id));
     let original = again.original.unwrap();
     assert_eq!(original.data.unwrap().get(), r#"{"who":"ann","number":250}"#);
 
-    node.handle().edit(&group, &doses, first.into(), &payload("ann", 3)).await.unwrap();
-    assert_eq!(node.handle().redrive(&group, DeadLetterSelection::All).await, Ok(1));
+    node.admin().edit_dead_letter(&group, &doses, first.into(), &payload("ann", 3)).await.unwrap();
+    assert_eq!(node.admin().redrive(&group, DeadLetterSelection::All).await, Ok(1));
     node.wait_until_settled("strict").await;
     assert!(node.dead_letters().await.is_empty());
     let numbers: Vec<_> = journal.all().into_iter().map(|seen| seen.1).collect();
@@ -105,7 +108,7 @@ async fn dead_letters_are_found_by_filters() {
     let mut behind = None;
     let mut found = Vec::new();
     loop {
-        let page = node.handle().find_dead_letters(Some(&group), far.clone(), behind, 2).await;
+        let page = node.admin().find_dead_letters(Some(&group), far.clone(), behind, 2).await;
         let (dead_letters, n_more) = page.unwrap();
         assert_eq!(n_more, 5 - found.len() - dead_letters.len());
         found.extend(dead_letters.iter().map(|dead_letter| dead_letter.event.offset));
@@ -122,11 +125,12 @@ async fn dead_letters_are_found_by_filters() {
         (DeadLetterFilter { since_ms: Some(later), ..DeadLetterFilter::default() }, 0),
         (DeadLetterFilter { until_ms: Some(later), ..DeadLetterFilter::default() }, 10),
     ] {
-        let counted = node.handle().count_dead(&group, DeadLetterSelection::Where(filter)).await;
+        let counted =
+            node.admin().count_dead_letters(&group, DeadLetterSelection::Where(filter)).await;
         assert_eq!(counted, Ok(n_expected));
     }
     assert_eq!(node.dead_letters().await.len(), 10, "counting changed nothing");
-    assert_eq!(node.handle().discard(&group, DeadLetterSelection::Where(far)).await, Ok(5));
+    assert_eq!(node.admin().discard(&group, DeadLetterSelection::Where(far)).await, Ok(5));
     let remaining = node.dead_letters().await;
     assert!(
         remaining.len() == 5

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
-use tidings_node::error::SeekError;
-use tidings_node::handle::{DeadLetterSelection, RetrySelection, SeekTo};
+use tidings_admin::error::SeekError;
+use tidings_admin::{DeadLetterSelection, RetrySelection, SeekTo};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tokio::time::sleep;
@@ -63,25 +63,25 @@ async fn paused_key_stays_blocked_until_an_operator_retries_it() {
     assert_eq!(journal.attempts("ann", 13), [1, 2, 3]);
     assert_eq!((journal.attempts("ann", 14).len(), journal.attempts("bob", 1).len()), (0, 1));
     let name = group("careful");
-    let shown = node.handle().group(&name).await.unwrap();
+    let shown = node.admin().group(&name).await.unwrap();
     assert_eq!((shown.lag, shown.retrying, shown.paused_events, shown.dead_letters), (2, 1, 1, 0));
-    let (retrying, n_all) = node.handle().retrying(&name, 9).await.unwrap();
+    let (retrying, n_all) = node.admin().retrying(&name, 9).await.unwrap();
     let paused = &retrying[0];
     assert_eq!((n_all, paused.offset, paused.failed_attempts), (1, 0, 3));
     assert_eq!((&paused.next_attempt_at, paused.message.as_str()), (&None, "thirteen"));
 
     let these =
         RetrySelection::These(vec![(TopicName::new("doses").unwrap(), Offset::new(0).into())]);
-    assert_eq!(node.handle().retry_now(&name, these).await, Ok(1));
+    assert_eq!(node.admin().retry_now(&name, these).await, Ok(1));
     sleep(40.mins()).await;
     assert_eq!(journal.attempts("ann", 13), [1, 2, 3, 4], "one more attempt, then paused again");
-    assert_eq!(node.handle().group(&name).await.unwrap().paused_events, 1);
+    assert_eq!(node.admin().group(&name).await.unwrap().paused_events, 1);
 
     IS_FIXED.store(true, Ordering::Relaxed);
-    assert_eq!(node.handle().retry_now(&name, RetrySelection::All).await, Ok(1));
+    assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(1));
     node.wait_until_settled("careful").await;
     assert_eq!((journal.attempts("ann", 13).len(), journal.attempts("ann", 14).len()), (5, 1));
-    assert_eq!(node.handle().retry_now(&name, RetrySelection::All).await, Ok(0));
+    assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(0));
 }
 
 /// Dead-letters number 666, and retries odd numbers after an hour.
@@ -123,10 +123,10 @@ async fn operator_can_retry_early_and_discard_dead_letters() {
     node.publish(dose("cid", 666)).await;
     journal.until(|seen| seen.1 == 1).await;
     let name = group("picky");
-    while node.handle().retrying(&name, 9).await.unwrap().1 == 0 {
+    while node.admin().retrying(&name, 9).await.unwrap().1 == 0 {
         sleep(10.millis()).await;
     }
-    assert_eq!(node.handle().retry_now(&name, RetrySelection::All).await, Ok(1));
+    assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(1));
     node.wait_until_settled("picky").await;
     assert!(started.elapsed() < 5.mins(), "the event was not retried early");
 
@@ -134,7 +134,7 @@ async fn operator_can_retry_early_and_discard_dead_letters() {
     let doses = TopicName::new("doses").unwrap();
     let dead_letters = [1, 1, 0, 77].map(|offset| (doses.clone(), Offset::new(offset).into()));
     let discarded =
-        node.handle().discard(&name, DeadLetterSelection::These(dead_letters.to_vec())).await;
+        node.admin().discard(&name, DeadLetterSelection::These(dead_letters.to_vec())).await;
     assert_eq!(discarded, Ok(1), "one of them exists and is listed twice");
     let stopped = node.crash().await;
     let for_workers = journal.clone();
@@ -143,7 +143,7 @@ async fn operator_can_retry_early_and_discard_dead_letters() {
     let remaining: Vec<_> =
         node.dead_letters().await.iter().map(|dead_letter| dead_letter.event.offset).collect();
     assert_eq!(remaining, [2]);
-    assert_eq!(node.handle().discard(&name, DeadLetterSelection::All).await, Ok(1));
+    assert_eq!(node.admin().discard(&name, DeadLetterSelection::All).await, Ok(1));
     assert!(node.dead_letters().await.is_empty());
 }
 
@@ -160,14 +160,14 @@ async fn paused_group_stays_paused_after_a_restart() {
     let name = group("picky");
     node.publish(dose("ann", 0)).await;
     node.wait_until_settled("picky").await;
-    assert_eq!(node.handle().pause(&name).await.unwrap().state, "paused");
+    assert_eq!(node.admin().pause(&name).await.unwrap().state, "paused");
     node.publish(dose("ann", 2)).await;
     let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
     node.publish(dose("ann", 4)).await;
     sleep(30.mins()).await;
-    let shown = node.handle().group(&name).await.unwrap();
+    let shown = node.admin().group(&name).await.unwrap();
     assert_eq!((shown.state.as_str(), shown.lag, journal.all().len()), ("paused", 2, 1));
-    node.handle().resume(&name).await.unwrap();
+    node.admin().resume(&name).await.unwrap();
     node.wait_until_settled("picky").await;
     let numbers: Vec<_> = journal.all().into_iter().map(|seen| seen.1).collect();
     assert_eq!(numbers, [0, 2, 4]);
@@ -195,7 +195,7 @@ async fn seek_moves_the_group_position() {
     }
     node.wait_until_settled("picky").await;
     let seek = async |node: &TestNode, to: SeekTo, dry_run: bool| {
-        node.handle().seek(&name, &doses, to, dry_run).await
+        node.admin().seek(&name, &doses, to, dry_run).await
     };
     let preview = seek(&node, SeekTo::Offset(Offset::new(1)), true).await.unwrap();
     assert_eq!((preview.from, preview.to, preview.redelivers, preview.skips), (5, 1, 4, 0));
@@ -212,14 +212,14 @@ async fn seek_moves_the_group_position() {
     assert_eq!(node.dead_letters().await.len(), 1, "it is dead-lettered again");
     assert_eq!(journal.attempts("ann", 666), [1, 1]);
 
-    node.handle().pause(&name).await.unwrap();
+    node.admin().pause(&name).await.unwrap();
     node.publish(dose("ann", 8)).await;
     node.publish(dose("ann", 10)).await;
     let result = seek(&node, SeekTo::Offset(Offset::new(6)), false).await.unwrap();
     assert_eq!((result.redelivers, result.skips), (0, 1));
     let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
-    assert_eq!(node.handle().group(&name).await.unwrap().state, "paused", "still paused");
-    node.handle().resume(&name).await.unwrap();
+    assert_eq!(node.admin().group(&name).await.unwrap().state, "paused", "still paused");
+    node.admin().resume(&name).await.unwrap();
     node.wait_until_settled("picky").await;
     assert_eq!(numbers(&journal, 9), [10]);
 
@@ -257,13 +257,13 @@ async fn seek_waits_for_running_handlers() {
     let (name, doses) = (group("slow"), TopicName::new("doses").unwrap());
     node.publish(dose("ann", 30)).await;
     sleep(1.secs()).await;
-    let refused = node.handle().seek(&name, &doses, SeekTo::Start, false).await;
+    let refused = node.admin().seek(&name, &doses, SeekTo::Start, false).await;
     assert!(matches!(refused, Err(SeekError::HandlersRunning { .. })), "{refused:?}");
-    assert_eq!(node.handle().group(&name).await.unwrap().state, "running");
+    assert_eq!(node.admin().group(&name).await.unwrap().state, "running");
     node.wait_until_settled("slow").await;
     node.publish(dose("ann", 5)).await;
     sleep(1.secs()).await;
-    let result = node.handle().seek(&name, &doses, SeekTo::Start, false).await.unwrap();
+    let result = node.admin().seek(&name, &doses, SeekTo::Start, false).await.unwrap();
     assert_eq!(
         (result.from, result.redelivers, result.skips),
         (2, 2, 0),
@@ -273,10 +273,10 @@ async fn seek_waits_for_running_handlers() {
 
     node.publish(dose("ann", 4)).await;
     sleep(1.secs()).await;
-    let seek = node.handle().seek(&name, &doses, SeekTo::Offset(Offset::new(1)), false);
+    let seek = node.admin().seek(&name, &doses, SeekTo::Offset(Offset::new(1)), false);
     assert!(tokio::time::timeout(1.secs(), seek).await.is_err(), "the caller gives up");
     sleep(4.secs()).await;
-    let shown = node.handle().group(&name).await.unwrap();
+    let shown = node.admin().group(&name).await.unwrap();
     assert_eq!((shown.state.as_str(), shown.reason, shown.lag), ("running", None, 2));
     node.wait_until_settled("slow").await;
 }
@@ -318,7 +318,7 @@ async fn outage_holds_back_retries_and_makes_no_dead_letters() {
     node.publisher().publish_all(&events).await.unwrap();
     sleep(15.mins()).await;
     let name = group("dependent");
-    let shown = node.handle().group(&name).await.unwrap();
+    let shown = node.admin().group(&name).await.unwrap();
     assert_eq!((shown.dead_letters, shown.lag), (0, 600));
     let n_attempts = journal.all().len();
     // Each key has its first attempt; then there is at most one probe per second.
@@ -327,7 +327,7 @@ async fn outage_holds_back_retries_and_makes_no_dead_letters() {
     IS_DOWN.store(false, Ordering::Relaxed);
     node.wait_until_settled("dependent").await;
     assert!(node.dead_letters().await.is_empty());
-    assert_eq!(node.handle().group(&name).await.unwrap().state, "running");
+    assert_eq!(node.admin().group(&name).await.unwrap().state, "running");
     for n in 0..100 {
         let who = format!("u{n}");
         let of_key = journal.all().into_iter().filter(|seen| seen.0 == who).map(|seen| seen.1);

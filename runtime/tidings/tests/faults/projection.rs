@@ -148,7 +148,7 @@ async fn damaged_projection_stops_its_service_and_keeps_its_events() {
     node.publish(dose("ann", 1)).await;
     sleep(1.mins()).await;
     let group = GroupName::new("counter").expect("the name is valid");
-    let group = node.handle().group(&group).await.unwrap();
+    let group = node.admin().group(&group).await.unwrap();
     assert_eq!((group.state.as_str(), group.lag, group.dead_letters), ("stopped", 1, 0));
     let reason = group.reason.unwrap();
     assert!(reason.contains("counter.redb is damaged: "), "{reason}");

@@ -76,17 +76,17 @@ async fn scheduled_events_can_be_listed_and_cancelled() {
     node.publisher().publish_at(wall - 5.mins(), &dose("bob", 5)).await.unwrap();
     sleep(100.millis()).await;
 
-    let (events, n_all) = node.handle().scheduled(None, 2).await.unwrap();
+    let (events, n_all) = node.admin().scheduled(None, 2).await.unwrap();
     let shown: Vec<_> = events.iter().map(|event| event.id.as_str()).collect();
     assert_eq!((shown, n_all), (vec![ids[1].as_str(), ids[2].as_str()], 3));
     assert_eq!((events[0].topic.as_str(), events[0].key.as_deref()), ("doses", Some("bob")));
 
-    let cancel = async |id: &str| node.handle().cancel_scheduled(id.to_owned()).await;
+    let cancel = async |id: &str| node.admin().cancel_scheduled(id.to_owned()).await;
     assert_eq!(cancel(ids[2].as_str()).await, Ok(1));
     assert_eq!(cancel(ids[2].as_str()).await, Ok(0));
     sleep(60.mins()).await;
     assert_eq!(node.published::<Dose>().await, [dose("bob", 5), dose("bob", 10), dose("bob", 30)]);
-    assert_eq!(node.handle().scheduled(None, 9).await.unwrap().1, 0);
+    assert_eq!(node.admin().scheduled(None, 9).await.unwrap().1, 0);
 }
 
 /// The log must not be purged as long as it has the only copy of a scheduled event.

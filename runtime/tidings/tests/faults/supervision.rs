@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::{Dose, Journal, dose};
 
 fn tree(node: &TestNode, group: &str) -> ServiceInfo {
-    let services = node.handle().services();
+    let services = node.admin().services();
     services
         .into_iter()
         .find(|service| service.group == group)
@@ -168,7 +168,7 @@ async fn crash_looping_task_stops_only_its_service() {
     assert!(reason.contains("task poll exceeded its restart limit: no such host"), "{reason}");
     node.publish(dose("ann", 1)).await;
     node.wait_until_settled("ending").await;
-    let groups = node.handle().groups().await.unwrap();
+    let groups = node.admin().groups().await.unwrap();
     let lag = groups.iter().find(|group| group.name == "hopeless").map(|group| group.lag);
     assert_eq!(lag, Some(1));
     tree_when(&node, "hopeless", |tree| child(tree, "worker 0").state == "stopped").await;

@@ -45,6 +45,11 @@ pub fn single_event(topic: TopicId, event: &NewEvent<'_>) -> Bytes {
     records.finish(topic, ProducerId::NONE, Sequence::new(0))
 }
 
+/// The reverse of [`single_event`]. `None` if the section is malformed or empty.
+pub fn only_event(records: Bytes) -> Option<Event> {
+    Records::parse(records).ok()?.events().next()?.ok()
+}
+
 impl RecordsBuilder {
     /// An empty section with `capacity` bytes reserved.
     pub fn with_capacity(capacity: usize) -> Self {

@@ -43,7 +43,7 @@ fn worker_events(node: &TestCore, source: Option<Arc<dyn EventSource>>) -> Worke
         worker: WorkerId::new(1),
         inbox: Arc::new(WorkerInbox::new()),
         slot: Arc::new(shared.running.slot(group)),
-        reports: ReportSender::new(group, node.handle.pubsub.clone()),
+        reports: ReportSender::new(group, node.handle.commands.pubsub.clone()),
         decode_failures: Arc::default(),
         lease: Arc::default(),
         policy: Arc::new(|_| unreachable!("no event fails")),

@@ -36,7 +36,7 @@ async fn a_full_quota_of_dead_letters_blocks_only_failing_keys() {
     publish::<Job>(&node, keys("good", 100, 0, Ending::Done)).await;
     let took = calls.until_done("good", 100).await;
     assert!(took < 200.millis(), "{took:?}");
-    let group = node.handle().groups().await.expect("the node answers").remove(0);
+    let group = node.admin().groups().await.expect("the node answers").remove(0);
     assert_eq!((group.dead_letters, calls.of("bad").len()), (10_000, 10_050));
 }
 
@@ -97,7 +97,7 @@ async fn the_wait_limit_pauses_a_key_and_no_delay_spins() {
     sleep(70.secs()).await;
     let n_calls = calls.of("key").len();
     assert!((300..=620).contains(&n_calls), "{n_calls} calls in 55 s");
-    let group = node.handle().groups().await.expect("the node answers").remove(0);
+    let group = node.admin().groups().await.expect("the node answers").remove(0);
     assert_eq!((group.paused_events, group.dead_letters), (1, 0));
 }
 

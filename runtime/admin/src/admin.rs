@@ -1,0 +1,112 @@
+//! The entry for operators, and the state that its methods share.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tidings_api::time_text;
+use tidings_node::control::Control;
+use tidings_node::handle::NodeHandle;
+use tidings_node::reader::EventReader;
+use tidings_node::reports::{NodeReport, Reports};
+use tidings_types::id::NodeId;
+
+use crate::history::History;
+use crate::metrics::Metrics;
+use crate::problems::log::ProblemLog;
+use crate::view::PeerView;
+
+/// Answers the queries of operators and carries out their commands, for the whole cluster.
+///
+/// A node has one admin. Each response is built from the state that this node has applied; call
+/// [`NodeHandle::catch_up`] first to include everything that any node has acknowledged.
+pub struct Admin {
+    pub(crate) node: NodeHandle,
+    pub(crate) reader: EventReader,
+    pub(crate) reports: Reports,
+    pub(crate) control: Control,
+    /// Whether `tidings up` has started this node, and so its whole cluster.
+    pub(crate) is_launched: bool,
+    /// For how long retention keeps the events of a group that no node runs.
+    pub(crate) idle_group_retention: Duration,
+    pub(crate) peer_views: Mutex<BTreeMap<NodeId, PeerView>>,
+    pub(crate) history: Mutex<History>,
+    pub(crate) problem_log: Mutex<ProblemLog>,
+    pub(crate) metrics: Metrics,
+}
+
+impl Admin {
+    /// Starts the admin of a node. Until the node stops, the admin answers the admins of other nodes,
+    /// records the history, and logs problems. Call it once for each node, right after its start: other
+    /// nodes show a node without an admin as not responding.
+    pub fn start(node: &NodeHandle) -> Arc<Self> {
+        let NodeReport { data_dir, retention, .. } = node.reports().node();
+        let admin = Arc::new(Self {
+            node: node.clone(),
+            reader: node.reader(),
+            reports: node.reports(),
+            control: node.control(),
+            is_launched: is_launched(&data_dir),
+            idle_group_retention: retention.idle_group,
+            peer_views: Mutex::default(),
+            history: Mutex::default(),
+            problem_log: Mutex::default(),
+            metrics: Metrics::new(),
+        });
+        // Weak, because the admin holds the node. The tasks below keep the admin alive.
+        let weak = Arc::downgrade(&admin);
+        admin.control.set_admin_handler(Box::new(move |question| {
+            let admin = weak.upgrade();
+            Box::pin(async move {
+                match admin {
+                    Some(admin) => admin.answer(&question).await.unwrap_or_default(),
+                    None => Vec::new(),
+                }
+            })
+        }));
+        node.core().spawn(Arc::clone(&admin).watch_idle_groups());
+        node.core().spawn(Arc::clone(&admin).record_history());
+        node.core().spawn(Arc::clone(&admin).watch_problems());
+        admin
+    }
+
+    /// The node of this admin.
+    pub const fn node(&self) -> &NodeHandle {
+        &self.node
+    }
+
+    /// Formats a cluster time as wall time. Cluster time can lag behind after a downtime, so the
+    /// result is now minus its age.
+    pub(crate) fn time_text_of(&self, cluster_ms: u64) -> String {
+        let wall_ms = self.node.wall_ms();
+        time_text(wall_ms.saturating_add(cluster_ms).saturating_sub(self.node.cluster_ms()))
+    }
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+/// `tidings up` keeps the settings, output and data of a node in one directory.
+fn is_launched(data: &Path) -> bool {
+    ["node.toml", "log.txt"].iter().all(|name| data.with_file_name(name).exists())
+}
+
+/// A panic cannot leave the state of an admin half-changed, so a poisoned lock is safe to use.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The first items, at most `max`, and the number of all items.
+pub(crate) fn first_and_count<T>(
+    mut items: impl Iterator<Item = T>,
+    max: usize,
+) -> (Vec<T>, usize) {
+    let first: Vec<T> = items.by_ref().take(max).collect();
+    let n_all = first.len() + items.count();
+    (first, n_all)
+}

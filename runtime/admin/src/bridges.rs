@@ -1,0 +1,161 @@
+//! Bridges to other brokers: merged from the report of each node and from their groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidings_api::{BridgeInfo, CheckInfo, GroupInfo};
+use tidings_node::bridge_status::bridge_group;
+use tidings_node::error::CallError;
+use tidings_types::name::GroupName;
+
+use crate::admin::Admin;
+
+impl Admin {
+    /// The bridges that nodes of the cluster run.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn bridges(&self) -> Result<Vec<BridgeInfo>, CallError> {
+        Ok(self.overview().await?.bridges)
+    }
+}
+
+/// The readiness check of a bridge of this node. A node is ready without other brokers.
+pub(crate) fn bridge_check((group, bridge): (GroupName, BridgeInfo)) -> CheckInfo {
+    let is_degraded = bridge.state == "failing";
+    let detail = match bridge.last_error {
+        Some(error) if is_degraded => format!("failing: {error}"),
+        _ => bridge.state,
+    };
+    CheckInfo { check: group.to_string(), ok: true, is_degraded, detail }
+}
+
+/// One description of each bridge. `of_nodes` has a description for each node that runs it.
+pub(crate) fn merge_bridges(
+    of_nodes: impl Iterator<Item = BridgeInfo>,
+    groups: &[GroupInfo],
+) -> Vec<BridgeInfo> {
+    let mut merged = BTreeMap::<String, BridgeInfo>::new();
+    for bridge in of_nodes {
+        let known = merged.remove(&bridge.name);
+        let both = match known {
+            Some(known) => add(known, bridge),
+            None => bridge,
+        };
+        merged.insert(both.name.clone(), both);
+    }
+    merged.into_values().map(|bridge| with_group(bridge, groups)).collect()
+}
+
+/// Adds the reports of two nodes. Positions come from the node that copied last.
+fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
+    let (newer, older) =
+        if one.last_copied_at < other.last_copied_at { (other, one) } else { (one, other) };
+    let both = |one: Option<u64>, other: Option<u64>, add: fn(u64, u64) -> u64| match (one, other) {
+        (Some(one), Some(other)) => Some(add(one, other)),
+        (one, other) => one.or(other),
+    };
+    // Nodes can share the partitions of Kafka, and each node tells how long a queue of RabbitMQ is.
+    let add_lags = if newer.url.starts_with("amqp") { u64::max } else { u64::saturating_add };
+    // One node that reaches the broker can read everything. But each node has its own share of events to write.
+    let rank = |bridge: &BridgeInfo| match bridge.state.as_str() {
+        "failing" if bridge.direction == "out" => 3,
+        "running" => 2,
+        "failing" => 1,
+        _ => 0,
+    };
+    let stated = if rank(&newer) < rank(&older) { &older } else { &newer };
+    let failed = if newer.last_error_at < older.last_error_at { &older } else { &newer };
+    let warnings: BTreeSet<_> = newer.warnings.iter().chain(&older.warnings).cloned().collect();
+    BridgeInfo {
+        warnings: warnings.into_iter().collect(),
+        state: stated.state.clone(),
+        state_since: stated.state_since.clone(),
+        last_error: failed.last_error.clone(),
+        last_error_at: failed.last_error_at.clone(),
+        lag: both(newer.lag, older.lag, add_lags),
+        copied_per_second: newer.copied_per_second + older.copied_per_second,
+        copied: newer.copied + older.copied,
+        repeated: both(newer.repeated, older.repeated, u64::saturating_add),
+        refused: newer.refused + older.refused,
+        ..newer
+    }
+}
+
+/// A bridge out is a group that reads its topic. Both directions can be paused as groups.
+fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
+    let name = bridge_group(&bridge.name);
+    let Some(group) = groups.iter().find(|group| group.name == name) else { return bridge };
+    if group.state != "running" {
+        (bridge.state, bridge.state_since) = (group.state.clone(), group.state_since.clone());
+    }
+    // The broker may take other keys meanwhile, and the next attempt can be minutes away.
+    if group.state == "running" && 0 < group.retrying && bridge.state != "failing" {
+        (bridge.state, bridge.state_since) = ("failing".to_owned(), None);
+    }
+    // After a restart, only the group remembers the error.
+    bridge.last_error = bridge.last_error.or_else(|| group.last_error.clone());
+    if bridge.direction == "out" {
+        bridge.lag = Some(group.lag);
+        bridge.refused = group.dead_letters;
+    }
+    bridge
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bridge(node: &str, state: &str, copied: u64, at: &str) -> BridgeInfo {
+        BridgeInfo {
+            name: "orders".to_owned(),
+            direction: "in".to_owned(),
+            node: Some(node.to_owned()),
+            state: state.to_owned(),
+            copied,
+            last_copied_at: Some(at.to_owned()),
+            ..BridgeInfo::default()
+        }
+    }
+
+    /// Each node runs the bridge, and one of them copies: that node reports the position.
+    #[test]
+    fn nodes_add_up_to_one_bridge() {
+        let nodes = || {
+            let older = bridge("n1", "failing", 10, "2026-01-01");
+            [older, bridge("n2", "running", 5, "2026-01-02"), bridge("n3", "idle", 0, "")]
+        };
+        let merged = merge_bridges(nodes().into_iter(), &[]);
+        let [found] = merged.as_slice() else { panic!("{merged:?}") };
+        assert_eq!((found.node.as_deref(), found.copied), (Some("n2"), 15));
+        assert_eq!(found.state, "running");
+
+        let name = "bridge.orders".to_owned();
+        let group = GroupInfo { name, state: "paused".to_owned(), ..GroupInfo::default() };
+        assert_eq!(merge_bridges(nodes().into_iter(), &[group])[0].state, "paused");
+    }
+
+    /// Events that one node cannot send, or that the broker does not take, wait while other events
+    /// are copied.
+    #[test]
+    fn a_bridge_that_writes_only_some_events_is_failing() {
+        let writing = |node, state| BridgeInfo {
+            direction: "out".to_owned(),
+            ..bridge(node, state, 1, "2026-01-01")
+        };
+        let nodes = [writing("n1", "running"), writing("n2", "failing")];
+        assert_eq!(merge_bridges(nodes.into_iter(), &[])[0].state, "failing");
+
+        let group = GroupInfo {
+            name: "bridge.orders".to_owned(),
+            state: "running".to_owned(),
+            retrying: 1,
+            last_error: Some("no queue takes it".to_owned()),
+            ..GroupInfo::default()
+        };
+        let found = merge_bridges([writing("n1", "running")].into_iter(), &[group]).remove(0);
+        assert_eq!(
+            (&*found.state, found.last_error.as_deref()),
+            ("failing", Some("no queue takes it"))
+        );
+    }
+}

@@ -1,0 +1,257 @@
+//! The nodes of the cluster: their state, draining them, removing them, and going on without them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tidings_api::{NodeInfo, time_text};
+use tidings_link::LinkInfo;
+use tidings_node::error::{CallError, CommandError};
+use tidings_node::reports::NodeReport;
+use tidings_replica::{MemberStatus, Replica, ReplicaStatus, Role};
+use tidings_types::id::NodeId;
+use tidings_types::seam::millis;
+use tokio::time::{sleep, timeout};
+
+use crate::admin::{Admin, lock};
+use crate::backlog::backlog_info;
+use crate::error::{FindError, MembershipError};
+use crate::problems::node::{HistoryFindings, node_problems};
+use crate::question::Question;
+use crate::view::leader::judge;
+use crate::view::{ClusterView, LocalView, PeerView, VIEW_TIMEOUT, role_text, space_text};
+
+/// A transfer of leadership takes a few round trips.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node that is linked answers from memory.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A linked node that has sent no view for this long does not respond.
+const SILENT_MAX: Duration = Duration::from_secs(3);
+
+/// The state of this node's replica at one moment.
+struct ReplicaReport {
+    status: ReplicaStatus,
+    members: Vec<MemberStatus>,
+    findings: HistoryFindings,
+}
+
+impl ReplicaReport {
+    fn of(replica: &Replica) -> Self {
+        Self {
+            status: replica.status(),
+            members: replica.member_statuses(),
+            findings: HistoryFindings::of(replica),
+        }
+    }
+}
+
+impl Admin {
+    /// All nodes of the cluster, including nodes that cannot be reached.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn nodes(&self) -> Result<Vec<NodeInfo>, CallError> {
+        Ok(self.cluster_view().await?.nodes())
+    }
+
+    /// Lets a node finish its events and hand over its groups and leadership. It stays a replica until
+    /// it is stopped. Returns at once: [`Admin::nodes`] shows its progress.
+    ///
+    /// # Errors
+    /// If the node cannot be reached.
+    pub async fn drain_node(&self, node: NodeId) -> Result<(), FindError> {
+        if node == self.node.id() {
+            self.control.drain();
+            return Ok(());
+        }
+        match self.control.tell_admin(node, &Question::Drain).await {
+            Ok(()) => Ok(()),
+            Err(CommandError::NotProposed) => {
+                let what = format!("a connected node {node} that can be drained");
+                Err(FindError::NotFound { what })
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Tells every node that has cut off the end of its log to stop waiting for `nodes` before it
+    /// votes. Acknowledged events that only `nodes` have may be lost. Needs no leader. Returns the
+    /// nodes that have waited; after a restart, a node that has not caught up waits again.
+    ///
+    /// # Errors
+    /// [`FindError::NotFound`] if no node that can be reached waits for any of `nodes`.
+    pub async fn continue_without(&self, nodes: Vec<NodeId>) -> Result<Vec<NodeId>, FindError> {
+        let question = Question::ContinueWithout(nodes.clone());
+        let mut has_waited = self.control.ask_admins::<bool>(&question, ANSWER_TIMEOUT).await;
+        let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+        has_waited.insert(self.node.id(), self.control.continue_without(nodes).await?);
+        has_waited.retain(|_, has_waited| *has_waited);
+        if has_waited.is_empty() {
+            let what = format!("a node that waits for {}", names.join(" or "));
+            return Err(FindError::NotFound { what });
+        }
+        Ok(has_waited.into_keys().collect())
+    }
+
+    /// Removes nodes from the cluster for good. `successor` takes over a vote. Only the leader can do
+    /// this; if it is to be removed itself, another node leads first. A dry run only checks whether they
+    /// can be removed.
+    ///
+    /// # Errors
+    /// If the cluster could not go on without them, the successor votes already, or this node does not
+    /// lead (any more).
+    pub async fn remove_nodes(
+        &self,
+        nodes: Vec<NodeId>,
+        successor: Option<NodeId>,
+        dry_run: bool,
+    ) -> Result<(), MembershipError> {
+        let removed = nodes.clone();
+        let change = self.reports.replica(move |replica| {
+            let change = replica.removal(&removed, successor)?;
+            match successor.filter(|node| replica.members().get(node) == Some(&true)) {
+                Some(node) => Err(MembershipError::SuccessorVotes { node }),
+                None => Ok(change),
+            }
+        });
+        let change = change.await??;
+        if dry_run {
+            return Ok(());
+        }
+        if nodes.contains(&self.node.id()) {
+            self.pass_leadership(nodes).await?;
+            return Err(CommandError::NotProposed.into());
+        }
+        Ok(self.control.change_members(change).await?)
+    }
+
+    /// Makes a node lead that is not one of these.
+    async fn pass_leadership(&self, except: Vec<NodeId>) -> Result<(), CommandError> {
+        let successor = self.reports.replica(move |replica| replica.successor(&except)).await?;
+        self.control.transfer_leadership(successor.ok_or(CommandError::NotProposed)?);
+        let passed = async {
+            while self.node.is_leader() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = timeout(TRANSFER_TIMEOUT, passed).await;
+        Ok(())
+    }
+
+    /// The state of all nodes as they report it, and the last known state of the nodes that do not
+    /// answer.
+    pub(crate) async fn cluster_view(&self) -> Result<ClusterView, CallError> {
+        let query = |replica: &Replica| {
+            (ReplicaReport::of(replica), replica.members(), replica.removed().collect::<Vec<_>>())
+        };
+        let (replica, members, removed) = self.reports.replica(query).await?;
+        let leader = replica.status.leader;
+        let own = (self.node.id(), self.describe_node(replica).await?);
+        let NodeReport { links, halted, .. } = self.reports.node();
+        let answers = self.control.ask_admins::<LocalView>(&Question::View, VIEW_TIMEOUT).await;
+        let now = self.node.now();
+        let ago = |time| Some(time_text(self.node.wall_ms().saturating_sub(millis(time))));
+        let mut known = lock(&self.peer_views);
+        known.extend(answers.into_iter().map(|(peer, view)| (peer, PeerView { view, since: now })));
+        let mut views = BTreeMap::new();
+        // A node that joins has a link before it is a member. A node that was removed may still
+        // have one.
+        let is_listed = |link: &LinkInfo| {
+            members.contains_key(&link.peer) || (link.is_up && !removed.contains(&link.peer))
+        };
+        for link in links.into_iter().filter(is_listed) {
+            let first = PeerView { since: now, ..PeerView::default() };
+            let PeerView { mut view, since } = known.entry(link.peer).or_insert(first).clone();
+            let silent = now.saturating_sub(since);
+            let node = &mut view.node;
+            node.name = link.peer.to_string();
+            node.address.clone_from(&link.address);
+            node.link_error = link.last_error;
+            node.halt_reason = halted.get(&link.peer).cloned();
+            node.bytes_in_flight = link.bytes_in_flight;
+            node.round_trip_us = link.round_trip.map(|time| time.as_micros() as u64);
+            (node.state, node.state_since) = match link.is_up {
+                false => ("unreachable".to_owned(), link.down_for.and_then(ago)),
+                true if SILENT_MAX < silent => ("not_responding".to_owned(), ago(silent)),
+                true => ("up".to_owned(), node.state_since.take()),
+            };
+            // An old view may name an earlier leader.
+            let is_leader = leader == Some(link.peer);
+            if is_leader || node.role == "leader" {
+                node.role = role_text(if is_leader { Role::Leader } else { Role::Follower }).into();
+            }
+            views.insert(link.peer, view);
+        }
+        drop(known);
+        views.extend([own]);
+        for (node, view) in &mut views {
+            view.node.member = match members.get(node) {
+                Some(true) => "voter",
+                Some(false) => "learner",
+                None => "joining",
+            }
+            .to_owned();
+            view.node.can_revive = self.is_launched;
+            if view.node.state != "up" {
+                view.node.problems.clear();
+            }
+        }
+        judge(&mut views);
+        Ok(ClusterView(views.into_values().collect()))
+    }
+
+    /// The state of this node, as it describes itself to all nodes.
+    pub(crate) async fn local_view(&self) -> Result<LocalView, CallError> {
+        self.describe_node(self.reports.replica(ReplicaReport::of).await?).await
+    }
+
+    async fn describe_node(&self, replica: ReplicaReport) -> Result<LocalView, CallError> {
+        let ReplicaReport { status, members, findings } = replica;
+        let (mut backlogs, mut busy) = (BTreeMap::new(), BTreeMap::new());
+        for (group, backlog) in self.reports.backlogs().await? {
+            let group = self.reports.group_text(group);
+            let by_node = backlog.members.iter().map(|it| (it.node.to_string(), it.n_busy));
+            busy.insert(group.clone(), by_node.collect());
+            backlogs.insert(group, backlog_info(backlog, &self.reader));
+        }
+        let (report, wall_ms) = (self.reports.node(), self.node.wall_ms());
+        let uptime_ms = millis(report.uptime);
+        Ok(LocalView {
+            node: NodeInfo {
+                name: self.node.id().to_string(),
+                state: "up".to_owned(),
+                state_since: Some(time_text(wall_ms.saturating_sub(uptime_ms))),
+                role: role_text(status.role).to_owned(),
+                problems: node_problems(&report, &findings, wall_ms),
+                drain: drain_text(&report).map(str::to_owned),
+                address: report.address.unwrap_or_default(),
+                term: status.term.get(),
+                elections_won: report.elections_won,
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                uptime_ms,
+                applied_index: status.applied.get(),
+                fsync_p99_us: report.log.fsync_p99.map(|time| time.as_micros() as u64),
+                log_bytes: report.log.n_bytes,
+                disk_free_bytes: self.reports.disk_free_bytes(),
+                disk_space: space_text(report.log.space).to_owned(),
+                ..NodeInfo::default()
+            },
+            services: report.services,
+            publishers: self.reports.publishers(),
+            deliveries: self.reports.deliveries(),
+            backlogs,
+            busy,
+            bridges: report.bridges.into_values().collect(),
+            members,
+            linked: report.links.iter().filter(|link| link.is_up).map(|link| link.peer).collect(),
+        })
+    }
+}
+
+const fn drain_text(report: &NodeReport) -> Option<&'static str> {
+    match (report.is_draining, report.is_drained) {
+        (_, true) => Some("drained"),
+        (true, false) => Some("draining"),
+        (false, false) => None,
+    }
+}

@@ -1,0 +1,161 @@
+//! Errors of the queries and commands of operators.
+
+use std::time::Duration;
+
+use thiserror::Error;
+use tidings_node::error::{CallError, CommandError, ReadError};
+use tidings_replica::RemovalRefused;
+use tidings_types::event::BadEvent;
+use tidings_types::id::NodeId;
+use tidings_types::retry::RetryClass;
+
+/// A group, topic, event or dead letter cannot be found.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum FindError {
+    /// It does not exist.
+    #[error("{what} does not exist")]
+    NotFound {
+        /// Kind and name of the missing object, such as `group mail`.
+        what: String,
+    },
+    /// The search ran out of time, so it may exist.
+    #[error("the search for {what} is incomplete: it read only a part of the log within {limit:?}")]
+    Incomplete { what: String, limit: Duration },
+    /// The node did not reply.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// Reading the log failed.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// A command failed.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+}
+
+impl FindError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::NotFound { .. } => RetryClass::AfterRefresh,
+            Self::Incomplete { .. } => RetryClass::Unknown,
+            Self::Call(call) => call.retry(),
+            Self::Read(read) => read.retry(),
+            Self::Command(command) => command.retry(),
+        }
+    }
+}
+
+/// A dead letter could not be edited.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum EditError {
+    /// The new payload makes the event invalid.
+    #[error(transparent)]
+    Bad(#[from] BadEvent),
+    /// The dead letter does not exist, or the command failed.
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl EditError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::Bad(_) => RetryClass::Never,
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
+/// A group was not moved.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum SeekError {
+    /// The topic has no event at this offset, and it is not the end of the topic.
+    #[error("topic {topic} has no offset {to}; choose one from {start} to {end}")]
+    NoSuchOffset {
+        topic: String,
+        /// The requested offset.
+        to: u64,
+        /// The first retained offset.
+        start: u64,
+        /// The offset of the next event.
+        end: u64,
+    },
+    /// Handlers of the group did not finish in time. The group's position is unchanged.
+    #[error(
+        "group {group} was not moved: its handlers were still running after {waited_max:?}; \
+         try again"
+    )]
+    HandlersRunning { group: String, waited_max: Duration },
+    /// The group or topic does not exist, or a command failed.
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl SeekError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::NoSuchOffset { .. } => RetryClass::AfterRefresh,
+            Self::HandlersRunning { .. } => RetryClass::SameRequest,
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
+/// A group has not forgotten an event type.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum ForgetError {
+    /// The group does not remember the type, so its events do not wait for a handler.
+    #[error("group {group} does not remember the type {kind}; it remembers [{}]", known.join(", "))]
+    NoSuchType { group: String, kind: String, known: Vec<String> },
+    /// Other nodes would acknowledge the events that these nodes can handle.
+    #[error(
+        "{group} still handles {kind} on {}; first deploy a version without that handler there, or \
+         stop those nodes",
+        nodes.join(", ")
+    )]
+    StillHandled { group: String, kind: String, nodes: Vec<String> },
+    /// The group does not exist, or the command failed.
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl ForgetError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::NoSuchType { .. } => RetryClass::AfterRefresh,
+            Self::StillHandled { .. } => RetryClass::Never,
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
+/// Nodes were not removed from the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum MembershipError {
+    /// The cluster could not go on without them.
+    #[error(transparent)]
+    Refused(#[from] RemovalRefused),
+    /// Only a node without a vote can take over a vote.
+    #[error("{node} votes already, so it cannot take over the vote of another node; use a new one")]
+    SuccessorVotes { node: NodeId },
+    /// The node did not reply.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The change failed.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+}
+
+impl MembershipError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::Refused(refused) => refused.retry(),
+            Self::SuccessorVotes { .. } => RetryClass::Never,
+            Self::Call(call) => call.retry(),
+            Self::Command(command) => command.retry(),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Events: read a topic page by page, and list or cancel scheduled events.
+
+use tidings_api::{EventInfo, ScheduledEventInfo, time_text};
+use tidings_node::error::{CommandError, ReadError};
+use tidings_node::reader::StoredEvent;
+use tidings_state::StateMachine;
+use tidings_types::effect::CommandReply;
+use tidings_types::id::TopicId;
+use tidings_types::layout::command::Command;
+use tidings_types::layout::records::Event;
+use tidings_types::name::TopicName;
+use tidings_types::offset::Offset;
+
+use crate::admin::{Admin, first_and_count};
+use crate::error::FindError;
+
+mod delivery_history;
+pub(crate) mod search;
+
+/// Size limit of a page. A larger event gets a page of its own.
+const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+impl Admin {
+    /// Events starting at `from`: at most `limit` events and about 4 MiB. Empty at the end of the
+    /// topic.
+    ///
+    /// # Errors
+    /// If the topic does not exist, the events are no longer retained, or the log cannot be read.
+    pub async fn read(
+        &self,
+        topic: &TopicName,
+        from: Offset,
+        limit: usize,
+    ) -> Result<Vec<(Offset, Event)>, ReadError> {
+        let view = self.reader.topic(topic).await?;
+        if from < view.start {
+            let (from, start) = (from.get(), view.start.get());
+            return Err(ReadError::BelowStart { name: topic.to_string(), from, start });
+        }
+        let (mut events, mut n_bytes) = (Vec::new(), 0);
+        if from < view.end && 0 < limit {
+            let add = |StoredEvent { offset, event, .. }| {
+                n_bytes += event.encoded_bytes();
+                events.push((offset, event));
+                (events.len() == limit || PAGE_BYTES_MAX <= n_bytes).then_some(())
+            };
+            self.reader.scan(view.id, from, add).await?;
+        }
+        Ok(events)
+    }
+
+    /// The events that are appended to their topic later, the next event first. Returns at most
+    /// `max` of them and their total number.
+    ///
+    /// # Errors
+    /// If the topic does not exist, the node does not reply, or the log cannot be read.
+    pub async fn scheduled(
+        &self,
+        topic: Option<&TopicName>,
+        max: usize,
+    ) -> Result<(Vec<ScheduledEventInfo>, usize), FindError> {
+        let topic = match topic {
+            Some(name) => Some(self.find_topic(name).await?.1),
+            None => None,
+        };
+        let query = move |state: &StateMachine| {
+            let is_wanted = |of: TopicId| topic.is_none_or(|topic| topic == of);
+            let wanted = state.scheduled().filter(|(_, event)| is_wanted(event.topic));
+            first_and_count(wanted.map(|(offset, event)| (offset, event.topic)), max)
+        };
+        let (shown, n_all) = self.node.read_state(query).await?;
+        let mut events = Vec::with_capacity(shown.len());
+        for (offset, topic) in shown {
+            match self.reader.event_at(TopicId::SCHEDULED, offset).await {
+                Ok(event) => events.extend(event.map(|event| self.scheduled_info(topic, &event))),
+                // Published or written again in the meantime, and then purged.
+                Err(ReadError::BelowStart { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok((events, n_all))
+    }
+
+    /// Cancels the scheduled events with this id. Returns their number.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub async fn cancel_scheduled(&self, id: String) -> Result<u32, CommandError> {
+        match self.node.run(Command::CancelScheduled { ids: vec![id] }).await? {
+            CommandReply::Discarded(n_events) => Ok(n_events),
+            _ => Err(CommandError::Unknown),
+        }
+    }
+
+    fn scheduled_info(&self, topic: TopicId, event: &Event) -> ScheduledEventInfo {
+        let EventInfo { id, kind, key, data, data_base64, headers, .. } =
+            EventInfo::new(Offset::ZERO, event);
+        let (topic, deliver_at) = (self.reader.topic_text(topic), time_text(event.time_ms));
+        ScheduledEventInfo { deliver_at, topic, id, kind, key, data, data_base64, headers }
+    }
+}

@@ -1,0 +1,394 @@
+//! The delivery history of one event: how each group handled it, and its related events.
+//!
+//! An emitted event names its cause in a header. The other direction needs a search: an event was
+//! emitted while its cause was handled, so only events that were stored then are read.
+
+use std::time::Duration;
+
+use tidings_api::{
+    AttemptInfo, DeliveryHistoryInfo, EventInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs,
+    WaitInfo, WaitReason, time_text,
+};
+use tidings_core::backlog::Backlog;
+use tidings_node::error::{CallError, ReadError};
+use tidings_node::reader::StoredEvent;
+use tidings_node::reports::AttemptRecord;
+use tidings_state::{EventState, GroupView, StateMachine};
+use tidings_types::effect::NEVER_MS;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::headers;
+use tidings_types::layout::records::Event;
+use tidings_types::name::{TopicName, service_of};
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+
+use crate::admin::Admin;
+use crate::backlog::wait_info;
+use crate::error::FindError;
+use crate::events::search::LOOKUP_MAX;
+
+/// How much earlier than its stored time an event may seem to be handled, because clocks differ.
+const CLOCK_SLACK_MS: u64 = 60_000;
+/// Time limit of the search in one copy of a broker's topic.
+const COPY_SEARCH_MAX: Duration = Duration::from_millis(500);
+/// Clocks of nodes differ, and attempts are reported a moment after their end.
+const ATTEMPT_SLACK_MS: u64 = 1_000;
+/// How long after an event its handlers are expected to run, if their attempts are not known.
+const HANDLED_WITHIN_MS: u64 = 60_000;
+/// Time limit of the search for related events.
+const RELATED_SEARCH_MAX: Duration = Duration::from_millis(500);
+const EMITTED_EVENTS_MAX: usize = 100;
+
+const NOTE: &str = "state and failed attempts come from the log; single attempts, and whether an \
+    event was handled, skipped or ignored, come from the leader, which keeps the newest 100,000 \
+    attempts since its start";
+
+const INCOMPLETE_NOTE: &str = "the search for related events ran out of time and is incomplete";
+
+impl Admin {
+    /// The delivery history of the event with this id. Without the related events it needs no search
+    /// in other topics.
+    ///
+    /// # Errors
+    /// If the event does not exist, the search for it runs out of time, or the node does not reply.
+    pub async fn delivery_history(
+        &self,
+        id: &str,
+        with_related: bool,
+    ) -> Result<DeliveryHistoryInfo, FindError> {
+        self.history_of(self.find_event(id, LOOKUP_MAX).await?, with_related).await
+    }
+
+    /// The delivery history of the event at this offset, which needs no search for the event.
+    ///
+    /// # Errors
+    /// If the topic or the event does not exist, or the node does not reply.
+    pub async fn delivery_history_at(
+        &self,
+        topic: &TopicName,
+        offset: Offset,
+        with_related: bool,
+    ) -> Result<DeliveryHistoryInfo, FindError> {
+        let view = self.reader.topic(topic).await?;
+        if offset < view.start {
+            let (name, from, start) = (topic.to_string(), offset.get(), view.start.get());
+            return Err(ReadError::BelowStart { name, from, start }.into());
+        }
+        let missing = || FindError::NotFound { what: format!("event {topic}@{}", offset.get()) };
+        let found = self.reader.stored_event_at(view.id, offset).await?.ok_or_else(missing)?;
+        self.history_of(found, with_related).await
+    }
+
+    async fn history_of(
+        &self,
+        mut found: StoredEvent,
+        with_related: bool,
+    ) -> Result<DeliveryHistoryInfo, FindError> {
+        let copies = self.find_copies(&found).await?;
+        let mut groups =
+            if copies.is_empty() { self.group_deliveries(&found).await? } else { Vec::new() };
+        for copy in copies {
+            let has_dead_letter = groups.iter().any(|group| group.state == "dead");
+            groups.extend(self.group_deliveries(&copy).await?);
+            // Only a copy knows the position at the broker. If the id is at several positions, operators
+            // need the first dead letter's position.
+            if !has_dead_letter {
+                found = copy;
+            }
+        }
+        self.mark_probably_ignored(found.event.kind(), &mut groups).await?;
+        let (mut caused_by, mut is_complete) = (None, true);
+        if with_related {
+            is_complete = self.add_consequences(&found, &mut groups).await?;
+            match self.cause_of(&found.event).await {
+                Err(FindError::Incomplete { .. }) => is_complete = false,
+                cause => caused_by = cause?,
+            }
+        }
+        Ok(DeliveryHistoryInfo {
+            topic: self.reader.topic_text(found.topic),
+            event: EventInfo::new(
+                self.reader.position_of(found.topic, found.offset, &found.event),
+                &found.event,
+            ),
+            stored_at: time_text(found.stored_ms),
+            caused_by,
+            groups,
+            note: if is_complete { NOTE.to_owned() } else { format!("{INCOMPLETE_NOTE}; {NOTE}") },
+        })
+    }
+
+    /// Where no attempt is remembered, the handlers that a group has now are the best evidence.
+    async fn mark_probably_ignored(
+        &self,
+        kind: &str,
+        groups: &mut [GroupDeliveryInfo],
+    ) -> Result<(), CallError> {
+        let is_forgotten = |group: &GroupDeliveryInfo| {
+            group.settled_as == Some(SettledAs::Unknown) && group.attempt_history.is_empty()
+        };
+        if groups.iter().any(is_forgotten) {
+            let view = self.cluster_view().await?;
+            for group in
+                groups.iter_mut().filter(|it| is_forgotten(it) && view.ignores(&it.group, kind))
+            {
+                group.settled_as = Some(SettledAs::ProbablyIgnored);
+            }
+        }
+        Ok(())
+    }
+
+    /// If a broker stores the event: the newest local copy of each group that has one.
+    async fn find_copies(&self, found: &StoredEvent) -> Result<Vec<StoredEvent>, FindError> {
+        // A dead letter on its way to the broker has the id of its event.
+        let spans = self.spans().await?;
+        let publisher = self.node.publisher();
+        let found_in = publisher.topic_name(found.topic);
+        let mut names = spans.iter().filter_map(|span| publisher.topic_name(span.topic));
+        let origin = names.find(|name| name.dead_letter_topic() == found_in).or(found_in);
+        let topic = origin.as_ref().map_or("", TopicName::shown);
+        let mut copies = Vec::new();
+        for span in spans {
+            if !self.reader.is_copy(span.topic) || self.reader.topic_text(span.topic) != topic {
+                continue;
+            }
+            let deadline = self.node.now() + COPY_SEARCH_MAX;
+            let is_copy = |event: &Event| event.id() == found.event.id();
+            let page = self.search_back(span, is_copy, 1, deadline).await?;
+            if let Some(&(offset, _)) = page.events.first() {
+                copies.extend(self.reader.stored_event_at(span.topic, offset).await?);
+            }
+        }
+        Ok(copies)
+    }
+
+    /// Recent attempts of one group on an event, as recorded by this process.
+    pub(crate) fn recent_attempts(
+        &self,
+        group: GroupId,
+        topic: TopicId,
+        offset: Offset,
+    ) -> Vec<AttemptInfo> {
+        attempts_of(group, &self.reports.attempts(topic, offset, 0))
+    }
+
+    /// Recent attempts of all groups on an event, as recorded by this process.
+    fn attempts_on(&self, found: &StoredEvent) -> Vec<AttemptRecord> {
+        let since_ms = found.stored_ms.saturating_sub(CLOCK_SLACK_MS);
+        self.reports.attempts(found.topic, found.offset, since_ms)
+    }
+
+    /// The state of an event in each group, with the attempts that this process remembers.
+    async fn group_deliveries(
+        &self,
+        found: &StoredEvent,
+    ) -> Result<Vec<GroupDeliveryInfo>, CallError> {
+        let &StoredEvent { topic, offset, .. } = found;
+        let event_states =
+            self.node.read_state(move |state| event_states(state, topic, offset)).await?;
+        let attempts = self.attempts_on(found);
+        let mut groups = Vec::with_capacity(event_states.len());
+        for (group, name, event_state, error) in event_states {
+            let mut info =
+                self.group_delivery_info(name, &event_state, attempts_of(group, &attempts));
+            if matches!(event_state, EventState::Waiting { .. } | EventState::Redriven)
+                && let Some(backlog) = self.reports.backlogs().await?.remove(&group)
+            {
+                info.waits_for = self.waits_for(&backlog, found, 0 < info.failed_attempts).await;
+            }
+            groups.push(GroupDeliveryInfo { error, ..info });
+        }
+        Ok(groups)
+    }
+
+    fn group_delivery_info(
+        &self,
+        group: String,
+        event_state: &EventState,
+        attempts: Vec<AttemptInfo>,
+    ) -> GroupDeliveryInfo {
+        let (word, failed_attempts, next_attempt_at) = match event_state {
+            EventState::Unknown => ("not_subscribed", 0, None),
+            EventState::Waiting { attempts: 0, .. } => ("pending", 0, None),
+            EventState::Waiting { attempts, retry_at_ms: NEVER_MS, .. } => {
+                ("paused", *attempts, None)
+            }
+            EventState::Waiting { attempts, retry_at_ms, .. } => {
+                ("retrying", *attempts, Some(self.time_text_of(*retry_at_ms)))
+            }
+            EventState::Acked => ("settled", 0, None),
+            EventState::Dead => ("dead", 0, None),
+            EventState::Redriven => ("redriven", 0, None),
+        };
+        let state = word.to_owned();
+        GroupDeliveryInfo {
+            service: service_of(&group).0.to_owned(),
+            group,
+            state,
+            settled_as: matches!(event_state, EventState::Acked).then(|| settled_as(&attempts)),
+            failed_attempts,
+            uncounted_attempts: match event_state {
+                EventState::Waiting { n_uncounted, .. } => *n_uncounted,
+                _ => 0,
+            },
+            next_attempt_at,
+            attempt_history: attempts,
+            error: None,
+            waits_for: None,
+            emitted: Vec::new(),
+        }
+    }
+
+    /// Why an unsettled event waits, as far as the backlog of its group shows that.
+    ///
+    /// A backlog names only its largest keys. For the events of other keys, the event type can tell.
+    async fn waits_for(
+        &self,
+        backlog: &Backlog,
+        found: &StoredEvent,
+        has_failed: bool,
+    ) -> Option<WaitInfo> {
+        for key in &backlog.keys {
+            let mut wait = wait_info(&key.reason);
+            if (key.topic, key.offset) == (found.topic, found.offset) {
+                // The oldest event of a key has no earlier event, so it is running.
+                return Some(wait).filter(|wait| wait.reason != WaitReason::EarlierEvent);
+            }
+            // The backlog has only the start of each key.
+            let oldest = self.reader.event_at(key.topic, key.offset).await.ok().flatten();
+            if oldest.is_some_and(|it| !it.key().is_empty() && it.key() == found.event.key()) {
+                let earlier = WaitInfo::new(WaitReason::EarlierEvent, None);
+                if wait != earlier {
+                    wait.text = format!("{}, which waits for {}", earlier.text, wait.text);
+                }
+                return Some(wait);
+            }
+        }
+        backlog.reasons.iter().map(|count| wait_info(&count.reason)).find(|wait| {
+            wait.kind.as_deref() == Some(found.event.kind())
+                && (has_failed || wait.reason == WaitReason::NoHandler)
+        })
+    }
+
+    /// The event whose handler emitted this event.
+    async fn cause_of(&self, event: &Event) -> Result<Option<RelatedEventInfo>, FindError> {
+        let Some((cause, group)) = cause_and_group(event) else { return Ok(None) };
+        match self.find_event(cause, RELATED_SEARCH_MAX).await {
+            Ok(found) => Ok(Some(self.related(&found, group))),
+            // Retention has deleted it, or another program has set the header.
+            Err(FindError::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Adds to each group the events that its handler emitted for this event. Returns `false` if
+    /// the time was up before all topics were searched.
+    async fn add_consequences(
+        &self,
+        cause: &StoredEvent,
+        groups: &mut [GroupDeliveryInfo],
+    ) -> Result<bool, FindError> {
+        let is_handled =
+            |group: &GroupDeliveryInfo| group.state == "settled" || group.state == "dead";
+        if !groups.iter().any(is_handled) {
+            return Ok(true);
+        }
+        let (from_ms, to_ms) = self.handled_between(cause);
+        let deadline = self.node.now() + RELATED_SEARCH_MAX;
+        let mut spans = self.spans().await?;
+        // Topics to which services of this node publish come first, in case there are too many.
+        let publishers = self.reports.publishers();
+        spans.sort_by_key(|span| !publishers.contains_key(&self.reader.topic_text(span.topic)));
+        let mut n_left = EMITTED_EVENTS_MAX;
+        for span in spans {
+            let add = |stored: StoredEvent| {
+                let (_, group) =
+                    cause_and_group(&stored.event).filter(|it| it.0 == cause.event.id())?;
+                let info = groups.iter_mut().find(|info| info.group == group)?;
+                info.emitted.push(self.related(&stored, group));
+                n_left -= 1;
+                (n_left == 0).then_some(())
+            };
+            if self.scan_stored_within(span, from_ms..=to_ms, deadline, add).await?.is_some() {
+                break;
+            }
+        }
+        Ok(self.node.now() < deadline)
+    }
+
+    /// The wall times between which the event was handled.
+    fn handled_between(&self, found: &StoredEvent) -> (u64, u64) {
+        let attempts = self.attempts_on(found);
+        let started = |at_ms: u64, duration| at_ms.saturating_sub(millis(duration));
+        let first = attempts.iter().map(|it| started(it.at_ms, it.duration)).min();
+        let last = attempts.iter().map(|attempt| attempt.at_ms).max();
+        let first = first.unwrap_or(found.stored_ms).saturating_sub(ATTEMPT_SLACK_MS);
+        let last = last.unwrap_or(found.stored_ms + HANDLED_WITHIN_MS) + ATTEMPT_SLACK_MS;
+        (first, last)
+    }
+
+    fn related(&self, stored: &StoredEvent, group: &str) -> RelatedEventInfo {
+        let &StoredEvent { topic, offset, ref event, .. } = stored;
+        let position = self.reader.position_of(topic, offset, event);
+        RelatedEventInfo {
+            topic: self.reader.topic_text(topic),
+            partition: position.partition,
+            offset: position.offset.get(),
+            id: event.id().to_owned(),
+            kind: event.kind().to_owned(),
+            time: time_text(event.time_ms),
+            service: service_of(group).0.to_owned(),
+        }
+    }
+}
+
+/// An event that was delivered several times is handled if any of its attempts handled it.
+fn settled_as(attempts: &[AttemptInfo]) -> SettledAs {
+    match attempts.last().map(|attempt| attempt.outcome.as_str()) {
+        _ if attempts.iter().any(|attempt| attempt.outcome == "done") => SettledAs::Handled,
+        Some("skipped") => SettledAs::Skipped,
+        Some("ignored") => SettledAs::Ignored,
+        _ => SettledAs::Unknown,
+    }
+}
+
+type EventStates = Vec<(GroupId, String, EventState, Option<String>)>;
+
+fn event_states(state: &StateMachine, topic: TopicId, offset: Offset) -> EventStates {
+    let event_state = |group: GroupView| {
+        let dead_letter = state.dead_letter(group.id, topic, offset);
+        let error = dead_letter.map(|it| it.message.clone()).filter(|error| !error.is_empty());
+        (group.id, group.name.to_string(), state.event_state(group.id, topic, offset), error)
+    };
+    let reads = |group: &GroupView| {
+        group.subscriptions.iter().any(|subscription| subscription.topic == topic)
+    };
+    state.groups().filter(reads).map(event_state).collect()
+}
+
+fn attempts_of(group: GroupId, recorded: &[AttemptRecord]) -> Vec<AttemptInfo> {
+    let of_group = recorded.iter().filter(|attempt| attempt.group == group);
+    of_group.map(attempt_info).collect()
+}
+
+fn attempt_info(attempt: &AttemptRecord) -> AttemptInfo {
+    AttemptInfo {
+        at: time_text(attempt.at_ms),
+        attempt: attempt.attempt,
+        node: attempt.node.to_string(),
+        worker: attempt.worker.get(),
+        duration_us: u64::try_from(attempt.duration.as_micros()).unwrap_or(u64::MAX),
+        outcome: attempt.outcome.to_owned(),
+        message: attempt.message.as_deref().map(str::to_owned),
+    }
+}
+
+/// The id of the event that caused this event, and the group that emitted it.
+fn cause_and_group(event: &Event) -> Option<(&str, &str)> {
+    if event.headers().is_empty() {
+        return None;
+    }
+    let headers = headers::parse(event.headers()).ok()?;
+    let get = |name| headers.iter().find(|header| header.0 == name).map(|header| header.1);
+    get(headers::CAUSE).zip(get(headers::SOURCE))
+}

@@ -1,0 +1,258 @@
+//! Searches a topic from its newest event back, and finds an event by its id.
+//!
+//! The time in a UUIDv7 is usually close to the time at which the event was stored, so the events
+//! of that time are read first. That is only a hint, because callers can choose ids. All topics are
+//! then read from their newest event back, until the event is found or the time is up.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use tidings_node::error::{CallError, ReadError};
+use tidings_node::reader::StoredEvent;
+use tidings_state::TopicView;
+use tidings_types::event::id_time_ms;
+use tidings_types::id::TopicId;
+use tidings_types::layout::records::Event;
+use tidings_types::name::TopicName;
+use tidings_types::offset::Offset;
+
+use crate::admin::Admin;
+use crate::error::FindError;
+
+/// Time limit of one search. The caller continues where it ended.
+const SEARCH_MAX: Duration = Duration::from_secs(1);
+/// Events that are read in one step: few at first, because they can be large.
+const STEP_FIRST: u64 = 64;
+const STEP_MAX: u64 = 1_000;
+/// Size of the found events that are in memory together.
+const FOUND_BYTES_MAX: usize = 8 << 20;
+/// Time limit of a lookup that a caller has asked for.
+pub(crate) const LOOKUP_MAX: Duration = Duration::from_secs(3);
+
+/// How far the stored time is from the time in the id: for nearly all events, and for events that
+/// had to wait or come from a machine with another clock.
+const HINT_SLACKS_MS: [u64; 2] = [500, 60_000];
+/// How long one topic is read before the next topic has its turn. A large topic must not use up the
+/// time of the other topics.
+const TURN: Duration = Duration::from_millis(20);
+/// The clock is read once for this many events.
+const EVENTS_PER_CHECK: u64 = 256;
+
+/// Which events to find. All conditions must hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    pub key: Option<String>,
+    /// The event's type.
+    pub kind: Option<String>,
+    /// Text in id, key or payload, in upper or lower case.
+    pub text: Option<String>,
+}
+
+/// The events that one search has found.
+#[derive(Clone, Debug)]
+pub struct SearchPage {
+    /// The newest first.
+    pub events: Vec<(Offset, Event)>,
+    /// All events from this offset on were searched. Older events may match too, unless it is the
+    /// start of the topic.
+    pub searched_to: Offset,
+}
+
+impl EventFilter {
+    fn matches(&self, event: &Event) -> bool {
+        let has = |bytes: &[u8], text: &String| {
+            String::from_utf8_lossy(bytes).to_lowercase().contains(text.as_str())
+        };
+        self.key.as_ref().is_none_or(|key| key.as_bytes() == event.key())
+            && self.kind.as_ref().is_none_or(|kind| kind == event.kind())
+            && self.text.as_ref().is_none_or(|text| {
+                has(event.payload(), text)
+                    || has(event.key(), text)
+                    || event.id().eq_ignore_ascii_case(text)
+            })
+    }
+}
+
+/// The retained events of one topic.
+#[derive(Clone, Copy)]
+pub(crate) struct Span {
+    pub(crate) topic: TopicId,
+    pub(crate) start: Offset,
+    pub(crate) end: Offset,
+}
+
+impl Admin {
+    /// Finds the newest events before this offset, or the newest of all.
+    ///
+    /// # Errors
+    /// If the topic does not exist, or the log cannot be read.
+    pub async fn search(
+        &self,
+        topic: &TopicName,
+        before: Option<Offset>,
+        filter: &EventFilter,
+        limit: usize,
+    ) -> Result<SearchPage, ReadError> {
+        let view = self.reader.topic(topic).await?;
+        let text = filter.text.as_ref().map(|text| text.to_lowercase());
+        let filter = EventFilter { text, ..filter.clone() };
+        let deadline = self.node.now() + SEARCH_MAX;
+        let end = before.unwrap_or(view.end).min(view.end);
+        let span = Span { topic: view.id, start: view.start, end };
+        self.search_back(span, |event| filter.matches(event), limit, deadline).await
+    }
+
+    /// The newest events of the span that match. Ends early at the deadline, and when the events
+    /// that it has found are large.
+    pub(crate) async fn search_back(
+        &self,
+        Span { topic, start: oldest, mut end }: Span,
+        matches: impl Fn(&Event) -> bool,
+        limit: usize,
+        deadline: Duration,
+    ) -> Result<SearchPage, ReadError> {
+        let mut events: Vec<(Offset, Event)> = Vec::new();
+        let (mut n_bytes, mut step, mut is_cut) = (0, STEP_FIRST, false);
+        while oldest < end && events.len() < limit && n_bytes < FOUND_BYTES_MAX && !is_cut {
+            if deadline <= self.node.now() {
+                break;
+            }
+            let start = Offset::new(end.get().saturating_sub(step)).max(oldest);
+            let mut found = VecDeque::new();
+            let collect = |StoredEvent { offset, event, .. }| {
+                if offset < end && matches(&event) {
+                    n_bytes += event.encoded_bytes();
+                    found.push_back((offset, event));
+                }
+                // The newest events are wanted, and they come last.
+                let is_too_much = |n_found, n_bytes| {
+                    1 < n_found && (limit < events.len() + n_found || FOUND_BYTES_MAX < n_bytes)
+                };
+                while is_too_much(found.len(), n_bytes) {
+                    is_cut = true;
+                    n_bytes -= found.pop_front().map_or(0, |(_, event)| event.encoded_bytes());
+                }
+                (end <= offset.next()).then_some(())
+            };
+            self.reader.scan(topic, start, collect).await?;
+            let first_kept = found.front().map(|(offset, _)| *offset);
+            end = first_kept.filter(|_| is_cut).unwrap_or(start);
+            events.extend(found.into_iter().rev());
+            step = STEP_MAX.min(2 * step);
+        }
+        Ok(SearchPage { events, searched_to: end })
+    }
+
+    /// The retained events of all topics.
+    pub(crate) async fn spans(&self) -> Result<Vec<Span>, CallError> {
+        let span = |topic: TopicView| Span { topic: topic.id, start: topic.start, end: topic.end };
+        self.node.read_state(move |state| state.topics().map(span).collect()).await
+    }
+
+    /// Finds an event by its id, within a time limit. [`FindError::NotFound`] means that all events
+    /// were read.
+    pub(crate) async fn find_event(
+        &self,
+        id: &str,
+        limit: Duration,
+    ) -> Result<StoredEvent, FindError> {
+        let started = self.node.now();
+        let spans = self.spans().await?;
+        if let Some(found) = self.find_by_hint(&spans, id, started + limit / 2).await? {
+            return Ok(found);
+        }
+        let mut unread: VecDeque<_> = spans.into_iter().filter(|it| it.start < it.end).collect();
+        while let Some(span) = unread.pop_front() {
+            let now = self.node.now();
+            if started + limit <= now {
+                return Err(FindError::Incomplete { what: format!("event {id}"), limit });
+            }
+            let page = match self.search_back(span, |event| event.id() == id, 1, now + TURN).await {
+                // Retention has just deleted the oldest events. The other events are still unread.
+                Err(ReadError::BelowStart { start, .. }) => {
+                    let start = Offset::new(start).max(span.start.next());
+                    unread.extend((start < span.end).then_some(Span { start, ..span }));
+                    continue;
+                }
+                page => page?,
+            };
+            if let Some(&(offset, _)) = page.events.first()
+                && let Some(found) = self.reader.stored_event_at(span.topic, offset).await?
+            {
+                return Ok(found);
+            }
+            if span.start < page.searched_to {
+                unread.push_back(Span { end: page.searched_to, ..span });
+            }
+        }
+        Err(FindError::NotFound { what: format!("event {id}") })
+    }
+
+    /// Looks among the events that were stored around the time in the id, if it has one.
+    async fn find_by_hint(
+        &self,
+        spans: &[Span],
+        id: &str,
+        deadline: Duration,
+    ) -> Result<Option<StoredEvent>, ReadError> {
+        let Some(time_ms) = id_time_ms(id) else { return Ok(None) };
+        for slack_ms in HINT_SLACKS_MS {
+            for &span in spans {
+                let times = time_ms.saturating_sub(slack_ms)..=time_ms + slack_ms;
+                let is_it = |stored: StoredEvent| (stored.event.id() == id).then_some(stored);
+                if let Some(found) = self.scan_stored_within(span, times, deadline, is_it).await? {
+                    return Ok(Some(found));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the events that were stored within these wall times, until `each` returns a value or the
+    /// deadline has come. It ends at the first later event, so it can miss events if a clock was set
+    /// back.
+    pub(crate) async fn scan_stored_within<T>(
+        &self,
+        Span { topic, start, end }: Span,
+        times: RangeInclusive<u64>,
+        deadline: Duration,
+        mut each: impl FnMut(StoredEvent) -> Option<T>,
+    ) -> Result<Option<T>, ReadError> {
+        let is_late = || deadline <= self.node.now();
+        if is_late() {
+            return Ok(None);
+        }
+        let first = self.reader.first_stored_since(topic, start..end, *times.start()).await?;
+        let each = |stored: StoredEvent| {
+            let is_over = *times.end() < stored.stored_ms
+                || (stored.offset.get().is_multiple_of(EVENTS_PER_CHECK) && is_late());
+            if is_over { Some(None) } else { each(stored).map(Some) }
+        };
+        Ok(self.reader.scan(topic, first, each).await?.flatten())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_node::testkit::TestCore;
+    use tidings_types::event::NewEvent;
+
+    use super::*;
+
+    /// Only a lookup that has read everything may say that an event does not exist.
+    #[tokio::test(start_paused = true)]
+    async fn lookup_that_runs_out_of_time_is_incomplete() {
+        let node = TestCore::start(Vec::new(), "nowhere").await.unwrap();
+        let publisher = node.handle.publisher();
+        let topic = publisher.topic(&TopicName::new("users").unwrap()).await.unwrap();
+        let event =
+            NewEvent { id: "e-1", kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload: b"1" };
+        publisher.publish_all(topic, &[event]).await.unwrap();
+        let admin = Admin::start(&node.handle);
+        let find = async |id, limit| admin.find_event(id, limit).await.map(|it| it.offset);
+        assert_eq!(find("e-1", LOOKUP_MAX).await, Ok(Offset::ZERO));
+        assert!(matches!(find("e-2", LOOKUP_MAX).await, Err(FindError::NotFound { .. })));
+        assert!(matches!(find("e-1", Duration::ZERO).await, Err(FindError::Incomplete { .. })));
+    }
+}

@@ -1,0 +1,128 @@
+//! Reads the metrics. Gauges are updated only then, because that costs less than on each change.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tidings_api::{BridgeInfo, OverviewInfo};
+use tidings_node::bridge_status::bridge_name;
+use tidings_node::reports::NodeReport;
+use tidings_types::name::GroupName;
+use tokio::time::timeout;
+
+use crate::admin::Admin;
+use crate::metrics::{BridgeLabel, CertificateLabel, GroupLabel, PeerLabel};
+
+/// The bridges of this node, by group.
+type Bridges = BTreeMap<GroupName, BridgeInfo>;
+
+impl Admin {
+    /// All metrics of this node as OpenMetrics text. Call [`Self::refresh_gauges`] first.
+    pub fn metrics(&self) -> String {
+        self.reports.metrics() + &self.metrics.encode()
+    }
+
+    /// Counts a finished HTTP request; `route` is its pattern, never its path.
+    pub fn count_request(&self, route: &'static str, code: u16) {
+        self.metrics.count_request(route, code);
+    }
+
+    /// Updates lag and age of each group, and the state of this node, its links and its bridges.
+    ///
+    /// Takes at most `wait`, so that metrics of a stuck node can still be read. Gauges that are not
+    /// read in time keep their old values.
+    pub async fn refresh_gauges(&self, wait: Duration) {
+        let metrics = &self.metrics;
+        let NodeReport { links, certificates, bridges, .. } = self.reports.node();
+        for link in links {
+            let label = PeerLabel { peer: link.peer.to_string() };
+            metrics.links_up.get_or_create(&label).set(link.is_up.into());
+            metrics.link_in_flight_bytes.get_or_create(&label).set(gauge(link.bytes_in_flight));
+            if let Some(round_trip) = link.round_trip {
+                let seconds = round_trip.as_secs_f64();
+                metrics.link_round_trip_seconds.get_or_create(&label).set(seconds);
+            }
+        }
+        if let Some(status) = certificates {
+            let ends =
+                [("node", status.own_expires_ms), ("authority", status.authority_expires_ms)];
+            for (certificate, expires_ms) in ends {
+                let label = CertificateLabel { certificate };
+                metrics.certificate_expiry.get_or_create(&label).set(gauge(expires_ms / 1_000));
+            }
+        }
+        self.refresh_bridges(&bridges);
+        let queries = async { tokio::join!(self.refresh_node(), self.refresh_groups(&bridges)) };
+        // On a timeout the gauges keep their old values.
+        let _ = timeout(wait, queries).await;
+    }
+
+    fn refresh_bridges(&self, bridges: &Bridges) {
+        let metrics = &self.metrics;
+        for (group, bridge) in bridges {
+            let label = bridge_label(group);
+            let &BridgeInfo { copied, repeated, refused, lag, .. } = bridge;
+            let counters = [
+                (&metrics.bridge_copied, copied),
+                (&metrics.bridge_repeated, repeated.unwrap_or_default()),
+                (&metrics.bridge_refused, refused),
+            ];
+            for (family, now) in counters {
+                let counter = family.get_or_create(&label);
+                counter.inc_by(now.saturating_sub(counter.get()));
+            }
+            metrics.bridges_up.get_or_create(&label).set((bridge.state != "failing").into());
+            // The backlog of an outbound bridge is the lag of its group, so it needs no gauge here.
+            if bridge.direction == "in" {
+                metrics.bridge_lag.get_or_create(&label).set(gauge(lag.unwrap_or_default()));
+            }
+        }
+    }
+
+    async fn refresh_node(&self) {
+        let Ok(OverviewInfo { nodes, groups, .. }) = self.overview().await else { return };
+        self.metrics.backlogs.set(groups);
+        let name = self.node.id().to_string();
+        let Some(node) = nodes.iter().find(|node| node.name == name) else {
+            return;
+        };
+        let metrics = &self.metrics;
+        metrics.entries_behind.set(gauge(node.entries_behind));
+        metrics.term.set(gauge(node.term));
+        if let Some(n_bytes) = node.disk_free_bytes {
+            metrics.disk_free_bytes.set(gauge(n_bytes));
+        }
+        metrics.safe_to_stop.set(node.safe_to_stop.into());
+    }
+
+    async fn refresh_groups(&self, bridges: &Bridges) {
+        let Ok(groups) = self.group_views().await else { return };
+        let metrics = &self.metrics;
+        let labels = groups.iter().map(|group| GroupLabel { group: group.name.to_string() });
+        let labelled: Vec<_> = labels.zip(&groups).collect();
+        for (label, group) in &labelled {
+            let lag: u64 = group.subscriptions.iter().map(|subscription| subscription.lag).sum();
+            metrics.group_lag.get_or_create(label).set(gauge(lag));
+            if bridges.contains_key(&group.name) && !group.subscriptions.is_empty() {
+                let label = bridge_label(&group.name);
+                metrics.bridge_lag.get_or_create(&label).set(gauge(lag));
+                if group.subscriptions.iter().any(|subscription| 0 < subscription.n_failed) {
+                    metrics.bridges_up.get_or_create(&label).set(0);
+                }
+            }
+        }
+        // After all lags, because reading an old event may need the disk.
+        for (label, group) in &labelled {
+            let Some(age) = self.oldest(group).await else { continue };
+            metrics.group_oldest_seconds.get_or_create(label).set(age.as_secs_f64());
+        }
+    }
+}
+
+fn bridge_label(group: &GroupName) -> BridgeLabel {
+    let name = group.as_str();
+    BridgeLabel { bridge: bridge_name(name).unwrap_or(name).to_owned() }
+}
+
+fn gauge(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}

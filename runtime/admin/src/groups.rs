@@ -1,0 +1,341 @@
+//! Consumer groups: list, show, pause, resume and remove.
+//!
+//! Positions come from the log, workers from all nodes, and the state of delivery from the leader.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_api::{
+    ForgetInfo, GroupInfo, HandlerMsInfo, SubscriptionInfo, WaitReason, printable, time_text,
+};
+use tidings_node::error::{CallError, CommandError};
+use tidings_node::reports::{DeliverySummary, operator_pause};
+use tidings_state::{DeadLetterLimit, GroupView, StateMachine, SubscriptionView};
+use tidings_types::effect::Refused;
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::Command;
+use tidings_types::name::{GroupName, service_of};
+use tidings_types::seam::millis;
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::admin::Admin;
+use crate::error::{FindError, ForgetError};
+use crate::view::ClusterView;
+
+pub(crate) mod retrying;
+pub(crate) mod seek;
+
+/// How often the leader looks for groups that no node runs.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How long before its events can be deleted a group is warned about.
+const WARN_BEFORE: Duration = Duration::from_secs(24 * 3_600);
+
+impl Admin {
+    /// All groups.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn groups(&self) -> Result<Vec<GroupInfo>, CallError> {
+        let view = self.cluster_view().await?;
+        self.group_infos(self.group_views().await?, &view).await
+    }
+
+    /// One group.
+    ///
+    /// # Errors
+    /// If the group does not exist, or the node does not reply.
+    pub async fn group(&self, name: &GroupName) -> Result<GroupInfo, FindError> {
+        let group = self.find_group(name).await?;
+        Ok(self.describe(group).await?)
+    }
+
+    async fn describe(&self, group: GroupView) -> Result<GroupInfo, CallError> {
+        let view = self.cluster_view().await?;
+        Ok(self.group_infos(vec![group], &view).await?.swap_remove(0))
+    }
+
+    /// Stops delivery to a group until it is [resumed](Self::resume), also across restarts. Events
+    /// in flight are finished and new events queue up. Idempotent.
+    ///
+    /// # Errors
+    /// If the group does not exist, or the command fails.
+    pub async fn pause(&self, group: &GroupName) -> Result<GroupInfo, FindError> {
+        self.set_paused(group, true).await
+    }
+
+    /// Resumes delivery to a paused group, and closes its circuit breakers. Idempotent.
+    ///
+    /// # Errors
+    /// If the group does not exist, or the command fails.
+    pub async fn resume(&self, group: &GroupName) -> Result<GroupInfo, FindError> {
+        self.set_paused(group, false).await
+    }
+
+    async fn set_paused(&self, name: &GroupName, is_paused: bool) -> Result<GroupInfo, FindError> {
+        let group = self.find_group(name).await?.id;
+        self.node.run(Command::SetPaused { group, is_paused }).await?;
+        self.group(name).await
+    }
+
+    /// Removes a group with its positions and dead letters. Returns its last description.
+    ///
+    /// # Errors
+    /// If the group does not exist, a node runs it, or the command fails.
+    pub async fn remove_group(
+        &self,
+        name: &GroupName,
+        dry_run: bool,
+    ) -> Result<GroupInfo, FindError> {
+        let found = self.find_group(name).await?;
+        let (id, is_in_use) = (found.id, !found.members.is_empty());
+        let info = self.describe(found).await?;
+        if !dry_run {
+            self.node.run(Command::RemoveGroup { group: id }).await?;
+        } else if is_in_use {
+            return Err(CommandError::Refused(Refused::GroupInUse { group: id }).into());
+        }
+        Ok(info)
+    }
+
+    /// Removes an event type, with its version, from the types that a group remembers. Waiting and
+    /// later events of this type are acknowledged unhandled, until a service that handles it starts.
+    /// With `dry_run` it only counts the waiting events.
+    ///
+    /// # Errors
+    /// If the group does not exist or does not remember the type, a running node handles the type, or
+    /// the command fails.
+    pub async fn forget_type(
+        &self,
+        name: &GroupName,
+        kind: &str,
+        dry_run: bool,
+    ) -> Result<ForgetInfo, ForgetError> {
+        let found = self.find_group(name).await?;
+        let id = found.id;
+        let group = self.describe(found).await.map_err(FindError::from)?;
+        let Some(known) = group.types.iter().find(|known| known.kind == kind) else {
+            let known = group.types.into_iter().map(|known| known.kind).collect();
+            return Err(ForgetError::NoSuchType {
+                group: group.name,
+                kind: printable(kind),
+                known,
+            });
+        };
+        if !known.handled_by.is_empty() {
+            let (kind, nodes) = (kind.to_owned(), known.handled_by.clone());
+            return Err(ForgetError::StillHandled { group: group.name, kind, nodes });
+        }
+        let backlog = group.backlog.unwrap_or_default();
+        let mut counts = backlog.waiting_for(WaitReason::NoHandler);
+        let waiting = counts.find(|count| count.waits_for.kind.as_deref() == Some(kind));
+        if !dry_run {
+            let forget = Command::ForgetType { group: id, event_type: kind.to_owned() };
+            self.node.run(forget).await.map_err(FindError::from)?;
+        }
+        Ok(ForgetInfo {
+            group: group.name,
+            kind: kind.to_owned(),
+            waiting_keys: waiting.map_or(0, |count| count.keys),
+            waiting_events: waiting.map_or(0, |count| count.events),
+            lag: group.lag,
+            dry_run,
+        })
+    }
+
+    pub(crate) async fn group_views(&self) -> Result<Vec<GroupView>, CallError> {
+        self.node.read_state(|state| state.groups().collect()).await
+    }
+
+    /// Finds a group by name. A broadcast service has a group on each node; its plain
+    /// name finds that group only if there is one.
+    pub(crate) async fn find_group(&self, name: &GroupName) -> Result<GroupView, FindError> {
+        let wanted = name.clone();
+        let query = move |state: &StateMachine| {
+            if let Some(group) = state.group(&wanted) {
+                return vec![group];
+            }
+            let is_its = |group: &GroupView| service_of(group.name.as_str()).0 == wanted.as_str();
+            state.groups().filter(is_its).collect()
+        };
+        let mut found = self.node.read_state(query).await?;
+        if found.len() == 1 {
+            return Ok(found.swap_remove(0));
+        }
+        let names: Vec<_> = found.iter().map(|group| group.name.as_str()).collect();
+        let what = match names.as_slice() {
+            [] => format!("group {name}"),
+            names => format!("group {name} (did you mean one of {}?)", names.join(", ")),
+        };
+        Err(FindError::NotFound { what })
+    }
+
+    /// Describes groups, with the workers of all nodes.
+    pub(crate) async fn group_infos(
+        &self,
+        groups: Vec<GroupView>,
+        view: &ClusterView,
+    ) -> Result<Vec<GroupInfo>, CallError> {
+        let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
+        let errors = self.node.read_state(move |state| last_errors(state, &ids)).await?;
+        let mut infos = Vec::with_capacity(groups.len());
+        for (group, error) in groups.iter().zip(errors) {
+            let oldest = self.oldest(group).await.unwrap_or_default();
+            let info = self.group_info(group, view);
+            infos.push(GroupInfo {
+                last_error: error,
+                oldest_unsettled_ms: millis(oldest),
+                ..info
+            });
+        }
+        Ok(infos)
+    }
+
+    fn group_info(&self, group: &GroupView, view: &ClusterView) -> GroupInfo {
+        let sum = |count: fn(&SubscriptionView) -> u64| group.subscriptions.iter().map(count).sum();
+        let (service, node) = service_of(group.name.as_str());
+        let mut info = GroupInfo {
+            name: group.name.to_string(),
+            service: service.to_owned(),
+            node: node.map(str::to_owned),
+            members: group.members.iter().map(|(node, _)| node.to_string()).collect(),
+            lag: sum(|subscription| subscription.lag),
+            retrying: sum(|subscription| subscription.n_failed as u64),
+            paused_events: sum(|subscription| subscription.n_paused as u64),
+            dead_letters: group.n_dead as u64,
+            dead_letter_bytes: group.dead_letter_bytes as u64,
+            dead_letter_quota_held_by: group.dead_letter_limit.as_ref().map(|limit| match limit {
+                DeadLetterLimit::Count => group.name.to_string(),
+                DeadLetterLimit::Bytes { holder } => holder.to_string(),
+            }),
+            redriven: group.n_redriven as u64,
+            subscriptions: group
+                .subscriptions
+                .iter()
+                .map(|subscription| self.subscription_info(subscription))
+                .collect(),
+            types: group
+                .types
+                .iter()
+                .map(|kind| view.event_type(group.name.as_str(), kind))
+                .collect(),
+            backlog: view.backlog(group.name.as_str()),
+            ..GroupInfo::default()
+        };
+        view.add_workers(&mut info);
+        self.add_delivery(&mut info, group, view.delivery(group.name.as_str()));
+        if info.reason.is_none() {
+            let from = self.loses_events_at_ms(group).map(time_text);
+            info.reason = from.map(|from| {
+                format!("no node runs it; from {from} on, retention can delete its events")
+            });
+        }
+        info
+    }
+
+    /// Adds whether delivery is paused or failing, as the leader knows it.
+    fn add_delivery(&self, info: &mut GroupInfo, group: &GroupView, delivery: DeliverySummary) {
+        let ms = |micros: u64| micros as f64 / 1_000.0;
+        let handler_ms = |(p50, p99)| HandlerMsInfo { p50: ms(p50), p99: ms(p99) };
+        info.handler_ms = delivery.duration_us.map(handler_ms);
+        info.handled_per_second = delivery.handled_per_second;
+        info.ignored_per_second = delivery.ignored_per_second;
+        info.consecutive_failures = delivery.consecutive_failures;
+        // Without an event to deliver, an automatic pause has no effect.
+        let has_events = 0 < info.lag || 0 < info.redriven;
+        // A service that has stopped needs a restart first, so its own reason takes precedence.
+        let is_stopped = info.state == "stopped";
+        if group.is_paused && !is_stopped {
+            // The leader may not know when the pause began, because it may have been elected later.
+            let pause = operator_pause(&info.name);
+            (info.paused_by, info.reason) = (Some("operator".to_owned()), Some(pause));
+        } else if delivery.paused_by.is_some() && has_events && !is_stopped {
+            (info.paused_by, info.reason) = (delivery.paused_by, delivery.reason);
+        }
+        if info.paused_by.is_some() {
+            info.state = "paused".to_owned();
+        }
+        if info.paused_by.is_some() || (0 < delivery.consecutive_failures && !is_stopped) {
+            info.state_since = delivery.since_ms.map(time_text);
+        }
+    }
+
+    fn subscription_info(&self, subscription: &SubscriptionView) -> SubscriptionInfo {
+        let is_embedded = !self.reader.is_copy(subscription.topic);
+        SubscriptionInfo {
+            topic: self.reader.topic_text(subscription.topic),
+            ack_floor: is_embedded.then_some(subscription.floor.get()),
+            end: is_embedded.then_some(subscription.end.get()),
+            lag: subscription.lag,
+            retrying: subscription.n_failed as u64,
+        }
+    }
+
+    /// The time since the oldest unsettled event was stored: 0 if all events are settled, `None` if
+    /// it cannot be read.
+    pub(crate) async fn oldest(&self, group: &GroupView) -> Option<Duration> {
+        let now_ms = self.node.wall_ms();
+        let (mut oldest_ms, mut is_settled) = (None, true);
+        for subscription in &group.subscriptions {
+            if subscription.lag > 0 {
+                let time_ms = self.first_unsettled_ms(subscription).await;
+                oldest_ms = oldest_ms.into_iter().chain(time_ms).min();
+                is_settled = false;
+            }
+        }
+        let oldest_ms = oldest_ms.or(is_settled.then_some(now_ms));
+        oldest_ms.map(|time_ms| Duration::from_millis(now_ms.saturating_sub(time_ms)))
+    }
+
+    async fn first_unsettled_ms(&self, subscription: &SubscriptionView) -> Option<u64> {
+        let first =
+            self.reader.stored_event_at(subscription.topic, subscription.floor).await.ok()??;
+        Some(first.stored_ms)
+    }
+
+    /// Warns once for each group that loses its events within a day, if this node leads. Ends with the
+    /// node.
+    pub(crate) async fn watch_idle_groups(self: Arc<Self>) {
+        let mut known = BTreeSet::new();
+        loop {
+            sleep(IDLE_CHECK_INTERVAL).await;
+            let groups = match self.group_views().await {
+                Ok(groups) if self.node.is_leader() => groups,
+                Err(CallError::Stopped) => return,
+                Ok(_) | Err(CallError::NoAnswer { .. }) => continue,
+            };
+            let now_ms = self.node.wall_ms();
+            for group in groups {
+                let loses_at_ms = self.loses_events_at_ms(&group);
+                let is_soon = |at_ms: u64| at_ms <= now_ms.saturating_add(millis(WARN_BEFORE));
+                match loses_at_ms.filter(|&at_ms| is_soon(at_ms)) {
+                    Some(at_ms) if known.insert(group.id) => warn!(
+                        group = group.name.as_str(),
+                        from = time_text(at_ms),
+                        "no node runs this group; retention will delete its unsettled events"
+                    ),
+                    Some(_) => {}
+                    None => drop(known.remove(&group.id)),
+                }
+            }
+        }
+    }
+
+    /// From when on a group no longer keeps its unsettled events, if it has some and no node runs
+    /// it.
+    fn loses_events_at_ms(&self, group: &GroupView) -> Option<u64> {
+        let has_events = group.subscriptions.iter().any(|subscription| 0 < subscription.lag);
+        let idle_since_ms = group.idle_since_ms.filter(|_| has_events)?;
+        idle_since_ms.checked_add(millis(self.idle_group_retention))
+    }
+}
+
+/// For each group the error of an event that is retrying.
+fn last_errors(state: &StateMachine, groups: &[GroupId]) -> Vec<Option<String>> {
+    let last_error = |&group: &GroupId| {
+        let mut messages = state.failing(group).map(|event| event.message);
+        messages.find(|message| !message.is_empty())
+    };
+    groups.iter().map(last_error).collect()
+}

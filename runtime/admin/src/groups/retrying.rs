@@ -1,0 +1,123 @@
+//! Retrying events: list them, and retry them now.
+
+use std::collections::BTreeSet;
+
+use tidings_api::RetryingEventInfo;
+use tidings_node::broker_topics::shown_position;
+use tidings_node::error::{CallError, CommandError};
+use tidings_state::{RetryingEventView, StateMachine};
+use tidings_types::effect::{CommandReply, NEVER_MS};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::records::Event;
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::{EventPosition, Offset};
+
+use crate::admin::{Admin, first_and_count};
+use crate::error::FindError;
+
+/// Events that one command retries. A million failing events do not fit into one entry.
+const COMMAND_EVENTS_MAX: usize = 20_000;
+
+/// Selects retrying events of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RetrySelection {
+    /// All retrying events, including the events of paused keys.
+    All,
+    /// These events.
+    These(Vec<(TopicName, EventPosition)>),
+}
+
+impl Admin {
+    /// The retrying events of a group, including paused events, by topic and offset. Returns at
+    /// most `max` of them and their total number.
+    ///
+    /// # Errors
+    /// If the group does not exist, or the node does not reply.
+    pub async fn retrying(
+        &self,
+        group: &GroupName,
+        max: usize,
+    ) -> Result<(Vec<RetryingEventInfo>, usize), FindError> {
+        let group = self.find_group(group).await?.id;
+        let query = move |state: &StateMachine| first_and_count(state.failing(group), max);
+        let (failing, n_all) = self.node.read_state(query).await?;
+        let mut events = Vec::with_capacity(failing.len());
+        for view in failing {
+            let copy = self.read_copy(group, view.topic, view.offset).await?;
+            events.push(self.retrying_event_info(view, copy.as_ref()));
+        }
+        Ok((events, n_all))
+    }
+
+    /// Retries events now, including the events of paused keys. Each gets one more attempt. Returns
+    /// their number.
+    ///
+    /// # Errors
+    /// If the group does not exist, or the command fails.
+    pub async fn retry_now(
+        &self,
+        group: &GroupName,
+        which: RetrySelection,
+    ) -> Result<u32, FindError> {
+        let group = self.find_group(group).await?.id;
+        let events = match which {
+            RetrySelection::These(events) => {
+                self.retrying_at(group, self.with_topic_ids(group, events).await?).await?
+            }
+            RetrySelection::All => self.retrying_offsets(group).await?,
+        };
+        let mut n_retried = 0;
+        for events in events.chunks(COMMAND_EVENTS_MAX) {
+            match self.node.run(Command::RetryNow { group, events: events.to_vec() }).await? {
+                CommandReply::Retried(n_events) => n_retried += n_events,
+                _ => return Err(CommandError::Unknown.into()),
+            }
+        }
+        Ok(n_retried)
+    }
+
+    async fn retrying_offsets(&self, group: GroupId) -> Result<Vec<(TopicId, Offset)>, CallError> {
+        let offset_of = |view: RetryingEventView| (view.topic, view.offset);
+        self.node.read_state(move |state| state.failing(group).map(offset_of).collect()).await
+    }
+
+    /// The log offsets of the retrying events at these positions.
+    pub(crate) async fn retrying_at(
+        &self,
+        group: GroupId,
+        positions: BTreeSet<(TopicId, EventPosition)>,
+    ) -> Result<Vec<(TopicId, Offset)>, FindError> {
+        let topics: BTreeSet<_> = positions.iter().map(|(topic, _)| *topic).collect();
+        let mut found = Vec::new();
+        for (topic, offset) in self.retrying_offsets(group).await? {
+            if !topics.contains(&topic) {
+                continue;
+            }
+            let copy = self.read_copy(group, topic, offset).await?;
+            if positions.contains(&(topic, shown_position(offset, copy.as_ref()))) {
+                found.push((topic, offset));
+            }
+        }
+        Ok(found)
+    }
+
+    fn retrying_event_info(
+        &self,
+        view: RetryingEventView,
+        copy: Option<&Event>,
+    ) -> RetryingEventInfo {
+        let position = shown_position(view.offset, copy);
+        let is_paused = view.retry_at_ms == NEVER_MS;
+        RetryingEventInfo {
+            topic: self.reader.topic_text(view.topic),
+            partition: position.partition,
+            offset: position.offset.get(),
+            id: copy.map(|event| event.id().to_owned()),
+            failed_attempts: view.attempts,
+            uncounted_attempts: view.n_uncounted,
+            next_attempt_at: (!is_paused).then(|| self.time_text_of(view.retry_at_ms)),
+            message: view.message,
+        }
+    }
+}

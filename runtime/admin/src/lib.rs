@@ -1,0 +1,44 @@
+//! The queries and commands of operators, for the HTTP API and for tests.
+//!
+//! [`Admin`] is the entry. Its methods are in one module for each thing that operators work with, and
+//! their results are the plain types of `tidings-api`. It uses a node only through
+//! [`NodeHandle`](tidings_node::handle::NodeHandle), and no event passes through it on its way to a
+//! handler.
+
+mod admin;
+pub mod error;
+
+// The methods of `Admin`.
+mod bridges;
+mod cluster;
+mod dead_letters;
+mod events;
+mod gauges;
+mod groups;
+mod services;
+mod status;
+mod topics;
+
+// The parts that these methods share.
+mod backlog;
+mod copies;
+mod history;
+mod metrics;
+mod problems;
+mod question;
+mod view;
+
+pub use admin::Admin;
+pub use dead_letters::{DeadLetterFilter, DeadLetterPage, DeadLetterSelection};
+pub use events::search::{EventFilter, SearchPage};
+pub use groups::retrying::RetrySelection;
+pub use groups::seek::SeekTo;
+
+#[cfg(test)]
+mod blocked_test;
+
+#[cfg(test)]
+mod node_test;
+
+#[cfg(test)]
+mod status_test;

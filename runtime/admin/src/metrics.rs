@@ -1,0 +1,201 @@
+//! The metrics that are computed from queries, under the names that dashboards rely on.
+//!
+//! The node has the metrics that its actors update. Keys are never labels: there are too many, and they
+//! are often personal data.
+
+use std::fmt;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tidings_api::{BacklogInfo, GroupInfo, WaitInfo, WaitingCountInfo, printable};
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct GroupLabel {
+    pub(crate) group: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct BridgeLabel {
+    pub(crate) bridge: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct PeerLabel {
+    pub(crate) peer: String,
+}
+
+/// Labels of a problem. Its subject is a service, a node or `cluster`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EncodeLabelSet)]
+pub(crate) struct ProblemLabel {
+    pub(crate) kind: String,
+    pub(crate) subject: String,
+}
+
+/// Label of a certificate: `node` or `authority`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct CertificateLabel {
+    pub(crate) certificate: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RequestLabel {
+    route: &'static str,
+    code: u16,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Metrics {
+    registry: Registry,
+    pub(crate) group_lag: Family<GroupLabel, Gauge>,
+    pub(crate) group_oldest_seconds: Family<GroupLabel, Gauge<f64, AtomicU64>>,
+    pub(crate) backlogs: Arc<BacklogMetrics>,
+    pub(crate) bridge_copied: Family<BridgeLabel, Counter>,
+    pub(crate) bridge_repeated: Family<BridgeLabel, Counter>,
+    pub(crate) bridge_refused: Family<BridgeLabel, Counter>,
+    pub(crate) bridge_lag: Family<BridgeLabel, Gauge>,
+    pub(crate) bridges_up: Family<BridgeLabel, Gauge>,
+    pub(crate) links_up: Family<PeerLabel, Gauge>,
+    pub(crate) link_round_trip_seconds: Family<PeerLabel, Gauge<f64, AtomicU64>>,
+    pub(crate) link_in_flight_bytes: Family<PeerLabel, Gauge>,
+    pub(crate) entries_behind: Gauge,
+    pub(crate) term: Gauge,
+    pub(crate) disk_free_bytes: Gauge,
+    pub(crate) safe_to_stop: Gauge,
+    pub(crate) problem_severity: Family<ProblemLabel, Gauge>,
+    pub(crate) certificate_expiry: Family<CertificateLabel, Gauge>,
+    http_requests: Family<RequestLabel, Counter>,
+}
+
+impl Metrics {
+    pub(crate) fn new() -> Self {
+        let mut metrics = Self { registry: Registry::with_prefix("tidings"), ..Self::default() };
+        metrics.register();
+        metrics.registry.register_collector(Box::new(Arc::clone(&metrics.backlogs)));
+        metrics
+    }
+
+    fn register(&mut self) {
+        let r = &mut self.registry;
+        r.register("group_lag_events", "Events not settled", self.group_lag.clone());
+        let text = "Age of the oldest event that is not settled, by its publisher's clock";
+        r.register("group_oldest_unsettled_seconds", text, self.group_oldest_seconds.clone());
+        let text = "Events that the bridge has copied";
+        r.register("bridge_events", text, self.bridge_copied.clone());
+        let text = "Copied events that may have been copied before";
+        r.register("bridge_repeated_events", text, self.bridge_repeated.clone());
+        let text = "Messages that cannot become events";
+        r.register("bridge_refused_messages", text, self.bridge_refused.clone());
+        r.register("bridge_lag_events", "Events that are to be copied", self.bridge_lag.clone());
+        let text = "0 while the bridge is failing";
+        r.register("bridge_up", text, self.bridges_up.clone());
+        let text = "1 while there is a link to the peer";
+        r.register("link_up", text, self.links_up.clone());
+        let text = "Round-trip time of the newest ping to the peer";
+        r.register("link_round_trip_seconds", text, self.link_round_trip_seconds.clone());
+        let text = "Bytes sent to the peer and not confirmed yet";
+        r.register("link_in_flight_bytes", text, self.link_in_flight_bytes.clone());
+        let text = "Log entries that other nodes have applied and this one has not";
+        r.register("entries_behind", text, self.entries_behind.clone());
+        r.register("term", "Raft term", self.term.clone());
+        r.register("disk_free_bytes", "Free bytes on the disk", self.disk_free_bytes.clone());
+        let text = "1 if publishing and delivery continue when this node stops";
+        r.register("safe_to_stop", text, self.safe_to_stop.clone());
+        let text = "Severity of each problem in the status, from 1 to 5, while the problem lasts";
+        r.register("problem_severity", text, self.problem_severity.clone());
+        let text = "When the certificate in use expires, in seconds since 1970";
+        r.register("certificate_expiry_timestamp_seconds", text, self.certificate_expiry.clone());
+        r.register("http_requests", "HTTP requests answered", self.http_requests.clone());
+    }
+
+    /// The metrics as OpenMetrics text, with the line that ends it.
+    pub(crate) fn encode(&self) -> String {
+        let mut text = String::new();
+        encode(&mut text, &self.registry).expect("writing to a string does not fail");
+        text
+    }
+
+    pub(crate) fn count_request(&self, route: &'static str, code: u16) {
+        self.http_requests.get_or_create(&RequestLabel { route, code }).inc();
+    }
+}
+
+/// The labels of a backlog gauge beside the group, and the value.
+type Sample = (Vec<(&'static str, String)>, u64);
+/// Name, help text, and the samples of one group.
+type BacklogGauge = (&'static str, &'static str, fn(&BacklogInfo) -> Vec<Sample>);
+
+const BACKLOG_GAUGES: [BacklogGauge; 12] = [
+    ("group_waiting_events", "Events that wait, by the reason why their key waits", |backlog| {
+        backlog.reasons.iter().map(|count| by_reason(count, count.events)).collect()
+    }),
+    ("group_waiting_keys", "Keys with waiting events, by the reason why they wait", |backlog| {
+        backlog.reasons.iter().map(|count| by_reason(count, count.keys)).collect()
+    }),
+    ("group_largest_key_events", "Waiting events of the key that has the most", |backlog| {
+        plain(backlog.keys.first().map_or(0, |key| key.events))
+    }),
+    ("tenant_waiting_events", "Events that wait for the limit of ten tenants at most", |backlog| {
+        let mut tenants: Vec<_> = backlog.tenants.iter().collect();
+        // Long names are cut, and equal labels would make the whole response invalid.
+        tenants.sort_by_key(|tenant| &tenant.tenant);
+        tenants.dedup_by_key(|tenant| tenant.tenant.clone());
+        tenants.iter().map(|it| (vec![("tenant", printable(&it.tenant))], it.events)).collect()
+    }),
+    ("circuit_breaker_open", "1 while retries of the event type are held back", |backlog| {
+        backlog.circuit_breakers.iter().map(|it| (vec![("type", it.kind.clone())], 1)).collect()
+    }),
+    ("group_backlog_events", "Events that are read and not settled", |it| plain(it.events)),
+    ("group_backlog_limit_events", "Backlog at which reading stops", |it| plain(it.events_max)),
+    ("group_unread_events", "Events that the leader has not read yet", |it| plain(it.unread)),
+    ("group_payload_bytes", "Events in the leader's memory", |it| plain(it.payload_bytes)),
+    ("group_payload_limit_bytes", "Limit of that memory", |it| plain(it.payload_bytes_max)),
+    ("group_workers", "Workers that take events, on all nodes", |it| plain(it.workers.into())),
+    ("group_busy_workers", "Workers that have an event", |it| plain(it.busy_workers.into())),
+];
+
+/// The backlog of each group, as this node last got it from the leader. The labels of these
+/// gauges come and go with the backlogs.
+#[derive(Debug, Default)]
+pub(crate) struct BacklogMetrics(Mutex<Vec<(String, BacklogInfo)>>);
+
+impl BacklogMetrics {
+    pub(crate) fn set(&self, groups: Vec<GroupInfo>) {
+        let backlogs = groups.into_iter().filter_map(|group| Some((group.name, group.backlog?)));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = backlogs.collect();
+    }
+}
+
+impl Collector for BacklogMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let backlogs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for (name, help, samples) in BACKLOG_GAUGES {
+            let mut gauge = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (group, backlog) in backlogs.iter() {
+                for (mut labels, value) in samples(backlog) {
+                    labels.insert(0, ("group", group.clone()));
+                    let value = i64::try_from(value).unwrap_or(i64::MAX);
+                    gauge.encode_family(&labels)?.encode_gauge(&value)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn plain(value: u64) -> Vec<Sample> {
+    vec![(Vec::new(), value)]
+}
+
+fn by_reason(count: &WaitingCountInfo, value: u64) -> Sample {
+    let WaitInfo { reason, kind, .. } = &count.waits_for;
+    let kind = kind.clone().map(|kind| ("type", kind));
+    ([("reason", reason.as_str().to_owned())].into_iter().chain(kind).collect(), value)
+}

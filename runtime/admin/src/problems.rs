@@ -1,0 +1,280 @@
+//! Problems that need attention: one table for the dashboard, `/v1/status` and `tidings status`.
+//!
+//! One cause is one problem: events that wait for a node that is down belong to that node's
+//! problem. The problems that a node finds in itself come from [`node`], and the
+//! reasons why the events of a group wait come from [`group`].
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use tidings_api::{BacklogInfo, BridgeInfo, GroupInfo, NodeInfo, ProblemInfo};
+use tidings_node::bridge_status::bridge_group;
+
+use crate::problems::group::GroupProblems;
+use crate::problems::text::{count, problem};
+
+mod group;
+pub(crate) mod log;
+pub(crate) mod node;
+pub(crate) mod text;
+
+/// All problems, the most severe first.
+pub(crate) fn problems(
+    nodes: &[NodeInfo],
+    groups: &[GroupInfo],
+    bridges: &[BridgeInfo],
+) -> Vec<ProblemInfo> {
+    let mut problems = of_nodes(nodes);
+    let mut services = BTreeMap::<&str, Vec<&GroupInfo>>::new();
+    for group in groups {
+        services.entry(&group.service).or_default().push(group);
+    }
+    let is_down = |name: &str| nodes.iter().any(|node| node.name == name && node.state != "up");
+    for (service, groups) in services {
+        let is_here = |group: &&&GroupInfo| !group.node.as_deref().is_some_and(is_down);
+        let groups: Vec<_> = groups.iter().filter(is_here).copied().collect();
+        problems.extend(of_service(service, &groups));
+    }
+    // The problem of a node whose threads are all blocked names the handlers.
+    let blocked = problems.iter().filter(|problem| problem.kind == "handlers_blocked");
+    let blocked: Vec<_> = blocked.map(|problem| problem.node.clone()).collect();
+    problems.retain(|problem| problem.kind != "blocking" || !blocked.contains(&problem.node));
+    problems.extend(dead_letters(groups));
+    for mut problem in bridges.iter().filter(|it| it.state == "failing").map(of_bridge) {
+        let is_symptom = |known: &mut ProblemInfo| {
+            known.service == problem.service
+                && matches!(&*known.kind, "behind" | "blocked_key" | "failing" | "retrying")
+        };
+        for symptom in problems.extract_if(.., is_symptom) {
+            problem.severity = problem.severity.max(symptom.severity);
+        }
+        problems.push(problem);
+    }
+    problems.extend(bridges.iter().flat_map(notes_on_bridge));
+    // Stable, so that the order does not change from second to second.
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    problems
+}
+
+fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
+    let mut problems = Vec::new();
+    let majority = Majority::of(nodes);
+    let (up, down): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state == "up");
+    if majority.n_up < majority.n_needed && 0 < majority.n_voters {
+        let voters: Vec<_> = down.iter().copied().filter(|node| node.member == "voter").collect();
+        problems.push(ProblemInfo {
+            detail: format!(
+                "{majority}, and a majority of {} is required. Stored events are safe; \
+                 publishers get an error and can retry.",
+                majority.n_needed
+            ),
+            command: start_command(&voters),
+            ..problem(5, "unavailable", "Publishing is unavailable")
+        });
+    } else if up.iter().all(|node| node.role != "leader") {
+        problems.push(ProblemInfo {
+            detail: "This node knows no leader. An election takes about a second; if this lasts, \
+                     ask another node."
+                .to_owned(),
+            command: "tidings status".to_owned(),
+            ..problem(5, "unavailable", "Publishing is unavailable")
+        });
+    }
+    if let Some(node) = up.first().filter(|_| up.iter().all(|node| node.drain.is_some())) {
+        let how = match node.can_revive {
+            true => format!(": `tidings kill {0}`, then `tidings revive {0}`", node.name),
+            false => String::new(),
+        };
+        problems.push(ProblemInfo {
+            detail: format!("All running nodes are drained. They work again after a restart{how}."),
+            command: "tidings node ls".to_owned(),
+            ..problem(5, "drained", "No node handles events")
+        });
+    }
+    problems.extend(up.iter().flat_map(|node| node.problems.iter().cloned()));
+    problems.extend(down.iter().map(|node| node_down(node, &majority)));
+    problems
+}
+
+/// How many of the voters are up. Learners are no part of a majority.
+struct Majority {
+    n_up: usize,
+    /// 0 on a node that has not joined yet.
+    n_voters: usize,
+    n_needed: usize,
+}
+
+impl Majority {
+    fn of(nodes: &[NodeInfo]) -> Self {
+        let voters = || nodes.iter().filter(|node| node.member == "voter");
+        let (n_up, n_voters) = (voters().filter(|it| it.state == "up").count(), voters().count());
+        Self { n_up, n_voters, n_needed: n_voters / 2 + 1 }
+    }
+}
+
+impl fmt::Display for Majority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} voting nodes are up", self.n_up, self.n_voters)
+    }
+}
+
+fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
+    let consequence = match majority.n_up.cmp(&majority.n_needed) {
+        _ if node.member != "voter" => "It does not vote.".to_owned(),
+        Ordering::Greater => format!("{majority}. Publishing continues."),
+        Ordering::Equal => format!("{majority}. Publishing stops if one more fails."),
+        Ordering::Less => format!("{majority}. It is needed for a majority."),
+    };
+    if node.halt_reason.is_some() {
+        return ProblemInfo {
+            detail: format!(
+                "{consequence} Its log contradicts the cluster, so it will not start again. Keep its \
+                 data directory, start a new node, and let that one take over."
+            ),
+            error: node.halt_reason.clone(),
+            since: node.state_since.clone(),
+            node: Some(node.name.clone()),
+            command: format!("tidings node replace {} --with NEW", node.name),
+            ..problem(4, "node_halted", format!("{} has halted", node.name))
+        };
+    }
+    let is_down = match node.state.as_str() {
+        "not_responding" => "does not respond",
+        _ => "is down",
+    };
+    ProblemInfo {
+        detail: format!(
+            "{consequence} Start {name} again: it catches up by itself. If its data is lost or \
+             refused, replace it: `tidings node replace {name} --with NEW`.",
+            name = node.name
+        ),
+        error: node.link_error.clone().filter(|_| node.state == "unreachable"),
+        since: node.state_since.clone(),
+        node: Some(node.name.clone()),
+        command: start_command(&[node]),
+        ..problem(3, "node_down", format!("{} {is_down}", node.name))
+    }
+}
+
+/// On machines of their own, nodes are started by systemd, Kubernetes or by hand.
+fn start_command(nodes: &[&NodeInfo]) -> String {
+    if !nodes.iter().all(|node| node.can_revive) {
+        return "tidings node ls".to_owned();
+    }
+    let names = nodes.iter().map(|node| format!(" {}", node.name));
+    format!("tidings revive{}", names.collect::<String>())
+}
+
+/// The problems of a service, and events of it that wait for someone.
+fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
+    let sum = |count: fn(&GroupInfo) -> u64| groups.iter().map(|group| count(group)).sum::<u64>();
+    let lag = sum(|group| group.lag);
+    let (mut problems, unknown) = (Vec::<ProblemInfo>::new(), BacklogInfo::default());
+    for group in groups {
+        let backlog = group.backlog.as_ref().unwrap_or(&unknown);
+        for problem in (GroupProblems { group, backlog, lag }).all() {
+            // The groups of a broadcast service often have the same problem.
+            if problems.iter().all(|known| known.title != problem.title) {
+                problems.push(problem);
+            }
+        }
+    }
+    let is_handled = problems.iter().all(|problem| problem.severity < 3);
+    let (n_paused, n_retrying) = (sum(|it| it.paused_events), sum(|it| it.retrying));
+    let group = groups.iter().max_by_key(|group| group.retrying);
+    let Some(group) = group.filter(|group| 0 < group.retrying && is_handled) else {
+        return problems;
+    };
+    let base = ProblemInfo {
+        error: group.last_error.clone(),
+        service: Some(service.to_owned()),
+        group: Some(group.name.clone()),
+        command: format!("tidings group retrying {}", group.name),
+        ..ProblemInfo::default()
+    };
+    if 0 < n_paused {
+        problems.push(ProblemInfo {
+            severity: 2,
+            kind: "paused_keys".to_owned(),
+            title: format!(
+                "{service}: {} for an operator",
+                count(n_paused, "event waits", "events wait")
+            ),
+            detail: "All attempts failed. Later events with the same key wait too.".to_owned(),
+            ..base.clone()
+        });
+    }
+    if n_paused < n_retrying {
+        let n_events = count(n_retrying - n_paused, "event", "events");
+        problems.push(ProblemInfo {
+            severity: 1,
+            kind: "retrying".to_owned(),
+            title: format!("{service}: {n_events} retrying"),
+            detail: "They are retried with back-off, which blocks only events with the same key."
+                .to_owned(),
+            ..base
+        });
+    }
+    problems
+}
+
+fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
+    let BridgeInfo { name, direction, url, lag, .. } = bridge;
+    let waiting = match (direction.as_str(), lag) {
+        ("out", Some(lag)) => format!(" {} pending.", count(*lag, "event is", "events are")),
+        _ => String::new(),
+    };
+    let group = bridge_group(name);
+    ProblemInfo {
+        detail: format!("It keeps retrying at {url}.{waiting}"),
+        error: bridge.last_error.clone(),
+        since: bridge.state_since.clone(),
+        service: Some(group.clone()),
+        group: Some(group.clone()),
+        command: format!("tidings bridge show {name}"),
+        ..problem(3, "failing", format!("{group} is failing"))
+    }
+}
+
+/// Messages that a bridge could not copy, and the risks that it has found.
+fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
+    let BridgeInfo { name, direction, refused, warnings, .. } = bridge;
+    let group = bridge_group(name);
+    let note = |kind, title: String, detail: &str| ProblemInfo {
+        detail: detail.to_owned(),
+        service: Some(group.clone()),
+        group: Some(group.clone()),
+        command: format!("tidings bridge show {name}"),
+        ..problem(1, kind, title)
+    };
+    let warning =
+        |text| note("bridge_warning", format!("{group} may lose or repeat messages"), text);
+    let mut notes: Vec<_> = warnings.iter().map(String::as_str).map(warning).collect();
+    // The events that a bridge could not write are dead letters.
+    if direction == "in" && 0 < *refused {
+        let title = format!("{group} has refused {}", count(*refused, "message", "messages"));
+        // Only the bridges that serve topics at a broker have dots in their names.
+        let place = match name.contains('.') {
+            true => "among the dead letters at the broker".to_owned(),
+            false => format!("in the topic {group}.refused"),
+        };
+        let detail = format!("They cannot become events. They are {place}, with the reason.");
+        notes.push(note("refused_messages", title, &detail));
+    }
+    notes
+}
+
+fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
+    let n_dead: u64 = groups.iter().map(|group| group.dead_letters).sum();
+    (0 < n_dead).then(|| ProblemInfo {
+        detail: "Stored with payload and error. Fix the cause, then redrive or discard them."
+            .to_owned(),
+        command: "tidings dead ls".to_owned(),
+        ..problem(1, "dead_letters", count(n_dead, "dead letter", "dead letters"))
+    })
+}
+
+#[cfg(test)]
+#[path = "problems_test.rs"]
+mod tests;

@@ -1,0 +1,372 @@
+//! The problems of one group: why its events wait, and which command helps.
+
+use tidings_api::{
+    BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, WaitReason, printable, shell_quote,
+};
+
+use crate::problems::text::{count, quoted};
+
+/// Consecutive failed first attempts after which a group is failing, even if no single event type has
+/// enough of them to open its circuit breaker.
+const FAILURES_MIN: u32 = 5;
+/// A service is too slow if more than this many events wait, and one of them has waited for longer
+/// than `BEHIND_MS`.
+const BEHIND_EVENTS: u64 = 20;
+const BEHIND_MS: u64 = 10_000;
+/// Keys or tenants that a problem names.
+const NAMES_MAX: usize = 3;
+
+/// A group, and the facts about the rest of the system that its problems depend on.
+pub(crate) struct GroupProblems<'a> {
+    pub(crate) group: &'a GroupInfo,
+    pub(crate) backlog: &'a BacklogInfo,
+    /// The lag of its whole service.
+    pub(crate) lag: u64,
+}
+
+impl GroupProblems<'_> {
+    /// One problem for each cause. Lag is a problem of its own only if no other problem explains
+    /// it.
+    pub(crate) fn all(&self) -> Vec<ProblemInfo> {
+        let mut problems: Vec<_> = self.halted().into_iter().collect();
+        if problems.is_empty() {
+            problems.extend(self.failing());
+            problems.extend(self.without_handler());
+            problems.extend(self.dead_letters_full());
+        }
+        if problems.is_empty() {
+            problems.extend(self.behind());
+        }
+        problems.extend(self.undecodable());
+        problems.extend(self.reading_limit());
+        problems.extend(self.group.workers_by_node.iter().filter_map(|it| self.on_node(it)));
+        problems
+    }
+
+    /// A problem whose command shows the group.
+    fn problem(&self, severity: u8, kind: &str, title: String, detail: String) -> ProblemInfo {
+        ProblemInfo {
+            severity,
+            kind: kind.to_owned(),
+            title,
+            detail,
+            service: Some(self.group.service.clone()),
+            group: Some(self.group.name.clone()),
+            command: format!("tidings group show {}", self.group.name),
+            ..ProblemInfo::default()
+        }
+    }
+
+    fn pending(&self) -> String {
+        match self.lag {
+            0 => "No events are pending.".to_owned(),
+            lag => format!("{} pending, and none is lost.", count(lag, "event is", "events are")),
+        }
+    }
+
+    /// Why the group handles no event at all.
+    fn halted(&self) -> Option<ProblemInfo> {
+        let GroupInfo { name, service, state, reason, paused_by, .. } = self.group;
+        let (pending, since) = (self.pending(), self.group.state_since.clone());
+        let paused = format!("{service} is paused");
+        let (problem, command) = match (state.as_str(), paused_by.as_deref()) {
+            ("stopped", _) => {
+                let detail = format!(
+                    "{pending} Fix the cause, then restart the service: it resumes where it stopped."
+                );
+                let problem = self.problem(4, "stopped", format!("{service} has stopped"), detail);
+                (ProblemInfo { error: reason.clone(), ..problem }, "service restart")
+            }
+            (_, Some("operator")) => {
+                let detail = format!("Paused by an operator. {pending}");
+                (self.problem(2, "paused", paused, detail), "group resume")
+            }
+            (_, Some(_)) => (
+                self.problem(3, "paused", paused, reason.clone().unwrap_or_default()),
+                "group show",
+            ),
+            ("blocked", _) => return Some(self.blocked()),
+            ("not_running", _) if self.is_behind() => {
+                let detail = format!("{pending} Start its service, or remove the group.");
+                (self.problem(2, "not_running", format!("No node runs {name}"), detail), "group rm")
+            }
+            _ => return None,
+        };
+        Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
+    }
+
+    /// No node of the group can run a handler.
+    fn blocked(&self) -> ProblemInfo {
+        let GroupInfo { name, workers_by_node, .. } = self.group;
+        let places = || workers_by_node.iter().filter(|place| place.state == "blocked");
+        let nodes = places().map(|place| place.node.as_str()).collect::<Vec<_>>().join(", ");
+        let title = format!("{name} is blocked on {nodes}");
+        let detail = format!("{} No node can run its handlers.", self.pending());
+        let mut problem = self.problem(4, "blocked", title, detail);
+        let events = || places().filter_map(|place| Some(&place.blocked_by.as_ref()?.event));
+        let n_nodes = |event: &&String| events().filter(|other| other == event).count();
+        if let Some(event) = events().max_by_key(n_nodes) {
+            problem.detail += &format!(
+                " The handler of {event} blocks a thread on {}. If that event is the cause, make it \
+                 a dead letter. Then restart {nodes}.",
+                count(n_nodes(&event) as u64, "node", "nodes")
+            );
+            problem.command = dead_letter_command(name, event);
+        }
+        problem
+    }
+
+    /// The problem of one node while other nodes handle the events.
+    fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
+        let (GroupInfo { name, service, state, members, .. }, node) = (self.group, &place.node);
+        if place.state == "stopped" && state != "stopped" {
+            let title = format!("{service} has stopped on {node}");
+            let problem =
+                self.problem(3, "stopped", title, "Other nodes handle its events.".into());
+            return Some(ProblemInfo {
+                command: format!("tidings service restart {name}"),
+                ..problem
+            });
+        }
+        let handler = place.blocked_by.as_ref().filter(|_| state != "blocked")?;
+        let (consequence, command) = match members.contains(node) {
+            true => (
+                "Later events of its key wait until it returns or the event is a dead letter",
+                dead_letter_command(name, &handler.event),
+            ),
+            false => {
+                ("Other nodes have taken over the group", format!("tidings group show {name}"))
+            }
+        };
+        let detail = format!(
+            "The handler of {} in {} does not yield, so its timeout cannot stop it. {consequence}. \
+             A restart of {node} frees the thread.",
+            handler.event, handler.worker
+        );
+        let title = format!("{service} blocks a thread on {node}");
+        let (node, since) = (Some(node.clone()), Some(handler.since.clone()));
+        Some(ProblemInfo { node, since, command, ..self.problem(3, "blocking", title, detail) })
+    }
+
+    fn failing(&self) -> Option<ProblemInfo> {
+        let GroupInfo { name, service, lag, redriven, consecutive_failures, .. } = self.group;
+        // Once all failed events are dead letters, nothing is failing any more.
+        if lag + redriven == 0 {
+            return None;
+        }
+        let (title, breakers) = (format!("{service} is failing"), &self.backlog.circuit_breakers);
+        let Some(first) = breakers.first() else {
+            let detail = format!("{} Failed events are retried with back-off.", self.pending());
+            // Undecodable events are a problem of their own.
+            let is_failing = FAILURES_MIN <= *consecutive_failures && self.undecodable().is_empty();
+            return is_failing.then(|| ProblemInfo {
+                error: self.group.last_error.clone(),
+                since: self.group.state_since.clone(),
+                command: format!("tidings group retrying {name}"),
+                ..self.problem(4, "failing", title, detail)
+            });
+        };
+        let kinds: Vec<_> = breakers.iter().map(|breaker| printable(&breaker.kind)).collect();
+        let detail = format!(
+            "{} The circuit breaker of {} is open: retries wait and failures use no attempts, while \
+             new events still get their first attempt. Fix the cause; the first success closes the \
+             breaker. If only these events are bad, `tidings group resume {name}` lets their \
+             attempts count again, so that they become dead letters.",
+            self.pending(),
+            kinds.join(", ")
+        );
+        Some(ProblemInfo {
+            error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
+            since: Some(first.since.clone()),
+            command: format!("tidings group retrying {name}"),
+            ..self.problem(4, "failing", title, detail)
+        })
+    }
+
+    fn without_handler(&self) -> impl Iterator<Item = ProblemInfo> {
+        let GroupInfo { name, service, state, .. } = self.group;
+        let counts = self.backlog.waiting_for(WaitReason::NoHandler);
+        counts.filter(move |_| state == "running").map(move |waiting| {
+            let kind = printable(waiting.waits_for.kind.as_deref().unwrap_or_default());
+            let detail = format!(
+                "A version of the service has handled this type, so {} in {}. Deploy a version \
+                 that handles it, or one that drops it with `plan.ignore`. If the type is gone for \
+                 good, forget it: its events are then acknowledged unhandled, or become dead letters \
+                 if the service handles another version of the type.",
+                count(waiting.events, "event waits", "events wait"),
+                count(waiting.keys, "key", "keys"),
+            );
+            let title = format!("No running node of {service} handles {kind}");
+            let command = format!("tidings group forget {name} --type {}", shell_quote(&kind));
+            ProblemInfo { command, ..self.problem(3, "no_handler", title, detail) }
+        })
+    }
+
+    fn dead_letters_full(&self) -> Option<ProblemInfo> {
+        let waiting = self.backlog.waiting_for(WaitReason::DeadLetterQuota).next()?;
+        let GroupInfo { name, dead_letter_quota_held_by: holder, .. } = self.group;
+        let (holder, cause) = match holder.as_ref().filter(|holder| *holder != name) {
+            Some(holder) => {
+                (holder, format!("{holder} holds most of the quota that all groups share"))
+            }
+            None => (name, format!("{name} has used up its quota")),
+        };
+        let detail = format!(
+            "{cause}. {} with a failed event; all other keys go on. Redrive or discard dead letters \
+             of {holder}.",
+            count(waiting.keys, "key waits", "keys wait"),
+        );
+        let title = format!("{} has no room for dead letters", self.group.service);
+        let command = format!("tidings dead ls {holder}");
+        Some(ProblemInfo { command, ..self.problem(3, "dead_letters_full", title, detail) })
+    }
+
+    /// One problem for each event type, with the nodes that cannot decode it.
+    fn undecodable(&self) -> Vec<ProblemInfo> {
+        let GroupInfo { name, service, workers_by_node: places, dead_letters, .. } = self.group;
+        let places = places.iter().filter(|_| 0 < *dead_letters);
+        let mut all: Vec<_> =
+            places.flat_map(|it| it.undecodable.iter().map(|found| (&*it.node, found))).collect();
+        all.sort_by_key(|(_, found)| &found.kind);
+        let of_type = all.chunk_by(|a, b| a.1.kind == b.1.kind).filter_map(|of_type| {
+            let (_, first) = of_type.iter().min_by_key(|(_, found)| &found.since)?;
+            let nodes: Vec<_> = of_type.iter().map(|(node, _)| *node).collect();
+            let kind = printable(&first.kind);
+            let detail = format!(
+                "The last {} events of this type there became dead letters. Deploy a version that \
+                 reads them, or correct the publisher; then redrive them. Until then, `tidings \
+                 group pause {name}` keeps further events pending.",
+                of_type.iter().map(|(_, found)| found.events).sum::<u64>()
+            );
+            let title = format!("{service} cannot decode {kind} on {}", nodes.join(", "));
+            Some(ProblemInfo {
+                error: Some(first.last_error.clone()),
+                since: Some(first.since.clone()),
+                command: format!("tidings dead ls {name} --type {}", shell_quote(&kind)),
+                ..self.problem(4, "undecodable", title, detail)
+            })
+        });
+        of_type.collect()
+    }
+
+    fn reading_limit(&self) -> Option<ProblemInfo> {
+        let BacklogInfo { events, events_max, is_full, .. } = *self.backlog;
+        let (severity, kind, title) = match is_full {
+            true => (4, "backlog_full", "reads no further events"),
+            false if 0 < events_max && events_max <= 2 * events => {
+                (2, "backlog_large", "has used half of its reading limit")
+            }
+            false => return None,
+        };
+        let detail = format!(
+            "{events} events are read and not settled. At {events_max}, later events of all keys \
+             wait until some of these are settled.{}",
+            self.largest_keys(None)
+        );
+        Some(self.problem(severity, kind, format!("{} {title}", self.group.service), detail))
+    }
+
+    fn is_behind(&self) -> bool {
+        BEHIND_EVENTS < self.group.lag && BEHIND_MS < self.group.oldest_unsettled_ms
+    }
+
+    /// Names the bottleneck of a group whose events are late.
+    fn behind(&self) -> Option<ProblemInfo> {
+        let BacklogInfo { workers, busy_workers, unread, is_full, .. } = *self.backlog;
+        if self.group.state != "running" || !self.is_behind() {
+            return None;
+        }
+        let (service, most) = (&self.group.service, self.backlog.reasons.first());
+        let behind = |cause: String| {
+            let (title, pending) = (format!("{service} is falling behind"), self.pending());
+            self.problem(3, "behind", title, format!("{pending}{cause}"))
+        };
+        let reason = most.map(|most| most.waits_for.reason);
+        let is_scanning = !is_full && most.map_or(0, |most| most.events) < unread;
+        let BacklogInfo { payload_bytes, payload_bytes_max, .. } = *self.backlog;
+        Some(match reason {
+            Some(reason @ (WaitReason::GroupLimit | WaitReason::TenantLimit)) => {
+                self.limited(reason)
+            }
+            // The author has asked for this delay.
+            Some(WaitReason::FullBatch) => return None,
+            _ if 0 < workers && busy_workers == workers => behind(format!(
+                " All {workers} workers are busy. Add workers or nodes, or make the handler faster."
+            )),
+            // The next event does not fit, so the limit is seldom reached exactly.
+            _ if 0 < payload_bytes && payload_bytes_max / 10 * 9 <= payload_bytes => {
+                behind(format!(
+                    " Only {busy_workers} of {workers} workers are busy, because their events fill the \
+                 {} MiB of memory that the group may use. Raise `delivery.bytes`, or publish \
+                 smaller events.",
+                    payload_bytes_max >> 20
+                ))
+            }
+            Some(WaitReason::EarlierEvent) if !is_scanning => {
+                let detail = format!(
+                    "{} The events of one key are handled one after the other, so more workers do \
+                     not help: make the handler faster, or choose finer keys.{}",
+                    self.pending(),
+                    self.largest_keys(reason)
+                );
+                self.problem(3, "hot_key", format!("{service} has a hot key"), detail)
+            }
+            Some(WaitReason::Retry | WaitReason::Operator) if !is_scanning => self.blocked_key()?,
+            _ if is_scanning => behind(format!(
+                " Workers are idle while the leader scans the log, as it must after a change of \
+                 leader: {} left to read.",
+                count(unread, "event is", "events are")
+            )),
+            _ => behind(most.map_or_else(String::new, |most| {
+                format!(" Most wait for {}.", most.waits_for.text)
+            })),
+        })
+    }
+
+    fn limited(&self, reason: WaitReason) -> ProblemInfo {
+        let (service, pending) = (&self.group.service, self.pending());
+        let advice = "More workers do not help; raise the limit in the plan of the service.";
+        if reason == WaitReason::GroupLimit {
+            let title = format!("{service} is at the limit that its author set");
+            return self.problem(2, "limited", title, format!("{pending} {advice}"));
+        }
+        let tenants = self.backlog.tenants.iter().take(NAMES_MAX);
+        let tenants: Vec<_> =
+            tenants.map(|it| format!("{} for {}", it.events, quoted(&it.tenant))).collect();
+        let title = format!("{service}: tenants are at the limit that the author set");
+        let detail = format!("Events wait: {}. Other tenants go on. {advice}", tenants.join(", "));
+        self.problem(1, "limited", title, detail)
+    }
+
+    /// Failed events with no events behind them are only retrying.
+    fn blocked_key(&self) -> Option<ProblemInfo> {
+        let key = self.backlog.keys.iter().find(|key| {
+            1 < key.events
+                && matches!(key.waits_for.reason, WaitReason::Retry | WaitReason::Operator)
+        })?;
+        let event = key.offset.map(|offset| format!(" {}@{offset}", key.topic)).unwrap_or_default();
+        let detail = format!(
+            "Its later events wait until the failed event{event} succeeds or is a dead letter. \
+             Other keys go on.{}",
+            self.largest_keys(Some(key.waits_for.reason))
+        );
+        let title = format!("{}: the key {} is blocked", self.group.service, quoted(&key.key));
+        let command = format!("tidings group retrying {}", self.group.name);
+        Some(ProblemInfo { command, ..self.problem(2, "blocked_key", title, detail) })
+    }
+
+    /// A sentence for each of the keys with the most events, for one reason or for all reasons.
+    fn largest_keys(&self, reason: Option<WaitReason>) -> String {
+        let keys = self.backlog.keys.iter();
+        let keys = keys.filter(|key| reason.is_none_or(|reason| key.waits_for.reason == reason));
+        let sentences = keys.take(NAMES_MAX).map(|key| {
+            let events = count(key.events, "event waits", "events wait");
+            format!(" Key {}: {events} for {}.", quoted(&key.key), key.waits_for.text)
+        });
+        sentences.collect()
+    }
+}
+
+fn dead_letter_command(group: &str, event: &str) -> String {
+    format!("tidings group dead-letter {group} {event} --reason 'blocks its thread'")
+}

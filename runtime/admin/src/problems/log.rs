@@ -1,0 +1,87 @@
+//! Gives every problem a metric, and a log line when it begins and when it ends.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tidings_api::ProblemInfo;
+use tracing::{info, warn};
+
+use crate::metrics::{Metrics, ProblemLabel};
+
+/// A problem that returns within this time is not logged again.
+const ENDED_AFTER: Duration = Duration::from_secs(5);
+/// A node that has just started, or was suspended for this long, has no links and no leader yet. It
+/// logs that only after this time.
+const STARTING: Duration = Duration::from_secs(5);
+/// Less severe problems are logged as information: events that are retried come and go all day.
+const WARN_SEVERITY_MIN: u8 = 2;
+
+/// The problems that have not ended.
+#[derive(Debug, Default)]
+pub(crate) struct ProblemLog {
+    open: BTreeMap<ProblemLabel, OpenProblem>,
+    /// The uptime of the last update, and the uptime of the first update after a long gap.
+    updated: Duration,
+    resumed: Duration,
+}
+
+#[derive(Debug)]
+struct OpenProblem {
+    title: String,
+    /// The uptime at which it was last seen.
+    seen: Duration,
+    is_logged: bool,
+}
+
+impl ProblemLog {
+    /// Takes all problems that exist now, the most severe first. `now` is the node's uptime.
+    pub(crate) fn update(&mut self, now: Duration, problems: &[ProblemInfo], metrics: &Metrics) {
+        if std::mem::replace(&mut self.updated, now) + STARTING < now {
+            self.resumed = now;
+        }
+        let mut current = BTreeMap::new();
+        for problem in problems {
+            current.entry(label(problem)).or_insert(problem);
+        }
+        self.open.retain(|label, OpenProblem { title, seen, is_logged }| {
+            if current.contains_key(label) {
+                return true;
+            }
+            metrics.problem_severity.remove(label);
+            let has_ended = *seen + ENDED_AFTER <= now;
+            if has_ended && *is_logged {
+                info!(kind = label.kind, subject = label.subject, "problem has ended: {title}");
+            }
+            !has_ended
+        });
+        for (label, problem) in current {
+            metrics.problem_severity.get_or_create(&label).set(problem.severity.into());
+            let is_expected = now < self.resumed + STARTING
+                && matches!(&*label.kind, "unavailable" | "node_down" | "not_catching_up");
+            let was_logged = self.open.get(&label).is_some_and(|open| open.is_logged);
+            if !is_expected && !was_logged {
+                log(&label, problem);
+            }
+            let title = problem.title.clone();
+            self.open.insert(
+                label,
+                OpenProblem { title, seen: now, is_logged: was_logged || !is_expected },
+            );
+        }
+    }
+}
+
+/// The part of a problem that stays the same while the problem lasts. Its title may count events.
+fn label(problem: &ProblemInfo) -> ProblemLabel {
+    let subject = problem.service.as_deref().or(problem.node.as_deref()).unwrap_or("cluster");
+    ProblemLabel { kind: problem.kind.clone(), subject: subject.to_owned() }
+}
+
+fn log(ProblemLabel { kind, subject }: &ProblemLabel, problem: &ProblemInfo) {
+    let ProblemInfo { severity, title, detail, error, command, .. } = problem;
+    if WARN_SEVERITY_MIN <= *severity {
+        warn!(kind, subject, severity, error, command, "problem: {title}. {detail}");
+    } else {
+        info!(kind, subject, severity, error, command, "problem: {title}. {detail}");
+    }
+}

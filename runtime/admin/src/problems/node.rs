@@ -1,0 +1,383 @@
+//! Problems that a node finds in itself.
+//!
+//! The problems are part of the node's view, so the status of every node shows them, and each
+//! problem has a metric and log lines.
+
+use std::time::Duration;
+
+use jiff::SignedDuration;
+use tidings_api::{ProblemInfo, time_text};
+use tidings_link::CertificateStatus;
+use tidings_link::certs::{AUTHORITY, CERTIFICATE};
+use tidings_log::DiskSpace;
+use tidings_node::reports::{
+    BlockedThreads, ClockStatus, JUMP_WAIT, LogReport, NodeReport, TOLERANCE_MS,
+};
+use tidings_replica::Replica;
+use tidings_resources::descriptors;
+use tidings_resources::shortage::Resource;
+use tidings_types::id::NodeId;
+use tidings_types::offset::LogIndex;
+
+use crate::problems::text::problem;
+
+const DAY_MS: u64 = 24 * 3_600 * 1_000;
+/// A certificate is a problem from this many days before it expires.
+const EXPIRY_WARNING_DAYS: u64 = 30;
+/// How long after a start the files that it has repaired are reported.
+const REPAIRED_FOR: Duration = Duration::from_millis(DAY_MS);
+
+/// The replica's findings about the history of its log.
+#[derive(Debug)]
+pub(crate) struct HistoryFindings {
+    /// See [`Replica::awaited`].
+    awaited: Option<Vec<NodeId>>,
+    /// See [`Replica::forks`]. Nodes that were removed are left out.
+    forks: Vec<(NodeId, LogIndex)>,
+}
+
+impl HistoryFindings {
+    pub(crate) fn of(replica: &Replica) -> Self {
+        let is_current = |(peer, _): &(NodeId, _)| replica.removed().all(|it| it != *peer);
+        Self { awaited: replica.awaited(), forks: replica.forks().filter(is_current).collect() }
+    }
+}
+
+/// The current problems of a node, at the wall time `now_ms`.
+pub(crate) fn node_problems(
+    node: &NodeReport,
+    findings: &HistoryFindings,
+    now_ms: u64,
+) -> Vec<ProblemInfo> {
+    let name = &node.identity.node.to_string();
+    let mut problems = Vec::new();
+    problems.extend(disk_full(name, &node.log));
+    problems.extend(clocks_differ(name, node.clock));
+    problems.extend(shortages(name, node));
+    problems.extend(node.blocked_threads.as_ref().map(|it| handlers_blocked(name, it)));
+    problems.extend(damaged(name, node));
+    problems.extend(repaired(name, node));
+    problems.extend(checkpoint_failed(name, &node.log));
+    problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
+    problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));
+    // A peer that has halted has a problem of its own.
+    let forks = findings.forks.iter().filter(|(peer, _)| !node.halted.contains_key(peer));
+    problems.extend(forks.map(|&(peer, index)| fork(name, peer, index)));
+    for problem in &mut problems {
+        problem.node = Some(name.clone());
+    }
+    problems
+}
+
+fn handlers_blocked(name: &str, blocked: &BlockedThreads) -> ProblemInfo {
+    ProblemInfo {
+        detail: format!(
+            "All threads of its services are blocked by {}. {name} leaves the groups that another \
+             node can serve, and joins them again when its handlers run. If this lasts, restart \
+             {name}. Move blocking calls into `spawn_blocking`.",
+            blocked.handlers
+        ),
+        command: "tidings group ls".to_owned(),
+        ..problem(3, "handlers_blocked", format!("The handlers of {name} are blocked"))
+    }
+}
+
+fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
+    let ClockStatus { offset_ms, has_jumped, dissent } = clock;
+    let (severity, title, detail) = match dissent {
+        Some((peer, ahead_ms)) => (
+            3,
+            format!("The clocks of {name} and {peer} differ"),
+            format!(
+                "{peer} is {}, and no third node can say which clock is right. Scheduled events \
+                 can be early or late. Correct the wrong clock, or start the missing nodes.",
+                offset_text(ahead_ms)
+            ),
+        ),
+        None if offset_ms.unsigned_abs() <= TOLERANCE_MS => return None,
+        None if has_jumped => (
+            2,
+            format!("The clock of {name} has jumped and is {}", offset_text(offset_ms)),
+            format!(
+                "Scheduled events follow the former time, until the new one has lasted for {} \
+                 minutes. If the new time is right, a restart takes it over at once.",
+                JUMP_WAIT.as_secs() / 60
+            ),
+        ),
+        None => (
+            2,
+            format!("The clock of {name} is {}", offset_text(offset_ms)),
+            format!(
+                "{name} uses the time on which the nodes agree instead, but a second wrong clock \
+                 can move scheduled events. Synchronize the clock of its machine with NTP."
+            ),
+        ),
+    };
+    let command = "tidings scheduled ls".to_owned();
+    Some(ProblemInfo { detail, command, ..problem(severity, "clocks_differ", title) })
+}
+
+/// Such as `1h 30m ahead`, rounded to seconds.
+fn offset_text(ahead_ms: i64) -> String {
+    let seconds = (ahead_ms.saturating_abs().saturating_add(500)) / 1_000;
+    let direction = if ahead_ms < 0 { "behind" } else { "ahead" };
+    format!("{:#} {direction}", SignedDuration::from_secs(seconds))
+}
+
+fn disk_full(name: &str, log: &LogReport) -> Option<ProblemInfo> {
+    let paused = match log.space {
+        DiskSpace::Available => return None,
+        _ if log.lacks_descriptor => return None,
+        DiskSpace::PublishPaused => "Publishing is paused there.",
+        DiskSpace::DeliveryPaused => "Publishing and delivery are paused there.",
+    };
+    Some(ProblemInfo {
+        detail: format!(
+            "{paused} Free disk space, or let groups settle old events so that retention can \
+             delete them."
+        ),
+        command: "tidings group ls".to_owned(),
+        ..problem(5, "disk_full", format!("{name} is low on disk space"))
+    })
+}
+
+fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
+    let errors = &node.log.damage;
+    if errors.is_empty() {
+        return None;
+    }
+    let (severity, detail, command) = match node.address {
+        Some(_) => (
+            3,
+            "It still stores new events, and leads only if no healthy node can. Keep it running \
+             until a new node has replaced it: it may not start again.",
+            format!("tidings node replace {name} --with NEW"),
+        ),
+        None => (
+            4,
+            "Some stored events cannot be read, and no other node has a copy. Check the disk. A \
+             group that waits for these events goes on once you seek past them.",
+            "tidings group ls".to_owned(),
+        ),
+    };
+    Some(ProblemInfo {
+        detail: detail.to_owned(),
+        error: Some(errors.join("; ")),
+        command,
+        ..problem(severity, "damaged", format!("The data of {name} is damaged"))
+    })
+}
+
+fn repaired(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
+    let files = &node.log.repaired_files;
+    let is_recent = node.uptime < REPAIRED_FOR;
+    (is_recent && !files.is_empty()).then(|| ProblemInfo {
+        detail: "It has built them again from its log, and no event is lost. Check its disk."
+            .to_owned(),
+        error: Some(format!("damaged: {}", files.join(", "))),
+        command: "tidings node ls".to_owned(),
+        ..problem(2, "repaired", format!("{name} found damaged files at its start"))
+    })
+}
+
+fn checkpoint_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
+    let error = log.checkpoint_error.clone()?;
+    Some(ProblemInfo {
+        detail: "Until it can, retention frees no disk space there, and its next start takes \
+                 longer. Check the directory ckpt in its data directory."
+            .to_owned(),
+        error: Some(error),
+        command: "tidings node ls".to_owned(),
+        ..problem(3, "checkpoint_failed", format!("{name} cannot write checkpoints"))
+    })
+}
+
+fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<ProblemInfo> {
+    let expiry = |kind, what, file, advice, expires_ms: u64| {
+        let left_ms = expires_ms.saturating_sub(now_ms);
+        let (severity, kind, expires) = match left_ms.div_ceil(DAY_MS) {
+            0 => (4, format!("{kind}_expired"), "has expired".to_owned()),
+            1 => (3, format!("{kind}_expires"), "expires within a day".to_owned()),
+            n @ ..=7 => (3, format!("{kind}_expires"), format!("expires within {n} days")),
+            n @ ..=EXPIRY_WARNING_DAYS => {
+                (2, format!("{kind}_expires"), format!("expires within {n} days"))
+            }
+            _ => return None,
+        };
+        let (path, until) = (status.dir.join(file), time_text(expires_ms));
+        Some(ProblemInfo {
+            detail: format!("{} is valid until {until}. {advice}", path.display()),
+            command: "tidings certs show".to_owned(),
+            ..problem(severity, &kind, format!("The {what} of {name} {expires}"))
+        })
+    };
+    let renew = "Without a valid certificate, the node cannot start or connect again. Renew it with \
+                 `tidings certs dev --renew` or your own authority; the node reads new files by \
+                 itself.";
+    let change = "Change to a new authority, as described under Certificates in docs/cluster.md.";
+    let own = expiry("certificate", "certificate", CERTIFICATE, renew, status.own_expires_ms);
+    let authority = expiry(
+        "authority",
+        "certificate authority",
+        AUTHORITY,
+        change,
+        status.authority_expires_ms,
+    );
+    // Once the certificate has expired, that is also the error of reading it again.
+    let error = status.error.clone().filter(|_| now_ms < status.own_expires_ms);
+    let invalid = error.map(|error| ProblemInfo {
+        detail: "The node keeps working, but cannot start again with these files.".to_owned(),
+        error: Some(error),
+        command: "tidings certs show".to_owned(),
+        ..problem(3, "certificate_invalid", format!("The certificate files of {name} are wrong"))
+    });
+    let own = own.map(|own| ProblemInfo { error: status.error.clone(), ..own });
+    [own, authority, invalid].into_iter().flatten().collect()
+}
+
+/// One problem for each resource that the process is short of.
+fn shortages(name: &str, node: &NodeReport) -> Vec<ProblemInfo> {
+    let (mut resources, is_paused) = (node.shortages.clone(), node.log.lacks_descriptor);
+    if is_paused && !resources.contains(&Resource::FileDescriptors) {
+        resources.push(Resource::FileDescriptors);
+    }
+    resources.into_iter().map(|resource| shortage(name, resource, is_paused)).collect()
+}
+
+fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
+    let (severity, kind, title, detail) = match resource {
+        Resource::FileDescriptors => (
+            if is_paused { 5 } else { 4 },
+            "out_of_file_descriptors",
+            "has run out of file descriptors",
+            format!(
+                "{} Find the service that leaks files or sockets, or raise the limit of {} open \
+                 files (`ulimit -n`, `LimitNOFILE`). Nothing is lost, and the node recovers by itself.",
+                match is_paused {
+                    true => "Publishing is paused there.",
+                    false => "The node uses spare ones, but its services cannot open any.",
+                },
+                descriptors::limit()
+            ),
+        ),
+        Resource::HttpConnections => (
+            3,
+            "out_of_http_connections",
+            "has too many HTTP connections",
+            format!(
+                "Idle connections are closed early, and new clients may get 429. Find the clients \
+                 that hold them. A node takes half of its {} open files for connections, at most \
+                 4,096, and one address may have a quarter of those.",
+                descriptors::limit()
+            ),
+        ),
+        Resource::ClusterConnections => (
+            2,
+            "out_of_cluster_connections",
+            "has too many unknown connections at its cluster port",
+            "They show no certificate, and the oldest ones are closed. Let only other nodes reach \
+             that port."
+                .to_owned(),
+        ),
+        Resource::Threads => (
+            3,
+            "out_of_threads",
+            "cannot start threads",
+            "Blocking work waits for the threads that exist. Find the service that leaks threads, \
+             or raise the limit on tasks (`ulimit -u`, `TasksMax`) or on memory."
+                .to_owned(),
+        ),
+        Resource::BlockingThreads => (
+            3,
+            "out_of_blocking_threads",
+            "has no idle thread for blocking work",
+            "Tasks of `spawn_blocking` have waited for seconds. Find the service whose blocking \
+             calls do not return, or check whether the disk stalls."
+                .to_owned(),
+        ),
+    };
+    let command = match resource {
+        Resource::HttpConnections | Resource::ClusterConnections => "tidings status",
+        _ => "tidings service tree",
+    };
+    let command = command.to_owned();
+    ProblemInfo { detail, command, ..problem(severity, kind, format!("{name} {title}")) }
+}
+
+fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
+    let cause = format!(
+        "At its start, {name} cut off the end of its log, which was an unfinished write or damaged."
+    );
+    let names: Vec<_> = awaited.iter().map(ToString::to_string).collect();
+    if names.is_empty() {
+        return ProblemInfo {
+            detail: format!("{cause} It votes again when it has caught up from a leader."),
+            command: "tidings node ls".to_owned(),
+            ..problem(3, "tail_cut", format!("{name} waits for a leader"))
+        };
+    }
+    let nodes = names.join(" and ");
+    ProblemInfo {
+        detail: format!(
+            "{cause} Acknowledged events may now be only on {nodes}, so {name} votes again when it \
+             has caught up from a leader or has heard from all voters. Start {nodes}. Go on without \
+             a node only if it is lost for good: events that only that node has are then lost."
+        ),
+        command: format!("tidings node continue-without {}", names.join(" ")),
+        ..problem(3, "tail_cut", format!("{name} waits for {nodes} before it votes"))
+    }
+}
+
+fn fork(name: &str, peer: NodeId, index: LogIndex) -> ProblemInfo {
+    if index == LogIndex::ZERO {
+        return ProblemInfo {
+            detail:
+                "They were started with different nodes in cluster.nodes, so they do not elect \
+                 each other. Correct the setting and restart the node. A node that joins a \
+                 running cluster must not name itself there."
+                    .to_owned(),
+            command: "tidings config show".to_owned(),
+            ..problem(4, "history_forked", format!("{name} and {peer} have different first voters"))
+        };
+    }
+    ProblemInfo {
+        detail: format!(
+            "{peer} has committed entry {index}, and the log of {name} does not have that entry: \
+             data directories were restored from old copies, or nodes have lost data. The two do \
+             not work together, and a node halts if its history is not the leader's. Keep the data \
+             directory of a halted node: it may hold acknowledged events that the others lack. \
+             Then replace the node."
+        ),
+        command: "tidings node ls".to_owned(),
+        ..problem(4, "history_forked", format!("{peer} has another history than {name}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificates_are_a_problem_from_30_days_before_they_expire() {
+        let found = |day, error: Option<&str>| {
+            let status = CertificateStatus {
+                dir: "certs".into(),
+                own_expires_ms: 100 * DAY_MS,
+                authority_expires_ms: 125 * DAY_MS,
+                error: error.map(str::to_owned),
+            };
+            let found = certificates("n2", &status, day * DAY_MS).into_iter();
+            found.map(|it| format!("{} {}: {}", it.severity, it.kind, it.title)).collect::<Vec<_>>()
+        };
+        assert_eq!(found(69, None), [""; 0]);
+        let own = "2 certificate_expires: The certificate of n2 expires within 30 days";
+        assert_eq!(found(70, None), [own]);
+        let expired = [
+            "4 certificate_expired: The certificate of n2 has expired",
+            "2 authority_expires: The certificate authority of n2 expires within 25 days",
+        ];
+        assert_eq!(found(100, Some("tls.crt has expired")), expired);
+        let invalid = "3 certificate_invalid: The certificate files of n2 are wrong";
+        assert_eq!(found(1, Some("tls.key is missing")), [invalid]);
+    }
+}

@@ -1,0 +1,239 @@
+//! Tests of the table of problems.
+
+use tidings_api::{
+    CircuitBreakerInfo, NodeWorkersInfo, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo,
+    WaitingTenantInfo,
+};
+
+use super::*;
+
+fn nodes(states: [&str; 3]) -> Vec<NodeInfo> {
+    let node = |(n, state): (usize, &str)| NodeInfo {
+        name: format!("n{}", n + 1),
+        state: state.to_owned(),
+        role: if n == 0 { "leader" } else { "follower" }.to_owned(),
+        member: "voter".to_owned(),
+        can_revive: true,
+        ..NodeInfo::default()
+    };
+    states.into_iter().enumerate().map(node).collect()
+}
+
+fn group(name: &str) -> GroupInfo {
+    GroupInfo {
+        name: name.to_owned(),
+        service: name.split('.').next().unwrap().to_owned(),
+        node: name.split_once('.').map(|(_, node)| node.to_owned()),
+        state: "running".to_owned(),
+        ..GroupInfo::default()
+    }
+}
+
+fn titles(nodes: &[NodeInfo], groups: &[GroupInfo]) -> Vec<(u8, String)> {
+    let found = problems(nodes, groups, &[]);
+    for problem in &found {
+        assert!(
+            problem.command.starts_with("tidings "),
+            "each problem names a command: {problem:?}"
+        );
+        assert!(!problem.kind.is_empty() && !problem.detail.is_empty(), "{problem:?}");
+    }
+    found.into_iter().map(|problem| (problem.severity, problem.title)).collect()
+}
+
+fn open_breaker() -> BacklogInfo {
+    let (kind, last_error) = ("a.v1".to_owned(), "no such host".to_owned());
+    let breaker = CircuitBreakerInfo { kind, last_error, since: String::new() };
+    BacklogInfo { circuit_breakers: vec![breaker], ..BacklogInfo::default() }
+}
+
+/// 600 events of one key that wait beside idle workers.
+fn waiting_for(reason: WaitReason) -> BacklogInfo {
+    let (waits_for, events) = (WaitInfo::new(reason, Some("a'.v1")), 600);
+    let (key, topic, tenant) = ("acme:\u{1b}".to_owned(), "users".to_owned(), "acme".to_owned());
+    BacklogInfo {
+        events,
+        events_max: 10_000,
+        payload_bytes_max: 32 << 20,
+        workers: 8,
+        busy_workers: 1,
+        reasons: vec![WaitingCountInfo { waits_for: waits_for.clone(), keys: 1, events }],
+        keys: vec![WaitingKeyInfo { key, events, waits_for, topic, offset: Some(7) }],
+        tenants: vec![WaitingTenantInfo { tenant, keys: 1, events, running: 0 }],
+        ..BacklogInfo::default()
+    }
+}
+
+const ALL_UP: [&str; 3] = ["up"; 3];
+
+#[test]
+fn a_healthy_system_has_no_problems() {
+    assert_eq!(titles(&nodes(ALL_UP), &[group("mail"), group("users.n1")]), []);
+    assert_eq!(titles(&nodes(ALL_UP)[..1], &[]), []);
+}
+
+/// No node is left that could take the work, and only a restart ends a drain.
+#[test]
+fn drained_nodes_handle_nothing() {
+    let mut all = nodes(["up", "down", "up"]);
+    all[0].drain = Some("drained".to_owned());
+    let is_told =
+        |all: &[NodeInfo]| titles(all, &[]).contains(&(5, "No node handles events".into()));
+    assert!(!is_told(&all));
+    all[2].drain = Some("draining".to_owned());
+    assert!(is_told(&all));
+}
+
+/// One row for each state that a group can be in, with the error that operators need.
+#[test]
+fn each_state_of_a_group_has_its_problem() {
+    let error = || Some("no such host".to_owned());
+    let paused = |by: &str| GroupInfo {
+        state: "paused".to_owned(),
+        paused_by: Some(by.to_owned()),
+        reason: Some("the log cannot be read".to_owned()),
+        last_error: error(),
+        ..group("mail")
+    };
+    let behind = GroupInfo { lag: 21, oldest_unsettled_ms: 10_001, ..group("mail") };
+    let stopped_on_n2 = NodeWorkersInfo {
+        node: "n2".to_owned(),
+        state: "stopped".to_owned(),
+        ..NodeWorkersInfo::default()
+    };
+    let cases = [
+        (
+            GroupInfo { consecutive_failures: 5, lag: 1, last_error: error(), ..group("mail") },
+            4,
+            "mail is failing",
+        ),
+        (
+            GroupInfo { lag: 1, backlog: Some(open_breaker()), ..group("mail") },
+            4,
+            "mail is failing",
+        ),
+        (paused("read_error"), 3, "mail is paused"),
+        (paused("operator"), 2, "mail is paused"),
+        (
+            GroupInfo { state: "stopped".to_owned(), reason: error(), ..group("mail") },
+            4,
+            "mail has stopped",
+        ),
+        (
+            GroupInfo { workers_by_node: vec![stopped_on_n2], ..group("mail") },
+            3,
+            "mail has stopped on n2",
+        ),
+        (GroupInfo { state: "not_running".to_owned(), ..behind.clone() }, 2, "No node runs mail"),
+        (behind, 3, "mail is falling behind"),
+        (GroupInfo { retrying: 2, ..group("mail") }, 1, "mail: 2 events retrying"),
+        (
+            GroupInfo { retrying: 1, paused_events: 1, ..group("mail") },
+            2,
+            "mail: 1 event waits for an operator",
+        ),
+        // All that failed has become a dead letter, and nothing fails any more.
+        (
+            GroupInfo { dead_letters: 1, consecutive_failures: 5, ..group("mail") },
+            1,
+            "1 dead letter",
+        ),
+    ];
+    for (group, severity, title) in cases {
+        assert_eq!(
+            titles(&nodes(ALL_UP), std::slice::from_ref(&group)),
+            [(severity, title.to_owned())]
+        );
+        let names_error = severity == 4;
+        let problem = problems(&nodes(ALL_UP), &[group], &[]).swap_remove(0);
+        assert!(!names_error || problem.error == error(), "{problem:?}");
+    }
+    let almost = GroupInfo { consecutive_failures: 4, lag: 20, ..group("mail") };
+    assert_eq!(titles(&nodes(ALL_UP), &[almost]), []);
+}
+
+/// More workers help only if all are busy. Every other bottleneck must be named instead.
+#[test]
+fn lag_is_explained_by_its_bottleneck() {
+    use WaitReason::*;
+    let cases = [
+        (BacklogInfo { busy_workers: 8, ..waiting_for(FreeWorker) }, "behind", "Add workers"),
+        (BacklogInfo { payload_bytes: 31 << 20, ..waiting_for(Read) }, "behind", "delivery.bytes"),
+        (BacklogInfo { unread: 9_000, ..waiting_for(Retry) }, "behind", "9000 events are left"),
+        (waiting_for(PoisonEvent), "behind", "after a process crashed"),
+        (waiting_for(EarlierEvent), "hot_key", r#"Key "acme:\u{1b}": 600 events"#),
+        (waiting_for(Retry), "blocked_key", "the failed event users@7"),
+        (waiting_for(GroupLimit), "limited", "raise the limit"),
+        (waiting_for(TenantLimit), "limited", r#"600 for "acme""#),
+        (waiting_for(NoHandler), "no_handler", r"tidings group forget mail --type 'a'\''.v1'"),
+        (waiting_for(DeadLetterQuota), "dead_letters_full", "tidings dead ls audit"),
+        (BacklogInfo { events_max: 1_200, ..waiting_for(Retry) }, "backlog_large", "acme"),
+        (BacklogInfo { is_full: true, ..waiting_for(Retry) }, "backlog_full", "acme"),
+    ];
+    for (backlog, kind, words) in cases {
+        let (backlog, oldest_unsettled_ms) = (Some(backlog), 60_000);
+        let mail = GroupInfo { lag: 600, oldest_unsettled_ms, backlog, ..group("mail") };
+        let mail = GroupInfo { dead_letter_quota_held_by: Some("audit".to_owned()), ..mail };
+        let found = problems(&nodes(ALL_UP), &[mail], &[]);
+        let text = |it: &ProblemInfo| format!("{} {} {}", it.title, it.detail, it.command);
+        assert!(found.iter().any(|it| it.kind == kind && text(it).contains(words)), "{found:#?}");
+        let all: String = found.iter().map(text).collect();
+        assert_eq!(all.contains("Add workers"), words == "Add workers", "{all}");
+        assert!(!all.contains('\u{1b}'), "{all}");
+    }
+}
+
+/// Events that wait for a node that is down are no second problem.
+#[test]
+fn one_cause_is_one_problem() {
+    let waits = GroupInfo {
+        state: "not_running".to_owned(),
+        lag: 5_000,
+        oldest_unsettled_ms: 60_000,
+        ..group("users.n3")
+    };
+    let groups = [group("users.n1"), waits];
+    let down = nodes(["up", "up", "unreachable"]);
+    assert_eq!(titles(&down, &groups), [(3, "n3 is down".to_owned())]);
+    assert_eq!(problems(&down, &groups, &[])[0].command, "tidings revive n3");
+}
+
+/// A broker that is away stops no service, but someone should know.
+#[test]
+fn an_unreachable_broker_is_a_problem() {
+    let bridge = |state: &str| BridgeInfo {
+        name: "orders".to_owned(),
+        direction: "out".to_owned(),
+        state: state.to_owned(),
+        lag: Some(1),
+        ..BridgeInfo::default()
+    };
+    // That events wait is no second problem.
+    let (lag, oldest_unsettled_ms) = (5_000, 60_000);
+    let name = "bridge.orders".to_owned();
+    let group = GroupInfo { service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
+    let bridges = [bridge("running"), bridge("failing")];
+    assert_eq!(problems(&nodes(ALL_UP), std::slice::from_ref(&group), &[])[0].kind, "behind");
+    let found = problems(&nodes(ALL_UP), std::slice::from_ref(&group), &bridges);
+    let [problem] = found.as_slice() else { panic!("{found:?}") };
+    assert_eq!(problem.title, "bridge.orders is failing");
+    assert!(problem.detail.ends_with("1 event is pending."), "{}", problem.detail);
+    assert_eq!(problem.command, "tidings bridge show orders");
+    assert_eq!(problem.severity, 3);
+
+    let tripped = GroupInfo { backlog: Some(open_breaker()), ..group };
+    let found = problems(&nodes(ALL_UP), &[tripped], &bridges);
+    assert_eq!(found.iter().map(|it| it.severity).collect::<Vec<_>>(), [4]);
+}
+
+#[test]
+fn the_worst_problem_comes_first() {
+    let stopped = GroupInfo { state: "stopped".to_owned(), dead_letters: 3, ..group("mail") };
+    let severities = |states| {
+        let found = titles(&nodes(states), std::slice::from_ref(&stopped));
+        found.into_iter().map(|(severity, _)| severity).collect::<Vec<_>>()
+    };
+    assert_eq!(severities(["up", "unreachable", "unreachable"]), [5, 4, 3, 3, 1]);
+    let electing = titles(&nodes(["unreachable", "up", "up"]), &[]);
+    assert_eq!(electing[0], (5, "Publishing is unavailable".to_owned()));
+}

@@ -1,0 +1,51 @@
+//! The questions that the admins of two nodes ask each other.
+
+use serde::{Deserialize, Serialize};
+use tidings_types::id::NodeId;
+use tidings_types::name::GroupName;
+use tracing::warn;
+
+use crate::admin::Admin;
+
+/// Questions and answers are sent as JSON, so that different versions understand each other.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Question {
+    /// How the node and its services are doing. The answer is a [`LocalView`](crate::view::LocalView).
+    View,
+    /// The recent incidents of the node.
+    Incidents,
+    /// The supervision tree of a service, or `null` if the node does not run the service.
+    ServiceTree(GroupName),
+    /// Restarts a service. The answer says whether the node runs the service.
+    RestartService(GroupName),
+    /// Lets the node finish its events and hand over.
+    Drain,
+    /// Stops waiting for these nodes after a cut of the log. The answer says whether the node has waited.
+    ContinueWithout(Vec<NodeId>),
+}
+
+impl Admin {
+    /// Answers another admin. `None` if the question is unknown, or this node has stopped or is stuck.
+    pub(crate) async fn answer(&self, question: &[u8]) -> Option<Vec<u8>> {
+        let question = serde_json::from_slice(question);
+        let question =
+            question.inspect_err(|error| warn!(%error, "cannot decode the question of a node"));
+        Some(match question.ok()? {
+            Question::View => json(&self.local_view().await.ok()?),
+            Question::Incidents => json(&self.reports.incidents()),
+            Question::ServiceTree(name) => json(&self.reports.service_tree(&name)),
+            Question::RestartService(name) => json(&self.control.restart_service(&name)),
+            Question::Drain => {
+                self.control.drain();
+                json(&true)
+            }
+            Question::ContinueWithout(nodes) => {
+                json(&self.control.continue_without(nodes).await.ok()?)
+            }
+        })
+    }
+}
+
+fn json(answer: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(answer).expect("answers are plain data")
+}

@@ -1,0 +1,222 @@
+//! The whole system: readiness, its state at one moment, its last hour, and its incidents.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tidings_api::{CheckInfo, HistoryInfo, IncidentInfo, OverviewInfo, StatusInfo};
+use tidings_core::Leader;
+use tidings_log::DiskSpace;
+use tidings_node::error::CallError;
+use tidings_node::reports::{BlockedThreads, NodeReport};
+use tidings_replica::Replica;
+use tidings_state::{GroupView, StateMachine, TopicView};
+use tidings_types::seam::millis;
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::admin::{Admin, lock};
+use crate::bridges::{bridge_check, merge_bridges};
+use crate::history::{SAMPLE_INTERVAL, Sample};
+use crate::problems::problems;
+use crate::question::Question;
+use crate::view::{ClusterView, VIEW_TIMEOUT, role_text, space_text};
+
+/// How often a node looks for problems while nobody asks.
+const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
+const INCIDENTS_MAX: usize = 200;
+/// Incidents with the same message that are closer than this are one incident.
+const SAME_INCIDENT_MS: u64 = 10_000;
+/// The kinds of incidents that each node reports only about its own workers.
+const OF_ONE_NODE: [&str; 3] = ["crash", "service_restarted", "service_stopped"];
+
+impl Admin {
+    /// The readiness checks of this node. Does not wait.
+    pub fn checks(&self) -> Vec<CheckInfo> {
+        let node = self.reports.node();
+        let check = |check: &str, ok, detail: &str| CheckInfo {
+            check: check.to_owned(),
+            ok,
+            is_degraded: false,
+            detail: detail.to_owned(),
+        };
+        let leader = match node.leader {
+            Leader::This => "leads",
+            Leader::Peer(leader) => &format!("follows {leader}"),
+            Leader::Unknown => "has no leader",
+        };
+        let intake = if node.is_draining { "draining" } else { "accepts work" };
+        let n_started = node.services.values().filter(|it| it.state != "starting").count();
+        let n_services = node.services.len();
+        let handlers = match &node.blocked_threads {
+            Some(BlockedThreads { duration, handlers }) => {
+                &format!("all threads blocked for {} s by {handlers}", duration.as_secs())
+            }
+            None => "respond",
+        };
+        let checks = [
+            check("leader", node.leader != Leader::Unknown, leader),
+            check("disk_space", node.log.space == DiskSpace::Available, space_text(node.log.space)),
+            check("not_draining", !node.is_draining, intake),
+            check(
+                "services",
+                n_started == n_services,
+                &format!("{n_started} of {n_services} running"),
+            ),
+            check("handlers", node.blocked_threads.is_none(), handlers),
+        ];
+        checks.into_iter().chain(node.bridges.into_iter().map(bridge_check)).collect()
+    }
+
+    /// The status of this node and its replica, with the nodes and problems of the cluster.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn status(&self) -> Result<StatusInfo, CallError> {
+        let checks = self.checks();
+        let OverviewInfo { problems, nodes, .. } = self.overview().await?;
+        let NodeReport { identity, data_dir, uptime, log, .. } = self.reports.node();
+        let query = move |replica: &Replica| {
+            let (status, state) = (replica.status(), replica.state());
+            StatusInfo {
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                node: identity.node.to_string(),
+                cluster: identity.cluster.to_string(),
+                incarnation: identity.incarnation.get(),
+                checks,
+                problems,
+                role: role_text(status.role).to_owned(),
+                leader: status.leader.map(|leader| leader.to_string()),
+                nodes,
+                next_node: replica.next_node().to_string(),
+                term: status.term.get(),
+                commit_index: status.commit.get(),
+                applied_index: status.applied.get(),
+                log_bytes: log.n_bytes,
+                disk_space: space_text(log.space).to_owned(),
+                uptime_ms: millis(uptime),
+                data_dir: data_dir.display().to_string(),
+                topics: state.topics().count() as u64,
+                groups: state.groups().count() as u64,
+            }
+        };
+        self.reports.replica(query).await
+    }
+
+    /// All topics, groups and nodes, and the problems that need attention. Also updates the metric
+    /// and the log lines of problems, so that they agree with the result.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn overview(&self) -> Result<OverviewInfo, CallError> {
+        let view = self.cluster_view().await?;
+        let (topics, groups) = self.sample(&view).await?;
+        let topics = self.topic_infos(topics, &groups, &view);
+        let (nodes, groups) = (view.nodes(), self.group_infos(groups, &view).await?);
+        let bridges = merge_bridges(view.bridges(), &groups);
+        let problems = problems(&nodes, &groups, &bridges);
+        lock(&self.problem_log).update(self.reports.node().uptime, &problems, &self.metrics);
+        Ok(OverviewInfo { time_ms: self.node.wall_ms(), problems, nodes, topics, groups, bridges })
+    }
+
+    /// The last hour, since this node was started.
+    pub fn history(&self) -> HistoryInfo {
+        let group_name = |group| self.reports.group_text(group);
+        lock(&self.history).info(|topic| self.reader.topic_text(topic), group_name)
+    }
+
+    /// Incidents of all nodes, the newest first.
+    pub async fn incidents(&self) -> Vec<IncidentInfo> {
+        let others: BTreeMap<_, Vec<IncidentInfo>> =
+            self.control.ask_admins(&Question::Incidents, VIEW_TIMEOUT).await;
+        merge_incidents(others.into_values().flatten().chain(self.reports.incidents()).collect())
+    }
+
+    /// Looks for problems until the node stops.
+    pub(crate) async fn watch_problems(self: Arc<Self>) {
+        loop {
+            sleep(PROBLEMS_INTERVAL).await;
+            match self.overview().await {
+                Ok(_) => {}
+                Err(CallError::Stopped) => return,
+                Err(error) => warn!(%error, "cannot look for problems; this node is overloaded"),
+            }
+        }
+    }
+
+    /// Records the history until the node stops.
+    pub(crate) async fn record_history(self: Arc<Self>) {
+        // An overloaded node does not answer in time, and misses a sample.
+        while !matches!(self.sample_cluster().await, Err(CallError::Stopped)) {
+            sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    async fn sample_cluster(&self) -> Result<(), CallError> {
+        self.sample(&self.cluster_view().await?).await.map(drop)
+    }
+
+    /// Reads all topics and groups, and notes in the history how far they are.
+    pub(crate) async fn sample(
+        &self,
+        view: &ClusterView,
+    ) -> Result<(Vec<TopicView>, Vec<GroupView>), CallError> {
+        let query = |state: &StateMachine| {
+            (state.topics().collect::<Vec<_>>(), state.groups().collect::<Vec<_>>())
+        };
+        let (topics, groups) = self.node.read_state(query).await?;
+        let handled = |group: &GroupView| view.delivery(group.name.as_str()).handled_per_second;
+        let sample = Sample::new(self.node.now(), &topics, &groups, handled);
+        lock(&self.history).add(&Arc::new(sample));
+        Ok((topics, groups))
+    }
+}
+
+/// The incidents of several nodes, the newest first. An incident that several nodes have noticed is
+/// listed once.
+fn merge_incidents(mut all: Vec<IncidentInfo>) -> Vec<IncidentInfo> {
+    all.sort_by(|a, b| b.time.cmp(&a.time));
+    let mut merged: Vec<IncidentInfo> = Vec::new();
+    for incident in all {
+        let is_same = |other: &&IncidentInfo| {
+            other.message == incident.message
+                && (other.node == incident.node || !OF_ONE_NODE.contains(&&*incident.kind))
+        };
+        let newer = merged.iter().rev().find(is_same);
+        let is_repeated =
+            newer.is_some_and(|newer| ms_between(&incident, newer) < SAME_INCIDENT_MS);
+        if !is_repeated {
+            merged.push(incident);
+        }
+    }
+    merged.truncate(INCIDENTS_MAX);
+    merged
+}
+
+fn ms_between(older: &IncidentInfo, newer: &IncidentInfo) -> u64 {
+    let ms = |incident: &IncidentInfo| incident.time.parse().map(Timestamp::as_millisecond);
+    let (older, newer) = (ms(older).unwrap_or_default(), ms(newer).unwrap_or_default());
+    newer.abs_diff(older)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_incident_that_two_nodes_notice_is_listed_once() {
+        let incident = |time: &str, node: &str| IncidentInfo {
+            time: format!("2026-01-01T00:00:{time}Z"),
+            kind: "node_unreachable".to_owned(),
+            node: node.to_owned(),
+            group: None,
+            message: "n3 is unreachable".to_owned(),
+        };
+        let all = vec![incident("01.2", "n1"), incident("01.3", "n2"), incident("30", "n1")];
+        assert_eq!(merge_incidents(all), [incident("30", "n1"), incident("01.3", "n2")]);
+
+        let crash = |node| IncidentInfo { kind: "crash".to_owned(), ..incident("01.2", node) };
+        assert_eq!(merge_incidents(vec![crash("n1"), crash("n2"), crash("n1")]).len(), 2);
+    }
+}

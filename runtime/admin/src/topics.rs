@@ -1,0 +1,164 @@
+//! Topics: list, show, create, change and remove.
+
+use std::collections::BTreeMap;
+
+use tidings_api::TopicInfo;
+use tidings_node::bridge_status::bridge_name;
+use tidings_node::error::{CallError, CommandError};
+use tidings_state::{GroupView, StateMachine, TopicView};
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::name::TopicName;
+
+use crate::admin::{Admin, lock};
+use crate::error::FindError;
+use crate::view::ClusterView;
+
+impl Admin {
+    /// All topics.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn topics(&self) -> Result<Vec<TopicInfo>, CallError> {
+        let view = self.cluster_view().await?;
+        let (topics, groups) = self.sample(&view).await?;
+        Ok(self.topic_infos(topics, &groups, &view))
+    }
+
+    /// One topic by its name.
+    ///
+    /// # Errors
+    /// If the topic does not exist, or the node does not reply.
+    pub async fn topic(&self, name: &TopicName) -> Result<TopicInfo, FindError> {
+        let (info, ..) = self.find_topic(name).await?;
+        Ok(info)
+    }
+
+    /// Creates a topic. Returns `false` if it exists already.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub async fn create_topic(&self, name: TopicName) -> Result<bool, CommandError> {
+        let reply = self.node.run(Command::CreateTopic { name }).await?;
+        Ok(matches!(reply, CommandReply::Topic { is_new: true, .. }))
+    }
+
+    /// Sets whether retention deletes events of the topic that a group has not settled.
+    ///
+    /// # Errors
+    /// If the topic does not exist, or the command fails.
+    pub async fn set_drops(&self, name: &TopicName, drops: bool) -> Result<TopicInfo, FindError> {
+        let (_, topic, _) = self.find_topic(name).await?;
+        self.node.run(Command::SetDrops { topic, drops }).await?;
+        self.topic(name).await
+    }
+
+    /// Removes a topic that no group reads. Returns its last description.
+    ///
+    /// # Errors
+    /// If the topic does not exist, a group reads it, or the command fails.
+    pub async fn remove_topic(
+        &self,
+        name: &TopicName,
+        dry_run: bool,
+    ) -> Result<TopicInfo, FindError> {
+        let (info, topic, reader) = self.find_topic(name).await?;
+        if !dry_run {
+            self.node.run(Command::RemoveTopic { topic }).await?;
+        } else if let Some(group) = reader {
+            return Err(CommandError::Refused(Refused::TopicInUse { topic, group }).into());
+        }
+        Ok(info)
+    }
+
+    /// Finds a topic by name. Returns it with its id and a group that reads it.
+    pub(crate) async fn find_topic(
+        &self,
+        name: &TopicName,
+    ) -> Result<(TopicInfo, TopicId, Option<GroupId>), FindError> {
+        let wanted = name.clone();
+        let query = move |state: &StateMachine| {
+            let topic = state.topic_id(&wanted).and_then(|topic| state.topic(topic))?;
+            let readers = readers(state, &wanted).collect::<Vec<_>>();
+            Some((topic, readers))
+        };
+        let missing = || FindError::NotFound { what: format!("topic {name}") };
+        let (topic, readers) = self.node.read_state(query).await?.ok_or_else(missing)?;
+        let (id, view) = (topic.id, self.cluster_view().await?);
+        let info = self.topic_infos(vec![topic], &readers, &view).pop().ok_or_else(missing)?;
+        Ok((info, id, readers.first().map(|group| group.id)))
+    }
+
+    pub(crate) fn topic_infos(
+        &self,
+        topics: Vec<TopicView>,
+        groups: &[GroupView],
+        view: &ClusterView,
+    ) -> Vec<TopicInfo> {
+        let mut readers = BTreeMap::<String, Vec<String>>::new();
+        for group in groups {
+            for subscription in &group.subscriptions {
+                // A group that reads the copy of a topic reads the topic.
+                let topic = self.reader.topic_text(subscription.topic);
+                if bridge_name(group.name.as_str()).is_some()
+                    && TopicName::new(&*topic).is_ok_and(|it| self.reader.stored_at(&it).is_some())
+                {
+                    // This group only sends the events that handlers emit to the broker.
+                    continue;
+                }
+                readers.entry(topic).or_default().push(group.name.to_string());
+            }
+        }
+        let now = self.node.now();
+        let history = lock(&self.history);
+        let published = |topic: &TopicView| history.published(now, topic.id, topic.end.get());
+        // For a topic at a broker, this node only knows the events that its groups get.
+        let dead: Vec<_> = topics.iter().filter_map(|it| it.name.dead_letter_topic()).collect();
+        let mut copied = BTreeMap::<String, f64>::new();
+        for copy in &topics {
+            if let Some((topic, _)) = copy.name.copied() {
+                let fastest = copied.entry(topic.to_owned()).or_default();
+                *fastest = fastest.max(published(copy));
+            }
+        }
+        let info = |topic: TopicView| TopicInfo {
+            name: topic.name.to_string(),
+            start: topic.start.get(),
+            end: topic.end.get(),
+            broker: self.reader.stored_at(&topic.name).map(str::to_owned),
+            overrun: if topic.drops { "drop" } else { "keep" }.to_owned(),
+            groups: readers.remove(topic.name.as_str()).unwrap_or_default(),
+            publishers: view.publishers(topic.name.as_str()),
+            published_per_second: copied
+                .get(topic.name.as_str())
+                .copied()
+                .unwrap_or_else(|| published(&topic)),
+        };
+        // Copies, and dead letters on their way to the broker, are no topics for people.
+        let hidden =
+            |topic: &TopicView| topic.name.copied().is_some() || dead.contains(&topic.name);
+        topics.into_iter().filter(|topic| !hidden(topic)).map(info).collect()
+    }
+}
+
+/// The groups that subscribe to a topic, or to its copies.
+fn readers<'a>(
+    state: &'a StateMachine,
+    topic: &'a TopicName,
+) -> impl Iterator<Item = GroupView> + 'a {
+    state.groups().filter(move |group| read_as(state, group, topic).is_some())
+}
+
+/// The topic that a group reads under this name: the topic itself, or its copy.
+fn read_as(state: &StateMachine, group: &GroupView, name: &TopicName) -> Option<TopicId> {
+    let has_name = |topic: TopicView| topic.name.shown() == name.as_str();
+    let mut topics = group.subscriptions.iter().map(|it| it.topic);
+    topics.find(|topic| state.topic(*topic).is_some_and(has_name))
+}
+
+/// As [`read_as`], also for a topic that the group does not read any more.
+pub(crate) fn topic_of(state: &StateMachine, group: GroupId, name: &TopicName) -> Option<TopicId> {
+    let group = state.groups().find(|view| view.id == group);
+    group.and_then(|group| read_as(state, &group, name)).or_else(|| state.topic_id(name))
+}

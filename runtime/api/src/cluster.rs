@@ -1,0 +1,191 @@
+//! The cluster as a whole: nodes, problems, incidents and history.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::bridges::BridgeInfo;
+use crate::groups::GroupInfo;
+use crate::topics::TopicInfo;
+
+/// Everything that changes while a cluster works, as one node sees it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct OverviewInfo {
+    /// Wall time in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The problems that need attention, most severe first.
+    pub problems: Vec<ProblemInfo>,
+    pub nodes: Vec<NodeInfo>,
+    pub topics: Vec<TopicInfo>,
+    pub groups: Vec<GroupInfo>,
+    #[serde(default)]
+    pub bridges: Vec<BridgeInfo>,
+}
+
+/// A node of the cluster, as it described itself last.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeInfo {
+    pub name: String,
+    /// `up`, `unreachable` or `not_responding`.
+    pub state: String,
+    /// Since when, RFC 3339. `None` if it was never reached.
+    pub state_since: Option<String>,
+    /// `leader`, `follower`, `candidate` or `halted`.
+    pub role: String,
+    /// Where it listens for other nodes: `host:port`. Empty for a lone node.
+    pub address: String,
+    /// `voter`, `learner` (it receives the log and does not vote) or `joining`.
+    pub member: String,
+    /// `draining` or `drained`, if it hands over its work.
+    pub drain: Option<String>,
+    /// Raft term.
+    pub term: u64,
+    /// Elections that it has won since it started.
+    pub elections_won: u64,
+    /// Version of tidings.
+    pub version: String,
+    pub uptime_ms: u64,
+    /// Index of the last log entry that it has applied.
+    pub applied_index: u64,
+    /// Log entries that other nodes have applied and this node has not.
+    pub entries_behind: u64,
+    /// The round-trip time to the node that was asked; `None` for that node itself.
+    pub round_trip_us: Option<u64>,
+    /// Bytes that were sent to the node and are not confirmed yet.
+    pub bytes_in_flight: u64,
+    /// Why there is no link to it, or why the last link ended.
+    pub link_error: Option<String>,
+    /// Why it has halted for good, if it could tell the node that was asked.
+    pub halt_reason: Option<String>,
+    /// 99 % of the recent writes of the log were synced within this time.
+    pub fsync_p99_us: Option<u64>,
+    /// Size of the log on disk.
+    pub log_bytes: u64,
+    pub disk_free_bytes: Option<u64>,
+    /// `ok`, `publish_paused` or `delivery_paused`.
+    pub disk_space: String,
+    /// Whether publishing and delivery continue if it stops now.
+    pub safe_to_stop: bool,
+    /// Why, or why not.
+    pub safe_to_stop_reason: String,
+    /// Whether it runs under `tidings up`, so that `tidings revive` can start it.
+    pub can_revive: bool,
+    /// The problems of the node while it runs. The problems of the cluster include these.
+    pub problems: Vec<ProblemInfo>,
+}
+
+/// Something that needs attention.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProblemInfo {
+    /// 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a service
+    /// too slow. 2: something waits for an operator. 1: worth a look.
+    pub severity: u8,
+    /// The kind of problem, for programs, such as `node_down`. `docs/http.md` lists all kinds.
+    pub kind: String,
+    /// `notifications is failing`.
+    pub title: String,
+    pub detail: String,
+    /// Text of the last error.
+    pub error: Option<String>,
+    /// RFC 3339.
+    pub since: Option<String>,
+    pub service: Option<String>,
+    /// The group for which the command is.
+    pub group: Option<String>,
+    pub node: Option<String>,
+    /// A command that helps.
+    pub command: String,
+}
+
+/// Something that happened and that an operator may want to know later.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IncidentInfo {
+    /// RFC 3339.
+    pub time: String,
+    /// `node_started`, `crash`, `service_stopped`, `service_restarted`, `delivery_paused`,
+    /// `delivery_resumed`, `leader_elected`, `node_unreachable` or `node_reachable`.
+    pub kind: String,
+    /// The node that noticed it.
+    pub node: String,
+    pub group: Option<String>,
+    pub message: String,
+}
+
+/// The last hour, as this node has seen it. The newest value comes last.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HistoryInfo {
+    /// Time between two values of `totals`.
+    pub interval_ms: u64,
+    pub totals: HistoryTotals,
+    /// Time between two values of `topics` and `groups`.
+    pub detail_interval_ms: u64,
+    /// Published events per second, by topic.
+    pub topics: BTreeMap<String, Vec<f64>>,
+    /// Lag, by group.
+    pub groups: BTreeMap<String, Vec<u64>>,
+}
+
+/// Sums over all topics and groups.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HistoryTotals {
+    /// Events per second.
+    pub published: Vec<f64>,
+    /// Events per second that handlers finished or skipped.
+    pub handled: Vec<f64>,
+    pub lag: Vec<u64>,
+    pub dead_letters: Vec<u64>,
+}
+
+/// Status of a node and its replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusInfo {
+    /// Version of tidings.
+    pub version: String,
+    pub node: String,
+    pub cluster: String,
+    /// Number of starts with this data directory.
+    pub incarnation: u64,
+    /// The readiness checks.
+    pub checks: Vec<CheckInfo>,
+    /// The problems of the whole cluster, most severe first.
+    #[serde(default)]
+    pub problems: Vec<ProblemInfo>,
+    /// `leader`, `follower` or `candidate`.
+    pub role: String,
+    /// The node that leads, as far as this node knows.
+    pub leader: Option<String>,
+    /// All nodes of the cluster, including this node.
+    #[serde(default)]
+    pub nodes: Vec<NodeInfo>,
+    /// A name for a new node. The names of removed nodes are never used again.
+    #[serde(default)]
+    pub next_node: String,
+    /// Raft term.
+    pub term: u64,
+    /// Index of the last committed entry.
+    pub commit_index: u64,
+    /// Index of the last applied entry.
+    pub applied_index: u64,
+    /// Size of the log on disk.
+    pub log_bytes: u64,
+    /// `ok`, `publish_paused` or `delivery_paused`.
+    pub disk_space: String,
+    pub uptime_ms: u64,
+    pub data_dir: String,
+    /// Number of topics.
+    pub topics: u64,
+    /// Number of groups.
+    pub groups: u64,
+}
+
+/// One readiness check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckInfo {
+    pub check: String,
+    pub ok: bool,
+    /// The checked part works only partly: a bridge cannot reach its broker.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_degraded: bool,
+    /// Why it fails, or the current value.
+    pub detail: String,
+}

@@ -1,0 +1,176 @@
+//! Consumer groups: their positions, their workers, and the results of changing them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::backlog::BacklogInfo;
+
+/// A consumer group: the durable identity of a service.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GroupInfo {
+    pub name: String,
+    /// The service without its node: `users` for the group `users.n1`.
+    pub service: String,
+    /// The node of a broadcast service.
+    pub node: Option<String>,
+    /// `starting`, `running`, `paused`, `draining`, `stopped` or `not_running`.
+    pub state: String,
+    /// Why the group is paused or stopped.
+    pub reason: Option<String>,
+    /// `operator` or `read_error`.
+    pub paused_by: Option<String>,
+    /// When the group was paused, stopped or began to fail, RFC 3339.
+    pub state_since: Option<String>,
+    /// First attempts that have failed since the last success.
+    pub consecutive_failures: u32,
+    /// Error text of an event that is retrying.
+    pub last_error: Option<String>,
+    /// Nodes that run its workers.
+    pub members: Vec<String>,
+    /// Workers on all nodes.
+    pub workers: u32,
+    pub workers_by_node: Vec<NodeWorkersInfo>,
+    /// Restarts of its workers and tasks since their nodes started.
+    pub restarts: u64,
+    /// Unsettled events of all subscriptions.
+    pub lag: u64,
+    /// Age of the oldest unsettled event, by its publisher's clock.
+    pub oldest_unsettled_ms: u64,
+    /// Events that a handler finished or skipped, over about 10 s, as the leader counts them.
+    pub handled_per_second: f64,
+    /// The same for events of types without a handler. They are not part of any other figure of handlers.
+    pub ignored_per_second: f64,
+    /// Run time of recent successful attempts; `None` if there were none.
+    pub handler_ms: Option<HandlerMsInfo>,
+    /// Failed events with another attempt to come.
+    pub retrying: u64,
+    /// The events among `retrying` that are paused until an operator retries them. Their keys are
+    /// blocked.
+    pub paused_events: u64,
+    pub dead_letters: u64,
+    /// The bytes of the quota that its dead letters and redriven events hold.
+    pub dead_letter_bytes: u64,
+    /// The group that holds most of the quota, if the quota may refuse this group's next dead letter.
+    pub dead_letter_quota_held_by: Option<String>,
+    /// Redriven events that are not settled yet.
+    pub redriven: u64,
+    pub subscriptions: Vec<SubscriptionInfo>,
+    /// Which keys and tenants wait, and why. `None` while the leader cannot be asked.
+    pub backlog: Option<BacklogInfo>,
+    /// The event types that a version of its service has handled. Their events wait while no running
+    /// node handles or ignores them.
+    pub types: Vec<EventTypeInfo>,
+}
+
+/// An event type that a group remembers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventTypeInfo {
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The running nodes that have a handler for the type.
+    pub handled_by: Vec<String>,
+    /// The running nodes that acknowledge the type without a handler, on purpose.
+    pub ignored_by: Vec<String>,
+}
+
+/// Result of forgetting an event type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForgetInfo {
+    pub group: String,
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Keys whose next event has this type, as far as the leader has read.
+    pub waiting_keys: u64,
+    /// The waiting events of these keys. Only the events of this type are acknowledged unhandled.
+    pub waiting_events: u64,
+    /// All unsettled events of the group, including events that the leader has not read.
+    pub lag: u64,
+    /// Only counted; nothing was changed.
+    pub dry_run: bool,
+}
+
+/// The workers of a group on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeWorkersInfo {
+    pub node: String,
+    /// State of the service there: `starting`, `running`, `blocked`, `draining` or `stopped`. If the
+    /// node is not up, the state of the node.
+    pub state: String,
+    pub workers: u32,
+    /// The number of `workers` that are not stopped or about to restart.
+    pub running: u32,
+    /// The number of `running` workers that have an event, as the leader counts them.
+    #[serde(default)]
+    pub busy: u32,
+    /// The handler that has blocked its thread longest, if the service is `blocked` there or the
+    /// handler has exceeded its timeout.
+    #[serde(default)]
+    pub blocked_by: Option<BlockedHandlerInfo>,
+    /// The event types for which the service on that node has failed to decode the last five or
+    /// more events.
+    #[serde(default)]
+    pub undecodable: Vec<UndecodableInfo>,
+}
+
+/// A handler that blocks its thread, so that no timeout can stop it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedHandlerInfo {
+    /// Such as `worker 3`.
+    pub worker: String,
+    /// The event, as `TOPIC@OFFSET`.
+    pub event: String,
+    /// When it began to block, RFC 3339.
+    pub since: String,
+}
+
+/// Consecutive events of one type that a service could not decode.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndecodableInfo {
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Number of events.
+    pub events: u64,
+    /// Why the last event could not be decoded.
+    pub last_error: String,
+    /// When the first event failed, RFC 3339.
+    pub since: String,
+}
+
+/// Percentiles of durations, in milliseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HandlerMsInfo {
+    pub p50: f64,
+    pub p99: f64,
+}
+
+/// A group's durable position on one topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SubscriptionInfo {
+    pub topic: String,
+    /// The first unsettled offset. `null` if another broker stores the topic: each partition has its own.
+    pub ack_floor: Option<u64>,
+    /// The topic's next offset. `null` if another broker stores the topic.
+    pub end: Option<u64>,
+    /// Number of unsettled events.
+    pub lag: u64,
+    /// Failed events with another attempt to come.
+    pub retrying: u64,
+}
+
+/// Result of a seek: a group's new position on a topic and the effects of the move.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeekInfo {
+    pub topic: String,
+    /// The first unsettled offset before the seek.
+    pub from: u64,
+    /// The next offset to be delivered.
+    pub to: u64,
+    /// Settled events that are redelivered.
+    pub redelivers: u64,
+    /// Unsettled events that are skipped.
+    pub skips: u64,
+    /// Dead letters that are discarded, because their events are redelivered.
+    pub discards_dead_letters: u64,
+    /// Only computed; nothing was changed.
+    pub dry_run: bool,
+}

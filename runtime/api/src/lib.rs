@@ -1,0 +1,36 @@
+//! The types that a node reports over HTTP, in the command line and in Rust.
+//!
+//! Scripts rely on these structs: fields are added and never renamed. The crate depends on no part
+//! of a node, so that a client can use it alone.
+
+mod backlog;
+mod bridges;
+mod cluster;
+mod events;
+mod groups;
+pub mod json;
+mod services;
+mod text;
+mod topics;
+
+pub use backlog::{
+    BacklogInfo, CircuitBreakerInfo, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo,
+    WaitingTenantInfo,
+};
+pub use bridges::BridgeInfo;
+pub use cluster::{
+    CheckInfo, HistoryInfo, HistoryTotals, IncidentInfo, NodeInfo, OverviewInfo, ProblemInfo,
+    StatusInfo,
+};
+pub use events::{
+    AttemptInfo, CancelInfo, DeadLetterInfo, DeliveryHistoryInfo, DiscardInfo, EventInfo,
+    GroupDeliveryInfo, RedriveInfo, RelatedEventInfo, RetryInfo, RetryingEventInfo,
+    ScheduledEventInfo, SettledAs, is_zero,
+};
+pub use groups::{
+    BlockedHandlerInfo, EventTypeInfo, ForgetInfo, GroupInfo, HandlerMsInfo, NodeWorkersInfo,
+    SeekInfo, SubscriptionInfo, UndecodableInfo,
+};
+pub use services::{ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
+pub use text::{printable, shell_quote, time_text};
+pub use topics::TopicInfo;

@@ -1,0 +1,217 @@
+//! Reads events from the log: new events from memory, older events from disk.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use tidings_log::{Block, Reader, TailRead};
+use tidings_replica::Replica;
+use tidings_resources::descriptors::is_exhausted;
+use tidings_state::TopicView;
+use tidings_types::id::TopicId;
+use tidings_types::layout::records::Event;
+use tidings_types::limits::READ_STEP_BYTES;
+use tidings_types::name::TopicName;
+use tidings_types::offset::{EventPosition, Offset};
+
+use crate::broker_topics::shown_position;
+use crate::command_client::CommandClient;
+use crate::error::ReadError;
+use crate::shared::Shared;
+
+/// An event, its place in the log, and when it was stored there.
+pub struct StoredEvent {
+    pub topic: TopicId,
+    pub offset: Offset,
+    /// Wall time in milliseconds since 1970. Unlike the event's `time`, no publisher chooses it.
+    pub stored_ms: u64,
+    pub event: Event,
+}
+
+/// Reads the events that this node has applied. Cheap to clone.
+///
+/// A read fails with [`ReadError::BelowStart`] if retention has deleted the events, and with
+/// [`ReadError::Log`] or [`ReadError::OutOfDescriptors`] if the disk cannot be read.
+#[derive(Clone)]
+pub struct EventReader {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) commands: CommandClient,
+}
+
+impl EventReader {
+    /// The name that users know a topic by, or its id if this node knows no name.
+    pub fn topic_text(&self, topic: TopicId) -> String {
+        self.shared.topic_text(topic)
+    }
+
+    /// The address of the broker that stores the topic, if the topic is not in the log.
+    pub fn stored_at(&self, topic: &TopicName) -> Option<&str> {
+        self.shared.stored_at(topic)
+    }
+
+    /// Whether the topic is the local copy of a topic at a broker.
+    pub fn is_copy(&self, topic: TopicId) -> bool {
+        self.shared.topics.name(topic).is_some_and(|name| name.copied().is_some())
+    }
+
+    /// The [`shown_position`] of an event in any topic.
+    pub fn position_of(&self, topic: TopicId, offset: Offset, event: &Event) -> EventPosition {
+        shown_position(offset, self.is_copy(topic).then_some(event))
+    }
+
+    /// Fails if a broker stores the topic.
+    pub fn check_in_log(&self, name: &TopicName) -> Result<(), ReadError> {
+        let Some(url) = self.stored_at(name) else { return Ok(()) };
+        Err(ReadError::AtBroker { name: name.shown().to_owned(), url: url.to_owned() })
+    }
+
+    /// The id and the retained offsets of a topic in the log.
+    pub async fn topic(&self, name: &TopicName) -> Result<TopicView, ReadError> {
+        self.check_in_log(name)?;
+        let wanted = name.clone();
+        let query = move |core: &Replica| {
+            let state = core.state();
+            state.topic_id(&wanted).and_then(|topic| state.topic(topic))
+        };
+        let missing = || ReadError::NoSuchTopic { name: name.to_string() };
+        self.commands.inspect_replica(query).await?.ok_or_else(missing)
+    }
+
+    /// Reads events from `from` on, until `each` returns a value or the topic ends.
+    pub async fn scan<T>(
+        &self,
+        topic: TopicId,
+        from: Offset,
+        mut each: impl FnMut(StoredEvent) -> Option<T>,
+    ) -> Result<Option<T>, ReadError> {
+        let mut next = from;
+        loop {
+            let blocks = self.blocks(topic, next, READ_STEP_BYTES).await?;
+            let before = next;
+            for stored in events_from(&blocks, next) {
+                next = stored.offset.next();
+                if let Some(found) = each(stored) {
+                    return Ok(Some(found));
+                }
+            }
+            if next == before {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// The event at this offset. `None` at the end of the topic.
+    pub async fn event_at(
+        &self,
+        topic: TopicId,
+        offset: Offset,
+    ) -> Result<Option<Event>, ReadError> {
+        Ok(self.stored_event_at(topic, offset).await?.map(|stored| stored.event))
+    }
+
+    /// As [`Self::event_at`], with the time at which the event was stored.
+    pub async fn stored_event_at(
+        &self,
+        topic: TopicId,
+        offset: Offset,
+    ) -> Result<Option<StoredEvent>, ReadError> {
+        let blocks = self.blocks(topic, offset, 1).await?;
+        Ok(blocks.first().and_then(|block| {
+            let event = block.event(offset)?;
+            Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, event })
+        }))
+    }
+
+    /// The first of these events that was stored at the wall time `since_ms` or later, or their end.
+    pub async fn first_stored_since(
+        &self,
+        topic: TopicId,
+        events: Range<Offset>,
+        since_ms: u64,
+    ) -> Result<Offset, ReadError> {
+        let find = move |reader: &Reader| reader.first_stored_since(topic, since_ms);
+        let first = self.read_from_disk(topic, find).await?;
+        Ok(first.unwrap_or(events.end).clamp(events.start, events.end))
+    }
+
+    /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.
+    async fn blocks(
+        &self,
+        topic: TopicId,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<Block>, ReadError> {
+        match self.shared.reader.read_tail(topic, from, max_bytes) {
+            TailRead::Hit(blocks) => return Ok(blocks),
+            TailRead::End => return Ok(Vec::new()),
+            TailRead::Miss => {}
+        }
+        self.read_from_disk(topic, move |reader| reader.read_disk(topic, from, max_bytes)).await
+    }
+
+    /// Runs a read of a topic that can wait for the disk.
+    async fn read_from_disk<T: Send + 'static>(
+        &self,
+        topic: TopicId,
+        read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let reader = self.shared.reader.clone();
+        let failed = |error| read_error(self.topic_text(topic), error);
+        if self.shared.reads_inline {
+            return read(&reader).map_err(failed);
+        }
+        match self.shared.core.spawn_blocking(move || read(&reader)).await {
+            Ok(result) => result.map_err(failed),
+            Err(error) => Err(ReadError::Log { reason: error.to_string() }),
+        }
+    }
+}
+
+/// An event can be purged between the look at the state and the read.
+fn read_error(name: String, error: tidings_log::ReadError) -> ReadError {
+    match error {
+        tidings_log::ReadError::Purged { offset, start } => {
+            ReadError::BelowStart { name, from: offset.get(), start: start.get() }
+        }
+        tidings_log::ReadError::Io { source, .. } if is_exhausted(&source) => {
+            ReadError::OutOfDescriptors
+        }
+        error => ReadError::Log { reason: error.to_string() },
+    }
+}
+
+/// The events of these blocks at `from` and after. The checksum was verified when the block was
+/// read, so events can always be decoded.
+fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEvent> {
+    let of_block = move |block: &Block| {
+        let (topic, first) = (block.offset_range.topic, block.offset_range.first);
+        let numbered = (0..).zip(block.records.events());
+        let numbered = numbered.map_while(move |(n, event)| {
+            Some(StoredEvent {
+                topic,
+                offset: first.plus(n),
+                stored_ms: block.stored_ms,
+                event: event.ok()?,
+            })
+        });
+        numbered.filter(move |stored| from <= stored.offset).collect::<Vec<_>>()
+    };
+    blocks.iter().flat_map(of_block)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A caller must be able to tell a purged event from a log that cannot be read.
+    #[test]
+    fn purged_events_are_no_failure_of_the_log() {
+        let (offset, start) = (Offset::new(3), Offset::new(7));
+        let error =
+            read_error("users".to_owned(), tidings_log::ReadError::Purged { offset, start });
+        assert!(matches!(error, ReadError::BelowStart { from: 3, start: 7, .. }), "{error}");
+        let source = std::io::Error::other("no disk");
+        let failed = tidings_log::ReadError::Io { what: "reading".to_owned(), source };
+        let error = read_error("users".to_owned(), failed);
+        assert_eq!(error.to_string(), "log cannot be read: reading failed: no disk");
+    }
+}
