@@ -13,13 +13,16 @@ use criterion::measurement::WallTime;
 use criterion::{BatchSize, BenchmarkGroup, Criterion, Throughput};
 use serde::{Deserialize, Serialize};
 use tidings::Event;
+use tidings_core::PublishedBatch;
 use tidings_core::declaration::Declaration;
-use tidings_core::dispatcher::{Dispatcher, Input, Output};
-use tidings_core::producer::{self, Producer};
+use tidings_core::dispatcher::{Clocks, Dispatcher};
+use tidings_core::error::BatchResult;
+use tidings_core::producer::Producer;
 use tidings_core::session::{MemberService, Resume, SessionId, ToLeader, ToMember};
 use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Outcome, WorkerBatches,
 };
+use tidings_replica::Proposal;
 use tidings_state::StateMachine;
 use tidings_types::effect::{Accepted, BatchReply, Effect, OffsetRange};
 use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
@@ -35,7 +38,7 @@ use tidings_types::limits::NODE_ADMITTED_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
 use tidings_types::seam::SplitMix;
-use tidings_types::sync::{ByteGate, OpenBatch};
+use tidings_types::sync::{ByteGate, OpenBatch, SealedBatch};
 
 /// Events per batch: the most that one delivery contains.
 const N: u32 = 64;
@@ -115,32 +118,40 @@ fn publish(group: &mut Group<'_>) {
     });
     group.bench_function("2 publisher, seal included", |bencher| {
         let mut producer = Producer::new(SplitMix::new(1));
-        let mut out = Vec::new();
-        producer.step(NOW, producer::Input::HasLeader(true), &mut out);
-        let round = |builder: RecordsBuilder| publish_one(&mut producer, builder, &mut out);
-        bencher.iter_batched(builder, round, BatchSize::SmallInput);
+        producer.set_has_leader(NOW, true);
+        let gate = ByteGate::new(NODE_ADMITTED_BYTES_MAX);
+        let mut sequence = Sequence::new(0);
+        let round = |batch| {
+            let published = publish_one(&mut producer, batch, sequence);
+            sequence = sequence.next();
+            published
+        };
+        bencher.iter_batched(|| sealed_batch(&gate), round, BatchSize::SmallInput);
     });
 }
 
 /// A batch is sent, proposed and acknowledged.
 fn publish_one(
     producer: &mut Producer<SplitMix>,
-    builder: RecordsBuilder,
-    out: &mut Vec<producer::Output>,
-) -> usize {
-    let depart = producer::Input::Send { token: Token::new(1), topic: TOPIC, builder, opened: NOW };
-    producer.step(NOW, depart, out);
-    let proposed = out.drain(..).find_map(|output| match output {
-        producer::Output::Propose { sequence, .. } => Some(sequence),
-        _ => None,
-    });
-    let sequence = proposed.expect("there is a leader");
+    batch: SealedBatch<BatchResult>,
+    sequence: Sequence,
+) -> PublishedBatch {
+    producer.send(NOW, TOPIC, batch);
+    producer.next_proposal().expect("there is a leader");
     let result = Ok(OffsetRange { topic: TOPIC, first: Offset::ZERO, n_events: N });
-    let reply = BatchReply { producer: producer.producer(), sequence, result };
-    producer.step(NOW, producer::Input::BatchReply(reply), out);
-    let n_outputs = out.len();
-    out.clear();
-    n_outputs
+    producer.batch_replied(NOW, BatchReply { producer: producer.producer(), sequence, result });
+    producer.take_published().next().expect("the batch has its reply")
+}
+
+fn sealed_batch(gate: &ByteGate) -> SealedBatch<BatchResult> {
+    let open = OpenBatch::new();
+    let mut ids = IdMaker::new(SplitMix::new(1));
+    for (key, payload) in PAYLOADS.iter() {
+        let mut buffer = [0; ID_BYTES];
+        let permit = gate.try_acquire(0).expect("there is room");
+        open.push(&event(ids.make(NOW_MS, &mut buffer), key, payload), false, permit, NOW);
+    }
+    open.take().expect("it has events")
 }
 
 fn log(group: &mut Group<'_>) {
@@ -364,18 +375,17 @@ struct Delivered {
     group: GroupId,
     next: Offset,
     index: LogIndex,
-    now: Duration,
-    out: Vec<Output>,
+    now: Clocks,
 }
 
 impl Delivered {
     fn new(n_workers: u32) -> Self {
         let Replicated { group, index, founding, .. } = Replicated::new();
         let dispatcher = Dispatcher::new(Token::new(1));
-        let (next, out) = (Offset::ZERO, Vec::new());
-        let mut delivered = Self { dispatcher, group, next, index, now: NOW, out };
-        delivered.step(Input::Lead(Vec::new()));
-        delivered.step(Input::Effects(&founding));
+        let now = Clocks { cluster_ms: NOW_MS, mono_ms: 0, wall_ms: NOW_MS };
+        let mut delivered = Self { dispatcher, group, next: Offset::ZERO, index, now };
+        delivered.dispatcher.start_leading(now, &[]);
+        delivered.dispatcher.apply_effects(now, &founding);
         let declaration = Declaration::default();
         let services = vec![MemberService { group, is_draining: false, declaration, n_workers }];
         let resume = Resume { services, is_last: true, ..Resume::default() };
@@ -383,66 +393,58 @@ impl Delivered {
         delivered
     }
 
-    fn step(&mut self, input: Input<'_>) {
-        self.dispatcher.step(self.now, input, &mut self.out);
-    }
-
     fn hear(&mut self, message: ToLeader) {
-        self.step(Input::MemberMessage { member: NODE, session: SESSION, message });
+        self.dispatcher.member_message(self.now, (NODE, SESSION), message).expect("it is valid");
     }
 
     /// A batch is read, delivered, reported, acked and settled.
     fn round(&mut self, records: &Bytes) {
-        self.now += Duration::from_millis(1);
+        self.now.cluster_ms += 1;
+        self.now.mono_ms += 1;
         self.index = LogIndex::new(self.index.get() + 1);
         let offset_range = OffsetRange { topic: TOPIC, first: self.next, n_events: N };
         let accepted =
             Accepted { offset_range, index: self.index, at: 40, records: records.clone() };
         self.next = self.next.plus(N.into());
-        self.step(Input::Effects(&[Effect::Accepted(accepted)]));
-        let (mut n_removals, mut n_delivered) = (N, 0);
-        while 0 < n_removals {
-            assert!(!self.out.is_empty(), "the dispatcher goes on by itself");
-            for output in std::mem::take(&mut self.out) {
-                if let Output::Send { message: ToMember::Deliver { deliveries, .. }, .. } = &output
-                {
+        self.dispatcher.apply_effects(self.now, &[Effect::Accepted(accepted)]);
+        let (mut n_settled, mut n_delivered) = (0, 0);
+        while n_settled < N {
+            let outbox = self.dispatcher.outbox();
+            assert!(outbox.reads.is_empty(), "accepted events come with their payloads");
+            outbox.notices.clear();
+            match outbox.messages.pop_front() {
+                Some((.., ToMember::Deliver { batch, deliveries, .. })) => {
                     n_delivered += deliveries.len();
+                    self.report(batch, &deliveries);
                 }
-                n_removals -= self.carry_out(output);
+                Some(_) => {}
+                None => {
+                    assert!(!outbox.proposals.is_empty(), "the dispatcher goes on by itself");
+                    let proposal = outbox.proposals.remove(0);
+                    n_settled += self.settle(proposal);
+                }
             }
         }
         assert_eq!(n_delivered, N as usize, "each event goes to a worker once");
     }
 
-    /// Number of settled events.
-    fn carry_out(&mut self, output: Output) -> u32 {
-        match output {
-            Output::Send {
-                message: ToMember::Deliver { group, batch, deliveries, .. }, ..
-            } => {
-                let outcomes = deliveries.iter().map(done).collect();
-                let duration = Duration::from_micros(50);
-                let report =
-                    BatchReport { batch, outcomes, n_returned: 0, is_last: true, duration };
-                self.hear(ToLeader::Report { group, worker: WorkerId::new(0), report });
-                let n_bytes = 1 << 20;
-                self.hear(ToLeader::Received { n_bytes });
-                0
-            }
-            Output::Propose { token, body, .. } => {
-                let acks = Acks::parse(body).expect("just made");
-                let (group, topic) = (self.group, acks.topic);
-                let settled =
-                    |&range: &AckRange| Effect::Settled { group, topic, range, dead: false };
-                let effects: Vec<_> = acks.ranges.iter().map(settled).collect();
-                self.step(Input::Effects(&effects));
-                self.step(Input::ProposalApplied { token });
-                acks.ranges.iter().map(|range| range.len).sum()
-            }
-            Output::Read { .. } => unreachable!("what is accepted comes with its events"),
-            Output::Send { .. } | Output::WakeAt(_) | Output::Notify(_) => 0,
-            Output::Pinged { .. } | Output::InvalidMessage { .. } => unreachable!("nobody pings"),
-        }
+    fn report(&mut self, batch: BatchId, deliveries: &[Delivery]) {
+        let outcomes = deliveries.iter().map(done).collect();
+        let duration = Duration::from_micros(50);
+        let report = BatchReport { batch, outcomes, n_returned: 0, is_last: true, duration };
+        self.hear(ToLeader::Report { group: self.group, worker: WorkerId::new(0), report });
+        self.hear(ToLeader::Received { n_bytes: 1 << 20 });
+    }
+
+    /// Applies proposed acks, and returns the number of settled events.
+    fn settle(&mut self, proposal: Proposal) -> u32 {
+        let acks = Acks::parse(proposal.body).expect("just made");
+        let (group, topic) = (self.group, acks.topic);
+        let settled = |&range: &AckRange| Effect::Settled { group, topic, range, dead: false };
+        let effects: Vec<_> = acks.ranges.iter().map(settled).collect();
+        self.dispatcher.apply_effects(self.now, &effects);
+        self.dispatcher.proposal_applied(self.now, proposal.token);
+        acks.ranges.iter().map(|range| range.len).sum()
     }
 }
 

@@ -17,7 +17,7 @@
 //! starts with a [`GroupSnapshot`] of each group, and members report the events that they hold when
 //! they resume.
 //!
-//! Guarantees, if the driver keeps the rules of [`Input`]:
+//! Guarantees, if the caller keeps the rules that the methods state:
 //! - Every event of a subscription is delivered until an outcome settles it. An outcome is kept
 //!   here until the log has applied or refused it, and by its member until it is confirmed.
 //! - An event is delivered only together with the earlier events of its key, or after their
@@ -39,12 +39,10 @@ mod group;
 mod group_members;
 mod handler_speed;
 mod in_flight;
-mod interface;
 mod key_queues;
 mod key_table;
 mod log_scan;
 mod member_messages;
-mod member_session;
 #[cfg(test)]
 mod members_test;
 mod offset_index;
@@ -56,6 +54,7 @@ mod promises_test;
 mod report;
 mod resume;
 mod scheduler;
+mod step;
 mod subscription_reader;
 mod tenants;
 mod token_bucket;
@@ -64,22 +63,22 @@ mod tracked_events;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::mem;
-use std::time::Duration;
 
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, NodeId, Token, TopicId};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
-use tidings_types::seam::millis;
 
 use crate::backlog::Backlog;
 use crate::dispatcher::budget::Budget;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::member_session::MemberSession;
-use crate::dispatcher::pending_proposals::{BatchIds, PendingProposals, Sessions, StepContext};
+use crate::dispatcher::pending_proposals::PendingProposals;
+use crate::dispatcher::step::{BatchIds, Sessions, StepContext};
 use crate::dispatcher::tracked_events::Stage;
-use crate::session::{SessionId, ToMember};
+use crate::session::{Resume, SessionId, ToMember};
+use crate::task::{EventRead, ReadResult};
 
-pub use interface::{Input, LogOrder, Notice, Output, PauseReason, ReadBlock, ReadResult};
+pub(crate) use pending_proposals::is_proposal;
+pub use step::{Clocks, Outbox};
 
 /// Delivers the events of all groups. Works only while this node leads.
 #[derive(Debug)]
@@ -97,16 +96,24 @@ pub struct Dispatcher {
     /// The memory that all groups share, and how much of it they use.
     pools: Budget,
     used: Budget,
-    /// Wall time, to show to operators.
-    wall_ms: u64,
-    /// Monotonic time, by which rates are measured. Without it they use cluster time.
-    mono_ms: Option<u64>,
+    /// The time of the current step.
+    now: Clocks,
     /// Groups that changed in this step.
     dirty: Vec<GroupId>,
     /// When groups want to be woken, in ms of cluster time. Outdated entries are harmless.
     wakes: BinaryHeap<Reverse<(u64, GroupId)>>,
-    /// The time of the last requested wake-up, if it has not come yet.
-    requested_wake_ms: Option<u64>,
+    outbox: Outbox,
+}
+
+/// The newest session of a member, and how far it has resumed.
+#[derive(Debug, Default)]
+struct MemberSession {
+    /// Messages of older sessions are ignored.
+    session: SessionId,
+    /// The parts of the resume that have arrived.
+    parts: Vec<Resume>,
+    /// Number of parts, services and batches, to limit their size.
+    n_items: usize,
 }
 
 /// Number of a group's events in each state.
@@ -138,18 +145,17 @@ impl Dispatcher {
             poison_turn: None,
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
-            wall_ms: 0,
-            mono_ms: None,
+            now: Clocks::default(),
             dirty: Vec::new(),
             wakes: BinaryHeap::new(),
-            requested_wake_ms: None,
+            outbox: Outbox::default(),
         }
     }
 
     /// Sets the bytes of events that all groups together may have in memory. The default is
     /// [`PAYLOAD_BYTES_DEFAULT`].
     #[must_use]
-    pub const fn with_payload_bytes(mut self, n_bytes: usize) -> Self {
+    pub(crate) const fn with_payload_bytes(mut self, n_bytes: usize) -> Self {
         self.pools.payload_bytes = n_bytes;
         self
     }
@@ -157,73 +163,113 @@ impl Dispatcher {
     /// Sets the number of events that all groups together may have read and not settled. The default
     /// is [`TRACKED_POOL_EVENTS`], for which checkpoints have room.
     #[must_use]
-    pub const fn with_tracked_events(mut self, n_events: usize) -> Self {
+    pub(crate) const fn with_tracked_events(mut self, n_events: usize) -> Self {
         self.pools.n_events = n_events;
         self
     }
 
-    /// Sets the wall time, which is only shown to operators.
-    pub const fn set_wall_clock(&mut self, wall_ms: u64) {
-        self.wall_ms = wall_ms;
+    /// The messages, proposals, reads and notices of the steps so far. The caller takes them out.
+    pub const fn outbox(&mut self) -> &mut Outbox {
+        &mut self.outbox
     }
 
-    /// Sets the monotonic time, by which rate limits are measured. Cluster time is not exact enough
-    /// for them: after a restart it runs a tenth faster until it has caught up with wall time.
-    pub fn set_monotonic_clock(&mut self, mono: Duration) {
-        self.mono_ms = Some(millis(mono));
+    /// The cluster time at which [`Dispatcher::wake`] must be called if nothing else happens.
+    pub(crate) fn wake_at_ms(&self) -> Option<u64> {
+        self.wakes.peek().map(|&Reverse((at_ms, _))| at_ms)
     }
 
-    /// Takes an input at the given cluster time, and appends the resulting outputs.
-    pub fn step(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
-        let now_ms = millis(now);
-        match input {
-            Input::Lead(snapshots) => self.start_leading(&snapshots, now_ms, out),
-            Input::Follow => self.stop_leading(),
-            Input::Effects(effects) if self.is_leading => {
-                for effect in effects {
-                    self.apply_effect(effect, now_ms, out);
-                }
+    /// This node leads, and all entries of earlier leaders are applied. `snapshots` has all groups.
+    /// Must be the first call of a term.
+    pub fn start_leading(&mut self, now: Clocks, snapshots: &[GroupSnapshot]) {
+        self.stop_leading();
+        self.is_leading = true;
+        self.step(now, |this| {
+            let mut members = BTreeSet::new();
+            for snapshot in snapshots {
+                this.apply_snapshot(snapshot);
+                this.mark_dirty(snapshot.group).members.await_resumes();
+                members.extend(snapshot.members.iter().map(|&(node, _)| node));
             }
-            // The next snapshot contains the entries that were applied under another leader.
-            Input::Effects(_) => {}
-            Input::MemberMessage { member, session, message } => {
-                self.on_member_message((member, session), message, now_ms, out);
+            // A member that is already connected may not notice the new leader by itself.
+            for member in members {
+                this.outbox.send(member, SessionId::default(), ToMember::RequestResume);
             }
-            Input::MemberDisconnected { member, session } => {
-                self.member_disconnected(member, session)
-            }
-            // A read of an earlier term is still valid: committed events never change.
-            Input::ReadDone { group, topic, from, result } if self.groups.contains_key(&group) => {
-                self.with_step(group, now_ms, out, |group, step| {
-                    group.end_read((topic, from), result, step);
+        });
+    }
+
+    /// This node no longer leads. All state is dropped, and late calls of the old term are ignored.
+    pub(crate) fn stop_leading(&mut self) {
+        self.is_leading = false;
+        self.groups.clear();
+        self.subscribers.clear();
+        self.member_sessions.clear();
+        self.sessions.clear();
+        self.proposals.clear();
+        self.poison_turn = None;
+        self.used = Budget::default();
+        self.dirty.clear();
+        self.wakes.clear();
+    }
+
+    /// Takes the effects of applied entries, in log order. They must come before the reply to a
+    /// proposal in the same entry, and before messages that a member sent after the reply to its
+    /// command.
+    pub fn apply_effects(&mut self, now: Clocks, effects: &[Effect]) {
+        // The next snapshot contains the entries that were applied under another leader.
+        if self.is_leading {
+            self.step(now, |this| effects.iter().for_each(|effect| this.apply_effect(effect)));
+        }
+    }
+
+    /// Takes the result of a read. A result that does not match a current read is ignored. A read
+    /// of an earlier term is still valid, because committed events never change.
+    pub(crate) fn end_read(&mut self, now: Clocks, read: EventRead, result: ReadResult) {
+        self.step(now, |this| {
+            if this.groups.contains_key(&read.group) {
+                this.with_group(read.group, |group, step| {
+                    group.end_read((read.topic, read.from), result, step);
                 });
             }
-            Input::ReadDone { .. } => {}
-            Input::SuspendDelivery { group, is_suspended } => {
-                if self.groups.contains_key(&group) {
-                    self.mark_dirty(group).is_suspended = is_suspended;
-                }
+        });
+    }
+
+    /// Stops delivery to a group until it is released, moved by a seek, or a new term starts. Used
+    /// to wait until nothing is in flight.
+    pub(crate) fn set_suspended(&mut self, now: Clocks, group: GroupId, is_suspended: bool) {
+        self.step(now, |this| {
+            if this.groups.contains_key(&group) {
+                this.mark_dirty(group).is_suspended = is_suspended;
             }
-            Input::ProposalApplied { token } => {
-                if let Some((group, pending)) = self.proposals.take(token) {
-                    self.with_step(group, now_ms, out, |group, step| {
-                        group.outcome_queue.proposal_applied(pending, &mut group.scheduler, step);
-                    });
-                }
+        });
+    }
+
+    /// A proposal was applied.
+    pub fn proposal_applied(&mut self, now: Clocks, token: Token) {
+        self.step(now, |this| {
+            if let Some((group, pending)) = this.proposals.take(token) {
+                this.with_group(group, |group, step| {
+                    group.outcome_queue.proposal_applied(pending, &mut group.scheduler, step);
+                });
             }
-            Input::ProposalLost { token } => {
-                if let Some((group, pending)) = self.proposals.take(token) {
-                    self.mark_dirty(group).outcome_queue.proposal_lost(pending, now_ms);
-                }
+        });
+    }
+
+    /// A proposal was refused, or may be lost. It is proposed again.
+    pub(crate) fn proposal_lost(&mut self, now: Clocks, token: Token) {
+        self.step(now, |this| {
+            if let Some((group, pending)) = this.proposals.take(token) {
+                this.mark_dirty(group).outcome_queue.proposal_lost(pending, now.cluster_ms);
             }
-            // If clocks differ the wake-up can be early. Then it is requested again.
-            Input::Wake => self.requested_wake_ms = None,
-        }
-        self.advance(now_ms, out);
+        });
+    }
+
+    /// Does everything that is due. An early call is harmless.
+    pub(crate) fn wake(&mut self, now: Clocks) {
+        self.step(now, |_| {});
     }
 
     /// The state of a group's events; `None` if the group is unknown.
-    pub fn observe(&self, group: GroupId) -> Option<GroupCounts> {
+    pub(crate) fn observe(&self, group: GroupId) -> Option<GroupCounts> {
         let scheduler = &self.groups.get(&group)?.scheduler;
         let (events, n_blocked) = (scheduler.events(), scheduler.n_blocked());
         Some(GroupCounts {
@@ -235,52 +281,22 @@ impl Dispatcher {
     }
 
     /// Which events of a group wait, and why; `None` if the group is unknown.
-    pub fn backlog(&self, group: GroupId) -> Option<Backlog> {
+    pub(crate) fn backlog(&self, group: GroupId) -> Option<Backlog> {
         self.groups.get(&group).map(GroupDispatcher::backlog)
     }
 
     /// Number of groups that subscribe to a topic.
-    pub fn n_subscribers(&self, topic: TopicId) -> usize {
+    pub(crate) fn n_subscribers(&self, topic: TopicId) -> usize {
         self.subscribers.get(&topic).map_or(0, Vec::len)
     }
 
     /// Whether no event of the group is in flight and all outcomes are committed. Dead letters that
     /// wait for free quota do not count.
-    pub fn is_group_idle(&self, group: GroupId) -> bool {
+    pub(crate) fn is_group_idle(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_none_or(GroupDispatcher::is_group_idle)
     }
 
-    fn stop_leading(&mut self) {
-        self.is_leading = false;
-        self.groups.clear();
-        self.subscribers.clear();
-        self.member_sessions.clear();
-        self.sessions.clear();
-        self.proposals.clear();
-        self.poison_turn = None;
-        self.used = Budget::default();
-        self.dirty.clear();
-        self.wakes.clear();
-        self.requested_wake_ms = None;
-    }
-
-    fn start_leading(&mut self, snapshots: &[GroupSnapshot], now_ms: u64, out: &mut Vec<Output>) {
-        self.stop_leading();
-        self.is_leading = true;
-        let mut members = BTreeSet::new();
-        for snapshot in snapshots {
-            self.apply_snapshot(snapshot, now_ms, out);
-            self.mark_dirty(snapshot.group).members.await_resumes();
-            members.extend(snapshot.members.iter().map(|&(node, _)| node));
-        }
-        // A member that is already connected may not notice the new leader by itself.
-        for member in members {
-            let (session, message) = (SessionId::default(), ToMember::RequestResume);
-            out.push(Output::Send { member, session, message });
-        }
-    }
-
-    fn apply_snapshot(&mut self, snapshot: &GroupSnapshot, now_ms: u64, out: &mut Vec<Output>) {
+    fn apply_snapshot(&mut self, snapshot: &GroupSnapshot) {
         for subscription in &snapshot.subscriptions {
             let subscribers = self.subscribers.entry(subscription.topic).or_default();
             if !subscribers.contains(&snapshot.group) {
@@ -288,25 +304,22 @@ impl Dispatcher {
             }
         }
         self.mark_dirty(snapshot.group);
-        self.with_step(snapshot.group, now_ms, out, |group, step| {
-            group.apply_snapshot(snapshot, step)
-        });
+        self.with_group(snapshot.group, |group, step| group.apply_snapshot(snapshot, step));
     }
 
     /// A seek has moved the group. All its state is dropped, and members report the events that
     /// they hold, as to a new leader.
-    fn restart_group(&mut self, snapshot: &GroupSnapshot, now_ms: u64, out: &mut Vec<Output>) {
+    fn restart_group(&mut self, snapshot: &GroupSnapshot) {
         self.remove_group(snapshot.group);
         self.proposals.remove_group(snapshot.group);
-        self.apply_snapshot(snapshot, now_ms, out);
+        self.apply_snapshot(snapshot);
         let first_batch = self.batch_ids.next();
         let group = self.mark_dirty(snapshot.group);
         group.first_batch = first_batch;
         group.members.await_resumes();
         for (member, session) in self.sessions.clone() {
             self.disconnect(member, session.id);
-            let (session, message) = (SessionId::default(), ToMember::RequestResume);
-            out.push(Output::Send { member, session, message });
+            self.outbox.send(member, SessionId::default(), ToMember::RequestResume);
         }
     }
 
@@ -327,7 +340,7 @@ impl Dispatcher {
         }
     }
 
-    fn apply_effect(&mut self, effect: &Effect, now_ms: u64, out: &mut Vec<Output>) {
+    fn apply_effect(&mut self, effect: &Effect) {
         match effect {
             Effect::Accepted(accepted) => {
                 let subscribers = self.subscribers.get(&accepted.offset_range.topic);
@@ -346,8 +359,8 @@ impl Dispatcher {
                 self.dirty.retain(|dirty| *dirty != group);
                 self.subscribers.values_mut().for_each(|groups| groups.retain(|of| *of != group));
             }
-            Effect::GroupChanged(snapshot) => self.apply_snapshot(snapshot, now_ms, out),
-            Effect::SeekApplied(snapshot) => self.restart_group(snapshot, now_ms, out),
+            Effect::GroupChanged(snapshot) => self.apply_snapshot(snapshot),
+            Effect::SeekApplied(snapshot) => self.restart_group(snapshot),
             Effect::MembersChanged { group, .. }
             | Effect::Settled { group, .. }
             | Effect::Failed { group, .. }
@@ -357,7 +370,7 @@ impl Dispatcher {
             | Effect::RetryNow { group, .. }
             | Effect::Discarded { group }
             | Effect::Paused { group, .. } => {
-                self.with_step(*group, now_ms, out, |group, step| group.apply_effect(effect, step));
+                self.with_group(*group, |group, step| group.apply_effect(effect, step));
             }
             Effect::BatchReply(_)
             | Effect::TopicCreated { .. }
@@ -378,19 +391,27 @@ impl Dispatcher {
         found
     }
 
-    fn with_step<R>(
+    /// Makes a change at the time `now`, and then does everything that it has made possible.
+    fn step<T>(&mut self, now: Clocks, change: impl FnOnce(&mut Self) -> T) -> T {
+        self.now = now;
+        let result = change(self);
+        self.advance();
+        result
+    }
+
+    /// Changes one group, within its share of the memory.
+    fn with_group<T>(
         &mut self,
         group: GroupId,
-        now_ms: u64,
-        out: &mut Vec<Output>,
-        step_group: impl FnOnce(&mut GroupDispatcher, &mut StepContext<'_>) -> R,
-    ) -> R {
+        change: impl FnOnce(&mut GroupDispatcher, &mut StepContext<'_>) -> T,
+    ) -> T {
         self.mark_dirty(group);
-        let Self { groups, proposals, batch_ids, sessions, poison_turn, .. } = self;
+        let Self { groups, proposals, batch_ids, sessions, poison_turn, outbox, .. } = self;
+        let Clocks { cluster_ms: now_ms, mono_ms, wall_ms } = self.now;
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
-        let (budget, wall_ms) = (self.pools.share(others), self.wall_ms);
-        found.scheduler.start_step(now_ms, self.mono_ms.unwrap_or(now_ms), budget);
+        let budget = self.pools.share(others);
+        found.scheduler.start_step(now_ms, mono_ms, budget);
         let mut step = StepContext {
             group,
             now_ms,
@@ -400,17 +421,17 @@ impl Dispatcher {
             sessions,
             budget,
             poison_turn,
-            out,
+            out: outbox,
         };
-        let result = step_group(found, &mut step);
+        let result = change(found, &mut step);
         self.used = others + found.scheduler.usage();
         result
     }
 
     /// Advances each group that has changed or whose wake-up is due.
-    fn advance(&mut self, now_ms: u64, out: &mut Vec<Output>) {
+    fn advance(&mut self) {
         while let Some(&Reverse((at_ms, group))) = self.wakes.peek() {
-            if now_ms < at_ms {
+            if self.now.cluster_ms < at_ms {
                 break;
             }
             self.wakes.pop();
@@ -419,32 +440,21 @@ impl Dispatcher {
             }
         }
         let had_poison_events = self.poison_turn.is_some();
-        self.advance_dirty(now_ms, out);
+        self.advance_dirty();
         if had_poison_events && self.poison_turn.is_none() {
             self.wake_poison_events();
-            self.advance_dirty(now_ms, out);
+            self.advance_dirty();
         }
-        self.request_wake(now_ms, out);
     }
 
-    fn advance_dirty(&mut self, now_ms: u64, out: &mut Vec<Output>) {
+    fn advance_dirty(&mut self) {
         let mut dirty = mem::take(&mut self.dirty);
         for group in dirty.drain(..) {
-            if let Some(wake_ms) = self.with_step(group, now_ms, out, GroupDispatcher::advance) {
+            if let Some(wake_ms) = self.with_group(group, GroupDispatcher::advance) {
                 self.wakes.push(Reverse((wake_ms, group)));
             }
         }
         // Keeps the memory of the list.
         self.dirty = dirty;
-    }
-
-    fn request_wake(&mut self, now_ms: u64, out: &mut Vec<Output>) {
-        self.requested_wake_ms =
-            self.requested_wake_ms.filter(|&requested_ms| now_ms < requested_ms);
-        let Some(&Reverse((wake_ms, _))) = self.wakes.peek() else { return };
-        if self.requested_wake_ms.is_none_or(|requested_ms| wake_ms < requested_ms) {
-            self.requested_wake_ms = Some(wake_ms);
-            out.push(Output::WakeAt(Duration::from_millis(wake_ms)));
-        }
     }
 }

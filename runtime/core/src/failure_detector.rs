@@ -22,51 +22,9 @@ use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{CHECK_DELAYED_AFTER, MEMBER_TIMEOUT, PING_INTERVAL};
 
-use crate::session::SessionId;
-
-/// An input of the failure detector.
-#[derive(Clone, Debug)]
-pub enum Input<'a> {
-    /// This node leads. With the same groups and at the same time as for the dispatcher.
-    Lead(&'a [GroupSnapshot]),
-    /// This node no longer leads.
-    Follow,
-    /// Applied entries. The dispatcher must get them first, so that a removed member learns of it
-    /// before its pings get replies again.
-    Effects(&'a [Effect]),
-    /// The dispatcher's [`Output::Pinged`](crate::dispatcher::Output::Pinged), in order.
-    Pinged {
-        member: NodeId,
-        session: SessionId,
-        /// When it was sent, by the member's clock.
-        sent: Duration,
-        /// Whether the replica has a leader lease now.
-        has_leader_lease: bool,
-    },
-    /// The time of an [`Output::WakeAt`] has come.
-    Wake,
-}
-
-/// An action that the failure detector requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
-    /// Send [`ToMember::Pong`](crate::session::ToMember::Pong) to the member, after all earlier
-    /// messages of the dispatcher.
-    Pong {
-        member: NodeId,
-        session: SessionId,
-        /// As in the ping.
-        sent: Duration,
-    },
-    /// Propose this `LeaveGroup`. It is repeated until it is applied.
-    Propose(Command),
-    /// Send [`Input::Wake`] at this time.
-    WakeAt(Duration),
-}
-
 /// Watches the members of all groups. Works only while this node leads.
 #[derive(Debug)]
-pub struct FailureDetector {
+pub(crate) struct FailureDetector {
     timeout_factor: u32,
     is_leading: bool,
     groups: BTreeMap<GroupId, Vec<(NodeId, Incarnation)>>,
@@ -89,7 +47,7 @@ struct MemberHeartbeat {
 impl FailureDetector {
     /// A detector that does not lead. The members must have the same `timeout_factor`: 1, or more
     /// for longer timeouts.
-    pub const fn new(timeout_factor: u32) -> Self {
+    pub(crate) const fn new(timeout_factor: u32) -> Self {
         Self {
             timeout_factor,
             is_leading: false,
@@ -99,52 +57,57 @@ impl FailureDetector {
         }
     }
 
-    /// Takes an input at the given monotonic time, and appends the resulting outputs.
-    pub fn step(&mut self, now: Duration, input: Input<'_>, out: &mut Vec<Output>) {
-        match input {
-            Input::Lead(snapshots) => {
-                self.stop_leading();
-                self.is_leading = true;
-                self.checked_at = now;
-                for snapshot in snapshots {
-                    self.set_members(snapshot.group, &snapshot.members, now);
-                }
-                out.push(Output::WakeAt(now + self.check_interval()));
-            }
-            Input::Follow => self.stop_leading(),
-            Input::Effects(effects) if self.is_leading => {
-                for effect in effects {
-                    match effect {
-                        Effect::GroupChanged(group) => {
-                            self.set_members(group.group, &group.members, now)
-                        }
-                        Effect::GroupRemoved { group } => drop(self.groups.remove(group)),
-                        Effect::MembersChanged { group, members, .. } => {
-                            self.set_members(*group, members, now);
-                        }
-                        _ => {}
-                    }
-                }
-            }
-            Input::Pinged { member, session, sent, has_leader_lease } if self.is_leading => {
-                let heartbeat = self.members.get_mut(&(member, session.incarnation));
-                if let Some(heartbeat) = heartbeat {
-                    heartbeat.last_ping_at = now;
-                    if !heartbeat.removing.is_empty() {
-                        return;
-                    }
-                }
-                // A process that is not a member yet gets replies, too. It holds no events.
-                if has_leader_lease {
-                    out.push(Output::Pong { member, session, sent });
-                }
-            }
-            Input::Wake if self.is_leading => self.check_members(now, out),
-            Input::Effects(_) | Input::Pinged { .. } | Input::Wake => {}
+    /// This node leads, and has these groups.
+    pub(crate) fn start_leading(&mut self, now: Duration, snapshots: &[GroupSnapshot]) {
+        self.stop_leading();
+        self.is_leading = true;
+        self.checked_at = now;
+        for snapshot in snapshots {
+            self.set_members(snapshot.group, &snapshot.members, now);
         }
     }
 
-    fn stop_leading(&mut self) {
+    /// Follows the members of all groups. The dispatcher must get the effects first, so that a
+    /// removed member learns of its removal before its pings get replies again.
+    pub(crate) fn apply_effects(&mut self, now: Duration, effects: &[Effect]) {
+        if !self.is_leading {
+            return;
+        }
+        for effect in effects {
+            match effect {
+                Effect::GroupChanged(group) => self.set_members(group.group, &group.members, now),
+                Effect::GroupRemoved { group } => drop(self.groups.remove(group)),
+                Effect::MembersChanged { group, members, .. } => {
+                    self.set_members(*group, members, now);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// A process has sent a ping. Returns whether the ping gets a reply.
+    pub(crate) fn pinged(
+        &mut self,
+        now: Duration,
+        member: (NodeId, Incarnation),
+        has_leader_lease: bool,
+    ) -> bool {
+        if let Some(heartbeat) = self.members.get_mut(&member) {
+            heartbeat.last_ping_at = now;
+            if !heartbeat.removing.is_empty() {
+                return false;
+            }
+        }
+        // A process that is not a member yet gets replies, too. It holds no events.
+        self.is_leading && has_leader_lease
+    }
+
+    /// When the members must be checked again, after a check at `now`.
+    pub(crate) fn next_check(&self, now: Duration) -> Option<Duration> {
+        self.is_leading.then(|| now + self.check_interval())
+    }
+
+    pub(crate) fn stop_leading(&mut self) {
         self.is_leading = false;
         self.groups.clear();
         self.members.clear();
@@ -171,7 +134,9 @@ impl FailureDetector {
         }
     }
 
-    fn check_members(&mut self, now: Duration, out: &mut Vec<Output>) {
+    /// Returns the commands that remove silent members. A command is repeated until it is applied.
+    pub(crate) fn check_members(&mut self, now: Duration) -> Vec<Command> {
+        let mut commands = Vec::new();
         let is_late =
             CHECK_DELAYED_AFTER * self.timeout_factor < now.saturating_sub(self.checked_at);
         if self.check_interval() <= now.saturating_sub(self.checked_at) {
@@ -194,11 +159,11 @@ impl FailureDetector {
             for (&group, members) in &self.groups {
                 if members.contains(&(node, incarnation)) {
                     heartbeat.removing.insert(group);
-                    out.push(Output::Propose(Command::LeaveGroup { group, node, incarnation }));
+                    commands.push(Command::LeaveGroup { group, node, incarnation });
                 }
             }
         }
-        out.push(Output::WakeAt(now + self.check_interval()));
+        commands
     }
 }
 
@@ -231,16 +196,17 @@ mod tests {
         fn new() -> Self {
             let mut harness =
                 Self { failure_detector: FailureDetector::new(1), now: Duration::from_secs(9) };
-            harness.step(Input::Lead(&[]));
-            harness.step(Input::Effects(&reassigned(&[ANN, BEN])));
+            harness.failure_detector.start_leading(harness.now, &[]);
+            harness.set_members(&[ANN, BEN]);
             harness
         }
 
-        fn step(&mut self, input: Input<'_>) -> Vec<Output> {
-            let mut out = Vec::new();
-            self.failure_detector.step(self.now, input, &mut out);
-            out.retain(|output| !matches!(output, Output::WakeAt(_)));
-            out
+        fn set_members(&mut self, members: &[NodeId]) {
+            self.failure_detector.apply_effects(self.now, &reassigned(members));
+        }
+
+        fn check(&mut self) -> Vec<Command> {
+            self.failure_detector.check_members(self.now)
         }
 
         fn ping(&mut self, member: NodeId, has_leader_lease: bool) -> bool {
@@ -248,26 +214,25 @@ mod tests {
         }
 
         fn ping_of(&mut self, member: NodeId, incarnation: u64, has_leader_lease: bool) -> bool {
-            let session = SessionId { incarnation: Incarnation::new(incarnation), number: 1 };
-            let sent = self.now;
-            !self.step(Input::Pinged { member, session, sent, has_leader_lease }).is_empty()
+            let member = (member, Incarnation::new(incarnation));
+            self.failure_detector.pinged(self.now, member, has_leader_lease)
         }
 
-        /// Steps the detector every 100 ms while the member pings, and returns its outputs.
-        fn pass(&mut self, millis: u64, member: NodeId, has_leader_lease: bool) -> Vec<Output> {
+        /// Checks every 100 ms while the member pings, and returns the commands.
+        fn pass(&mut self, millis: u64, member: NodeId, has_leader_lease: bool) -> Vec<Command> {
             let mut out = Vec::new();
             for _ in 0..millis / 100 {
                 self.now += PING_INTERVAL;
                 self.ping(member, has_leader_lease);
-                out.extend(self.step(Input::Wake));
+                out.extend(self.check());
             }
             out
         }
     }
 
-    fn leave(node: NodeId) -> Output {
+    fn leave(node: NodeId) -> Command {
         let incarnation = Incarnation::new(1);
-        Output::Propose(Command::LeaveGroup { group: GROUP, node, incarnation })
+        Command::LeaveGroup { group: GROUP, node, incarnation }
     }
 
     /// A member must be removed after a second without pings, not before, and again if the command
@@ -281,8 +246,8 @@ mod tests {
         assert!(!harness.ping(BEN, true));
         assert_eq!(harness.pass(900, ANN, true), []);
         assert_eq!(harness.pass(100, ANN, true), [leave(BEN)]);
-        harness.step(Input::Effects(&reassigned(&[ANN])));
-        harness.step(Input::Effects(&reassigned(&[ANN, BEN])));
+        harness.set_members(&[ANN]);
+        harness.set_members(&[ANN, BEN]);
         assert!(harness.ping(BEN, true));
         assert_eq!(harness.pass(900, ANN, true), []);
     }
@@ -308,7 +273,7 @@ mod tests {
         assert!(!harness.ping(ANN, false));
         assert_eq!(harness.pass(900, ANN, false), []);
         assert_eq!(harness.pass(500, ANN, false), [leave(BEN)]);
-        harness.step(Input::Follow);
+        harness.failure_detector.stop_leading();
         assert!(!harness.ping(ANN, true));
         assert_eq!(harness.pass(3_000, BEN, true), []);
     }
@@ -319,7 +284,7 @@ mod tests {
         let mut harness = Harness::new();
         harness.pass(800, ANN, true);
         harness.now += Duration::from_secs(60);
-        assert_eq!(harness.step(Input::Wake), []);
+        assert_eq!(harness.check(), []);
         assert_eq!(harness.pass(900, ANN, true), []);
         assert_eq!(harness.pass(100, ANN, true), [leave(BEN)]);
     }

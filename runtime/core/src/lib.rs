@@ -7,6 +7,9 @@
 //! - [`dispatcher`] runs on the leader, and decides which member handles which event.
 //! - [`member`] connects the workers of this process with the dispatcher.
 //!
+//! A part is a plain struct with methods. It keeps its messages and proposals until the process
+//! takes them and passes them on, to another part or to another process.
+//!
 //! The outputs of a process are only real work: writes, reads, batches for workers, replies to
 //! callers, and messages to other processes. The PubSub actor drives it in a node, the simulator in
 //! a test. Both run the same code.
@@ -31,21 +34,24 @@ pub mod session;
 
 pub mod message;
 
-pub mod member;
-
-pub mod failure_detector;
-
-pub mod dispatcher;
-
 pub mod task;
 
-pub mod interface;
+mod output;
 
 pub mod producer;
 
-pub mod process;
+pub mod dispatcher;
 
-pub use interface::{Input, Note, Output, PublishedBatch};
+mod failure_detector;
+
+pub mod member;
+
+mod input;
+
+mod process;
+
+pub use input::Input;
 pub use message::{CommandFailure, CommandResult, Message};
+pub use output::{Note, Notice, Output, PauseReason, PublishedBatch};
 pub use process::{Leader, Parts, Process};
 pub use task::{Task, TaskResult};

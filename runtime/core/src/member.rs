@@ -11,7 +11,7 @@
 //! they hold, and the next leader gets the outcomes. The state is lost with the process, and so are
 //! the workers.
 //!
-//! The lease: a worker starts an event only before [`Member::lease_end`]. The leader removes a
+//! The lease: a worker starts an event only before the lease ends. The leader removes a
 //! silent member only when that lease has long expired.
 //!
 //! Invariant: a batch is kept until its worker has reported all of it and every outcome is
@@ -39,82 +39,30 @@ use crate::declaration::Declaration;
 use crate::member::held_batch::HeldBatch;
 use crate::member::resume_parts::ResumeParts;
 use crate::member::worker_pool::WorkerPool;
+use crate::output::Output;
 use crate::session::{MemberService, Resume, SessionId, ToLeader, ToMember};
-use crate::worker_batches::{BatchId, BatchReport, Delivery, Recall};
+use crate::worker_batches::{BatchId, BatchReport, Recall};
 
-/// An input of the group member.
+/// An input from the services and workers of this process.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The process is connected to a leader. Opens a new session, also if the same node leads again
-    /// in a new term.
-    Connected,
-    /// The connection to the leader is closed. Further messages would be lost.
-    Disconnected,
-    /// A message from the leader. Messages must arrive in order.
-    LeaderMessage { session: SessionId, message: ToMember },
-    /// The log refused the command to join, because the process was removed. It may not have
-    /// received that message.
-    JoinRefused {
-        group: GroupId,
-        /// Number of removals, as in the refusal.
-        n_removals: u32,
-    },
-    /// A service has started, or has resumed after a drain. Comes after the reply to the command
-    /// that makes this process a member of the group.
-    ServiceUp {
-        group: GroupId,
-        /// The event types and limits of the service.
-        declaration: Declaration,
-    },
     /// A service is stopping. Its unstarted events return, but reports of its workers are still accepted.
     ServiceDraining { group: GroupId },
     /// The process is stopping. All its services drain, including services that start later.
     Drain,
-    /// A worker is ready for batches. A restarted worker counts as a new worker. Comes after
-    /// [`Input::ServiceUp`].
+    /// A worker is ready for batches. A restarted worker counts as a new worker. Comes after the
+    /// reply to [`JoinGroup`](crate::Input::JoinGroup).
     WorkerUp { group: GroupId, worker: WorkerId },
     /// A worker has stopped. Its last reports must come before this. Events without an outcome were
     /// not started.
     WorkerDown { group: GroupId, worker: WorkerId },
     /// Outcomes of delivered events.
     Report { group: GroupId, worker: WorkerId, report: BatchReport },
-    /// The time of an [`Output::WakeAt`] has come.
-    Wake,
-}
-
-/// An action that the member requests. Actions must be carried out in order.
-#[derive(Clone, Debug)]
-pub enum Output {
-    /// Send a message to the leader. Drop it if the connection is closed.
-    Send { session: SessionId, message: ToLeader },
-    /// Deliver events to a worker, which has no other batch.
-    Deliver {
-        group: GroupId,
-        worker: WorkerId,
-        /// Identifies the batch in reports.
-        batch: BatchId,
-        /// At least one event.
-        deliveries: Vec<Delivery>,
-    },
-    /// Call [`WorkerBatches::recall`] for a worker, without waiting for its thread. A report that
-    /// results from it must arrive in order with the worker's own reports.
-    ///
-    /// [`WorkerBatches::recall`]: crate::worker_batches::WorkerBatches::recall
-    Recall { group: GroupId, worker: WorkerId, batch: BatchId, when: Recall },
-    /// This process was removed from the group. If its service is still running, propose to join
-    /// again until there is a reply.
-    Removed {
-        group: GroupId,
-        /// Must be part of the next command to join.
-        n_removals: u32,
-    },
-    /// Send [`Input::Wake`] at this time.
-    WakeAt(Duration),
 }
 
 /// The group member of a process, for all of its groups.
 #[derive(Debug)]
-pub struct Member {
+pub(crate) struct Member {
     incarnation: Incarnation,
     /// Scales the ping interval and the lease. `None` on a lone node, which needs neither.
     timeout_factor: Option<u32>,
@@ -130,6 +78,10 @@ pub struct Member {
     /// When the newest ping with a reply was sent.
     lease_start: Option<Duration>,
     next_ping_at: Duration,
+    /// Messages that the process has not taken yet.
+    to_leader: VecDeque<(SessionId, ToLeader)>,
+    /// The earliest wake-up that the process has not taken yet.
+    wake_at: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -156,7 +108,7 @@ impl Service {
 impl Member {
     /// A member without a connection. The [`failure_detector`](crate::failure_detector) must have
     /// the same `timeout_factor`: 1, or more for longer timeouts.
-    pub const fn new(incarnation: Incarnation, timeout_factor: u32) -> Self {
+    pub(crate) const fn new(incarnation: Incarnation, timeout_factor: u32) -> Self {
         Self {
             incarnation,
             timeout_factor: Some(timeout_factor),
@@ -169,31 +121,33 @@ impl Member {
             newest_batch: BatchId::new(0),
             lease_start: None,
             next_ping_at: Duration::ZERO,
+            to_leader: VecDeque::new(),
+            wake_at: None,
         }
     }
 
     /// The member of a lone node. No other node can lead, so it needs no pings and no lease.
-    pub const fn alone(incarnation: Incarnation) -> Self {
+    pub(crate) const fn alone(incarnation: Incarnation) -> Self {
         let mut member = Self::new(incarnation, 1);
         member.timeout_factor = None;
         member
     }
 
     /// Until when workers may start events, by the monotonic clock of this process.
-    pub fn lease_end(&self) -> Duration {
+    pub(crate) fn lease_end(&self) -> Duration {
         let Some(timeout_factor) = self.timeout_factor else { return Duration::MAX };
         self.lease_start.map_or(Duration::ZERO, |sent| sent + MEMBER_LEASE * timeout_factor)
     }
 
     /// Whether no event is in flight and every outcome is confirmed. Then a drained process may
     /// stop.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.groups.values().all(|service| service.batches.is_empty())
     }
 
     /// Whether a stopping service has settled all of its events, and can get no more: the leader has
     /// replied to a ping that followed the news.
-    pub fn is_drained(&self, group: GroupId) -> bool {
+    pub(crate) fn is_drained(&self, group: GroupId) -> bool {
         let knows_leader = |since: &Duration| self.lease_start.is_some_and(|sent| *since < sent);
         self.groups.get(&group).is_none_or(|service| {
             service.batches.is_empty() && service.drains_since.as_ref().is_some_and(knows_leader)
@@ -207,28 +161,45 @@ impl Member {
         batches.filter(|(_, held)| held.is_running()).map(|(&batch, _)| batch).collect()
     }
 
-    /// Takes an input at the given monotonic time, and appends the resulting outputs.
+    /// Takes the next message for the leader. It may be dropped if the connection is closed.
+    pub(crate) fn next_message(&mut self) -> Option<(SessionId, ToLeader)> {
+        self.to_leader.pop_front()
+    }
+
+    /// Takes the time at which the member has asked for [`Member::wake`].
+    pub(crate) const fn take_wake_at(&mut self) -> Option<Duration> {
+        self.wake_at.take()
+    }
+
+    /// Does everything that is due, and asks for the next wake-up.
+    pub(crate) fn wake<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) {
+        self.return_overdue(now, out);
+        self.ping_if_due(now);
+    }
+
+    /// A service has started, or has resumed after a drain. Comes after the reply to the command
+    /// that makes this process a member of the group.
+    pub(crate) fn service_up<R>(
+        &mut self,
+        now: Duration,
+        group: GroupId,
+        declaration: Declaration,
+        out: &mut Vec<Output<R>>,
+    ) {
+        let service = self.groups.entry(group).or_default();
+        (service.declaration, service.drains_since) = (Some(declaration.clone()), None);
+        if self.is_draining {
+            return self.drain(now, group, out);
+        }
+        self.send(ToLeader::ServiceUp { group, declaration });
+    }
+
+    /// Handles an input of a service or a worker.
     ///
     /// # Panics
     /// If a worker reports on more events than were delivered to it.
-    pub fn step(&mut self, now: Duration, input: Input, out: &mut Vec<Output>) {
+    pub(crate) fn step<R>(&mut self, now: Duration, input: Input, out: &mut Vec<Output<R>>) {
         match input {
-            Input::Connected => self.start_session(now, out),
-            Input::Disconnected => self.session = None,
-            Input::LeaderMessage { session, message } => {
-                self.on_leader_message(now, session, message, out);
-            }
-            Input::JoinRefused { group, n_removals } => {
-                self.on_removed(now, group, n_removals, out)
-            }
-            Input::ServiceUp { group, declaration } => {
-                let service = self.groups.entry(group).or_default();
-                (service.declaration, service.drains_since) = (Some(declaration.clone()), None);
-                if self.is_draining {
-                    return self.drain(now, group, out);
-                }
-                self.send(ToLeader::ServiceUp { group, declaration }, out);
-            }
             Input::ServiceDraining { group } => self.drain(now, group, out),
             Input::Drain => {
                 self.is_draining = true;
@@ -237,43 +208,51 @@ impl Member {
                 }
             }
             Input::WorkerUp { group, worker } => {
+                out.push(Output::WorkerReady { group, worker });
                 self.remove_worker(now, (group, worker), out);
                 self.groups.entry(group).or_default().pool.add_worker(worker);
-                self.send_workers(group, out);
+                self.send_workers(group);
                 self.start_batches(now, group, out);
             }
             Input::WorkerDown { group, worker } => self.remove_worker(now, (group, worker), out),
             Input::Report { group, worker, report } => {
                 self.report(now, (group, worker), report, out)
             }
-            Input::Wake => {
-                self.return_overdue(now, out);
-                self.ping_if_due(now, out);
-            }
         }
     }
 
     /// The service takes no more events, and gives up the events that it has not started.
-    fn drain(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output>) {
+    fn drain<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
         self.groups.entry(group).or_default().drains_since = Some(now);
-        self.send(ToLeader::ServiceDraining { group }, out);
+        self.send(ToLeader::ServiceDraining { group });
         self.recall_all(now, group, out);
-        self.ping_soon(now, out);
+        self.ping_soon(now);
     }
 
-    fn send_workers(&self, group: GroupId, out: &mut Vec<Output>) {
+    fn send_workers(&mut self, group: GroupId) {
         if let Some(service) = self.groups.get(&group) {
-            self.send(ToLeader::Workers { group, n_workers: service.n_workers() }, out);
+            self.send(ToLeader::Workers { group, n_workers: service.n_workers() });
         }
     }
 
-    fn send(&self, message: ToLeader, out: &mut Vec<Output>) {
+    fn send(&mut self, message: ToLeader) {
         if let Some(session) = self.session {
-            out.push(Output::Send { session, message });
+            self.to_leader.push_back((session, message));
         }
     }
 
-    fn start_session(&mut self, now: Duration, out: &mut Vec<Output>) {
+    fn wake_before(&mut self, at: Duration) {
+        self.wake_at = Some(self.wake_at.map_or(at, |earliest| earliest.min(at)));
+    }
+
+    /// The connection to the leader is closed. Further messages would be lost.
+    pub(crate) const fn end_session(&mut self) {
+        self.session = None;
+    }
+
+    /// The process is connected to a leader. Opens a new session, also if the same node leads again
+    /// in a new term.
+    pub(crate) fn start_session(&mut self, now: Duration) {
         self.n_sessions += 1;
         let (incarnation, number) = (self.incarnation, self.n_sessions);
         self.session = Some(SessionId { incarnation, number });
@@ -294,64 +273,67 @@ impl Member {
             held.for_each(|(&batch, held)| parts.add(held.to_resume(group, batch)));
         }
         for part in parts.finish() {
-            self.send(ToLeader::Resume(part), out);
+            self.send(ToLeader::Resume(part));
         }
         if self.timeout_factor.is_some() {
-            self.ping(now, out);
+            self.ping(now);
         }
     }
 
-    fn ping_if_due(&mut self, now: Duration, out: &mut Vec<Output>) {
+    fn ping_if_due(&mut self, now: Duration) {
         if self.timeout_factor.is_none() || self.session.is_none() {
             return;
         }
         if self.next_ping_at <= now {
-            self.ping(now, out);
+            self.ping(now);
         } else {
-            out.push(Output::WakeAt(self.next_ping_at));
+            self.wake_before(self.next_ping_at);
         }
     }
 
     /// The reply confirms that the leader has received everything sent before.
-    fn ping_soon(&mut self, now: Duration, out: &mut Vec<Output>) {
+    fn ping_soon(&mut self, now: Duration) {
         if self.timeout_factor.is_some() {
             self.next_ping_at = now;
-            out.push(Output::WakeAt(now));
+            self.wake_before(now);
         }
     }
 
-    fn ping(&mut self, now: Duration, out: &mut Vec<Output>) {
-        self.send(ToLeader::Ping { sent: now }, out);
+    fn ping(&mut self, now: Duration) {
+        self.send(ToLeader::Ping { sent: now });
         self.next_ping_at = now + PING_INTERVAL * self.timeout_factor.unwrap_or(1);
-        out.push(Output::WakeAt(self.next_ping_at));
+        self.wake_before(self.next_ping_at);
     }
 
-    fn on_leader_message(
+    /// Handles a message from the leader. Messages must arrive in order. Returns the group and the
+    /// number of removals if this process was removed from a group, so that it can join again.
+    pub(crate) fn leader_message<R>(
         &mut self,
         now: Duration,
         session: SessionId,
         message: ToMember,
-        out: &mut Vec<Output>,
-    ) {
-        let Some(current) = self.session else { return };
+        out: &mut Vec<Output<R>>,
+    ) -> Option<(GroupId, u32)> {
+        let current = self.session?;
         if message == ToMember::RequestResume && session == SessionId::default() {
-            return self.start_session(now, out);
+            self.start_session(now);
+            return None;
         }
         if session != current {
-            return;
+            return None;
         }
         self.received_bytes += message.paced_bytes();
         if MEMBER_RECEIVED_BYTES <= self.received_bytes {
             let n_bytes = std::mem::take(&mut self.received_bytes) as u64;
-            self.send(ToLeader::Received { n_bytes }, out);
+            self.send(ToLeader::Received { n_bytes });
         }
         match message {
-            ToMember::RequestResume => self.start_session(now, out),
+            ToMember::RequestResume => self.start_session(now),
             ToMember::Deliver { group, batch, deliveries, redriven } => {
                 self.receive(now, (group, batch), (deliveries, redriven), out);
             }
             ToMember::Confirmed { group, batches } => {
-                let Some(service) = self.groups.get_mut(&group) else { return };
+                let service = self.groups.get_mut(&group)?;
                 for (batch, positions) in batches {
                     let Some(held) = service.batches.get_mut(&batch) else { continue };
                     held.confirm(&positions);
@@ -363,44 +345,42 @@ impl Member {
             ToMember::Recall { group, batch } => {
                 self.recall(now, (group, batch), Recall::Always, out)
             }
-            ToMember::Removed { group, n_removals } => self.on_removed(now, group, n_removals, out),
+            ToMember::Removed { group, n_removals } => {
+                self.removed(now, group, out);
+                return Some((group, n_removals));
+            }
             // A reply to a ping from the future is ignored: this process has not sent it.
             ToMember::Pong { sent } if sent <= now => {
                 self.lease_start = self.lease_start.max(Some(sent));
             }
             ToMember::Pong { .. } => {}
         }
+        None
     }
 
-    fn on_removed(
-        &mut self,
-        now: Duration,
-        group: GroupId,
-        n_removals: u32,
-        out: &mut Vec<Output>,
-    ) {
+    /// This process was removed from a group. The events that it holds no longer count.
+    pub(crate) fn removed<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
         let service = self.groups.entry(group).or_default();
         service.batches.values_mut().for_each(HeldBatch::void);
         service.batches.retain(|_, held| !held.is_finished());
         service.has_void_batches = !service.batches.is_empty();
         if service.has_void_batches {
             self.recall_all(now, group, out);
-            self.send_workers(group, out);
+            self.send_workers(group);
         }
-        out.push(Output::Removed { group, n_removals });
     }
 
-    fn remove_worker(
+    fn remove_worker<R>(
         &mut self,
         now: Duration,
         (group, worker): (GroupId, WorkerId),
-        out: &mut Vec<Output>,
+        out: &mut Vec<Output<R>>,
     ) {
         let Some(service) = self.groups.get_mut(&group) else { return };
         let n_before = service.pool.n_workers();
         let batch = service.pool.remove_worker(worker);
         if service.pool.n_workers() < n_before {
-            self.send_workers(group, out);
+            self.send_workers(group);
         }
         // The batch has reached the worker after its end.
         batch.into_iter().for_each(|batch| self.return_rest(now, (group, batch), out));

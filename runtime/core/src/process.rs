@@ -56,18 +56,21 @@ use tidings_types::limits::TICK;
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::backlog::Backlog;
-use crate::dispatcher::{self, Dispatcher, GroupCounts};
-use crate::failure_detector::{self, FailureDetector};
-use crate::interface::{Input, Output};
+use crate::declaration::Declaration;
+use crate::dispatcher::{Dispatcher, GroupCounts};
+use crate::failure_detector::FailureDetector;
+use crate::input::Input;
 use crate::member::{self, Member};
 use crate::message::{Message, NotProposed};
+use crate::output::Output;
 use crate::process::connected_peers::ConnectedPeers;
 use crate::process::leader::LeaderSearch;
 use crate::process::memberships::GroupMemberships;
 use crate::process::requests::Requests;
 use crate::process::scheduler::Scheduler;
-use crate::producer::{self, BatchSender, OpenBatches, Producer};
-use crate::task::Done;
+use crate::producer::{BatchSender, OpenBatches, Producer};
+use crate::session::{SessionId, ToLeader, ToMember};
+use crate::task::{Done, EventRead, ReadResult};
 
 pub use leader::Leader;
 
@@ -139,25 +142,53 @@ pub struct Process<R> {
     /// Pending delivery work, in order.
     work: VecDeque<Work>,
     tick_at: Duration,
-    /// The earliest time that any part except for the replica has requested.
+    /// The earliest time that delivery or the scheduled events have requested.
     wake_at: Duration,
     is_stopping: bool,
-    // Outputs of the parts that are not carried out yet. Empty between steps.
+    /// Sections for the replica. Empty between steps.
     proposals: Vec<Proposal>,
-    producer_outputs: Vec<producer::Output>,
-    dispatcher_outputs: Vec<dispatcher::Output>,
-    detector_outputs: Vec<failure_detector::Output>,
-    member_outputs: Vec<member::Output>,
 }
 
-/// A piece of delivery work.
+/// A piece of delivery work, which waits until the log has had its turn.
 #[derive(Debug)]
 enum Work {
     /// Applied entries, from the effect with this index on.
     Effects(Arc<Vec<Effect>>, usize),
-    Dispatcher(dispatcher::Input<'static>),
-    Member(member::Input),
+    ProposalApplied(Token),
+    ProposalLost(Token),
+    EventsRead(EventRead, ReadResult),
+    /// A message from the member of another process.
+    FromMember(NodeId, SessionId, ToLeader),
+    MemberDisconnected(NodeId, SessionId),
+    SuspendDelivery {
+        group: GroupId,
+        is_suspended: bool,
+    },
+    /// A message from the dispatcher of another process.
+    FromLeader(SessionId, ToMember),
+    /// An input from a service or a worker.
+    FromService(member::Input),
+    /// This process has joined a group.
+    Joined(GroupId, Declaration),
+    /// The log refused the command to join, because this process was removed without knowing it.
+    JoinRefused {
+        group: GroupId,
+        n_removals: u32,
+    },
     Wake,
+}
+
+impl Work {
+    /// Whether the work is for the member, which keeps its state when the leader changes.
+    const fn is_for_member(&self) -> bool {
+        matches!(
+            self,
+            Self::FromLeader(..)
+                | Self::FromService(_)
+                | Self::Joined(..)
+                | Self::JoinRefused { .. }
+        )
+    }
 }
 
 /// Maximum delivery work in one piece, as events × groups: about 150 µs. One entry can bring a
@@ -214,13 +245,9 @@ impl<R> Process<R> {
             wake_at: Duration::MAX,
             is_stopping: false,
             proposals: Vec::new(),
-            producer_outputs: Vec::new(),
-            dispatcher_outputs: Vec::new(),
-            detector_outputs: Vec::new(),
-            member_outputs: Vec::new(),
         };
         for output in opened.into_iter().flatten() {
-            process.execute_replica_outputs(now, output, out);
+            process.execute_replica_output(now, output, out);
         }
         process.exchange_messages(now, out);
         process
@@ -239,7 +266,8 @@ impl<R> Process<R> {
     /// When [`Input::Wake`] is needed, by the monotonic clock.
     pub fn wake_at(&self) -> Duration {
         let replica = self.replica.as_deref().and_then(Replica::wake_at);
-        let others = [replica, self.sender.overdue_at()].into_iter().flatten();
+        let others =
+            [replica, self.producer.wake_at(), self.sender.overdue_at()].into_iter().flatten();
         others.fold(self.tick_at.min(self.wake_at), Duration::min)
     }
 
@@ -293,9 +321,8 @@ impl<R> Process<R> {
                 Done::Replica(input) | Done::Written { input, .. } => {
                     self.step_replica(now, input, out)
                 }
-                Done::EventsRead { group, topic, from, result } => {
-                    let input = dispatcher::Input::ReadDone { group, topic, from, result };
-                    self.work.push_back(Work::Dispatcher(input));
+                Done::EventsRead(read, result) => {
+                    self.work.push_back(Work::EventsRead(read, result))
                 }
                 Done::ScheduledRead(read) => self.scheduled_read(now, read),
             },
@@ -303,8 +330,7 @@ impl<R> Process<R> {
             Input::HandlersBlocked(group) => self.handlers_blocked(group),
             Input::HandlersUnblocked(group) => self.memberships.unblock(group),
             Input::SuspendDelivery { group, is_suspended } => {
-                let input = dispatcher::Input::SuspendDelivery { group, is_suspended };
-                self.work.push_back(Work::Dispatcher(input));
+                self.work.push_back(Work::SuspendDelivery { group, is_suspended });
             }
             Input::LinkUp { peer, version } => self.search.link_up(peer, version),
             Input::LinkDown(peer) => {
@@ -314,7 +340,7 @@ impl<R> Process<R> {
             Input::Message { from, message } => self.message(now, from, message, out),
             Input::Stop => {
                 self.is_stopping = true;
-                self.producer.step(now.mono, producer::Input::Stop, &mut self.producer_outputs);
+                self.producer.stop();
             }
         }
         self.exchange_messages(now, out);
@@ -336,10 +362,12 @@ impl<R> Process<R> {
         } else if replica_at.is_some_and(|at| at <= now.mono) {
             self.step_replica(now, tidings_replica::Input::Wake, out);
         }
+        if self.producer.wake_at().is_some_and(|at| at <= now.mono) {
+            self.producer.advance(now.mono);
+        }
         if self.wake_at <= now.mono {
             // Each part requests its next wake-up again.
             self.wake_at = Duration::MAX;
-            self.producer.step(now.mono, producer::Input::Wake, &mut self.producer_outputs);
             self.work.push_back(Work::Wake);
             self.append_scheduled(now, out);
         }
@@ -353,9 +381,9 @@ impl<R> Process<R> {
     fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         for _ in 0..ROUNDS_MAX {
             if !self.is_stopping {
-                self.sender.send(now.mono, &mut self.producer, &mut self.producer_outputs);
+                self.sender.send(now.mono, &mut self.producer);
             }
-            self.execute_producer_outputs(now, out);
+            self.flush_producer(now, out);
             if self.proposals.is_empty() {
                 return;
             }
@@ -365,29 +393,23 @@ impl<R> Process<R> {
         unreachable!("a refused proposal was repeated without a pause");
     }
 
-    fn execute_producer_outputs(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        for output in std::mem::take(&mut self.producer_outputs) {
-            match output {
-                producer::Output::Propose { proposal, section, .. } => match self.leader() {
-                    Leader::This => self.propose(proposal, SectionKind::Records, section),
-                    Leader::Peer(to) => {
-                        let (id, producer) = (proposal, self.producer.producer());
-                        let message = Message::Propose { id, producer, section };
-                        out.push(Output::Send { to, message });
-                    }
-                    // The leader was lost in this step.
-                    Leader::Unknown => {
-                        let reason = NotProposed::NotLeader;
-                        let input = producer::Input::ProposalRefused { proposal, reason };
-                        self.producer.step(now.mono, input, &mut self.producer_outputs);
-                    }
-                },
-                producer::Output::Done { token, result } => {
-                    out.extend(self.sender.done(token, result).map(Output::Published));
+    /// Sends the producer's batches to the leader, and their results to the callers.
+    fn flush_producer(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        while let Some((id, section)) = self.producer.next_proposal() {
+            match self.leader() {
+                Leader::This => self.propose(id, SectionKind::Records, section),
+                Leader::Peer(to) => {
+                    let producer = self.producer.producer();
+                    let message = Message::Propose { id, producer, section };
+                    out.push(Output::Send { to, message });
                 }
-                producer::Output::WakeAt(at) => self.wake_before(at),
+                // The leader was lost in this step.
+                Leader::Unknown => {
+                    self.producer.proposal_refused(now.mono, id, NotProposed::NotLeader);
+                }
             }
         }
+        out.extend(self.producer.take_published().map(Output::Published));
     }
 
     fn propose(&mut self, token: Token, kind: SectionKind, body: bytes::Bytes) {

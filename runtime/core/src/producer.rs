@@ -11,20 +11,17 @@
 //! only when no proposal of its batch or of a later batch can reach the log any more.
 //!
 //! Invariants:
-//! - Each batch that was sent ends in exactly one [`Output::Done`].
+//! - Each batch that was sent ends in exactly one [`PublishedBatch`].
 //! - Batches are proposed in order, and no batch is proposed while an earlier batch waits to be
-//!   proposed. So the log
-//!   sees a gap only if a proposal was lost.
+//!   proposed. So the log sees a gap only if a proposal was lost.
 //! - The log keeps the results of at least as many batches as can be in flight, so the result of
 //!   each of them can be requested again.
 //! - A possibly stored batch is given up before the log forgets its producer. After that, sequence
 //!   number 0 would count as a first batch and be stored twice.
-//! - Inputs can be lost, late or repeated. Only [`Input::ProposalRefused`] refers to one proposal
-//!   for certain.
+//! - Replies can be lost, late or repeated. Only a [refusal](Producer::proposal_refused) refers to
+//!   one proposal for certain.
 
 mod batch;
-
-mod message;
 
 mod open_batches;
 
@@ -37,21 +34,22 @@ mod tests;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tidings_types::backoff::Backoff;
-use tidings_types::effect::{BatchReply, OffsetRange, Refused};
-use tidings_types::id::{ProducerId, Sequence, Token};
+use tidings_types::effect::{BatchReply, Refused};
+use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
 use tidings_types::limits::{
     PRODUCER_BATCHES_IN_FLIGHT, PRODUCER_BATCHES_IN_FLIGHT_MAX, PRODUCER_IDLE_MAX,
     PUBLISH_REFUSED_PAUSE, PUBLISH_RESEND_AFTER, PUBLISH_RESEND_AFTER_MAX, PUBLISH_TIMEOUT,
 };
 use tidings_types::seam::Rng;
-use tidings_types::sync::NextBatch;
+use tidings_types::sync::{NextBatch, SealedBatch};
 
-use crate::error::PublishError;
+use crate::error::{BatchResult, PublishError};
 use crate::message::NotProposed;
+use crate::output::PublishedBatch;
 use crate::producer::batch::ProducerBatch;
 
-pub use message::{Input, Output};
 pub use open_batches::{OpenBatches, refuse};
 pub(crate) use sender::BatchSender;
 
@@ -64,7 +62,7 @@ const PROPOSAL_TOKEN_MIN: u64 = 1 << 63;
 const GIVE_UP_AFTER: Duration = Duration::from_secs(PRODUCER_IDLE_MAX.as_secs() / 2);
 
 /// Whether a token identifies a proposal of a producer.
-pub const fn is_proposal(token: Token) -> bool {
+pub(crate) const fn is_proposal(token: Token) -> bool {
     PROPOSAL_TOKEN_MIN <= token.get()
 }
 
@@ -89,8 +87,11 @@ pub struct Producer<R> {
     /// When everything is resent, unless there is a reply before.
     resend_at: Option<Duration>,
     resend_backoff: Backoff,
-    /// The last requested wake-up.
     wake_at: Option<Duration>,
+    /// Records sections for the leader, each with the token of its proposal.
+    proposals: VecDeque<(Token, Bytes)>,
+    /// Batches that have ended.
+    published: Vec<PublishedBatch>,
 }
 
 impl<R: Rng> Producer<R> {
@@ -112,6 +113,8 @@ impl<R: Rng> Producer<R> {
             resend_at: None,
             resend_backoff: Backoff::new(PUBLISH_RESEND_AFTER, PUBLISH_RESEND_AFTER_MAX),
             wake_at: None,
+            proposals: VecDeque::new(),
+            published: Vec::new(),
         }
     }
 
@@ -119,16 +122,26 @@ impl<R: Rng> Producer<R> {
         self.producer
     }
 
-    /// Number of sent batches without a reply from the log.
-    pub fn n_in_flight(&self) -> usize {
-        self.in_flight.len()
+    /// When [`Producer::advance`] must be called if nothing else happens.
+    pub(crate) const fn wake_at(&self) -> Option<Duration> {
+        self.wake_at
+    }
+
+    /// Takes the next records section for the leader, and the token of its proposal.
+    pub fn next_proposal(&mut self) -> Option<(Token, Bytes)> {
+        self.proposals.pop_front()
+    }
+
+    /// Takes the batches that have ended, so that their callers get the results.
+    pub fn take_published(&mut self) -> impl Iterator<Item = PublishedBatch> {
+        self.published.drain(..)
     }
 
     /// Whether the open batch should be sent now. Otherwise it should grow.
     ///
     /// To be called again after each step, and at [`PUBLISH_TIMEOUT`] after the batch was opened: a
     /// batch that has waited so long is sent to fail.
-    pub fn can_send(&self, next: &NextBatch, now: Duration) -> bool {
+    pub(crate) fn can_send(&self, next: &NextBatch, now: Duration) -> bool {
         if next.opened + PUBLISH_TIMEOUT <= now {
             return true;
         }
@@ -137,52 +150,84 @@ impl<R: Rng> Producer<R> {
         self.can_propose(now) && self.in_flight.len() < n_in_flight_max && self.has_free_number()
     }
 
-    /// Takes an input, and appends the resulting outputs.
+    /// Sends a batch. Its deadline counts from the time when its first event was added.
     ///
     /// # Panics
-    /// If a batch is empty, or is sent although [`Producer::can_send`] does not allow it.
-    pub fn step(&mut self, now: Duration, input: Input, outputs: &mut Vec<Output>) {
-        match input {
-            Input::Send { token, topic, builder, opened } => {
-                assert!(builder.n_events() > 0, "a batch has an event");
-                let deadline = opened + PUBLISH_TIMEOUT;
-                let has_capacity = self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX;
-                assert!(
-                    has_capacity || deadline <= now,
-                    "a batch is sent only when `can_send` allows it"
-                );
-                self.in_flight.push_back(ProducerBatch::new(token, deadline, topic, builder));
-            }
-            Input::BatchReply(reply) => self.on_reply(reply, outputs),
-            Input::ProposalRefused { proposal, reason } => self.on_refused(now, proposal, reason),
-            Input::ProposalUnknown { proposal } => {
-                let is_proposed = |batch: &&mut ProducerBatch| batch.proposal == Some(proposal);
-                self.in_flight
-                    .iter_mut()
-                    .find(is_proposed)
-                    .into_iter()
-                    .for_each(ProducerBatch::lose_proposal);
-            }
-            Input::HasLeader(has_leader) => self.on_leader(has_leader),
-            Input::Wake => self.wake_at = None,
-            Input::Stop => return self.stop(outputs),
+    /// If the batch is empty, or if too many batches are in flight.
+    pub fn send(&mut self, now: Duration, topic: TopicId, batch: SealedBatch<BatchResult>) {
+        assert!(batch.builder.n_events() > 0, "a batch has an event");
+        let batch = ProducerBatch::new(topic, batch);
+        assert!(
+            self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX || batch.deadline <= now,
+            "a batch is sent only when `can_send` allows it"
+        );
+        self.in_flight.push_back(batch);
+        self.advance(now);
+    }
+
+    /// The log has replied to a batch, of any producer.
+    pub fn batch_replied(&mut self, now: Duration, reply: BatchReply) {
+        self.apply_reply(reply);
+        self.advance(now);
+    }
+
+    /// A proposal was certainly not made.
+    pub(crate) fn proposal_refused(&mut self, now: Duration, proposal: Token, reason: NotProposed) {
+        if let Some(batch) = self.proposed_with(proposal) {
+            batch.proposal = None;
+            batch.is_disk_full = reason == NotProposed::StorageFull;
+            self.paused_until = now + PUBLISH_REFUSED_PAUSE;
         }
+        self.advance(now);
+    }
+
+    /// There will be no reply to a proposal.
+    pub(crate) fn proposal_unknown(&mut self, now: Duration, proposal: Token) {
+        if let Some(batch) = self.proposed_with(proposal) {
+            batch.lose_proposal();
+        }
+        self.advance(now);
+    }
+
+    /// Sets whether there is a leader to propose to. Each `true` resends all batches.
+    pub fn set_has_leader(&mut self, now: Duration, has_leader: bool) {
+        self.has_leader = has_leader;
+        self.resend_at = None;
+        self.resend_backoff.reset();
+        if has_leader {
+            self.paused_until = Duration::ZERO;
+            self.in_flight.iter_mut().for_each(ProducerBatch::lose_proposal);
+        }
+        self.advance(now);
+    }
+
+    /// The node is stopping: all callers get a result now.
+    pub(crate) fn stop(&mut self) {
+        for mut batch in self.in_flight.drain(..) {
+            let is_not_stored = batch.is_not_stored();
+            let error = if is_not_stored { PublishError::Stopping } else { PublishError::Unknown };
+            self.published.extend(batch.finish(Err(error)));
+        }
+    }
+
+    /// Does everything that is due, or that the last change has made possible.
+    pub(crate) fn advance(&mut self, now: Duration) {
         self.resend_if_due(now);
         let is_old = |batch: &ProducerBatch| {
             batch.is_possibly_stored && batch.deadline + GIVE_UP_AFTER <= now
         };
         self.is_renewing |= self.in_flight.iter().any(is_old);
         self.release_numbers();
-        self.renew(outputs);
-        self.fail_overdue(now, outputs);
-        self.propose(now, outputs);
+        self.renew();
+        self.fail_overdue(now);
+        self.propose(now);
         if self.has_leader && self.in_flight.iter().any(|batch| batch.proposal.is_some()) {
             self.resend_at.get_or_insert(now + self.resend_backoff.delay());
         }
-        self.request_wake(now, outputs);
+        self.wake_at = self.next_wake(now);
     }
 
-    fn on_reply(&mut self, reply: BatchReply, outputs: &mut Vec<Output>) {
+    fn apply_reply(&mut self, reply: BatchReply) {
         let BatchReply { producer, sequence, result } = reply;
         let mut numbers = self.in_flight.iter().map(|batch| batch.number);
         let idx = numbers.position(|number| number == Some(sequence));
@@ -211,12 +256,12 @@ impl<R: Rng> Producer<R> {
         self.is_known = true;
         // It is unknown whether the log counts the number of a malformed section.
         self.is_renewing |= result == Err(Refused::Malformed);
-        let batch = self.in_flight.remove(idx).expect("just found");
+        let mut batch = self.in_flight.remove(idx).expect("just found");
         let result = result.map_err(|refused| match refused {
             Refused::ResultExpired { .. } => PublishError::Unknown,
             refused => PublishError::Refused(refused),
         });
-        notify(&batch, result, outputs);
+        self.published.extend(batch.finish(result));
     }
 
     /// The batch at `idx` reached the log before the batch with the `expected` number. So earlier
@@ -240,31 +285,8 @@ impl<R: Rng> Producer<R> {
         idx > 0 && first == Some(Sequence::new(0))
     }
 
-    fn on_refused(&mut self, now: Duration, proposal: Token, reason: NotProposed) {
-        let is_proposed = |batch: &&mut ProducerBatch| batch.proposal == Some(proposal);
-        if let Some(batch) = self.in_flight.iter_mut().find(is_proposed) {
-            batch.proposal = None;
-            batch.is_disk_full = reason == NotProposed::StorageFull;
-            self.paused_until = now + PUBLISH_REFUSED_PAUSE;
-        }
-    }
-
-    fn on_leader(&mut self, has_leader: bool) {
-        self.has_leader = has_leader;
-        self.resend_at = None;
-        self.resend_backoff.reset();
-        if has_leader {
-            self.paused_until = Duration::ZERO;
-            self.in_flight.iter_mut().for_each(ProducerBatch::lose_proposal);
-        }
-    }
-
-    fn stop(&mut self, outputs: &mut Vec<Output>) {
-        for batch in self.in_flight.drain(..) {
-            let is_not_stored = batch.is_not_stored();
-            let error = if is_not_stored { PublishError::Stopping } else { PublishError::Unknown };
-            notify(&batch, Err(error), outputs);
-        }
+    fn proposed_with(&mut self, proposal: Token) -> Option<&mut ProducerBatch> {
+        self.in_flight.iter_mut().find(|batch| batch.proposal == Some(proposal))
     }
 
     fn resend_if_due(&mut self, now: Duration) {
@@ -288,15 +310,15 @@ impl<R: Rng> Producer<R> {
     }
 
     /// Takes a new producer id as soon as no batch under the old id can get a reply.
-    fn renew(&mut self, outputs: &mut Vec<Output>) {
+    fn renew(&mut self) {
         if !self.is_renewing {
             return;
         }
         // The log can no longer detect repeats of these batches, so they must not be resent.
-        self.in_flight.retain(|batch| {
+        self.in_flight.retain_mut(|batch| {
             let is_lost = batch.is_possibly_stored && batch.proposal.is_none();
             if is_lost {
-                notify(batch, Err(PublishError::Unknown), outputs);
+                self.published.extend(batch.finish(Err(PublishError::Unknown)));
             }
             !is_lost
         });
@@ -311,26 +333,25 @@ impl<R: Rng> Producer<R> {
 
     /// Fails batches after their deadline. Batches that may be in the log are still resent until
     /// there is a reply.
-    fn fail_overdue(&mut self, now: Duration, outputs: &mut Vec<Output>) {
-        self.in_flight.retain(|batch| {
-            let is_over = !batch.is_reported && (batch.is_disk_full || batch.deadline <= now);
+    fn fail_overdue(&mut self, now: Duration) {
+        self.in_flight.retain_mut(|batch| {
+            let is_over = batch.has_callers() && (batch.is_disk_full || batch.deadline <= now);
             if batch.number.is_some() || !is_over {
                 return true;
             }
             let is_full = batch.is_disk_full;
             let error = if is_full { PublishError::StorageFull } else { PublishError::Unavailable };
-            notify(batch, Err(error), outputs);
+            self.published.extend(batch.finish(Err(error)));
             false
         });
         for batch in &mut self.in_flight {
             if batch.deadline <= now {
-                notify(batch, Err(PublishError::Unknown), outputs);
-                batch.is_reported = true;
+                self.published.extend(batch.finish(Err(PublishError::Unknown)));
             }
         }
     }
 
-    fn propose(&mut self, now: Duration, outputs: &mut Vec<Output>) {
+    fn propose(&mut self, now: Duration) {
         if !self.can_propose(now) {
             return;
         }
@@ -350,7 +371,7 @@ impl<R: Rng> Producer<R> {
             batch.proposal = Some(proposal);
             batch.is_disk_full = false;
             let section = batch.seal(self.producer, sequence);
-            outputs.push(Output::Propose { proposal, sequence, section });
+            self.proposals.push_back((proposal, section));
         }
     }
 
@@ -365,26 +386,11 @@ impl<R: Rng> Producer<R> {
         self.next_number.get() - first.get() < PRODUCER_BATCHES_IN_FLIGHT_MAX as u64
     }
 
-    fn request_wake(&mut self, now: Duration, outputs: &mut Vec<Output>) {
-        let without_result = self.in_flight.iter().filter(|batch| !batch.is_reported);
+    fn next_wake(&self, now: Duration) -> Option<Duration> {
+        let without_result = self.in_flight.iter().filter(|batch| batch.has_callers());
         let deadlines = without_result.map(|batch| batch.deadline);
         let pause = Some(self.paused_until).filter(|&until| self.has_leader && now < until);
-        let Some(at) = deadlines.chain(pause).chain(self.resend_at).min() else { return };
-        // An earlier wake-up is enough: the next wake-up is requested then.
-        if self.wake_at.is_none_or(|asked| asked <= now || at < asked) {
-            self.wake_at = Some(at);
-            outputs.push(Output::WakeAt(at));
-        }
-    }
-}
-
-fn notify(
-    batch: &ProducerBatch,
-    result: Result<OffsetRange, PublishError>,
-    outputs: &mut Vec<Output>,
-) {
-    if !batch.is_reported {
-        outputs.push(Output::Done { token: batch.token, result });
+        deadlines.chain(pause).chain(self.resend_at).min()
     }
 }
 

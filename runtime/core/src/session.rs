@@ -231,7 +231,7 @@ impl ToMember {
     ///
     /// # Errors
     /// The batch is empty or too long.
-    pub fn check(&self) -> Result<(), BadMessage> {
+    pub(crate) fn check(&self) -> Result<(), BadMessage> {
         match self {
             Self::Deliver { batch, deliveries, .. }
                 if !(1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()) =>

@@ -5,59 +5,43 @@ use std::io;
 use bytes::Bytes;
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Checkpoint, Reader, checkpoint};
-use tidings_replica as replica;
-use tidings_state::StateMachine;
+use tidings_replica::{self as replica, DiskTask};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::Event;
-use tidings_types::offset::{LogIndex, Offset, Term};
+use tidings_types::offset::Offset;
 use tracing::error;
-
-use crate::dispatcher::{ReadBlock, ReadResult};
 
 /// A piece of disk work. No two tasks of one kind run at the same time, except for reads of events.
 #[derive(Debug)]
 pub enum Task {
-    /// Encode and write a checkpoint of the state.
-    WriteCheckpoint {
-        /// The last entry in it.
-        index: LogIndex,
-        /// The term of that entry.
-        term: Term,
-        /// The membership and the history of the log, as of that entry.
-        consensus: Vec<u8>,
-        /// The state after that entry.
-        state: Box<StateMachine>,
-        /// The log's own part.
-        local: Vec<u8>,
-        /// Older checkpoints that must be kept.
-        keep: Vec<LogIndex>,
-    },
-    /// Write a snapshot that came from the leader.
-    WriteSnapshot(Checkpoint),
-    /// Read log entries for a follower that is behind.
-    ReadEntries {
-        first: LogIndex,
-        /// Stop after about this many bytes.
-        max_bytes: usize,
-    },
-    /// Read a part of a checkpoint for a follower that needs a snapshot.
-    ReadCheckpoint {
-        index: LogIndex,
-        /// Start of the part.
-        at: u64,
-        /// Maximum size.
-        max_bytes: usize,
-    },
+    /// Write a checkpoint or a snapshot, or read for a follower.
+    Replica(DiskTask),
     /// Read events for a group that is behind the events in memory.
-    ReadEvents {
-        group: GroupId,
-        topic: TopicId,
-        from: Offset,
-        /// Stop after about this many bytes.
-        max_bytes: usize,
-    },
+    ReadEvents(EventRead),
     /// Read scheduled events, each with the topic that it is for.
     ReadScheduled(Vec<(Offset, TopicId)>),
+}
+
+/// A request of the dispatcher for events of a topic. Each request has exactly one result.
+#[derive(Clone, Copy, Debug)]
+pub struct EventRead {
+    pub group: GroupId,
+    pub topic: TopicId,
+    /// The first event.
+    pub from: Offset,
+    /// The read stops after about this many bytes.
+    pub max_bytes: usize,
+}
+
+/// The result of an [`EventRead`].
+#[derive(Clone, Debug)]
+pub(crate) enum ReadResult {
+    /// Consecutive blocks. The first block starts at or before the requested offset.
+    Blocks(Vec<Block>),
+    /// There is no event at or after the requested offset.
+    End,
+    /// The read failed, with this error text.
+    Failed(String),
 }
 
 /// The result of a [`Task`], for the process that asked for it.
@@ -72,12 +56,7 @@ pub(crate) enum Done {
         input: replica::Input,
         error: Option<String>,
     },
-    EventsRead {
-        group: GroupId,
-        topic: TopicId,
-        from: Offset,
-        result: ReadResult,
-    },
+    EventsRead(EventRead, ReadResult),
     ScheduledRead(ReadScheduled),
 }
 
@@ -95,7 +74,7 @@ impl TaskResult {
         !matches!(
             self.0,
             Done::Written { error: Some(_), .. }
-                | Done::EventsRead { result: ReadResult::Failed(_), .. }
+                | Done::EventsRead(_, ReadResult::Failed(_))
                 | Done::ScheduledRead(ReadScheduled { has_failed: true, .. })
         )
     }
@@ -112,38 +91,44 @@ impl Task {
     /// reader logs and remembers every read that fails because of damage.
     pub fn run(self, disk: &dyn Disk, reader: &Reader) -> TaskResult {
         TaskResult(match self {
-            Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
-                let made = Checkpoint { index, term, consensus, state: state.encode(), local };
-                let written = checkpoint::write_keeping(disk, &made, &keep);
-                let done = written.map(|()| replica::Input::CheckpointWritten { index });
-                written_or(done, replica::Input::CheckpointFailed { index })
-            }
-            Self::WriteSnapshot(snapshot) => {
-                let index = snapshot.index;
-                let written = checkpoint::write_installed(disk, &snapshot);
-                let done = written.map(|digest| replica::Input::SnapshotWritten { index, digest });
-                written_or(done, replica::Input::SnapshotFailed { index })
-            }
-            Self::ReadEntries { first, max_bytes } => {
-                let entries = reader.read_entries(first, max_bytes).unwrap_or_default();
-                Done::Replica(replica::Input::EntriesRead(entries))
-            }
-            Self::ReadCheckpoint { index, at, max_bytes } => {
-                let part = reader.read_snapshot(index, at, max_bytes);
-                let (bytes, total) =
-                    part.map_or((None, 0), |(bytes, total)| (Some(Bytes::from(bytes)), total));
-                Done::Replica(replica::Input::CheckpointRead { index, at, bytes, total })
-            }
-            Self::ReadEvents { group, topic, from, max_bytes } => {
-                let result = match reader.read_disk(topic, from, max_bytes) {
+            Self::Replica(task) => run_for_replica(task, disk, reader),
+            Self::ReadEvents(read) => {
+                let result = match reader.read_disk(read.topic, read.from, read.max_bytes) {
                     Ok(blocks) if blocks.is_empty() => ReadResult::End,
-                    Ok(blocks) => found(blocks),
+                    Ok(blocks) => ReadResult::Blocks(blocks),
                     Err(error) => ReadResult::Failed(error.to_string()),
                 };
-                Done::EventsRead { group, topic, from, result }
+                Done::EventsRead(read, result)
             }
             Self::ReadScheduled(events) => Done::ScheduledRead(read_scheduled(reader, &events)),
         })
+    }
+}
+
+fn run_for_replica(task: DiskTask, disk: &dyn Disk, reader: &Reader) -> Done {
+    match task {
+        DiskTask::WriteCheckpoint { index, term, consensus, state, local, keep } => {
+            let made = Checkpoint { index, term, consensus, state: state.encode(), local };
+            let written = checkpoint::write_keeping(disk, &made, &keep);
+            let done = written.map(|()| replica::Input::CheckpointWritten { index });
+            written_or(done, replica::Input::CheckpointFailed { index })
+        }
+        DiskTask::WriteSnapshot { checkpoint: snapshot } => {
+            let index = snapshot.index;
+            let written = checkpoint::write_installed(disk, &snapshot);
+            let done = written.map(|digest| replica::Input::SnapshotWritten { index, digest });
+            written_or(done, replica::Input::SnapshotFailed { index })
+        }
+        DiskTask::ReadEntries { first, max_bytes } => {
+            let entries = reader.read_entries(first, max_bytes).unwrap_or_default();
+            Done::Replica(replica::Input::EntriesRead(entries))
+        }
+        DiskTask::ReadCheckpoint { index, at, max_bytes } => {
+            let part = reader.read_snapshot(index, at, max_bytes);
+            let (bytes, total) =
+                part.map_or((None, 0), |(bytes, total)| (Some(Bytes::from(bytes)), total));
+            Done::Replica(replica::Input::CheckpointRead { index, at, bytes, total })
+        }
     }
 }
 
@@ -177,14 +162,4 @@ fn read_scheduled(reader: &Reader, wanted: &[(Offset, TopicId)]) -> ReadSchedule
         read.events.extend(event.map(|event| (offset, topic, event)));
     }
     read
-}
-
-/// Converts blocks of the log for the dispatcher.
-pub(crate) fn found(blocks: Vec<Block>) -> ReadResult {
-    let convert = |Block { offset_range, index, at, records, .. }| ReadBlock {
-        offset_range,
-        log_order: (index, at),
-        records,
-    };
-    ReadResult::Blocks(blocks.into_iter().map(convert).collect())
 }

@@ -51,14 +51,14 @@ pub enum Input {
     },
     /// The log's writer has synced a job.
     Persisted(Persisted),
-    /// The result of [`Output::ReadEntries`]. Empty if the entries cannot be read.
+    /// The result of [`DiskTask::ReadEntries`]. Empty if the entries cannot be read.
     EntriesRead(Vec<Entry>),
-    /// The checkpoint of [`Output::WriteCheckpoint`] is durable.
+    /// The checkpoint of [`DiskTask::WriteCheckpoint`] is durable.
     CheckpointWritten { index: LogIndex },
-    /// The checkpoint of [`Output::WriteCheckpoint`] could not be written. There will be another
+    /// The checkpoint of [`DiskTask::WriteCheckpoint`] could not be written. There will be another
     /// checkpoint.
     CheckpointFailed { index: LogIndex },
-    /// The result of [`Output::ReadCheckpoint`].
+    /// The result of [`DiskTask::ReadCheckpoint`].
     CheckpointRead {
         index: LogIndex,
         /// Start of the part in the file.
@@ -68,13 +68,13 @@ pub enum Input {
         /// Size of the whole file.
         total: u64,
     },
-    /// The snapshot of [`Output::WriteSnapshot`] is durable.
+    /// The snapshot of [`DiskTask::WriteSnapshot`] is durable.
     SnapshotWritten {
         index: LogIndex,
         /// As returned by [`tidings_log::checkpoint::write_installed`].
         digest: u64,
     },
-    /// The snapshot of [`Output::WriteSnapshot`] could not be written. The leader sends it again.
+    /// The snapshot of [`DiskTask::WriteSnapshot`] could not be written. The leader sends it again.
     SnapshotFailed { index: LogIndex },
     /// Transfers leadership to another voter, before this node stops. Proposals are refused
     /// meanwhile. [`Output::RoleChanged`] reports the success. After one election timeout the
@@ -104,13 +104,8 @@ pub struct Proposal {
 pub enum Output {
     /// Give this job to the log's writer. Its result returns as [`Input::Persisted`].
     Write(WriteJob),
-    /// Read entries with `Reader::read_entries` on another thread, for a follower that is behind.
-    /// They return as [`Input::EntriesRead`]. One read at a time.
-    ReadEntries {
-        first: LogIndex,
-        /// Maximum size.
-        max_bytes: usize,
-    },
+    /// Run this task on another thread.
+    Run(DiskTask),
     /// Send a message to another replica. It may be lost.
     Send { to: NodeId, bytes: Bytes },
     /// Log entries were applied.
@@ -138,7 +133,24 @@ pub enum Output {
         /// All groups, if it leads.
         groups: Vec<GroupSnapshot>,
     },
-    /// Encode and write this checkpoint on another thread. Reply with [`Input::CheckpointWritten`]
+    /// The state was replaced by the state of a snapshot. Readers of effects must start again from
+    /// this state. The log entry of the snapshot is not durable yet.
+    SnapshotInstalled,
+    /// The replica has found damage in its log and has halted.
+    Damaged(Damage),
+}
+
+/// Disk work that a replica requests. It runs on another thread, and its result is an [`Input`].
+#[derive(Debug)]
+pub enum DiskTask {
+    /// Read entries with `Reader::read_entries`, for a follower that is behind.
+    /// They return as [`Input::EntriesRead`]. One read at a time.
+    ReadEntries {
+        first: LogIndex,
+        /// Maximum size.
+        max_bytes: usize,
+    },
+    /// Encode and write this checkpoint. Reply with [`Input::CheckpointWritten`]
     /// or [`Input::CheckpointFailed`]: without a reply there is never another checkpoint.
     WriteCheckpoint {
         /// The last entry in it.
@@ -155,8 +167,8 @@ pub enum Output {
         /// [`tidings_log::checkpoint::write_keeping`].
         keep: Vec<LogIndex>,
     },
-    /// Read a part of a checkpoint file with [`tidings_log::Reader::read_snapshot`] on another
-    /// thread. It returns as [`Input::CheckpointRead`]. One read at a time.
+    /// Read a part of a checkpoint file with [`tidings_log::Reader::read_snapshot`].
+    /// It returns as [`Input::CheckpointRead`]. One read at a time.
     ReadCheckpoint {
         index: LogIndex,
         /// Start of the part.
@@ -164,14 +176,9 @@ pub enum Output {
         /// Maximum size.
         max_bytes: usize,
     },
-    /// Write this snapshot with [`tidings_log::checkpoint::write_installed`] on another thread.
+    /// Write this snapshot with [`tidings_log::checkpoint::write_installed`].
     /// Reply with [`Input::SnapshotWritten`] or [`Input::SnapshotFailed`]. One snapshot at a time.
     WriteSnapshot { checkpoint: Checkpoint },
-    /// The state was replaced by the state of a snapshot. Readers of effects must start again from
-    /// this state. The log entry of the snapshot is not durable yet.
-    SnapshotInstalled,
-    /// The replica has found damage in its log and has halted.
-    Damaged(Damage),
 }
 
 /// Why a proposal was refused before it reached the log.

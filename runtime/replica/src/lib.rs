@@ -69,7 +69,7 @@ mod replica;
 mod support_test;
 
 pub use followers::MemberStatus;
-pub use interface::{Damage, Input, Output, Proposal, ProposeRefused, StepTime};
+pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
 pub use membership::{MembershipChange, MembershipStep};
 pub use membership_plan::RemovalRefused;
 pub use open::{OpenError, RecoveredLog};

@@ -31,7 +31,7 @@ use crate::election_timeouts::ElectionTimeouts;
 use crate::first_election::FirstElection;
 use crate::followers::Followers;
 use crate::history::{History, checksum_after};
-use crate::interface::Output;
+use crate::interface::{DiskTask, Output};
 use crate::leader_lease::LeaderLease;
 use crate::membership::is_lone_voter;
 use crate::options::{ReplicaOptions, TimeoutProfile};
@@ -239,7 +239,7 @@ impl Consensus {
             return;
         };
         self.is_reading = true;
-        out.push(Output::ReadEntries { first, max_bytes: FETCH_BYTES_MAX });
+        out.push(Output::Run(DiskTask::ReadEntries { first, max_bytes: FETCH_BYTES_MAX }));
     }
 
     pub(crate) fn entries_read(&mut self, entries: Vec<tidings_log::Entry>) {

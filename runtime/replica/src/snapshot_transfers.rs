@@ -11,7 +11,7 @@ use tidings_state::StateMachine;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
-use crate::interface::{Damage, Output};
+use crate::interface::{Damage, DiskTask, Output};
 use crate::ready::Consensus;
 use crate::snapshot_receiver::SnapshotReceiver;
 use crate::snapshot_sender::{SenderTick, SnapshotSender};
@@ -63,7 +63,7 @@ impl SnapshotTransfers {
         let Some(at) = sender.next_read().filter(|_| !self.is_reading) else { return };
         self.is_reading = true;
         let (index, _) = sender.position;
-        out.push(Output::ReadCheckpoint { index, at, max_bytes: PART_BYTES_MAX });
+        out.push(Output::Run(DiskTask::ReadCheckpoint { index, at, max_bytes: PART_BYTES_MAX }));
     }
 
     /// A part was read, or cannot be read.
@@ -170,7 +170,9 @@ impl SnapshotTransfers {
                 if let Some(contents) = receiver.contents() {
                     consensus.check_history_of(message.from, &contents.consensus)?;
                 }
-                out.extend(complete.map(|checkpoint| Output::WriteSnapshot { checkpoint }));
+                out.extend(
+                    complete.map(|checkpoint| Output::Run(DiskTask::WriteSnapshot { checkpoint })),
+                );
                 SnapshotPayload::Received
             }
             Err(reason) => {

@@ -5,7 +5,7 @@
 //! the log's tail. raft-rs then has to wait, and the driver reads the disk:
 //!
 //! ```text
-//!   request ─▶ Output::ReadEntries ─▶ disk ─▶ Input::EntriesRead ─▶ raft-rs repeats the request
+//!   request ─▶ DiskTask::ReadEntries ─▶ disk ─▶ Input::EntriesRead ─▶ raft-rs repeats the request
 //! ```
 //!
 //! A follower that needs purged entries gets the snapshot of the checkpoint up to which the log is

@@ -7,7 +7,7 @@ use tidings_types::limits::{GROUP_DEAD_LETTERS_MAX, GROUP_IN_FLIGHT_EVENTS_MAX};
 
 use crate::backlog::WaitReason;
 use crate::dispatcher::driver_test::World;
-use crate::dispatcher::interface::{Notice, PauseReason};
+use crate::output::{Notice, PauseReason};
 
 fn world(n_workers: u32) -> World {
     let mut world = World::new(7, n_workers);

@@ -8,11 +8,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_log::Block;
+use tidings_replica::Proposal;
 use tidings_state::{EventState, StateMachine};
-use tidings_types::effect::{Effect, OffsetRange, Refused, given_up_ms};
+use tidings_types::effect::{Accepted, Effect, OffsetRange, Refused, given_up_ms};
 use tidings_types::event::NewEvent;
-use tidings_types::id::WorkerId;
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
+use tidings_types::id::{
+    GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId, WorkerId,
+};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
@@ -20,26 +23,21 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::{DELIVERY_BYTES_MAX, DELIVERY_EVENTS_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset};
-use tidings_types::seam::{Rng, SplitMix};
+use tidings_types::seam::{Rng, SplitMix, millis};
 
 use crate::declaration::Declaration;
-use crate::dispatcher::{Dispatcher, Input, Notice, Output, ReadBlock, ReadResult};
-use crate::failure_detector::{self, FailureDetector};
+use crate::dispatcher::{Clocks, Dispatcher, Outbox};
+use crate::failure_detector::FailureDetector;
 use crate::member::{self, Member};
+use crate::output::{Notice, Output};
 use crate::session::{SessionId, ToLeader, ToMember};
+use crate::task::{EventRead, ReadResult};
 use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, WorkerBatches};
 
 pub(super) const NODE: NodeId = NodeId::new(1);
 
 /// An event as one group sees it.
 type Seen = (GroupId, TopicId, Offset);
-
-#[derive(Clone, Debug)]
-pub(super) struct Proposal {
-    token: Token,
-    kind: SectionKind,
-    body: Bytes,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct TestWorker {
@@ -86,7 +84,7 @@ pub(super) struct World {
     pub(super) now_ms: u64,
     pub(super) state: StateMachine,
     index: u64,
-    log: BTreeMap<TopicId, Vec<ReadBlock>>,
+    log: BTreeMap<TopicId, Vec<Block>>,
     pub(super) dispatcher: Dispatcher,
     pub(super) is_leading: bool,
     pub(super) proposals: VecDeque<Proposal>,
@@ -96,7 +94,7 @@ pub(super) struct World {
     pub(super) replies_are_slow: bool,
     /// Applied proposals without a reply.
     replies: VecDeque<Token>,
-    pub(super) reads: VecDeque<(GroupId, TopicId, Offset)>,
+    pub(super) reads: VecDeque<EventRead>,
     wake_at_ms: Option<u64>,
     pub(super) processes: BTreeMap<NodeId, Process>,
     pub(super) workers: BTreeMap<(NodeId, GroupId, WorkerId), TestWorker>,
@@ -301,8 +299,7 @@ impl World {
 
     /// The process serves a group that it has joined.
     fn begin(&mut self, node: NodeId, group: GroupId) {
-        let declaration = Declaration::default();
-        self.step_member(node, member::Input::ServiceUp { group, declaration });
+        self.service_up(node, group);
         for worker in (0..self.n_workers).map(WorkerId::new) {
             self.workers.entry((node, group, worker)).or_default();
             if !self.workers[&(node, group, worker)].is_up {
@@ -354,41 +351,30 @@ impl World {
 
     // The dispatcher.
 
-    pub(super) fn step(&mut self, input: Input<'_>) {
-        let mut out = Vec::new();
-        self.dispatcher.step(self.now(), input, &mut out);
-        for output in out {
-            match output {
-                Output::Send { member, session, message } => self.notify(member, session, message),
-                Output::Pinged { member, session, sent } => {
-                    let has_leader_lease = true;
-                    self.step_detector(failure_detector::Input::Pinged {
-                        member,
-                        session,
-                        sent,
-                        has_leader_lease,
-                    });
-                }
-                Output::InvalidMessage { member, reason: why, .. } => {
-                    panic!("{member} sent an invalid message: {why}")
-                }
-                Output::Read { group, topic, from, max_bytes } => {
-                    assert!(0 < max_bytes);
-                    self.reads.push_back((group, topic, from));
-                }
-                Output::Propose { token, kind, body, may_wait } => {
-                    assert!(self.is_leading, "proposed without leading");
-                    assert_eq!(may_wait, kind == SectionKind::Acks);
-                    self.proposals.push_back(Proposal { token, kind, body });
-                }
-                Output::WakeAt(at) => {
-                    let at_ms = u64::try_from(at.as_millis()).unwrap();
-                    assert!(self.now_ms < at_ms, "a wake in the past");
-                    self.wake_at_ms = Some(self.wake_at_ms.map_or(at_ms, |other| other.min(at_ms)));
-                }
-                Output::Notify(notice) => self.notices.push(notice),
-            }
+    pub(super) const fn clocks(&self) -> Clocks {
+        Clocks { cluster_ms: self.now_ms, mono_ms: self.now_ms, wall_ms: 0 }
+    }
+
+    /// Calls the dispatcher, and carries out the results.
+    pub(super) fn step<T>(&mut self, call: impl FnOnce(&mut Dispatcher, Clocks) -> T) -> T {
+        let now = self.clocks();
+        let result = call(&mut self.dispatcher, now);
+        self.wake_at_ms = self.dispatcher.wake_at_ms();
+        assert!(self.wake_at_ms.is_none_or(|at_ms| self.now_ms < at_ms), "a wake in the past");
+        let Outbox { messages, proposals, reads, notices } =
+            std::mem::take(self.dispatcher.outbox());
+        for Proposal { kind, may_wait, .. } in &proposals {
+            assert!(self.is_leading, "proposed without leading");
+            assert_eq!(*may_wait, *kind == SectionKind::Acks);
         }
+        assert!(reads.iter().all(|read| 0 < read.max_bytes));
+        self.proposals.extend(proposals);
+        self.reads.extend(reads);
+        self.notices.extend(notices);
+        for (member, session, message) in messages {
+            self.notify(member, session, message);
+        }
+        result
     }
 
     // Between the dispatcher and the members.
@@ -408,43 +394,53 @@ impl World {
         }
     }
 
-    pub(super) fn step_detector(&mut self, input: failure_detector::Input<'_>) {
-        let mut out = Vec::new();
-        self.failure_detector.step(self.now(), input, &mut out);
-        for output in out {
-            match output {
-                failure_detector::Output::Pong { member, session, sent } => {
-                    self.notify(member, session, ToMember::Pong { sent });
-                }
-                failure_detector::Output::Propose(command) => {
-                    let Command::LeaveGroup { node, .. } = &command else { panic!("{command:?}") };
-                    let may_start = self.now() < self.processes[node].member.lease_end();
-                    assert!(!may_start, "{node} is removed and may still start events");
-                    self.may_repeat = true;
-                    self.commands.push_back(command);
-                }
-                failure_detector::Output::WakeAt(at) => {
-                    self.detector_wake_ms = u64::try_from(at.as_millis()).unwrap();
-                }
-            }
+    fn check_members(&mut self) {
+        for command in self.failure_detector.check_members(self.now()) {
+            let Command::LeaveGroup { node, .. } = &command else { panic!("{command:?}") };
+            let may_start = self.now() < self.processes[node].member.lease_end();
+            assert!(!may_start, "{node} is removed and may still start events");
+            self.may_repeat = true;
+            self.commands.push_back(command);
         }
+        self.wake_detector_later();
     }
 
-    pub(super) fn step_member(&mut self, node: NodeId, input: member::Input) {
+    fn wake_detector_later(&mut self) {
+        self.detector_wake_ms = millis(self.failure_detector.next_check(self.now()).unwrap());
+    }
+
+    fn step_member(&mut self, node: NodeId, input: member::Input) {
+        self.call_member(node, |process, now, out| process.member.step(now, input, out));
+    }
+
+    fn service_up(&mut self, node: NodeId, group: GroupId) {
+        self.call_member(node, |process, now, out| {
+            process.member.service_up(now, group, Declaration::default(), out);
+        });
+    }
+
+    /// Calls the member of a process, and carries out the results.
+    fn call_member(
+        &mut self,
+        node: NodeId,
+        call: impl FnOnce(&mut Process, Duration, &mut Vec<Output<()>>),
+    ) {
         let (now, mut out) = (self.now(), Vec::new());
         let process = self.processes.get_mut(&node).unwrap();
         let held = if self.is_strict { process.member.running_batches() } else { Vec::new() };
-        process.member.step(now, input, &mut out);
+        call(process, now, &mut out);
+        if let Some(at) = process.member.take_wake_at() {
+            process.wake_at_ms = process.wake_at_ms.min(millis(at));
+        }
+        while let Some((session, message)) = process.member.next_message() {
+            process.session = session;
+            if process.is_linked {
+                process.up.push_back((session, message));
+            }
+        }
         for output in out {
-            let process = self.processes.get_mut(&node).unwrap();
             match output {
-                member::Output::Send { session, message } => {
-                    process.session = session;
-                    if process.is_linked {
-                        process.up.push_back((session, message));
-                    }
-                }
-                member::Output::Deliver { group, worker, batch, deliveries } => {
+                Output::Deliver { group, worker, batch, deliveries } => {
                     let found = self.workers.get_mut(&(node, group, worker)).unwrap();
                     // The worker has stopped, but the member does not know it yet. The batch is
                     // lost, and returns when the member learns of it.
@@ -452,16 +448,12 @@ impl World {
                         found.batches.deliver(batch, deliveries);
                     }
                 }
-                member::Output::Recall { group, worker, batch, when } => {
+                Output::Recall { group, worker, batch, when } => {
                     let found = self.workers.get_mut(&(node, group, worker)).unwrap();
                     found.reports.extend(found.batches.recall(batch, when, now));
                 }
-                member::Output::Removed { group, n_removals } => {
-                    process.joins.insert(group, n_removals);
-                }
-                member::Output::WakeAt(at) => {
-                    process.wake_at_ms = u64::try_from(at.as_millis()).unwrap();
-                }
+                Output::WorkerReady { .. } => {}
+                other => panic!("{other:?} is no output of a member"),
             }
         }
         // Batches can return from the member's queue, and from workers that have stopped.
@@ -492,7 +484,13 @@ impl World {
         };
         let lost: Vec<_> = process.down.iter().filter(|sent| is_lost(sent)).cloned().collect();
         lost.iter().for_each(|(_, sent)| self.lose_batch(node, sent));
-        self.step(Input::MemberMessage { member: node, session, message });
+        let ping = self.step(|it, now| it.member_message(now, (node, session), message));
+        let ping = ping.unwrap_or_else(|why| panic!("{node} sent an invalid message: {why}"));
+        if let Some(sent) = ping
+            && self.failure_detector.pinged(self.now(), (node, session.incarnation), true)
+        {
+            self.notify(node, session, ToMember::Pong { sent });
+        }
         true
     }
 
@@ -507,7 +505,9 @@ impl World {
             ToMember::Deliver { batch, .. } => Some(*batch),
             _ => None,
         };
-        self.step_member(node, member::Input::LeaderMessage { session, message });
+        self.call_member(node, |process, now, out| {
+            process.joins.extend(process.member.leader_message(now, session, message, out));
+        });
         // A member without a session ignores the batch, and a member that drains returns it.
         self.forget_unless_held(node, batch);
         true
@@ -540,9 +540,9 @@ impl World {
         for (_, message) in std::mem::take(&mut process.down) {
             self.lose_batch(node, &message);
         }
-        self.step_member(node, member::Input::Disconnected);
+        self.call_member(node, |process, _, _| process.member.end_session());
         if self.is_leading {
-            self.step(Input::MemberDisconnected { member: node, session });
+            self.step(|it, now| it.member_disconnected(now, node, session));
         }
     }
 
@@ -550,7 +550,7 @@ impl World {
         let process = self.processes.get_mut(&node).unwrap();
         if self.is_leading && !process.is_paused && !std::mem::replace(&mut process.is_linked, true)
         {
-            self.step_member(node, member::Input::Connected);
+            self.call_member(node, |process, now, _| process.member.start_session(now));
         }
     }
 
@@ -600,13 +600,13 @@ impl World {
         self.now_ms += millis;
         self.wake();
         if self.is_leading && self.detector_wake_ms <= self.now_ms {
-            self.step_detector(failure_detector::Input::Wake);
+            self.check_members();
         }
         for node in self.processes.keys().copied().collect::<Vec<_>>() {
             let process = &self.processes[&node];
             if !process.is_paused && process.wake_at_ms <= self.now_ms {
                 self.processes.get_mut(&node).unwrap().wake_at_ms = u64::MAX;
-                self.step_member(node, member::Input::Wake);
+                self.call_member(node, |process, now, out| process.member.wake(now, out));
             }
         }
     }
@@ -677,15 +677,13 @@ impl World {
 
     pub(super) fn wake(&mut self) {
         if self.wake_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
-            self.wake_at_ms = None;
-            self.step(Input::Wake);
+            self.step(Dispatcher::wake);
         }
     }
 
     /// Wakes the dispatcher too early. Returns when it wants to be woken next.
     pub(super) fn wake_early(&mut self) -> Option<u64> {
-        self.wake_at_ms = None;
-        self.step(Input::Wake);
+        self.step(Dispatcher::wake);
         self.wake_at_ms
     }
 
@@ -765,8 +763,8 @@ impl World {
         for effect in &effects {
             self.note(effect);
         }
-        self.step(Input::Effects(&effects));
-        self.step_detector(failure_detector::Input::Effects(&effects));
+        self.step(|it, now| it.apply_effects(now, &effects));
+        self.failure_detector.apply_effects(self.now(), &effects);
         self.replies.extend(taken.iter().map(|proposal| proposal.token));
         if !self.replies_are_slow || (!self.fails_at_once && self.chance(5)) {
             self.reply();
@@ -776,7 +774,7 @@ impl World {
     /// Replies to applied proposals.
     pub(super) fn reply(&mut self) {
         while let Some(token) = self.replies.pop_front() {
-            self.step(Input::ProposalApplied { token });
+            self.step(|it, now| it.proposal_applied(now, token));
         }
     }
 
@@ -793,13 +791,9 @@ impl World {
                         assert!(is_new, "a transaction was published twice");
                     }
                 }
-                let (offset_range, log_order) =
-                    (accepted.offset_range, (accepted.index, accepted.at));
-                self.log.entry(topic).or_default().push(ReadBlock {
-                    offset_range,
-                    log_order,
-                    records,
-                });
+                let Accepted { offset_range, index, at, .. } = *accepted;
+                let block = Block { offset_range, index, at, stored_ms: self.now_ms, records };
+                self.log.entry(topic).or_default().push(block);
             }
             Effect::MembersChanged { group, members, .. } => self.fence(*group, members),
             Effect::Failed { .. } => self.n_failures_counted += 1,
@@ -832,15 +826,15 @@ impl World {
 
     pub(super) fn lose(&mut self, at: usize) {
         if let Some(proposal) = self.proposals.remove(at) {
-            self.step(Input::ProposalLost { token: proposal.token });
+            self.step(|it, now| it.proposal_lost(now, proposal.token));
         }
     }
 
     /// Replies to a read, sometimes with a failure.
     pub(super) fn reply_to_read(&mut self, may_fail: bool) {
-        let Some((group, topic, from)) = self.reads.pop_front() else { return };
+        let Some(read @ EventRead { topic, from, .. }) = self.reads.pop_front() else { return };
         let fails = may_fail && self.chance(10);
-        let is_after = |ReadBlock { offset_range, .. }: &&ReadBlock| {
+        let is_after = |Block { offset_range, .. }: &&Block| {
             from < offset_range.first.plus(offset_range.n_events.into())
         };
         let n_blocks = 1 + self.rng.below(4) as usize;
@@ -853,15 +847,15 @@ impl World {
         } else {
             ReadResult::Blocks(blocks)
         };
-        self.step(Input::ReadDone { group, topic, from, result });
+        self.step(|it, now| it.end_read(now, read, result));
     }
 
     /// Ends the leadership. Proposals are applied before the next term, later, or never. Some are
     /// reported as lost.
     pub(super) fn follow(&mut self) {
         self.is_leading = false;
-        self.step(Input::Follow);
-        self.step_detector(failure_detector::Input::Follow);
+        self.step(|it, _| it.stop_leading());
+        self.failure_detector.stop_leading();
         self.commands.clear();
         if self.is_instant || self.chance(70) {
             for node in self.processes.keys().copied().collect::<Vec<_>>() {
@@ -878,7 +872,7 @@ impl World {
         let n_late = self.rng.below(4) as usize;
         for (proposal, n) in std::mem::take(&mut self.proposals).into_iter().zip(0..) {
             if self.chance(50) {
-                self.step(Input::ProposalLost { token: proposal.token });
+                self.step(|it, now| it.proposal_lost(now, proposal.token));
             }
             if n < n_applied {
                 let mut entry = EntryBuilder::with_capacity(0);
@@ -944,8 +938,9 @@ impl World {
         self.apply_late();
         self.is_leading = true;
         let snapshots = self.state.group_snapshots();
-        self.step_detector(failure_detector::Input::Lead(&snapshots));
-        self.step(Input::Lead(snapshots));
+        self.failure_detector.start_leading(self.now(), &snapshots);
+        self.wake_detector_later();
+        self.step(|it, now| it.start_leading(now, &snapshots));
         if self.is_instant {
             self.link(NODE);
         }
@@ -1161,10 +1156,7 @@ impl World {
 
     pub(super) fn serve(&mut self, group: GroupId) {
         self.draining.remove(&group);
-        self.step_member(
-            NODE,
-            member::Input::ServiceUp { group, declaration: Declaration::default() },
-        );
+        self.service_up(NODE, group);
     }
 
     // The end.

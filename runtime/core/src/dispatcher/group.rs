@@ -27,13 +27,14 @@ use crate::backlog::Backlog;
 use crate::dispatcher::breaker::EventRef;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::group_members::GroupMembers;
-use crate::dispatcher::interface::{PauseReason, ReadResult};
 use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::outcome_queue::OutcomeQueue;
-use crate::dispatcher::pending_proposals::StepContext;
 use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::Stage;
+use crate::output::PauseReason;
 use crate::session::ToMember;
+use crate::task::ReadResult;
 use crate::worker_batches::BatchId;
 
 /// Events that are scanned at least before the next delivery, so that batches can be full.

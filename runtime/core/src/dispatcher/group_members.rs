@@ -10,8 +10,7 @@ use crate::declaration::Declaration;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::handler_speed::HandlerSpeed;
 use crate::dispatcher::in_flight::InFlightBatches;
-use crate::dispatcher::interface::Output;
-use crate::dispatcher::pending_proposals::{Sessions, StepContext};
+use crate::dispatcher::step::{Sessions, StepContext};
 use crate::session::{MemberService, ToMember};
 
 /// The members of one group.
@@ -190,7 +189,7 @@ impl GroupMembers {
         let member = self.get(member_idx).node;
         if let Some(session) = step.sessions.get_mut(&member) {
             session.unreceived_bytes += message.paced_bytes();
-            step.out.push(Output::Send { member, session: session.id, message });
+            step.out.send(member, session.id, message);
         }
     }
 

@@ -12,9 +12,9 @@ use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::Offset;
 
 use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::interface::{LogOrder, Output, ReadResult};
-use crate::dispatcher::pending_proposals::StepContext;
-use crate::dispatcher::subscription_reader::{ScannedEvent, SubscriptionReader};
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::subscription_reader::{LogOrder, ScannedEvent, SubscriptionReader};
+use crate::task::{EventRead, ReadResult};
 
 /// Fetched events of one group that are not scanned yet. Each subscription may exceed it by one block.
 const FETCHED_BYTES_MAX: usize = 8 * READ_STEP_BYTES;
@@ -69,7 +69,7 @@ impl LogScan {
                 && let Some(from) = subscription.begin_read(step.now_ms)
             {
                 self.n_reads_in_flight += 1;
-                step.out.push(Output::Read { group: step.group, topic, from, max_bytes });
+                step.out.reads.push(EventRead { group: step.group, topic, from, max_bytes });
             }
         }
     }

@@ -4,64 +4,73 @@
 //! change nothing. A member without a session is asked to resume.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::RESUME_BATCHES_MAX;
 
-use crate::dispatcher::Dispatcher;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::interface::Output;
-use crate::dispatcher::member_session::MemberSession;
-use crate::dispatcher::pending_proposals::{Session, StepContext};
 use crate::dispatcher::resume::GroupResume;
+use crate::dispatcher::step::{Clocks, Session, StepContext};
+use crate::dispatcher::{Dispatcher, MemberSession};
 use crate::session::{
     BATCHES_MAX, BadMessage, Resume, ResumeBatch, SessionId, ToLeader, ToMember, check_declaration,
     check_workers,
 };
 
 impl Dispatcher {
-    pub(super) fn on_member_message(
+    /// Takes a message from a member. The messages of a session must arrive complete and in order.
+    ///
+    /// If it is a ping of an open session, returns the time at which it was sent. The failure
+    /// detector decides about the reply, which must follow the messages that are in the outbox.
+    ///
+    /// # Errors
+    /// If the message is invalid. The session ends, and the caller must close the link. Events that
+    /// the member holds stay in flight until it resumes or is removed.
+    pub fn member_message(
+        &mut self,
+        now: Clocks,
+        (member, session): (NodeId, SessionId),
+        message: ToLeader,
+    ) -> Result<Option<Duration>, BadMessage> {
+        self.step(now, |this| {
+            let result = this.route_message((member, session), message);
+            result.inspect_err(|_| this.disconnect(member, session))
+        })
+    }
+
+    /// The link to a member is closed. No more messages of this session will come.
+    pub(crate) fn member_disconnected(&mut self, now: Clocks, member: NodeId, session: SessionId) {
+        self.step(now, |this| {
+            if this.is_leading && this.member_sessions.entry(member).or_default().session == session
+            {
+                this.disconnect(member, session);
+            }
+        });
+    }
+
+    fn route_message(
         &mut self,
         (member, session): (NodeId, SessionId),
         message: ToLeader,
-        now_ms: u64,
-        out: &mut Vec<Output>,
-    ) {
-        if !self.is_leading {
-            return;
+    ) -> Result<Option<Duration>, BadMessage> {
+        if !self.is_leading || session < self.member_sessions.entry(member).or_default().session {
+            return Ok(None);
         }
-        let member_session = self.member_sessions.entry(member).or_default();
-        if session < member_session.session {
-            return;
-        }
-        let result = match message {
-            ToLeader::Resume(part) => self.resume((member, session), part, now_ms, out),
+        match message {
+            ToLeader::Resume(part) => self.resume((member, session), part)?,
             _ if self.sessions.get(&member).map(|open| open.id) != Some(session) => {
-                let message = ToMember::RequestResume;
-                out.push(Output::Send { member, session, message });
-                return;
+                self.outbox.send(member, session, ToMember::RequestResume);
             }
-            ToLeader::Ping { sent } => {
-                out.push(Output::Pinged { member, session, sent });
-                return;
-            }
-            ToLeader::Received { n_bytes } => return self.received(member, n_bytes as usize),
-            message => self.on_group_message(member, message, now_ms, out),
-        };
-        if let Err(reason) = result {
-            self.disconnect(member, session);
-            out.push(Output::InvalidMessage { member, session, reason });
+            ToLeader::Ping { sent } => return Ok(Some(sent)),
+            ToLeader::Received { n_bytes } => self.received(member, n_bytes as usize),
+            message => self.on_group_message(member, message)?,
         }
+        Ok(None)
     }
 
-    fn on_group_message(
-        &mut self,
-        member: NodeId,
-        message: ToLeader,
-        now_ms: u64,
-        out: &mut Vec<Output>,
-    ) -> Result<(), BadMessage> {
+    fn on_group_message(&mut self, member: NodeId, message: ToLeader) -> Result<(), BadMessage> {
         let (ToLeader::ServiceUp { group, .. }
         | ToLeader::ServiceDraining { group }
         | ToLeader::Workers { group, .. }
@@ -70,10 +79,10 @@ impl Dispatcher {
             return Ok(());
         };
         if !self.groups.contains_key(&group) {
-            self.send_group_deleted(member, group, out);
+            self.send_group_deleted(member, group);
             return Ok(());
         }
-        self.with_step(group, now_ms, out, |group, step| {
+        self.with_group(group, |group, step| {
             let member_idx = group.members.find_or_add(member);
             apply_group_message(group, member_idx, message, step)
         })
@@ -92,19 +101,17 @@ impl Dispatcher {
         }
     }
 
-    /// The member learns of it when the group refuses it to join again.
-    fn send_group_deleted(&self, member: NodeId, group: GroupId, out: &mut Vec<Output>) {
+    /// The member tries to join again, and learns from the refusal that the group is deleted.
+    fn send_group_deleted(&mut self, member: NodeId, group: GroupId) {
         let Some(&Session { id: session, .. }) = self.sessions.get(&member) else { return };
         let message = ToMember::Removed { group, n_removals: 0 };
-        out.push(Output::Send { member, session, message });
+        self.outbox.send(member, session, message);
     }
 
     fn resume(
         &mut self,
         (member, session): (NodeId, SessionId),
         part: Resume,
-        now_ms: u64,
-        out: &mut Vec<Output>,
     ) -> Result<(), BadMessage> {
         let member_session = self.member_sessions.entry(member).or_default();
         if member_session.session < session {
@@ -117,7 +124,7 @@ impl Dispatcher {
         let member_session = self.member_sessions.entry(member).or_default();
         if usize::try_from(part.part_idx) != Ok(member_session.parts.len()) {
             member_session.parts.clear();
-            out.push(Output::Send { member, session, message: ToMember::RequestResume });
+            self.outbox.send(member, session, ToMember::RequestResume);
             return Ok(());
         }
         member_session.n_items += 1 + part.services.len() + part.batches.len();
@@ -132,7 +139,7 @@ impl Dispatcher {
         let parts = std::mem::take(&mut member_session.parts);
         let resumes = self.split_by_group(parts)?;
         self.sessions.insert(member, Session { id: session, unreceived_bytes: 0 });
-        self.resume_groups(member, resumes, now_ms, out);
+        self.resume_groups(member, resumes);
         Ok(())
     }
 
@@ -167,33 +174,20 @@ impl Dispatcher {
         Ok(resumes)
     }
 
-    fn resume_groups(
-        &mut self,
-        member: NodeId,
-        mut resumes: BTreeMap<GroupId, GroupResume>,
-        now_ms: u64,
-        out: &mut Vec<Output>,
-    ) {
+    fn resume_groups(&mut self, member: NodeId, mut resumes: BTreeMap<GroupId, GroupResume>) {
         // Groups that the resume does not mention may have waited for this member, too.
         for (&group, _) in self.groups.iter().filter(|(_, it)| it.members.find(member).is_some()) {
             resumes.entry(group).or_default();
         }
         for (group, resume) in resumes {
             if !self.groups.contains_key(&group) {
-                self.send_group_deleted(member, group, out);
+                self.send_group_deleted(member, group);
                 continue;
             }
-            self.with_step(group, now_ms, out, |group, step| {
+            self.with_group(group, |group, step| {
                 let member_idx = group.members.find_or_add(member);
                 group.resume(member_idx, resume, step);
             });
-        }
-    }
-
-    pub(super) fn member_disconnected(&mut self, member: NodeId, session: SessionId) {
-        let member_session = self.member_sessions.entry(member).or_default();
-        if self.is_leading && member_session.session == session {
-            self.disconnect(member, session);
         }
     }
 

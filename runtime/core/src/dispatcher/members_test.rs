@@ -15,7 +15,6 @@ use tidings_types::seam::{Rng, SplitMix};
 
 use crate::declaration::Declaration;
 use crate::dispatcher::driver_test::{NODE, World};
-use crate::dispatcher::interface::{Input, Output};
 use crate::session::{
     BadMessage, MemberService, Resume, ResumeBatch, ResumeEvent, SessionId, ToLeader, ToMember,
 };
@@ -112,18 +111,16 @@ fn service_that_starts_after_its_removal_joins_again() {
     world.leave(group, NODE);
     let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
     let resume = Resume { is_last: true, ..Resume::default() };
-    let mut out = Vec::new();
+    let now = world.clocks();
     for message in [
         ToLeader::Resume(resume),
         ToLeader::ServiceUp { group, declaration: Declaration::default() },
     ] {
-        let input = Input::MemberMessage { member: NODE, session, message };
-        world.dispatcher.step(world.now(), input, &mut out);
+        world.dispatcher.member_message(now, (NODE, session), message).unwrap();
     }
     let removed = ToMember::Removed { group, n_removals: 1 };
-    let is_told =
-        |output: &Output| matches!(output, Output::Send { message, .. } if *message == removed);
-    assert!(out.iter().any(is_told), "{out:?}");
+    let sent = &world.dispatcher.outbox().messages;
+    assert!(sent.iter().any(|(.., message)| *message == removed), "{sent:?}");
 }
 
 /// Nothing is delivered to the group yet, and handlers will not fail.
@@ -388,17 +385,17 @@ fn seek_moves_the_group_position() {
     world.run(|_| false);
     assert_eq!(began(&mut world), [8]);
 
-    world.step(Input::SuspendDelivery { group, is_suspended: true });
+    world.step(|it, now| it.set_suspended(now, group, true));
     world.publish_keyed(topic, &["k"]);
     world.run(|_| false);
     assert!(
         began(&mut world).is_empty() && world.dispatcher.is_group_idle(group),
         "delivery is suspended"
     );
-    world.step(Input::SuspendDelivery { group, is_suspended: false });
+    world.step(|it, now| it.set_suspended(now, group, false));
     world.work_at(NODE, group, worker);
     assert!(!world.dispatcher.is_group_idle(group));
-    world.step(Input::SuspendDelivery { group, is_suspended: true });
+    world.step(|it, now| it.set_suspended(now, group, true));
     seek(&mut world, 7);
     world.run(|_| false);
     assert_eq!(began(&mut world), [9, 7, 8], "the running event was finished");
@@ -447,16 +444,12 @@ impl InvalidPeer {
     fn send(&mut self, messages: Vec<ToLeader>) -> Option<BadMessage> {
         self.n_sessions += 1;
         let session = SessionId { incarnation: Incarnation::new(1), number: self.n_sessions };
+        let now = self.world.clocks();
         for message in messages {
-            let mut out = Vec::new();
-            let input = Input::MemberMessage { member: NODE, session, message };
-            self.world.dispatcher.step(self.world.now(), input, &mut out);
-            let refused = out.into_iter().find_map(|output| match output {
-                Output::InvalidMessage { reason: why, .. } => Some(why),
-                _ => None,
-            });
-            if refused.is_some() {
-                return refused;
+            let result = self.world.dispatcher.member_message(now, (NODE, session), message);
+            *self.world.dispatcher.outbox() = Default::default();
+            if let Err(refused) = result {
+                return Some(refused);
             }
         }
         None
@@ -541,15 +534,10 @@ fn resume_without_its_first_part_is_requested_again() {
     };
     let session = SessionId { incarnation: Incarnation::new(1), number: 5_000 };
     let mut receive = |part: Resume| {
-        let (mut out, message) = (Vec::new(), ToLeader::Resume(part));
-        let input = Input::MemberMessage { member: NODE, session, message };
-        peer.world.dispatcher.step(peer.world.now(), input, &mut out);
-        let is_asked = |output: &Output| {
-            matches!(output, Output::Send { message: ToMember::RequestResume, .. })
-        };
-        let says_it_has = |output: &Output| matches!(output, Output::InvalidMessage { .. });
-        assert!(!out.iter().any(says_it_has), "{out:?}");
-        out.iter().any(is_asked)
+        let (now, message) = (peer.world.clocks(), ToLeader::Resume(part));
+        assert_eq!(peer.world.dispatcher.member_message(now, (NODE, session), message), Ok(None));
+        let sent = std::mem::take(peer.world.dispatcher.outbox()).messages;
+        sent.iter().any(|(.., message)| *message == ToMember::RequestResume)
     };
     let rest = |number| Resume { part_idx: number, services: Vec::new(), ..resume.clone() };
     assert!(receive(rest(1)), "part 0 is missing");

@@ -20,12 +20,13 @@ use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{OUTCOMES_DELAY_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset};
 
-use crate::dispatcher::interface::PauseReason;
 use crate::dispatcher::pending_proposals::{
-    PendingDeadLetter, PendingFailure, PendingProposal, PendingTransaction, StepContext, ack_ranges,
+    PendingDeadLetter, PendingFailure, PendingProposal, PendingTransaction, ack_ranges,
 };
 use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::output::PauseReason;
 
 /// Failed attempts in one section. They fit even with the longest messages.
 const FAILURES_MAX: usize = 1_024;

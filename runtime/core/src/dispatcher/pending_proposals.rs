@@ -3,76 +3,20 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tidings_types::id::{GroupId, NodeId, Token, TopicId};
+use tidings_types::id::{GroupId, Token, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt};
 use tidings_types::layout::command::{Command, DeadLetter};
-use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::MEMBER_UNRECEIVED_BYTES_MAX;
 use tidings_types::offset::Offset;
 
-use crate::dispatcher::budget::Budget;
-use crate::dispatcher::interface::{Notice, Output, PauseReason};
 use crate::dispatcher::tracked_events::TrackedId;
-use crate::session::SessionId;
-use crate::worker_batches::BatchId;
 
-/// Sessions of the members that have resumed and are connected.
-pub(super) type Sessions = BTreeMap<NodeId, Session>;
+/// Marks the tokens of the dispatcher's proposals. The producer's tokens have the bit above it.
+const PROPOSAL_BIT: u64 = 1 << 62;
 
-/// The session of a member that has resumed.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Session {
-    pub(super) id: SessionId,
-    /// Bytes of delivered events whose arrival the member has not reported.
-    pub(super) unreceived_bytes: usize,
-}
-
-impl Session {
-    /// Whether the link can take another batch.
-    pub(super) const fn has_room(&self) -> bool {
-        self.unreceived_bytes < MEMBER_UNRECEIVED_BYTES_MAX
-    }
-}
-
-/// The parts of the dispatcher that a step of one group needs.
-#[derive(Debug)]
-pub(super) struct StepContext<'a> {
-    pub(super) group: GroupId,
-    /// Cluster time.
-    pub(super) now_ms: u64,
-    pub(super) wall_ms: u64,
-    pub(super) proposals: &'a mut PendingProposals,
-    pub(super) batch_ids: &'a mut BatchIds,
-    pub(super) sessions: &'a mut Sessions,
-    /// The memory that the group may use.
-    pub(super) budget: Budget,
-    /// The group whose possible poison events have their turn.
-    pub(super) poison_turn: &'a mut Option<GroupId>,
-    pub(super) out: &'a mut Vec<Output>,
-}
-
-/// Generates batch ids.
-#[derive(Debug)]
-pub(super) struct BatchIds {
-    next: u64,
-}
-
-impl BatchIds {
-    pub(super) const fn new(first: Token) -> Self {
-        Self { next: first.get() }
-    }
-
-    /// Skips all ids up to `newest`.
-    pub(super) fn skip_to(&mut self, newest: BatchId) {
-        self.next = self.next.max(newest.get() + 1);
-    }
-
-    pub(super) const fn next(&mut self) -> BatchId {
-        let batch = BatchId::new(self.next);
-        self.next += 1;
-        batch
-    }
+/// Whether a token identifies a proposal of the dispatcher.
+pub(crate) const fn is_proposal(token: Token) -> bool {
+    token.get() & PROPOSAL_BIT != 0
 }
 
 /// Proposals without a reply, by token.
@@ -139,7 +83,7 @@ impl PendingDeadLetter {
 
 impl PendingProposals {
     pub(super) const fn new(first: Token) -> Self {
-        Self { next: first.get(), in_flight: BTreeMap::new() }
+        Self { next: first.get() | PROPOSAL_BIT, in_flight: BTreeMap::new() }
     }
 
     /// Takes the proposal that a reply belongs to; `None` if the proposal already had a reply.
@@ -155,32 +99,11 @@ impl PendingProposals {
         self.in_flight.retain(|_, (of_group, _)| *of_group != group);
     }
 
-    fn add(&mut self, group: GroupId, pending: PendingProposal) -> Token {
+    pub(super) fn add(&mut self, group: GroupId, pending: PendingProposal) -> Token {
         let token = Token::new(self.next);
         self.next += 1;
         self.in_flight.insert(token, (group, pending));
         token
-    }
-}
-
-impl StepContext<'_> {
-    /// Proposes a section and keeps its content.
-    pub(super) fn propose(&mut self, pending: PendingProposal, body: Bytes) {
-        let (kind, may_wait) = match pending {
-            PendingProposal::Acks { .. } => (SectionKind::Acks, true),
-            PendingProposal::Transaction(_) => (SectionKind::Transaction, false),
-            PendingProposal::DeadLetter(_) => (SectionKind::Command, false),
-        };
-        let token = self.proposals.add(self.group, pending);
-        self.out.push(Output::Propose { token, kind, body, may_wait });
-    }
-
-    pub(super) fn report_pause(&mut self, reason: PauseReason) {
-        self.out.push(Output::Notify(Notice::Paused { group: self.group, reason }));
-    }
-
-    pub(super) fn report_resume(&mut self, reason: PauseReason) {
-        self.out.push(Output::Notify(Notice::Resumed { group: self.group, reason }));
     }
 }
 

@@ -8,7 +8,8 @@ use tidings_types::offset::Offset;
 use tidings_types::seam::Rng;
 
 use crate::dispatcher::driver_test::{NODE, World};
-use crate::dispatcher::{Notice, PauseReason};
+use crate::output::{Notice, PauseReason};
+use crate::task::EventRead;
 
 /// Prints the seed if a test fails.
 struct Seed(u64);
@@ -315,7 +316,7 @@ fn read_of_an_earlier_term_is_ignored() {
     (0..9).for_each(|_| world.publish(topic, 3, 9));
     world.lead();
     (0..2).for_each(|_| world.reply_to_read(false));
-    let is_behind = |read: &(GroupId, TopicId, Offset)| read.1 == topic && Offset::ZERO < read.2;
+    let is_behind = |read: &EventRead| read.topic == topic && Offset::ZERO < read.from;
     assert!(world.reads.iter().any(is_behind));
     world.follow();
     world.lead();

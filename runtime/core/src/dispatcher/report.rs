@@ -13,9 +13,9 @@ use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::in_flight::Reported;
-use crate::dispatcher::interface::{Notice, Output};
-use crate::dispatcher::pending_proposals::StepContext;
+use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::TrackedId;
+use crate::output::Notice;
 use crate::session::BadMessage;
 use crate::worker_batches::{BatchReport, DeliveryResult, Outcome};
 
@@ -56,7 +56,7 @@ impl GroupDispatcher {
     ) {
         if !outcomes.is_empty() {
             let (group, member) = (step.group, self.members.get(member_idx).node);
-            step.out.push(Output::Notify(Notice::Outcomes { group, member, worker, outcomes }));
+            step.out.notices.push(Notice::Outcomes { group, member, worker, outcomes });
         }
     }
 

@@ -24,7 +24,7 @@ use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::in_flight::SentBatch;
 use crate::dispatcher::key_queues::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
-use crate::dispatcher::pending_proposals::StepContext;
+use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::session::{BadMessage, MemberService, Positions, ResumeBatch, ResumeEvent, ToMember};
 use crate::worker_batches::{DeliveryResult, Outcome};

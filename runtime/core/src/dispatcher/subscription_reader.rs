@@ -12,15 +12,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::ops::Range;
 
+use tidings_log::Block;
 use tidings_types::effect::{Accepted, OffsetRange, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::{Event, Events, Records};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::interface::{LogOrder, PauseReason, ReadBlock, ReadResult};
-use crate::dispatcher::pending_proposals::StepContext;
+use crate::dispatcher::step::StepContext;
+use crate::output::PauseReason;
+use crate::task::ReadResult;
 
 /// Pause after a read that found nothing although there are events.
 pub(super) const PAUSE_AFTER_END_MS: u64 = 20;
@@ -60,6 +62,9 @@ pub(super) struct SubscriptionReader {
     /// The histories of events from `next` on.
     histories: BTreeMap<Offset, Box<EventHistory>>,
 }
+
+/// The place of a records section in the log: its entry, and its start in the entry's data.
+pub(super) type LogOrder = (LogIndex, u32);
 
 #[derive(Debug)]
 struct FetchedSection {
@@ -179,8 +184,8 @@ impl SubscriptionReader {
 
     /// The log can be ahead of the effects that the dispatcher has seen. Such blocks are left out:
     /// earlier events of another topic may still be unknown.
-    fn take_blocks(&mut self, blocks: &[ReadBlock]) -> Result<(), String> {
-        for ReadBlock { offset_range, log_order, records } in blocks {
+    fn take_blocks(&mut self, blocks: &[Block]) -> Result<(), String> {
+        for Block { offset_range, index, at, records, .. } in blocks {
             let end = offset_range.first.plus(offset_range.n_events.into());
             if self.end < end {
                 break;
@@ -189,7 +194,7 @@ impl SubscriptionReader {
                 return Err("the read skipped events".to_owned());
             }
             if self.fetched < end {
-                self.add_fetched(offset_range.first, *log_order, records);
+                self.add_fetched(offset_range.first, (*index, *at), records);
             }
         }
         Ok(())

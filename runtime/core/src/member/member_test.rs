@@ -8,7 +8,8 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::{MEMBER_LEASE, PING_INTERVAL, RETURN_AFTER};
 use tidings_types::offset::{GroupEpoch, Offset};
 
-use crate::member::{Input, Member, Output};
+use crate::member::{Input, Member};
+use crate::output::Output;
 use crate::session::{Positions, Resume, ResumeBatch, SessionId, ToLeader, ToMember};
 use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome, Recall};
 
@@ -61,12 +62,19 @@ fn positions(positions: &[usize]) -> Positions {
 }
 
 /// Each batch that is returned to the leader, with the number of its events.
-fn returned(out: &[Output]) -> Vec<(u64, u32)> {
-    let returned = out.iter().filter_map(|output| match output {
-        Output::Send { message: ToLeader::Report { report, .. }, .. } => Some(report),
+fn returned(out: &Step) -> Vec<(u64, u32)> {
+    let returned = out.sent.iter().filter_map(|message| match message {
+        ToLeader::Report { report, .. } => Some(report),
         _ => None,
     });
     returned.map(|report| (report.batch.get(), report.n_returned)).collect()
+}
+
+/// The results of one call of the member.
+struct Step {
+    outputs: Vec<Output<()>>,
+    /// The messages for the leader.
+    sent: Vec<ToLeader>,
 }
 
 struct Harness {
@@ -78,25 +86,41 @@ impl Harness {
     fn new() -> Self {
         let member = Member::new(Incarnation::new(3), 1);
         let mut harness = Self { member, session: SessionId::default() };
-        harness.step(START, Input::Connected);
-        harness.step(START, Input::ServiceUp { group: GROUP, declaration: Default::default() });
+        harness.connect(START);
+        harness.service_up(GROUP);
         harness.step(START, Input::WorkerUp { group: GROUP, worker: ANN });
         harness
     }
 
-    fn step(&mut self, now: Duration, input: Input) -> Vec<Output> {
-        let mut out = Vec::new();
-        self.member.step(now, input, &mut out);
-        for output in &out {
-            if let Output::Send { session, .. } = output {
-                self.session = *session;
-            }
+    fn call<T>(&mut self, call: impl FnOnce(&mut Member, &mut Vec<Output<()>>) -> T) -> Step {
+        let mut step = Step { outputs: Vec::new(), sent: Vec::new() };
+        call(&mut self.member, &mut step.outputs);
+        while let Some((session, message)) = self.member.next_message() {
+            self.session = session;
+            step.sent.push(message);
         }
-        out
+        step
     }
 
-    fn receive(&mut self, now: Duration, message: ToMember) -> Vec<Output> {
-        self.step(now, Input::LeaderMessage { session: self.session, message })
+    fn step(&mut self, now: Duration, input: Input) -> Step {
+        self.call(|member, out| member.step(now, input, out))
+    }
+
+    fn connect(&mut self, now: Duration) -> Step {
+        self.call(|member, _| member.start_session(now))
+    }
+
+    fn service_up(&mut self, group: GroupId) -> Step {
+        self.call(|member, out| member.service_up(START, group, Default::default(), out))
+    }
+
+    fn wake(&mut self, now: Duration) -> Step {
+        self.call(|member, out| member.wake(now, out))
+    }
+
+    fn receive(&mut self, now: Duration, message: ToMember) -> Step {
+        let session = self.session;
+        self.call(|member, out| member.leader_message(now, session, message, out))
     }
 
     fn deliver(&mut self, batch: u64, offsets: &[u64]) -> usize {
@@ -107,19 +131,17 @@ impl Harness {
             redriven: Vec::new(),
         };
         self.receive(START, message)
+            .outputs
             .iter()
             .filter(|it| matches!(it, Output::Deliver { .. }))
             .count()
     }
 
     fn resume(&mut self) -> Vec<ResumeBatch> {
-        let resumes =
-            self.step(START, Input::Connected).into_iter().filter_map(|output| match output {
-                Output::Send { message: ToLeader::Resume(Resume { batches, .. }), .. } => {
-                    Some(batches)
-                }
-                _ => None,
-            });
+        let resumes = self.connect(START).sent.into_iter().filter_map(|message| match message {
+            ToLeader::Resume(Resume { batches, .. }) => Some(batches),
+            _ => None,
+        });
         resumes.flatten().collect()
     }
 }
@@ -138,15 +160,12 @@ fn lease_runs_from_when_the_ping_was_sent() {
     assert!(!member(&harness, START + MEMBER_LEASE), "a reply from the future counts");
     let old = harness.session;
     let later = START + MEMBER_LEASE;
-    harness.step(later, Input::Connected);
+    harness.connect(later);
     let message = ToMember::Pong { sent: later };
-    harness.step(later, Input::LeaderMessage { session: old, message });
+    harness.call(|member, out| member.leader_message(later, old, message, out));
     assert!(!member(&harness, later), "a reply to an older session counts");
-    let pings = harness.step(later + PING_INTERVAL, Input::Wake);
-    assert!(pings.iter().any(|output| {
-        matches!(output, Output::Send { message: ToLeader::Ping { sent }, .. }
-            if *sent == later + PING_INTERVAL)
-    }));
+    let sent = later + PING_INTERVAL;
+    assert!(harness.wake(sent).sent.contains(&ToLeader::Ping { sent }));
     assert_eq!(Member::alone(Incarnation::new(1)).lease_end(), Duration::MAX);
 }
 
@@ -156,10 +175,10 @@ fn lease_runs_from_when_the_ping_was_sent() {
 #[test]
 fn services_that_start_during_a_drain_get_no_events() {
     let mut harness = Harness::new();
-    let draining = |out: Vec<Output>| {
-        let groups = out.into_iter().filter_map(|output| match output {
-            Output::Send { message: ToLeader::ServiceDraining { group }, .. } => Some(group),
-            Output::WakeAt(_) => None,
+    let draining = |out: Step| {
+        assert!(out.outputs.is_empty(), "{:?}", out.outputs);
+        let groups = out.sent.into_iter().map(|message| match message {
+            ToLeader::ServiceDraining { group } => group,
             other => panic!("{other:?}"),
         });
         groups.collect::<Vec<_>>()
@@ -167,15 +186,12 @@ fn services_that_start_during_a_drain_get_no_events() {
     assert_eq!(draining(harness.step(START, Input::Drain)), [GROUP]);
     let late = GroupId::new(2);
     for group in [late, GROUP] {
-        let started =
-            harness.step(START, Input::ServiceUp { group, declaration: Default::default() });
-        assert_eq!(draining(started), [group]);
+        assert_eq!(draining(harness.service_up(group)), [group]);
     }
-    let resumes =
-        harness.step(START, Input::Connected).into_iter().filter_map(|output| match output {
-            Output::Send { message: ToLeader::Resume(resume), .. } => Some(resume.services),
-            _ => None,
-        });
+    let resumes = harness.connect(START).sent.into_iter().filter_map(|message| match message {
+        ToLeader::Resume(resume) => Some(resume.services),
+        _ => None,
+    });
     let services: Vec<_> = resumes.flatten().collect();
     assert!(services.len() == 2 && services.iter().all(|service| service.is_draining));
 }
@@ -190,7 +206,7 @@ fn outcomes_are_kept_until_they_are_confirmed() {
     harness.step(START, report(7, &[2], &DeliveryResult::NotStarted, false));
     let batches = vec![(BatchId::new(7), positions(&[0]))];
     harness.receive(START, ToMember::Confirmed { group: GROUP, batches });
-    harness.step(START, Input::Disconnected);
+    harness.member.end_session();
     for _ in 0..2 {
         let batches = harness.resume();
         assert_eq!(batches.len(), 1);
@@ -212,7 +228,7 @@ fn outcomes_are_kept_until_they_are_confirmed() {
 fn batches_of_earlier_sessions_are_not_delivered() {
     let mut harness = Harness::new();
     let old = harness.session;
-    harness.step(START, Input::Connected);
+    harness.connect(START);
     harness.session = old;
     assert_eq!(harness.deliver(2, &[0]), 0);
     assert!(harness.member.is_idle());
@@ -227,13 +243,17 @@ fn workers_share_one_queue() {
     let bob = WorkerId::new(1);
     let out = harness.step(START, Input::WorkerUp { group: GROUP, worker: bob });
     let is_second = |batch: BatchId| batch.get() == 2;
-    assert!(matches!(out.last(), Some(&Output::Deliver { worker, batch, .. })
+    assert!(matches!(out.outputs.last(), Some(&Output::Deliver { worker, batch, .. })
         if worker == bob && is_second(batch)));
-    assert_eq!(returned(&harness.step(START + RETURN_AFTER / 2, Input::Wake)), []);
-    let out = harness.step(START + RETURN_AFTER, Input::Wake);
+    assert_eq!(returned(&harness.wake(START + RETURN_AFTER / 2)), []);
+    let out = harness.wake(START + RETURN_AFTER);
     assert_eq!(returned(&out), [(3, 2)]);
-    let is_recall = |it: &&Output| matches!(it, Output::Recall { when: Recall::IfStarted, .. });
-    assert_eq!(out.iter().filter(is_recall).count(), 2, "the workers know what has started");
+    let is_recall = |it: &&Output<()>| matches!(it, Output::Recall { when: Recall::IfStarted, .. });
+    assert_eq!(
+        out.outputs.iter().filter(is_recall).count(),
+        2,
+        "the workers know what has started"
+    );
 }
 
 /// A draining member must give up its unstarted events at once, including events that arrive later.
@@ -244,7 +264,7 @@ fn draining_member_returns_unstarted_events() {
     harness.deliver(2, &[2]);
     let out = harness.step(START, Input::Drain);
     assert_eq!(returned(&out), [(2, 1)]);
-    assert!(out.iter().any(|it| matches!(it, Output::Recall { when: Recall::Always, .. })));
+    assert!(out.outputs.iter().any(|it| matches!(it, Output::Recall { when: Recall::Always, .. })));
     harness.step(START, Input::WorkerUp { group: GROUP, worker: WorkerId::new(1) });
     assert_eq!(harness.deliver(3, &[3]), 0);
     assert_eq!(harness.resume().len(), 1);
@@ -257,21 +277,18 @@ fn removed_member_drops_what_it_holds() {
     let mut harness = Harness::new();
     harness.deliver(1, &[0, 1]);
     harness.step(START, report(1, &[0], &DeliveryResult::Done, false));
-    let out = harness.receive(START, ToMember::Removed { group: GROUP, n_removals: 1 });
-    assert!(matches!(
-        out[..],
-        [
-            Output::Recall { .. },
-            Output::Send { message: ToLeader::Workers { n_workers: 0, .. }, .. },
-            Output::Removed { group: GROUP, n_removals: 1 }
-        ]
-    ));
+    let (session, message) = (harness.session, ToMember::Removed { group: GROUP, n_removals: 1 });
+    let out = harness.call(|member, out| {
+        assert_eq!(member.leader_message(START, session, message, out), Some((GROUP, 1)));
+    });
+    assert!(matches!(out.outputs[..], [Output::Recall { .. }]));
+    assert_eq!(out.sent, [ToLeader::Workers { group: GROUP, n_workers: 0 }]);
     assert_eq!(harness.resume(), []);
     let out = harness.step(START, report(1, &[1], &DeliveryResult::Done, true));
     assert_eq!(returned(&out), [], "its outcome is not reported");
     assert!(harness.member.is_idle());
     assert_eq!(harness.deliver(2, &[1]), 1);
-    assert_eq!(harness.step(START, report(2, &[1], &DeliveryResult::Done, true)).len(), 1);
+    assert_eq!(harness.step(START, report(2, &[1], &DeliveryResult::Done, true)).sent.len(), 1);
 }
 
 /// Resumes and reports must be cut into messages that fit on a link, and lose nothing. Each of 40
@@ -282,10 +299,10 @@ fn large_messages_are_split() {
     let offsets: Vec<u64> = (0..40).collect();
     harness.deliver(1, &offsets);
     let emitted = DeliveryResult::DoneEmitting(vec![vec![0; 20_000].into()]);
-    let reports = harness.step(START, report(1, &offsets, &emitted, true));
+    let reports = harness.step(START, report(1, &offsets, &emitted, true)).sent;
     assert!((4..8).contains(&reports.len()), "{}", reports.len());
-    let n_outcomes = reports.iter().map(|output| match output {
-        Output::Send { message: ToLeader::Report { report, .. }, .. } => report.outcomes.len(),
+    let n_outcomes = reports.iter().map(|message| match message {
+        ToLeader::Report { report, .. } => report.outcomes.len(),
         other => panic!("{other:?}"),
     });
     assert_eq!(n_outcomes.sum::<usize>(), 40);

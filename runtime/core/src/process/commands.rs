@@ -8,9 +8,8 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 
 use crate::declaration::Declaration;
-use crate::interface::{Note, Output};
-use crate::member;
 use crate::message::{CommandFailure, CommandResult, Message};
+use crate::output::{Note, Output};
 use crate::process::leader::Leader;
 use crate::process::memberships::{JoinOutcome, REPLY_TIMEOUT, RETRY_INTERVAL};
 use crate::process::requests::Requester;
@@ -234,15 +233,14 @@ impl<R> Process<R> {
     ) {
         match self.memberships.replied(group, token, &result, now.mono) {
             JoinOutcome::Up { declaration, reply } => {
-                let service_up = member::Input::ServiceUp { group, declaration };
-                self.work.push_back(Work::Member(service_up));
+                self.work.push_back(Work::Joined(group, declaration));
                 if self.drain != Drain::No {
                     self.memberships.leave(group);
                 }
                 out.extend(reply.map(|reply| Output::Reply { reply, result }));
             }
             JoinOutcome::Removed { n_removals } => {
-                self.work.push_back(Work::Member(member::Input::JoinRefused { group, n_removals }));
+                self.work.push_back(Work::JoinRefused { group, n_removals });
             }
             JoinOutcome::Refused(reply) => out.push(Output::Reply { reply, result }),
             JoinOutcome::Deleted => out.push(Output::Note(Note::GroupDeleted(group))),

@@ -4,22 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_log::TailRead;
-use tidings_replica::{Proposal, Replica, StepTime};
+use tidings_replica::StepTime;
 use tidings_types::effect::Effect;
-use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
 
-use crate::dispatcher::{self, ReadResult};
-use crate::failure_detector;
-use crate::interface::{Note, Output};
+use crate::dispatcher::{Clocks, Dispatcher};
 use crate::member;
 use crate::message::Message;
+use crate::output::{Note, Output};
 use crate::process::leader::Leader;
-use crate::process::replica::dispatcher_token;
 use crate::process::{Drain, PIECE_MAX, Process, Work};
 use crate::session::{SessionId, ToLeader, ToMember};
-use crate::task::{Task, found};
+use crate::task::{ReadResult, Task};
 
 impl<R> Process<R> {
     /// Does the next piece of delivery work. `false` if there is none.
@@ -27,17 +25,37 @@ impl<R> Process<R> {
         let Some(work) = self.work.pop_front() else { return false };
         match work {
             Work::Effects(effects, first) => self.deliver_effects(now, effects, first),
-            Work::Dispatcher(input) => self.step_dispatcher(now, input),
-            Work::Member(input) => {
-                if let member::Input::WorkerUp { group, worker } = input {
-                    out.push(Output::WorkerReady { group, worker });
-                }
-                self.step_member(now, input);
+            Work::ProposalApplied(token) => {
+                self.dispatch(now, |dispatcher, now| dispatcher.proposal_applied(now, token));
+            }
+            Work::ProposalLost(token) => {
+                self.dispatch(now, |dispatcher, now| dispatcher.proposal_lost(now, token));
+            }
+            Work::EventsRead(read, result) => {
+                self.dispatch(now, |dispatcher, now| dispatcher.end_read(now, read, result));
+            }
+            Work::FromMember(member, session, message) => {
+                self.pass_to_dispatcher(now, (member, session), message, out);
+            }
+            Work::MemberDisconnected(member, session) => {
+                self.dispatch(now, |it, now| it.member_disconnected(now, member, session));
+            }
+            Work::SuspendDelivery { group, is_suspended } => {
+                self.dispatch(now, |it, now| it.set_suspended(now, group, is_suspended));
+            }
+            Work::FromLeader(session, message) => self.pass_to_member(now, session, message, out),
+            Work::FromService(input) => self.member.step(now.mono, input, out),
+            Work::Joined(group, declaration) => {
+                self.member.service_up(now.mono, group, declaration, out);
+            }
+            Work::JoinRefused { group, n_removals } => {
+                self.member.removed(now.mono, group, out);
+                self.join_again(group, n_removals, out);
             }
             Work::Wake => {
-                self.step_dispatcher(now, dispatcher::Input::Wake);
-                self.step_detector(now, failure_detector::Input::Wake);
-                self.step_member(now, member::Input::Wake);
+                self.dispatch(now, Dispatcher::wake);
+                self.remove_silent_members(now);
+                self.member.wake(now.mono, out);
             }
         }
         self.exchange_delivery_messages(now, out);
@@ -55,7 +73,7 @@ impl<R> Process<R> {
             }
             _ => {}
         }
-        self.work.push_back(Work::Member(input));
+        self.work.push_back(Work::FromService(input));
     }
 
     fn deliver_effects(&mut self, now: StepTime, effects: Arc<Vec<Effect>>, first: usize) {
@@ -74,89 +92,56 @@ impl<R> Process<R> {
             end += 1;
         }
         let piece = effects.get(first..end).unwrap_or_default();
-        self.step_dispatcher(now, dispatcher::Input::Effects(piece));
-        // After the dispatcher, so that a removed member learns of it before its pings get replies
-        // again.
-        self.step_detector(now, failure_detector::Input::Effects(piece));
+        self.dispatch(now, |dispatcher, now| dispatcher.apply_effects(now, piece));
+        // After the dispatcher, so that a removed member learns of its removal before its pings get
+        // replies again.
+        if let Some(detector) = &mut self.detector {
+            detector.apply_effects(now.mono, piece);
+        }
         if end < effects.len() {
             self.work.push_front(Work::Effects(effects, end));
         }
     }
 
-    pub(super) fn step_dispatcher(&mut self, now: StepTime, input: dispatcher::Input<'_>) {
-        let cluster_now = self.cluster_now(now);
-        self.dispatcher.set_wall_clock(now.wall_ms);
-        self.dispatcher.set_monotonic_clock(now.mono);
-        self.dispatcher.step(cluster_now, input, &mut self.dispatcher_outputs);
-    }
-
-    pub(super) fn step_detector(&mut self, now: StepTime, input: failure_detector::Input<'_>) {
-        if let Some(detector) = &mut self.detector {
-            detector.step(now.mono, input, &mut self.detector_outputs);
-        }
-    }
-
-    pub(super) fn step_member(&mut self, now: StepTime, input: member::Input) {
-        self.member.step(now.mono, input, &mut self.member_outputs);
-    }
-
-    /// The dispatcher uses cluster time, because the log stores the retry times in cluster
-    /// time.
-    fn cluster_now(&self, now: StepTime) -> Duration {
-        let cluster_ms = self.replica.as_ref().map(|replica| replica.cluster_ms(now));
-        Duration::from_millis(cluster_ms.unwrap_or_default())
-    }
-
-    /// Repeats until the three parts have no more messages for each other.
-    pub(super) fn exchange_delivery_messages(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        loop {
-            let member_outputs = std::mem::take(&mut self.member_outputs);
-            let dispatcher_outputs = std::mem::take(&mut self.dispatcher_outputs);
-            let detector_outputs = std::mem::take(&mut self.detector_outputs);
-            if member_outputs.is_empty()
-                && dispatcher_outputs.is_empty()
-                && detector_outputs.is_empty()
-            {
-                return;
-            }
-            for output in member_outputs {
-                self.execute_member_outputs(now, output, out);
-            }
-            for output in dispatcher_outputs {
-                self.execute_dispatcher_outputs(now, output, out);
-            }
-            for output in detector_outputs {
-                self.execute_detector_outputs(now, output, out);
-            }
-        }
-    }
-
-    fn execute_member_outputs(
+    /// Calls the dispatcher with its clocks, takes its proposals, and notes when it must be woken.
+    pub(super) fn dispatch<T>(
         &mut self,
         now: StepTime,
-        output: member::Output,
-        out: &mut Vec<Output<R>>,
-    ) {
-        match output {
-            member::Output::Send { session, message } => {
-                self.notify_leader(now, session, message, out)
-            }
-            member::Output::Deliver { group, worker, batch, deliveries } => {
-                out.push(Output::Deliver { group, worker, batch, deliveries });
-            }
-            member::Output::Recall { group, worker, batch, when } => {
-                out.push(Output::Recall { group, worker, batch, when });
-            }
-            member::Output::Removed { group, n_removals } => {
-                if self.memberships.removed(group, n_removals) {
-                    out.push(Output::Note(Note::RemovedFromGroup(group)));
-                }
-            }
-            member::Output::WakeAt(at) => self.wake_before(at),
+        call: impl FnOnce(&mut Dispatcher, Clocks) -> T,
+    ) -> T {
+        let cluster_ms = self.replica().map_or(0, |replica| replica.cluster_ms(now));
+        let clocks = Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms };
+        let result = call(&mut self.dispatcher, clocks);
+        self.proposals.append(&mut self.dispatcher.outbox().proposals);
+        if let Some(at_ms) = self.dispatcher.wake_at_ms() {
+            self.wake_before(now.mono + Duration::from_millis(at_ms.saturating_sub(cluster_ms)));
         }
+        result
     }
 
-    fn notify_leader(
+    /// Repeats until the member and the dispatcher have no more messages for each other, and then
+    /// takes their other results.
+    pub(super) fn exchange_delivery_messages(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        loop {
+            if let Some((session, message)) = self.member.next_message() {
+                self.send_to_leader(now, session, message, out);
+            } else if let Some((to, session, message)) =
+                self.dispatcher.outbox().messages.pop_front()
+            {
+                self.send_to_member(now, (to, session), message, out);
+            } else {
+                break;
+            }
+        }
+        if let Some(at) = self.member.take_wake_at() {
+            self.wake_before(at);
+        }
+        let notices = self.dispatcher.outbox().notices.drain(..);
+        out.extend(notices.map(|notice| Output::Note(Note::Delivery(notice))));
+        self.start_reads(out);
+    }
+
+    fn send_to_leader(
         &mut self,
         now: StepTime,
         session: SessionId,
@@ -164,13 +149,7 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         match self.leader() {
-            Leader::This => {
-                let member = self.node;
-                self.step_dispatcher(
-                    now,
-                    dispatcher::Input::MemberMessage { member, session, message },
-                );
-            }
+            Leader::This => self.pass_to_dispatcher(now, (self.node, session), message, out),
             Leader::Peer(to) => {
                 out.push(Output::Send { to, message: Message::ToLeader { session, message } });
             }
@@ -178,93 +157,95 @@ impl<R> Process<R> {
         }
     }
 
-    fn notify_member(
+    fn send_to_member(
         &mut self,
         now: StepTime,
-        to: NodeId,
-        (session, message): (SessionId, ToMember),
+        (to, session): (NodeId, SessionId),
+        message: ToMember,
         out: &mut Vec<Output<R>>,
     ) {
         if to == self.node {
-            self.step_member(now, member::Input::LeaderMessage { session, message });
+            self.pass_to_member(now, session, message, out);
         } else if self.connected_peers.is_connected(to) {
             out.push(Output::Send { to, message: Message::ToMember { session, message } });
         }
     }
 
-    fn execute_dispatcher_outputs(
+    fn pass_to_dispatcher(
         &mut self,
         now: StepTime,
-        output: dispatcher::Output,
+        (member, session): (NodeId, SessionId),
+        message: ToLeader,
         out: &mut Vec<Output<R>>,
     ) {
-        match output {
-            dispatcher::Output::Send { member, session, message } => {
-                self.notify_member(now, member, (session, message), out);
-            }
-            dispatcher::Output::Pinged { member, session, sent } => {
-                let has_lease = |replica: &Replica| replica.has_leader_lease(now);
-                let has_leader_lease = self.replica().is_some_and(has_lease);
-                let input =
-                    failure_detector::Input::Pinged { member, session, sent, has_leader_lease };
-                self.step_detector(now, input);
-            }
-            dispatcher::Output::InvalidMessage { member: peer, reason, .. } => {
-                out.push(Output::CloseLink { peer, reason });
-            }
-            dispatcher::Output::Read { group, topic, from, max_bytes } => {
-                self.read((group, topic), (from, max_bytes), out);
-            }
-            dispatcher::Output::Propose { token, kind, body, may_wait } => {
-                let token = dispatcher_token(token);
-                self.proposals.push(Proposal { token, kind, body, may_wait });
-            }
-            dispatcher::Output::WakeAt(at) => {
-                let after = at.saturating_sub(self.cluster_now(now));
-                self.wake_before(now.mono + after);
-            }
-            dispatcher::Output::Notify(notice) => out.push(Output::Note(Note::Delivery(notice))),
+        match self.dispatch(now, |it, now| it.member_message(now, (member, session), message)) {
+            Ok(None) => {}
+            Ok(Some(sent)) => self.reply_to_ping(now, (member, session), sent),
+            Err(reason) => out.push(Output::CloseLink { peer: member, reason }),
+        }
+    }
+
+    fn pass_to_member(
+        &mut self,
+        now: StepTime,
+        session: SessionId,
+        message: ToMember,
+        out: &mut Vec<Output<R>>,
+    ) {
+        if let Some((group, n_removals)) =
+            self.member.leader_message(now.mono, session, message, out)
+        {
+            self.join_again(group, n_removals, out);
+        }
+    }
+
+    /// This process was removed from a group. It joins again if its service still runs.
+    fn join_again(&mut self, group: GroupId, n_removals: u32, out: &mut Vec<Output<R>>) {
+        if self.memberships.removed(group, n_removals) {
+            out.push(Output::Note(Note::RemovedFromGroup(group)));
         }
     }
 
     /// The newest events are in memory. The driver reads older events.
-    fn read(
-        &mut self,
-        (group, topic): (GroupId, TopicId),
-        (from, max_bytes): (Offset, usize),
-        out: &mut Vec<Output<R>>,
-    ) {
+    fn start_reads(&mut self, out: &mut Vec<Output<R>>) {
         let Some(reader) = &self.reader else { return };
-        let result = match reader.read_tail(topic, from, max_bytes) {
-            TailRead::Hit(blocks) => found(blocks),
-            TailRead::End => ReadResult::End,
-            TailRead::Miss => {
-                let task = Task::ReadEvents { group, topic, from, max_bytes };
-                return out.push(Output::Run(task));
-            }
-        };
-        // As a piece of its own: the scan of a long backlog must not delay heartbeats and writes.
-        let input = dispatcher::Input::ReadDone { group, topic, from, result };
-        self.work.push_back(Work::Dispatcher(input));
+        for read in self.dispatcher.outbox().reads.drain(..) {
+            let result = match reader.read_tail(read.topic, read.from, read.max_bytes) {
+                TailRead::Hit(blocks) => ReadResult::Blocks(blocks),
+                TailRead::End => ReadResult::End,
+                TailRead::Miss => {
+                    out.push(Output::Run(Task::ReadEvents(read)));
+                    continue;
+                }
+            };
+            // As a piece of its own: the scan of a long backlog must not delay heartbeats and writes.
+            self.work.push_back(Work::EventsRead(read, result));
+        }
     }
 
-    fn execute_detector_outputs(
+    /// The reply renews the member's lease. It follows all earlier messages to the member.
+    fn reply_to_ping(
         &mut self,
         now: StepTime,
-        output: failure_detector::Output,
-        out: &mut Vec<Output<R>>,
+        (member, session): (NodeId, SessionId),
+        sent: Duration,
     ) {
-        match output {
-            failure_detector::Output::Pong { member, session, sent } => {
-                self.notify_member(now, member, (session, ToMember::Pong { sent }), out);
-            }
-            // The detector repeats the command until the member is removed, so the reply is not
-            // needed.
-            failure_detector::Output::Propose(command) => {
-                let token = self.requests.issue();
-                self.propose(token, SectionKind::Command, command.encode().into());
-            }
-            failure_detector::Output::WakeAt(at) => self.wake_before(at),
+        let has_lease = self.replica().is_some_and(|replica| replica.has_leader_lease(now));
+        if let Some(detector) = &mut self.detector
+            && detector.pinged(now.mono, (member, session.incarnation), has_lease)
+        {
+            self.dispatcher.outbox().send(member, session, ToMember::Pong { sent });
         }
+    }
+
+    /// The detector repeats a command until its member is removed, so the replies are not needed.
+    fn remove_silent_members(&mut self, now: StepTime) {
+        let Some(detector) = &mut self.detector else { return };
+        let Some(next_check) = detector.next_check(now.mono) else { return };
+        for command in detector.check_members(now.mono) {
+            let token = self.requests.issue();
+            self.propose(token, SectionKind::Command, command.encode().into());
+        }
+        self.wake_before(next_check);
     }
 }

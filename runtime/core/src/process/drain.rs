@@ -9,8 +9,8 @@ use tidings_replica::StepTime;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 
-use crate::interface::Output;
 use crate::member;
+use crate::output::Output;
 use crate::process::leader::Leader;
 use crate::process::requests::Requester;
 use crate::process::{Drain, Process, Work};
@@ -30,7 +30,7 @@ impl<R> Process<R> {
     /// no further event if the handlers run again before it has learned of its removal.
     pub(super) fn handlers_blocked(&mut self, group: GroupId) {
         if self.detector.is_some() && self.memberships.block(group) {
-            self.work.push_back(Work::Member(member::Input::ServiceDraining { group }));
+            self.work.push_back(Work::FromService(member::Input::ServiceDraining { group }));
         }
     }
 
@@ -68,7 +68,7 @@ impl<R> Process<R> {
             return self.memberships.forget_leaving();
         }
         // The member has not processed the latest messages of its services yet.
-        if self.work.iter().any(|work| matches!(work, Work::Member(_))) {
+        if self.work.iter().any(Work::is_for_member) {
             return;
         }
         for group in self.memberships.leaving().collect::<Vec<_>>() {

@@ -4,15 +4,11 @@ use tidings_replica::{CommitMark, Input as ReplicaInput, Replica, StepTime};
 use tidings_types::id::NodeId;
 use tidings_types::layout::entry::SectionKind;
 
-use crate::dispatcher;
-use crate::interface::Output;
-use crate::member;
 use crate::message::Message;
+use crate::output::Output;
 use crate::process::leader::Leader;
 use crate::process::requests::Requester;
 use crate::process::{Process, Work};
-use crate::producer;
-use crate::session::{SessionId, ToLeader};
 
 impl<R> Process<R> {
     pub(super) fn message(
@@ -89,8 +85,7 @@ impl<R> Process<R> {
         self.requests.forget_peer(peer);
         self.joining.remove(&peer);
         if let Some(session) = self.connected_peers.disconnect(peer) {
-            let input = dispatcher::Input::MemberDisconnected { member: peer, session };
-            self.work.push_back(Work::Dispatcher(input));
+            self.work.push_back(Work::MemberDisconnected(peer, session));
         }
     }
 
@@ -101,23 +96,19 @@ impl<R> Process<R> {
         message: Message,
         out: &mut Vec<Output<R>>,
     ) {
-        let input = match message {
-            Message::BatchReply(result) => producer::Input::BatchReply(result),
-            Message::BatchRefused { id: proposal, reason } => {
-                producer::Input::ProposalRefused { proposal, reason }
+        match message {
+            Message::BatchReply(reply) => self.producer.batch_replied(now.mono, reply),
+            Message::BatchRefused { id, reason } => {
+                self.producer.proposal_refused(now.mono, id, reason);
             }
-            Message::BatchUnknown { id: proposal } => producer::Input::ProposalUnknown { proposal },
-            Message::CommandReply { id, result } => return self.reply(now, id, result, out),
-            Message::ToMember { session, message } => {
-                if let Err(reason) = message.check() {
-                    return out.push(Output::CloseLink { peer: leader, reason });
-                }
-                let input = member::Input::LeaderMessage { session, message };
-                return self.work.push_back(Work::Member(input));
-            }
-            _ => return,
-        };
-        self.producer.step(now.mono, input, &mut self.producer_outputs);
+            Message::BatchUnknown { id } => self.producer.proposal_unknown(now.mono, id),
+            Message::CommandReply { id, result } => self.reply(now, id, result, out),
+            Message::ToMember { session, message } => match message.check() {
+                Ok(()) => self.work.push_back(Work::FromLeader(session, message)),
+                Err(reason) => out.push(Output::CloseLink { peer: leader, reason }),
+            },
+            _ => {}
+        }
     }
 
     fn client_message(&mut self, from: NodeId, message: Message) {
@@ -131,15 +122,12 @@ impl<R> Process<R> {
                 let token = self.requests.issue_for(Requester::PeerCommand(from, id));
                 self.propose(token, SectionKind::Command, command.encode().into());
             }
-            Message::ToLeader { session, message } => self.member_message(from, session, message),
+            Message::ToLeader { session, message } => {
+                self.connected_peers.set_session(from, session);
+                self.work.push_back(Work::FromMember(from, session, message));
+            }
             Message::JoinCluster => drop(self.joining.insert(from)),
             _ => {}
         }
-    }
-
-    fn member_message(&mut self, member: NodeId, session: SessionId, message: ToLeader) {
-        self.connected_peers.set_session(member, session);
-        let input = dispatcher::Input::MemberMessage { member, session, message };
-        self.work.push_back(Work::Dispatcher(input));
     }
 }

@@ -16,10 +16,10 @@ use tidings_types::seam::SplitMix;
 use tidings_types::sync::ByteGate;
 
 use crate::declaration::Declaration;
-use crate::dispatcher;
-use crate::interface::{Input, Note, Output};
+use crate::input::Input;
 use crate::member;
 use crate::message::{CommandFailure, Message};
+use crate::output::{Note, Output};
 use crate::process::leader::Leader;
 use crate::process::memberships::REPLY_TIMEOUT;
 use crate::process::{PIECE_MAX, Parts, Process, Work};
@@ -269,10 +269,7 @@ fn busy_process_leaves_no_group_early() {
     node.step(Input::Message { from: PEER, message: Message::IsLeader });
     let group = GroupId::new(1);
     node.step(Input::JoinGroup { group, declaration: Declaration::default(), reply: 2 });
-    node.step(Input::Member(member::Input::ServiceUp {
-        group,
-        declaration: Declaration::default(),
-    }));
+    node.process.work.push_back(Work::Joined(group, Declaration::default()));
     node.step(Input::Member(member::Input::Drain));
     node.now = Duration::from_millis(1_200);
     node.step(Input::Wake);
@@ -291,8 +288,7 @@ fn deleted_group_does_not_stop_the_others() {
     let mut node = Node::lone();
     let group = node.join();
     let incarnation = Incarnation::new(1);
-    node.step(Input::Member(member::Input::Disconnected));
-    while node.deliver() {}
+    node.process.member.end_session();
     for command in
         [Command::LeaveGroup { group, node: NODE, incarnation }, Command::RemoveGroup { group }]
     {
@@ -300,7 +296,8 @@ fn deleted_group_does_not_stop_the_others() {
         assert!(matches!(node.reply(), Some((3, Ok(_)))));
         while node.deliver() {}
     }
-    node.step(Input::Member(member::Input::Connected));
+    node.process.member.start_session(node.now);
+    node.process.work.push_back(Work::Wake);
     while node.deliver() {}
     node.now += REPLY_TIMEOUT;
     node.step(Input::Wake);
@@ -337,12 +334,13 @@ fn work_of_an_earlier_term_is_dropped() {
         duration,
     };
     node.step(Input::Member(member::Input::Report { group, worker: WORKER, report }));
-    node.process
-        .work
-        .push_back(Work::Dispatcher(dispatcher::Input::ProposalApplied { token: Token::new(1) }));
+    node.process.work.push_back(Work::ProposalApplied(Token::new(1)));
     let mut out = Vec::new();
-    node.process.role_changed(at(node.now), false, Vec::new(), &mut out);
+    node.process.role_changed(at(node.now), false, &[], &mut out);
     let left: Vec<_> = node.process.work.iter().collect();
-    assert!(matches!(left.as_slice(), [Work::Member(_)]), "the member keeps its outcome: {left:?}");
+    assert!(
+        matches!(left.as_slice(), [Work::FromService(_)]),
+        "the member keeps its outcome: {left:?}"
+    );
     assert!(node.process.proposals.is_empty());
 }

@@ -7,29 +7,19 @@ use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::Token;
 
 use crate::dispatcher;
-use crate::failure_detector;
-use crate::interface::{Note, Output};
-use crate::member;
+use crate::failure_detector::FailureDetector;
 use crate::message::{CommandFailure, Message, NotProposed};
+use crate::output::{Note, Output};
 use crate::process::leader::Leader;
 use crate::process::requests::Requester;
 use crate::process::{Process, Work};
 use crate::producer;
 use crate::task::Task;
 
-/// Marks tokens of the dispatcher's proposals. Tokens of the producer have the bit above it.
-const DISPATCHER_BIT: u64 = 1 << 62;
-
-/// Makes a token of the dispatcher unique in this process.
-pub(super) const fn dispatcher_token(number: Token) -> Token {
-    Token::new(number.get() | DISPATCHER_BIT)
-}
-
 /// The part that made a proposal.
 enum Proposer {
     Producer,
-    /// With the dispatcher's own token.
-    Dispatcher(Token),
+    Dispatcher,
     /// A command, or a batch from another process.
     Request,
 }
@@ -37,9 +27,7 @@ enum Proposer {
 const fn proposer(token: Token) -> Proposer {
     match token {
         token if producer::is_proposal(token) => Proposer::Producer,
-        token if token.get() & DISPATCHER_BIT != 0 => {
-            Proposer::Dispatcher(Token::new(token.get() & !DISPATCHER_BIT))
-        }
+        token if dispatcher::is_proposal(token) => Proposer::Dispatcher,
         _ => Proposer::Request,
     }
 }
@@ -50,11 +38,11 @@ impl<R> Process<R> {
         let mut outputs = Vec::new();
         replica.step(now, input, &mut outputs);
         for output in outputs {
-            self.execute_replica_outputs(now, output, out);
+            self.execute_replica_output(now, output, out);
         }
     }
 
-    pub(super) fn execute_replica_outputs(
+    pub(super) fn execute_replica_output(
         &mut self,
         now: StepTime,
         output: ReplicaOutput,
@@ -71,10 +59,7 @@ impl<R> Process<R> {
             }
             ReplicaOutput::OutcomeApplied { token } => match proposer(token) {
                 Proposer::Producer => {}
-                Proposer::Dispatcher(token) => {
-                    let applied = Work::Dispatcher(dispatcher::Input::ProposalApplied { token });
-                    self.work.push_back(applied);
-                }
+                Proposer::Dispatcher => self.work.push_back(Work::ProposalApplied(token)),
                 Proposer::Request => {
                     if let Some(Requester::Scheduler) = self.requests.take(token) {
                         self.scheduled_appended();
@@ -88,22 +73,10 @@ impl<R> Process<R> {
             ReplicaOutput::ProposalUnknown { token } => self.lost(now, token, None, out),
             ReplicaOutput::RoleChanged { is_leader, groups, .. } => {
                 out.push(Output::Note(Note::Role { is_leader, groups: groups.clone() }));
-                self.role_changed(now, is_leader, groups, out);
+                self.role_changed(now, is_leader, &groups, out);
             }
             ReplicaOutput::SnapshotInstalled => out.push(Output::Note(Note::SnapshotInstalled)),
-            ReplicaOutput::WriteCheckpoint { index, term, consensus, state, local, keep } => {
-                let task = Task::WriteCheckpoint { index, term, consensus, state, local, keep };
-                out.push(Output::Run(task));
-            }
-            ReplicaOutput::WriteSnapshot { checkpoint } => {
-                out.push(Output::Run(Task::WriteSnapshot(checkpoint)));
-            }
-            ReplicaOutput::ReadEntries { first, max_bytes } => {
-                out.push(Output::Run(Task::ReadEntries { first, max_bytes }));
-            }
-            ReplicaOutput::ReadCheckpoint { index, at, max_bytes } => {
-                out.push(Output::Run(Task::ReadCheckpoint { index, at, max_bytes }));
-            }
+            ReplicaOutput::Run(task) => out.push(Output::Run(Task::Replica(task))),
             ReplicaOutput::Damaged(damage) => out.push(Output::Damaged(damage)),
         }
     }
@@ -117,8 +90,7 @@ impl<R> Process<R> {
             if let Some(to) = self.connected_peers.with_producer(result.producer) {
                 out.push(Output::Send { to, message: Message::BatchReply(result.clone()) });
             }
-            let input = producer::Input::BatchReply(result.clone());
-            self.producer.step(now.mono, input, &mut self.producer_outputs);
+            self.producer.batch_replied(now.mono, result.clone());
         }
         self.work.push_back(Work::Effects(effects, 0));
     }
@@ -133,16 +105,11 @@ impl<R> Process<R> {
     ) {
         let reason = refused.map(not_proposed);
         match proposer(token) {
-            Proposer::Producer => {
-                let input = match reason {
-                    Some(reason) => producer::Input::ProposalRefused { proposal: token, reason },
-                    None => producer::Input::ProposalUnknown { proposal: token },
-                };
-                self.producer.step(now.mono, input, &mut self.producer_outputs);
-            }
-            Proposer::Dispatcher(token) => {
-                self.work.push_back(Work::Dispatcher(dispatcher::Input::ProposalLost { token }));
-            }
+            Proposer::Producer => match reason {
+                Some(reason) => self.producer.proposal_refused(now.mono, token, reason),
+                None => self.producer.proposal_unknown(now.mono, token),
+            },
+            Proposer::Dispatcher => self.work.push_back(Work::ProposalLost(token)),
             Proposer::Request => {
                 let failure = match reason {
                     Some(_) => CommandFailure::NotProposed,
@@ -167,7 +134,7 @@ impl<R> Process<R> {
         &mut self,
         now: StepTime,
         is_leader: bool,
-        groups: Vec<GroupSnapshot>,
+        groups: &[GroupSnapshot],
         out: &mut Vec<Output<R>>,
     ) {
         if let Leader::Peer(to) = self.leader() {
@@ -177,14 +144,17 @@ impl<R> Process<R> {
         for to in self.connected_peers.disconnect_all() {
             out.push(Output::Send { to, message: Message::Disconnect });
         }
-        self.work.retain(|work| matches!(work, Work::Member(_)));
+        self.work.retain(Work::is_for_member);
         if !is_leader {
-            self.step_dispatcher(now, dispatcher::Input::Follow);
-            self.step_detector(now, failure_detector::Input::Follow);
+            self.dispatcher.stop_leading();
+            self.detector.iter_mut().for_each(FailureDetector::stop_leading);
             return self.leader_lost(now, out);
         }
-        self.step_detector(now, failure_detector::Input::Lead(&groups));
-        self.step_dispatcher(now, dispatcher::Input::Lead(groups));
+        if let Some(detector) = &mut self.detector {
+            detector.start_leading(now.mono, groups);
+            detector.next_check(now.mono).into_iter().for_each(|at| self.wake_before(at));
+        }
+        self.dispatch(now, |dispatcher, now| dispatcher.start_leading(now, groups));
         // The member has no session yet, so requests to it may be lost.
         self.exchange_delivery_messages(now, out);
         self.leader_found(now, Leader::This, out);
@@ -193,8 +163,8 @@ impl<R> Process<R> {
     /// This process can reach the leader.
     pub(super) fn leader_found(&mut self, now: StepTime, leader: Leader, out: &mut Vec<Output<R>>) {
         self.search.found(leader);
-        self.producer.step(now.mono, producer::Input::HasLeader(true), &mut self.producer_outputs);
-        self.step_member(now, member::Input::Connected);
+        self.producer.set_has_leader(now.mono, true);
+        self.member.start_session(now.mono);
         self.exchange_delivery_messages(now, out);
         self.send_waiting(now, out);
         self.memberships.retry_now();
@@ -204,9 +174,8 @@ impl<R> Process<R> {
     /// This process can no longer reach the leader, or no longer leads.
     pub(super) fn leader_lost(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         self.search.lost(now.mono);
-        self.producer.step(now.mono, producer::Input::HasLeader(false), &mut self.producer_outputs);
-        self.step_member(now, member::Input::Disconnected);
-        self.exchange_delivery_messages(now, out);
+        self.producer.set_has_leader(now.mono, false);
+        self.member.end_session();
         for (token, requester) in self.requests.take_all() {
             self.reply_to(now, token, requester, Err(CommandFailure::Unknown), out);
         }

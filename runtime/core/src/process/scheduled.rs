@@ -13,7 +13,7 @@ use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::TICK;
 use tidings_types::offset::GroupEpoch;
 
-use crate::interface::Output;
+use crate::output::Output;
 use crate::process::Process;
 use crate::process::leader::Leader;
 use crate::process::requests::Requester;

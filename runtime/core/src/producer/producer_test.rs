@@ -1,15 +1,16 @@
 //! Tests of the producer: single cases, and random faults with a model of the log.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use proptest::prelude::*;
 use tidings_types::effect::OffsetRange;
 use tidings_types::event::NewEvent;
-use tidings_types::id::TopicId;
-use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::layout::records::Records;
 use tidings_types::limits::PRODUCER_RESULTS_KEPT;
 use tidings_types::offset::Offset;
 use tidings_types::seam::SplitMix;
+use tidings_types::sync::{BatchCell, ByteGate, OpenBatch};
 
 use super::*;
 
@@ -36,7 +37,7 @@ enum ScriptedResult {
     Refused(NotProposed),
     /// There is no reply, and the proposal may arrive later.
     Lost,
-    /// There is no reply, and the producer gets `ProposalUnknown`.
+    /// There is no reply, and the producer is told so.
     Unknown,
 }
 
@@ -81,8 +82,9 @@ struct KnownProducer {
 struct World {
     producer: Producer<SplitMix>,
     now: Duration,
-    wake_at: Option<Duration>,
     n_batches: u64,
+    /// Where the callers of each batch wait.
+    cells: Vec<Arc<BatchCell<BatchResult>>>,
     done: BTreeMap<u64, Result<OffsetRange, PublishError>>,
     /// Proposals of each batch that may be in the log or on their way.
     n_left: BTreeMap<u64, usize>,
@@ -99,8 +101,8 @@ impl World {
         Self {
             producer: Producer::new(SplitMix::new(7)),
             now: Duration::from_secs(100),
-            wake_at: None,
             n_batches: 0,
+            cells: Vec::new(),
             done: BTreeMap::new(),
             n_left: BTreeMap::new(),
             wire: VecDeque::new(),
@@ -114,27 +116,33 @@ impl World {
 
     fn led() -> Self {
         let mut world = Self::new();
-        world.step(Input::HasLeader(true));
+        world.set_has_leader(true);
         world
     }
 
-    fn step(&mut self, input: Input) {
-        let mut outputs = Vec::new();
-        self.producer.step(self.now, input, &mut outputs);
-        assert!(self.producer.n_in_flight() <= PRODUCER_BATCHES_IN_FLIGHT_MAX);
-        for output in outputs {
-            match output {
-                Output::Propose { proposal, sequence, section } => {
-                    assert!(is_proposal(proposal));
-                    let sent = sent(proposal, section);
-                    assert_eq!(sent.sequence, sequence);
-                    *self.n_left.entry(sent.batch).or_default() += 1;
-                    self.wire.push_back(sent);
-                }
-                Output::Done { token, result } => self.end(token.get(), result),
-                Output::WakeAt(at) => self.wake_at = Some(at),
-            }
+    /// Calls the producer, and takes its proposals and results.
+    fn step(&mut self, call: impl FnOnce(&mut Producer<SplitMix>, Duration)) {
+        call(&mut self.producer, self.now);
+        assert!(self.producer.in_flight.len() <= PRODUCER_BATCHES_IN_FLIGHT_MAX);
+        for PublishedBatch { cell, result, .. } in
+            self.producer.take_published().collect::<Vec<_>>()
+        {
+            let batch = self.cells.iter().position(|other| Arc::ptr_eq(other, &cell)).unwrap();
+            self.end(batch as u64, result);
         }
+        while let Some((proposal, section)) = self.producer.next_proposal() {
+            assert!(is_proposal(proposal));
+            let sent = sent(proposal, section);
+            let is_proposed = |batch: &&ProducerBatch| batch.proposal == Some(proposal);
+            let batch = self.producer.in_flight.iter().find(is_proposed).unwrap();
+            assert_eq!(Some(sent.sequence), batch.number);
+            *self.n_left.entry(sent.batch).or_default() += 1;
+            self.wire.push_back(sent);
+        }
+    }
+
+    fn set_has_leader(&mut self, has_leader: bool) {
+        self.step(|producer, now| producer.set_has_leader(now, has_leader));
     }
 
     fn end(&mut self, batch: u64, result: Result<OffsetRange, PublishError>) {
@@ -157,11 +165,11 @@ impl World {
             Op::Arrive => self.log.extend(self.delayed.pop_front()),
             Op::Apply => self.apply(),
             Op::Reply(delivery) => self.reply(delivery),
-            Op::Leader(is_led) => self.step(Input::HasLeader(is_led)),
+            Op::Leader(is_led) => self.set_has_leader(is_led),
             Op::Truncate { n_kept, is_reported } => {
                 let cut = self.log.split_off(self.log.len().min(n_kept));
                 for sent in cut.into_iter().filter(|_| is_reported) {
-                    self.step(Input::ProposalUnknown { proposal: sent.token });
+                    self.step(|producer, now| producer.proposal_unknown(now, sent.token));
                 }
             }
             Op::Pass(time) => self.pass(time),
@@ -177,11 +185,13 @@ impl World {
         }
         let batch = self.n_batches;
         self.n_batches += 1;
-        let mut builder = RecordsBuilder::with_capacity(0);
         let payload = &batch.to_le_bytes();
         let event = NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload };
-        builder.push(&event);
-        self.step(Input::Send { token: Token::new(batch), topic, builder, opened });
+        let open = OpenBatch::new();
+        open.push(&event, false, ByteGate::new(1).try_acquire(1).unwrap(), opened);
+        let sealed = open.take().unwrap();
+        self.cells.push(Arc::clone(&sealed.cell));
+        self.step(|producer, now| producer.send(now, topic, sealed));
     }
 
     fn propose(&mut self, fate: ScriptedResult) {
@@ -191,12 +201,12 @@ impl World {
             ScriptedResult::Logged => self.log.push_back(sent),
             ScriptedResult::Refused(reason) => {
                 *self.n_left.get_mut(&sent.batch).unwrap() -= 1;
-                self.step(Input::ProposalRefused { proposal, reason });
+                self.step(|producer, now| producer.proposal_refused(now, proposal, reason));
             }
             ScriptedResult::Lost => self.delayed.push_back(sent),
             ScriptedResult::Unknown => {
                 self.delayed.push_back(sent);
-                self.step(Input::ProposalUnknown { proposal });
+                self.step(|producer, now| producer.proposal_unknown(now, proposal));
             }
         }
     }
@@ -261,10 +271,10 @@ impl World {
     fn reply(&mut self, delivery: Delivery) {
         let Some(reply) = self.replies.pop_front() else { return };
         match delivery {
-            Delivery::Once => self.step(Input::BatchReply(reply)),
+            Delivery::Once => self.step(|producer, now| producer.batch_replied(now, reply)),
             Delivery::Twice => {
                 self.replies.push_back(reply.clone());
-                self.step(Input::BatchReply(reply));
+                self.step(|producer, now| producer.batch_replied(now, reply));
             }
             Delivery::Late => self.replies.push_back(reply),
             Delivery::Lost => {}
@@ -273,9 +283,8 @@ impl World {
 
     fn pass(&mut self, time: Duration) {
         self.now += time;
-        if self.wake_at.is_some_and(|at| at <= self.now) {
-            self.wake_at = None;
-            self.step(Input::Wake);
+        if self.producer.wake_at().is_some_and(|at| at <= self.now) {
+            self.step(Producer::advance);
         }
     }
 
@@ -293,7 +302,7 @@ impl World {
     }
 
     fn heal(&mut self) {
-        self.step(Input::HasLeader(true));
+        self.set_has_leader(true);
         self.settle();
     }
 
@@ -309,10 +318,10 @@ impl World {
                 self.apply();
                 self.reply(Delivery::Once);
             }
-            if self.producer.n_in_flight() == 0 {
+            if self.producer.in_flight.is_empty() {
                 return;
             }
-            let at = self.wake_at.expect("a pending batch has a wake-up");
+            let at = self.producer.wake_at().expect("a pending batch has a wake-up");
             self.pass(at.saturating_sub(self.now));
         }
         panic!("batches are still in flight: {:?}", self.producer);
@@ -349,7 +358,7 @@ impl World {
     }
 }
 
-fn sent(token: Token, section: bytes::Bytes) -> Sent {
+fn sent(token: Token, section: Bytes) -> Sent {
     let records = Records::parse(section).unwrap();
     assert_eq!(records.check(), Ok(()));
     let event = records.events().next().unwrap().unwrap();
@@ -431,7 +440,7 @@ fn batch_is_proposed_and_answered() {
     world.run(Op::Reply(Delivery::Once));
     let offset_range = OffsetRange { topic: TOPIC, first: Offset::new(0), n_events: 1 };
     assert_eq!(world.result(0), Some(&Ok(offset_range)));
-    assert_eq!(world.producer.n_in_flight(), 0);
+    assert_eq!(world.producer.in_flight.len(), 0);
 }
 
 /// While two batches are in flight, the next batch must wait and grow, unless it is full. The ninth
@@ -441,7 +450,7 @@ fn batches_in_flight_are_limited() {
     let mut world = World::new();
     let next = |is_full| NextBatch { n_bytes: 1, is_full, opened: Duration::from_secs(100) };
     assert!(!world.producer.can_send(&next(true), world.now), "there is no leader yet");
-    world.step(Input::HasLeader(true));
+    world.set_has_leader(true);
     for n_in_flight in 0..8 {
         assert_eq!(world.producer.can_send(&next(false), world.now), n_in_flight < 2);
         assert!(world.producer.can_send(&next(true), world.now));
@@ -453,7 +462,7 @@ fn batches_in_flight_are_limited() {
         world.run(Op::Apply);
         world.run(Op::Reply(delivery));
     }
-    assert_eq!(world.producer.n_in_flight(), 7);
+    assert_eq!(world.producer.in_flight.len(), 7);
     assert!(!world.producer.can_send(&next(true), world.now));
 }
 
@@ -468,7 +477,7 @@ fn lost_replies_are_requested_again() {
         if world.wire.pop_front().is_some() {
             asked.push((world.now - start).as_secs());
         }
-        let at = world.wake_at.expect("there is a time to resend");
+        let at = world.producer.wake_at().expect("there is a time to resend");
         world.pass(at.saturating_sub(world.now));
     }
     assert_eq!(asked, [0, 1, 3, 7, 15, 23, 31]);
@@ -508,9 +517,9 @@ fn leader_change_resends_all_batches() {
     let mut world = World::led();
     (0..3).for_each(|_| world.send_batch_now());
     (0..3).for_each(|_| world.run(Op::Propose(ScriptedResult::Lost)));
-    world.step(Input::HasLeader(false));
+    world.set_has_leader(false);
     assert_eq!(world.sequences_on_wire(), [0; 0]);
-    world.step(Input::HasLeader(true));
+    world.set_has_leader(true);
     assert_eq!(world.sequences_on_wire(), [0, 1, 2]);
 }
 
@@ -529,7 +538,7 @@ fn error_at_the_deadline_tells_whether_the_batch_can_be_stored() {
         let start = world.now;
         while world.result(0).is_none() {
             world.propose(fate);
-            let at = world.wake_at.expect("there is a deadline");
+            let at = world.producer.wake_at().expect("there is a deadline");
             world.pass(at.saturating_sub(world.now));
         }
         assert_eq!(world.now - start, PUBLISH_TIMEOUT);
@@ -551,7 +560,7 @@ fn overdue_batch_fails_at_once() {
     assert_eq!(world.n_batches, 0);
     world.send_batch(TOPIC, false, PUBLISH_TIMEOUT);
     assert_eq!(world.result(0), Some(&Err(PublishError::Unavailable)));
-    assert_eq!(world.producer.n_in_flight(), 0);
+    assert_eq!(world.producer.in_flight.len(), 0);
 }
 
 /// A full disk must be reported at once, and later batches must take over the number.
@@ -612,7 +621,7 @@ fn resent_batch_of_a_forgotten_producer_is_unknown() {
     world.run(Op::Apply);
     world.run(Op::Reply(Delivery::Lost));
     world.known.clear();
-    world.step(Input::HasLeader(true));
+    world.set_has_leader(true);
     world.send_batch_now();
     world.settle();
     world.check();
@@ -628,11 +637,11 @@ fn old_batch_is_given_up() {
     world.run(Op::Propose(ScriptedResult::Logged));
     world.run(Op::Apply);
     world.run(Op::Reply(Delivery::Lost));
-    world.step(Input::HasLeader(false));
+    world.set_has_leader(false);
     let before = world.producer.producer();
     world.pass(PRODUCER_IDLE_MAX);
     world.known.clear();
-    world.step(Input::HasLeader(true));
+    world.set_has_leader(true);
     world.send_batch_now();
     world.settle();
     world.check();
@@ -648,8 +657,8 @@ fn stop_fails_all_batches() {
     (0..2).for_each(|_| world.send_batch_now());
     world.run(Op::Propose(ScriptedResult::Logged));
     world.run(Op::Propose(ScriptedResult::Refused(NotProposed::Busy)));
-    world.step(Input::Stop);
+    world.step(|producer, _| producer.stop());
     assert_eq!(world.result(0), Some(&Err(PublishError::Unknown)));
     assert_eq!(world.result(1), Some(&Err(PublishError::Stopping)));
-    assert_eq!(world.producer.n_in_flight(), 0);
+    assert_eq!(world.producer.in_flight.len(), 0);
 }

@@ -1,49 +1,29 @@
 //! Batch sender: sends the open batches of all topics in turn, so that none has to wait forever.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_types::id::{Token, TopicId};
+use tidings_types::id::TopicId;
 use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::seam::SplitMix;
-use tidings_types::sync::{BatchCell, Permit, SealedBatch};
 
-use crate::error::BatchResult;
-use crate::interface::PublishedBatch;
+use crate::producer::Producer;
 use crate::producer::open_batches::OpenBatches;
-use crate::producer::{Input, Output, Producer};
 
-/// Takes batches out of [`OpenBatches`] and keeps them until they have a result.
+/// Takes batches out of [`OpenBatches`] and gives them to the producer.
 #[derive(Debug)]
 pub(crate) struct BatchSender {
     batches: Arc<OpenBatches>,
     /// Topics with an open batch, the next topic first.
     ready: VecDeque<TopicId>,
     is_ready: BTreeSet<TopicId>,
-    in_flight: BTreeMap<Token, Sent>,
-    n_sent: u64,
     overdue_at: Option<Duration>,
-}
-
-#[derive(Debug)]
-struct Sent {
-    cell: Arc<BatchCell<BatchResult>>,
-    permit: Permit,
-    topic: TopicId,
-    opened: Duration,
 }
 
 impl BatchSender {
     pub(crate) const fn new(batches: Arc<OpenBatches>) -> Self {
-        Self {
-            batches,
-            ready: VecDeque::new(),
-            is_ready: BTreeSet::new(),
-            in_flight: BTreeMap::new(),
-            n_sent: 0,
-            overdue_at: None,
-        }
+        Self { batches, ready: VecDeque::new(), is_ready: BTreeSet::new(), overdue_at: None }
     }
 
     /// When [`BatchSender::send`] must be called even if nothing else happens. A batch that has
@@ -59,12 +39,7 @@ impl BatchSender {
     }
 
     /// Sends batches for as long as the producer accepts them.
-    pub(crate) fn send(
-        &mut self,
-        now: Duration,
-        producer: &mut Producer<SplitMix>,
-        out: &mut Vec<Output>,
-    ) {
+    pub(crate) fn send(&mut self, now: Duration, producer: &mut Producer<SplitMix>) {
         let mut n_held_back = 0;
         self.overdue_at = None;
         while n_held_back < self.ready.len() {
@@ -83,17 +58,7 @@ impl BatchSender {
             }
             n_held_back = 0;
             let Some(sealed) = open.take() else { continue };
-            let SealedBatch { builder, cell, permit, opened, .. } = sealed;
-            self.n_sent += 1;
-            let token = Token::new(self.n_sent);
-            self.in_flight.insert(token, Sent { cell, permit, topic, opened });
-            producer.step(now, Input::Send { token, topic, builder, opened }, out);
+            producer.send(now, topic, sealed);
         }
-    }
-
-    /// The producer has the result of a batch.
-    pub(crate) fn done(&mut self, token: Token, result: BatchResult) -> Option<PublishedBatch> {
-        let Sent { cell, permit, topic, opened } = self.in_flight.remove(&token)?;
-        Some(PublishedBatch { cell, result, topic, opened, permit })
     }
 }

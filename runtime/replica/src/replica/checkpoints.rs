@@ -4,7 +4,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::offset::{LogIndex, Term};
 
 use super::Replica;
-use crate::interface::{Output, StepTime};
+use crate::interface::{DiskTask, Output, StepTime};
 
 impl Replica {
     pub(super) fn checkpoint(
@@ -18,14 +18,14 @@ impl Replica {
         if !self.checkpoints.start(index, keep.clone(), now.mono) {
             return;
         }
-        out.push(Output::WriteCheckpoint {
+        out.push(Output::Run(DiskTask::WriteCheckpoint {
             index,
             term,
             consensus: self.consensus.encode(index),
             state: Box::new(self.applier.state().clone()),
             local: self.consensus.log_mut().local_part(),
             keep,
-        });
+        }));
     }
 
     pub(super) fn purge(&mut self, out: &mut Vec<Output>) {

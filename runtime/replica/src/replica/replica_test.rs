@@ -22,7 +22,7 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
-use crate::interface::{Damage, Input, Output, Proposal, ProposeRefused, StepTime};
+use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
 use crate::membership::{MembershipChange, MembershipStep};
 use crate::open::RecoveredLog;
 use crate::options::ReplicaOptions;
@@ -342,7 +342,7 @@ impl World {
                     }
                 }
                 Output::Send { to, bytes } => self.send(id, to, bytes),
-                Output::ReadEntries { first, max_bytes } => {
+                Output::Run(DiskTask::ReadEntries { first, max_bytes }) => {
                     self.n_fetched += 1;
                     let delay = self.below(5 * MS);
                     self.after(delay, SimEvent::Fetched(idx, start, first, max_bytes));
@@ -353,11 +353,20 @@ impl World {
                     self.results.insert(token.get(), reply.is_ok());
                     self.topic_exists |= matches!(reply, Ok(CommandReply::Topic { .. }));
                 }
-                Output::WriteCheckpoint { index, .. } if self.checkpoints_to_fail > 0 => {
+                Output::Run(DiskTask::WriteCheckpoint { index, .. })
+                    if self.checkpoints_to_fail > 0 =>
+                {
                     self.checkpoints_to_fail -= 1;
                     self.after(5 * MS, SimEvent::CheckpointFailed(idx, start, index));
                 }
-                Output::WriteCheckpoint { index, term, consensus, state, local, keep } => {
+                Output::Run(DiskTask::WriteCheckpoint {
+                    index,
+                    term,
+                    consensus,
+                    state,
+                    local,
+                    keep,
+                }) => {
                     let state = state.encode();
                     let written = Checkpoint { index, term, consensus, state, local };
                     let disk = &self.nodes[idx].disk;
@@ -367,12 +376,14 @@ impl World {
                     let delay = self.below(20 * MS);
                     self.after(delay, SimEvent::CheckpointWritten(idx, start, index));
                 }
-                Output::ReadCheckpoint { index, at, max_bytes } => {
+                Output::Run(DiskTask::ReadCheckpoint { index, at, max_bytes }) => {
                     let delay = self.below(2 * MS);
                     let read = SimEvent::CheckpointRead(idx, start, index, at, max_bytes);
                     self.after(delay, read);
                 }
-                Output::WriteSnapshot { checkpoint } => self.install(idx, &checkpoint),
+                Output::Run(DiskTask::WriteSnapshot { checkpoint }) => {
+                    self.install(idx, &checkpoint)
+                }
                 Output::SnapshotInstalled => self.restored(idx),
                 Output::RoleChanged { is_leader, .. } => {
                     self.outputs.push((idx, format!("leads {is_leader}")));

@@ -11,7 +11,7 @@ use tidings_core::{
     CommandResult, Input, Leader, Message, Note, Output, Parts, Process, Task, member,
 };
 use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
-use tidings_replica::{CommitMark, RecoveredLog, Replica, ReplicaOptions, StepTime};
+use tidings_replica::{CommitMark, DiskTask, RecoveredLog, Replica, ReplicaOptions, StepTime};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
@@ -167,7 +167,7 @@ impl<'a> Node<'a> {
     /// Writes the pending checkpoint, if there is one.
     pub(crate) fn write_checkpoint(&mut self) -> Result<(), Stop> {
         let Some(task) = self.checkpoint.take() else { return Ok(()) };
-        let Task::WriteCheckpoint { index, .. } = task else { return Ok(()) };
+        let Task::Replica(DiskTask::WriteCheckpoint { index, .. }) = task else { return Ok(()) };
         let result = task.run(self.disk, &self.reader);
         if result.is_ok() {
             self.promises.checkpoint = index;
@@ -208,7 +208,9 @@ impl<'a> Node<'a> {
     fn execute(&mut self, output: Output<()>, inputs: &mut Vec<Input<()>>) -> Result<(), Stop> {
         match output {
             Output::Write(job) => self.jobs.push(job),
-            Output::Run(task @ Task::WriteCheckpoint { .. }) => self.checkpoint = Some(task),
+            Output::Run(task @ Task::Replica(DiskTask::WriteCheckpoint { .. })) => {
+                self.checkpoint = Some(task)
+            }
             Output::Run(task) => inputs.push(Input::TaskDone(task.run(self.disk, &self.reader))),
             Output::Note(Note::Applied(effects)) => {
                 effects.iter().try_for_each(|effect| self.applied(effect))?;

@@ -1,9 +1,10 @@
 //! Drives a process like the PubSub actor of a real node: inputs in, outputs executed.
 
 use bytes::Bytes;
+use tidings_core::task::EventRead;
 use tidings_core::{Input, Message, Output, Task};
 use tidings_log::{DiskSpace, WriteError};
-use tidings_replica::{Replica, Role};
+use tidings_replica::{DiskTask, Replica, Role};
 use tidings_types::id::NodeId;
 use tidings_types::limits::TICK;
 use tidings_verify::history::HistoryEvent;
@@ -213,7 +214,7 @@ impl Simulation {
 
     fn run_task(&mut self, at: usize, mut task: Task) {
         let delay = match &mut task {
-            Task::WriteCheckpoint { .. } | Task::WriteSnapshot(_) => {
+            Task::Replica(DiskTask::WriteCheckpoint { .. } | DiskTask::WriteSnapshot { .. }) => {
                 self.record_checkpoint(at, &task);
                 let delay = MS + self.disk_delay(at);
                 if let Some(store) = self.node_mut(at).store_mut() {
@@ -222,16 +223,16 @@ impl Simulation {
                 }
                 return;
             }
-            Task::ReadEntries { max_bytes, .. } => {
+            Task::Replica(DiskTask::ReadEntries { max_bytes, .. }) => {
                 self.stats.fetches += 1;
                 *max_bytes = ENTRIES_BYTES.min(*max_bytes);
                 self.rng.below(5 * MS)
             }
-            Task::ReadCheckpoint { max_bytes, .. } => {
+            Task::Replica(DiskTask::ReadCheckpoint { max_bytes, .. }) => {
                 *max_bytes = PART_BYTES.min(*max_bytes);
                 self.rng.below(10 * MS)
             }
-            Task::ReadEvents { group, topic, from, .. } => {
+            Task::ReadEvents(EventRead { group, topic, from, .. }) => {
                 self.count_reload(group.get(), (topic.get(), from.get()));
                 100 + self.rng.below(4 * MS)
             }
@@ -241,7 +242,7 @@ impl Simulation {
     }
 
     fn record_checkpoint(&mut self, at: usize, task: &Task) {
-        let Task::WriteCheckpoint { index, state, .. } = task else { return };
+        let Task::Replica(DiskTask::WriteCheckpoint { index, state, .. }) = task else { return };
         let (node, digest) = (self.id(at), state.digest());
         let agrees = self.agreement.state(node, index.get(), digest);
         self.require(agrees);
@@ -256,7 +257,8 @@ impl Simulation {
         else {
             return;
         };
-        self.stats.checkpoints += u64::from(matches!(task, Task::WriteCheckpoint { .. }));
+        self.stats.checkpoints +=
+            u64::from(matches!(task, Task::Replica(DiskTask::WriteCheckpoint { .. })));
         self.run_now(at, task);
     }
 

@@ -7,8 +7,8 @@ use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::in_flight::SentBatch;
 use crate::dispatcher::key_queues::AttemptKind;
-use crate::dispatcher::pending_proposals::StepContext;
 use crate::dispatcher::scheduler::BatchSize;
+use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::TrackedId;
 use crate::session::ToMember;
 

@@ -16,11 +16,12 @@ use tidings_types::seam::millis;
 
 use super::Scheduler;
 use crate::dispatcher::breaker::EventRef;
-use crate::dispatcher::interface::{Output, PauseReason, ReadResult};
 use crate::dispatcher::key_queues::{AttemptKind, Queue};
-use crate::dispatcher::pending_proposals::StepContext;
+use crate::dispatcher::step::StepContext;
 use crate::dispatcher::subscription_reader::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
+use crate::output::PauseReason;
+use crate::task::{EventRead, ReadResult};
 
 /// The reads of deferred events, and how fast the cache empties.
 #[derive(Debug, Default)]
@@ -158,7 +159,7 @@ impl Scheduler {
             {
                 let (group, topic, from) = (step.group, tracked.topic, tracked.offset);
                 self.cache.loads.push((kind, (topic, from)));
-                step.out.push(Output::Read { group, topic, from, max_bytes: READ_STEP_BYTES });
+                step.out.reads.push(EventRead { group, topic, from, max_bytes: READ_STEP_BYTES });
             }
         }
         if self.cache.unreadable.is_some_and(|event| self.find(event).is_none()) {

@@ -1,0 +1,126 @@
+//! One step of the dispatcher: its time, the state that all groups share, and its results.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use tidings_replica::Proposal;
+use tidings_types::id::{GroupId, NodeId, Token};
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::limits::MEMBER_UNRECEIVED_BYTES_MAX;
+
+use crate::dispatcher::budget::Budget;
+use crate::dispatcher::pending_proposals::{PendingProposal, PendingProposals};
+use crate::output::{Notice, PauseReason};
+use crate::session::{SessionId, ToMember};
+use crate::task::EventRead;
+use crate::worker_batches::BatchId;
+
+/// The time of a step, in milliseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Clocks {
+    /// Cluster time, in which the log stores the retry times.
+    pub cluster_ms: u64,
+    /// Monotonic time, by which rate limits are measured. Cluster time is not exact enough for
+    /// them: after a restart it runs a tenth faster until it has caught up with wall time.
+    pub mono_ms: u64,
+    /// Wall time, which is only shown to operators.
+    pub wall_ms: u64,
+}
+
+/// The results of the dispatcher's steps, until the process takes them.
+#[derive(Debug, Default)]
+pub struct Outbox {
+    /// Messages for members, in order. A message may be dropped if its link is closed.
+    pub messages: VecDeque<(NodeId, SessionId, ToMember)>,
+    /// Outcomes for the log, in order. Each proposal must be reported as applied or as lost.
+    pub proposals: Vec<Proposal>,
+    /// Requests for events that are not in memory.
+    pub reads: Vec<EventRead>,
+    /// Notices for logs, metrics and the delivery history. Nothing depends on them.
+    pub notices: Vec<Notice>,
+}
+
+impl Outbox {
+    pub(crate) fn send(&mut self, member: NodeId, session: SessionId, message: ToMember) {
+        self.messages.push_back((member, session, message));
+    }
+}
+
+/// Sessions of the members that have resumed and are connected.
+pub(super) type Sessions = BTreeMap<NodeId, Session>;
+
+/// The session of a member that has resumed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Session {
+    pub(super) id: SessionId,
+    /// Bytes of delivered events whose arrival the member has not reported.
+    pub(super) unreceived_bytes: usize,
+}
+
+impl Session {
+    /// Whether the link can take another batch.
+    pub(super) const fn has_room(&self) -> bool {
+        self.unreceived_bytes < MEMBER_UNRECEIVED_BYTES_MAX
+    }
+}
+
+/// The parts of the dispatcher that a step of one group needs.
+#[derive(Debug)]
+pub(super) struct StepContext<'a> {
+    pub(super) group: GroupId,
+    /// Cluster time.
+    pub(super) now_ms: u64,
+    pub(super) wall_ms: u64,
+    pub(super) proposals: &'a mut PendingProposals,
+    pub(super) batch_ids: &'a mut BatchIds,
+    pub(super) sessions: &'a mut Sessions,
+    /// The memory that the group may use.
+    pub(super) budget: Budget,
+    /// The group whose possible poison events have their turn.
+    pub(super) poison_turn: &'a mut Option<GroupId>,
+    pub(super) out: &'a mut Outbox,
+}
+
+impl StepContext<'_> {
+    /// Proposes a section and keeps its content.
+    pub(super) fn propose(&mut self, pending: PendingProposal, body: Bytes) {
+        let (kind, may_wait) = match pending {
+            PendingProposal::Acks { .. } => (SectionKind::Acks, true),
+            PendingProposal::Transaction(_) => (SectionKind::Transaction, false),
+            PendingProposal::DeadLetter(_) => (SectionKind::Command, false),
+        };
+        let token = self.proposals.add(self.group, pending);
+        self.out.proposals.push(Proposal { token, kind, body, may_wait });
+    }
+
+    pub(super) fn report_pause(&mut self, reason: PauseReason) {
+        self.out.notices.push(Notice::Paused { group: self.group, reason });
+    }
+
+    pub(super) fn report_resume(&mut self, reason: PauseReason) {
+        self.out.notices.push(Notice::Resumed { group: self.group, reason });
+    }
+}
+
+/// Generates batch ids.
+#[derive(Debug)]
+pub(super) struct BatchIds {
+    next: u64,
+}
+
+impl BatchIds {
+    pub(super) const fn new(first: Token) -> Self {
+        Self { next: first.get() }
+    }
+
+    /// Skips all ids up to `newest`.
+    pub(super) fn skip_to(&mut self, newest: BatchId) {
+        self.next = self.next.max(newest.get() + 1);
+    }
+
+    pub(super) const fn next(&mut self) -> BatchId {
+        let batch = BatchId::new(self.next);
+        self.next += 1;
+        batch
+    }
+}

@@ -1,0 +1,79 @@
+//! The inputs of a process.
+
+use tidings_log::Persisted;
+use tidings_replica::MembershipChange;
+use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::layout::command::Command;
+
+use crate::declaration::Declaration;
+use crate::member;
+use crate::message::Message;
+use crate::task::TaskResult;
+
+/// An input of the process. `R` is the value that the driver needs to reply to a caller, for
+/// example a reply port.
+#[derive(Debug)]
+pub enum Input<R> {
+    /// The time of [`Process::wake_at`](crate::Process::wake_at) has come. Early or late is
+    /// harmless.
+    Wake,
+    /// The batch queue of a topic is no longer empty, or another of its batches is full.
+    BatchReady(TopicId),
+    /// A command for the log. It waits for a leader if there is none.
+    Command {
+        command: Command,
+        /// Returned in [`Output::Reply`](crate::Output::Reply).
+        reply: R,
+    },
+    /// Makes this process a member of a group. If it is removed, it joins again.
+    JoinGroup {
+        group: GroupId,
+        /// The event types and limits of the service in this process.
+        declaration: Declaration,
+        /// Returned in [`Output::Reply`](crate::Output::Reply) once the process has joined. Then its workers may start.
+        reply: R,
+    },
+    /// Adds or removes replicas. Only the leader accepts this.
+    ChangeReplicas {
+        change: MembershipChange,
+        /// Returned in [`Output::Reply`](crate::Output::Reply).
+        reply: R,
+    },
+    /// Transfers leadership to another replica, because this node is about to stop.
+    TransferLeadership { to: NodeId },
+    /// The replica has cut off the end of its log, and stops waiting for these nodes.
+    RecoverWithout(Vec<NodeId>),
+    /// The log thread has written and synced an [`Output::Write`](crate::Output::Write).
+    Written(Persisted),
+    /// An [`Output::Run`](crate::Output::Run) has finished.
+    TaskDone(TaskResult),
+    /// From the services and workers of this process.
+    Member(member::Input),
+    /// The handlers of a group cannot run in this process. It leaves the group without waiting for
+    /// its running events, whose outcomes then do not count. Other members get these events.
+    HandlersBlocked(GroupId),
+    /// The handlers run again, so the process joins the group again.
+    HandlersUnblocked(GroupId),
+    /// Stops delivery to a group until it is released, a seek is applied, or a new term starts.
+    SuspendDelivery {
+        group: GroupId,
+        /// `false` releases the group.
+        is_suspended: bool,
+    },
+    /// A link to another process is open. Any earlier link to the same node was closed first.
+    LinkUp {
+        peer: NodeId,
+        /// Newest version of the messages between nodes that it understands.
+        version: u16,
+    },
+    /// The link to another process is closed.
+    LinkDown(NodeId),
+    /// A message from another process.
+    Message {
+        /// The sender, as authenticated by the link.
+        from: NodeId,
+        message: Message,
+    },
+    /// The node is stopping: publishers get a result now, and no more batches are sent.
+    Stop,
+}

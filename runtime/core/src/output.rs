@@ -1,0 +1,118 @@
+//! The outputs of a process: the work that its driver carries out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_log::WriteJob;
+use tidings_replica::Damage;
+use tidings_types::effect::{Effect, GroupSnapshot};
+use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
+use tidings_types::offset::Offset;
+use tidings_types::sync::{BatchCell, Permit};
+
+use crate::error::BatchResult;
+use crate::message::{CommandResult, Message};
+use crate::session::BadMessage;
+use crate::task::Task;
+use crate::worker_batches::{BatchId, Delivery, Outcome, Recall};
+
+/// An action that the process requests. Actions must be carried out in order.
+#[derive(Debug)]
+pub enum Output<R> {
+    /// Hand this job to the log thread. Its result returns as [`Input::Written`](crate::Input::Written).
+    Write(WriteJob),
+    /// Run this task on another thread. Its result returns as [`Input::TaskDone`](crate::Input::TaskDone).
+    Run(Task),
+    /// Give the callers of a batch their result.
+    Published(PublishedBatch),
+    /// Reply to a caller.
+    Reply { reply: R, result: CommandResult },
+    /// The log has [`Parts::poison_events`](crate::Parts::poison_events). The driver can forget
+    /// them.
+    CrashReported,
+    /// From now on, deliveries to this worker are for its latest start. Deliveries for an earlier
+    /// start must not reach it. Comes once for each
+    /// [`WorkerUp`](crate::member::Input::WorkerUp).
+    WorkerReady { group: GroupId, worker: WorkerId },
+    /// Deliver events to a worker, which has no other batch.
+    Deliver {
+        group: GroupId,
+        worker: WorkerId,
+        /// Identifies the batch in reports.
+        batch: BatchId,
+        /// At least one event.
+        deliveries: Vec<Delivery>,
+    },
+    /// Call [`WorkerBatches::recall`] for a worker, without waiting for its thread. A report that
+    /// results from it must arrive in order with the worker's own reports.
+    ///
+    /// [`WorkerBatches::recall`]: crate::worker_batches::WorkerBatches::recall
+    Recall { group: GroupId, worker: WorkerId, batch: BatchId, when: Recall },
+    /// Send a message to another process. Drop it if there is no link.
+    Send { to: NodeId, message: Message },
+    /// Close the link to a process, because it has sent an invalid message.
+    CloseLink { peer: NodeId, reason: BadMessage },
+    /// The replica has found damage: mark the data directory, and end the process.
+    Damaged(Damage),
+    /// A notice for logs, metrics and checks. Nothing depends on it.
+    Note(Note),
+}
+
+/// A batch with its result.
+#[derive(Debug)]
+pub struct PublishedBatch {
+    /// Where its callers wait.
+    pub cell: Arc<BatchCell<BatchResult>>,
+    pub result: BatchResult,
+    pub topic: TopicId,
+    /// When its first event was pushed.
+    pub opened: Duration,
+    /// Counts the memory of its events. Drop it before the callers get their result.
+    pub permit: Permit,
+}
+
+/// For logs, metrics and checks.
+#[derive(Debug)]
+pub enum Note {
+    /// The replica has started or stopped leading.
+    Role {
+        is_leader: bool,
+        /// All groups, if it leads.
+        groups: Vec<GroupSnapshot>,
+    },
+    /// Log entries were applied. Comes before the replies to their commands.
+    Applied(Arc<Vec<Effect>>),
+    /// The state was replaced by the state of a snapshot.
+    SnapshotInstalled,
+    /// From the dispatcher.
+    Delivery(Notice),
+    /// This process was removed from a group. It joins again.
+    RemovedFromGroup(GroupId),
+    /// A group that this process serves no longer exists.
+    GroupDeleted(GroupId),
+}
+
+/// Information for logs, metrics and the delivery history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// The outcomes of a worker's report, without the events that its handlers emitted.
+    Outcomes { group: GroupId, member: NodeId, worker: WorkerId, outcomes: Vec<Outcome> },
+    /// Delivery to a group is paused, completely or in part.
+    Paused { group: GroupId, reason: PauseReason },
+    /// The cause of a pause is gone.
+    Resumed { group: GroupId, reason: PauseReason },
+}
+
+/// Why delivery to a group is paused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PauseReason {
+    /// The group has read as many unsettled events as it may. No further events are read until some
+    /// of them are settled.
+    TooManyBlocked,
+    /// The quota of dead letters is used up. Events that would become dead letters block their keys.
+    DeadLettersFull,
+    /// Events of this type fail, and none succeeds. Retries wait, and first attempts continue.
+    BreakerOpen { event_type: String, last_error: String },
+    /// Events cannot be read. The read is repeated until it succeeds.
+    ReadFailed { topic: TopicId, at: Offset, message: String },
+}
