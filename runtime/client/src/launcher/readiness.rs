@@ -142,17 +142,17 @@ pub async fn wait_until_ready(
 }
 
 /// Waits until every running node shows the started nodes as up. A link to them can take a moment
-/// longer than their own start.
+/// longer than their own start. A node that has crashed again meanwhile is not waited for.
 pub async fn wait_until_noticed(cluster: &Cluster, started: &[StartedNode]) {
-    let names: Vec<_> = started.iter().map(|started| started.node.id.to_string()).collect();
     let began = Instant::now();
     for node in cluster.nodes() {
         while node.process().is_some_and(|process| !is_paused(process))
             && began.elapsed() < NOTICE_TIMEOUT
         {
             let nodes = status(&node).await.map(|status| status.nodes).unwrap_or_default();
-            let is_up = |name: &String| nodes.iter().any(|it| it.name == *name && it.state == "up");
-            if names.iter().all(is_up) {
+            let is_up = |name: String| nodes.iter().any(|it| it.name == name && it.state == "up");
+            let mut running = started.iter().filter(|it| it.node.process().is_some());
+            if running.all(|it| is_up(it.node.id.to_string())) {
                 break;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
