@@ -156,7 +156,9 @@ impl WaitInfo {
             WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
             WaitReason::NoHandler => &format!("a node that handles {shown}"),
             WaitReason::DeadLetterQuota => "room for a dead letter",
-            WaitReason::PoisonEvent => "a turn to run alone, after a process crashed",
+            WaitReason::PoisonEvent => {
+                "a turn to run alone with all nodes up, after a process crashed"
+            }
             WaitReason::Read => "a read from the log",
         };
         Self { reason, kind: kind.map(str::to_owned), text: text.to_owned() }

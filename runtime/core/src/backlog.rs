@@ -57,7 +57,7 @@ pub enum WaitReason {
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
     /// The event is a possible poison event: a process crashed while it handled the event. It waits
-    /// for its turn among such events.
+    /// for its turn among such events, or for a node to restart.
     PoisonEvent,
     /// The event is read from the log again, or waits for free memory to be read.
     Read,

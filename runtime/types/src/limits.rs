@@ -203,6 +203,9 @@ pub const EVENT_CRASHES_MAX: u32 = 3;
 /// An event that is delivered alone does not hold back other possible poison events for longer than
 /// this.
 pub const POISON_EVENT_ALONE_MAX: Duration = Duration::from_secs(60);
+/// How long possible poison events wait for a member of their group to come back. Kubernetes waits
+/// 10 s, 20 s and 40 s before it restarts a container that keeps crashing.
+pub const POISON_EVENT_RESTART_WAIT: Duration = Duration::from_secs(60);
 /// Possible poison events of all groups: events that are delivered alone, because a process crashed
 /// while it handled them.
 pub const POISON_EVENTS_MAX: usize = 10_000;

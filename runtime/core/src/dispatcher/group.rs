@@ -21,7 +21,9 @@ use std::ops::Range;
 
 use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused};
 use tidings_types::id::{Incarnation, NodeId, TopicId};
+use tidings_types::limits::POISON_EVENT_RESTART_WAIT;
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::seam::millis;
 
 use crate::backlog::Backlog;
 use crate::dispatcher::breaker::EventRef;
@@ -217,13 +219,14 @@ impl GroupDispatcher {
         let is_served = self.members.can_deliver(step.sessions);
         let may_deliver = is_served && !self.is_paused && !self.is_suspended;
         self.scheduler.set_workers(self.members.workers().sum());
+        let poison_wait_ms = self.poison_events_wait_until_ms(step);
         // Delivering makes room for new events, and new events give more to deliver.
         loop {
             let has_scanned = is_served && self.scan_events(may_deliver, step);
             if is_served {
                 self.scheduler.open_gates();
             }
-            self.give_poison_events_their_turn(may_deliver, step);
+            self.give_poison_events_their_turn(may_deliver && poison_wait_ms.is_none(), step);
             let has_delivered = may_deliver && self.deliver(step);
             // A key that was found at a closed gate may have given up a turn that another key
             // needs.
@@ -242,7 +245,7 @@ impl GroupDispatcher {
             let message = ToMember::Confirmed { group: step.group, batches };
             self.members.send(member_idx, message, step);
         }
-        self.next_wake_ms(step)
+        self.next_wake_ms(poison_wait_ms, step)
     }
 
     /// Gives fetched events to the scheduler, as long as it wants them. Returns whether there were any.
@@ -257,6 +260,14 @@ impl GroupDispatcher {
         0 < n_scanned
     }
 
+    /// Possible poison events wait while a node is absent that may be restarting: such an event may
+    /// have crashed that node, and the crash of a second node could cost the cluster its majority.
+    fn poison_events_wait_until_ms(&mut self, step: &StepContext<'_>) -> Option<u64> {
+        let since_ms = self.members.note_absences(step.sessions, step.now_ms)?;
+        Some(since_ms + millis(POISON_EVENT_RESTART_WAIT))
+            .filter(|&until_ms| step.now_ms < until_ms)
+    }
+
     /// Only one group at a time runs possible poison events, so that a crash of a process is blamed
     /// on few events.
     fn give_poison_events_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
@@ -268,11 +279,12 @@ impl GroupDispatcher {
         }
     }
 
-    fn next_wake_ms(&mut self, step: &StepContext<'_>) -> Option<u64> {
+    fn next_wake_ms(&mut self, poison_wait_ms: Option<u64>, step: &StepContext<'_>) -> Option<u64> {
         let now_ms = step.now_ms;
         let waits = self.members.declarations().map(|(_, declaration)| declaration.batching.wait);
         let times = (self.scheduler.end_deliveries(waits))
             .chain(self.scheduler.gate_wakes_ms())
+            .chain(poison_wait_ms.filter(|_| self.scheduler.has_waiting_poison_events()))
             .chain(self.scheduler.read_wakes_ms())
             .chain(self.scan.wakes_ms())
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())

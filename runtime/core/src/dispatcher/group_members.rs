@@ -38,6 +38,8 @@ pub(super) struct GroupMember {
     pub(super) declaration: Option<Declaration>,
     pub(super) n_workers: usize,
     pub(super) speed: HandlerSpeed,
+    /// Since when the node has had no connected process that is a member, in cluster time.
+    absent_since_ms: Option<u64>,
 }
 
 impl GroupMember {
@@ -96,6 +98,7 @@ impl GroupMembers {
                 declaration: None,
                 n_workers: 0,
                 speed: HandlerSpeed::default(),
+                absent_since_ms: None,
             });
             MemberIdx::try_from(self.members.len() - 1).expect("nodes are few")
         })
@@ -113,6 +116,16 @@ impl GroupMembers {
     pub(super) fn can_deliver(&self, sessions: &Sessions) -> bool {
         self.not_resumed.is_empty()
             && self.members.iter().any(|member| member.can_deliver(sessions))
+    }
+
+    /// Notes which nodes are absent from the group. Returns when the latest of them went away.
+    pub(super) fn note_absences(&mut self, sessions: &Sessions, now_ms: u64) -> Option<u64> {
+        let note = |member: &mut GroupMember| {
+            let since_ms = member.absent_since_ms.unwrap_or(now_ms);
+            member.absent_since_ms = (!member.is_member(sessions)).then_some(since_ms);
+            member.absent_since_ms
+        };
+        self.members.iter_mut().filter_map(note).max()
     }
 
     /// The declarations of the members whose service runs.

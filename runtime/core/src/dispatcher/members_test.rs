@@ -8,7 +8,8 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, PoisonEvent};
 use tidings_types::limits::{
-    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, POISON_EVENT_ALONE_MAX, RESUME_BATCHES_MAX,
+    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, POISON_EVENT_ALONE_MAX, POISON_EVENT_RESTART_WAIT,
+    RESUME_BATCHES_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
@@ -156,6 +157,50 @@ fn poison_events_are_delivered_alone() {
     assert_eq!(event_state(3), EventState::Dead);
     assert!([0, 1, 2, 4, 5].into_iter().all(|at| event_state(at) == EventState::Acked));
     assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::new(3))));
+}
+
+/// The member that handles a possible poison event crashes, and is not restarted yet.
+fn poison_event_at_a_crashed_member() -> (World, GroupId, TopicId) {
+    let mut world = World::with_nodes(7, 1, 3);
+    world.fail_percent = 0;
+    world.lead();
+    world.heal();
+    let (group, topic) = (world.groups[0], world.topics[0]);
+    world.command(Command::SetPaused { group, is_paused: true });
+    world.publish_keyed(topic, &["poison"]);
+    let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event] });
+    world.command(Command::SetPaused { group, is_paused: false });
+    world.transfer_all();
+    let crashed = world.holder(group, topic, Offset::ZERO).unwrap();
+    world.kill(crashed);
+    world.leave(group, crashed);
+    world.transfer_all();
+    (world, group, topic)
+}
+
+/// An event that has probably crashed one node must not crash a second node meanwhile, because the
+/// cluster would lose its majority. Other keys must go on.
+#[test]
+fn poison_event_waits_until_the_crashed_member_is_back() {
+    let (mut world, group, topic) = poison_event_at_a_crashed_member();
+    world.publish_keyed(topic, &["healthy"]);
+    world.transfer_all();
+    let is_delivered = |world: &World, at| world.holder(group, topic, Offset::new(at)).is_some();
+    assert_eq!((is_delivered(&world, 0), is_delivered(&world, 1)), (false, true));
+    world.heal();
+    assert!(is_delivered(&world, 0));
+    world.finish();
+}
+
+/// A node that never comes back must not block the key of a possible poison event for ever.
+#[test]
+fn poison_event_does_not_wait_for_a_member_that_is_gone() {
+    let (mut world, group, topic) = poison_event_at_a_crashed_member();
+    world.pass(POISON_EVENT_RESTART_WAIT.as_millis() as u64 - 1);
+    assert_eq!(world.holder(group, topic, Offset::ZERO), None);
+    world.pass(1);
+    assert!(world.holder(group, topic, Offset::ZERO).is_some());
 }
 
 /// A possible poison event holds back later events of its key, so it must also be delivered while
