@@ -12,23 +12,27 @@ rm -rf "$copy" && mkdir -p "$copy"
 # With -m the files are new, so cargo reuses no code that an earlier run has patched.
 git ls-files -z | tar -c --null -T - | tar -xm -C "$copy"
 
-simulate() { # patch, whose header has the arguments of the simulator
-    (cd "$copy" && sed -n 's/^Run: //p' | xargs cargo run --quiet --locked --package tidings-sim --) <"$1"
-}
-
-# A violation proves something only if the same run has none without the bug.
-for bug in "$@"; do
-    output=$(simulate "$bug") || { echo "$output"; echo "FAIL $bug: its run fails without the bug"; exit 1; }
-done
+simulate() { (cd "$copy" && cargo run --quiet --locked --package tidings-sim -- "$@"); }
+plant() { patch --quiet --no-backup-if-mismatch -p1 -d "$copy" "$@"; }
 
 status=0
+controls=()
 for bug in "$@"; do
-    patch --quiet --no-backup-if-mismatch -p1 -d "$copy" <"$bug"
-    if violation=$(grep -m1 -A1 -E '^(seed [0-9]+ failed|VIOLATION)' <<<"$(simulate "$bug")"); then
+    read -ra run <<<"$(sed -n 's/^Run: //p' "$bug")"
+    plant <"$bug"
+    if violation=$(grep -m1 -A1 -E '^(seed [0-9]+ failed|VIOLATION)' <<<"$(simulate "${run[@]}")"); then
         echo "ok   $bug: $violation"
+        if [[ $violation =~ ^seed\ ([0-9]+) ]]; then run+=(--seeds "${BASH_REMATCH[1]}..$((BASH_REMATCH[1] + 1))"); fi
+        controls+=("${run[*]}")
     else
         echo "FAIL $bug: the simulator reported no violation" && status=1
     fi
-    patch --quiet --no-backup-if-mismatch -p1 -d "$copy" --reverse <"$bug"
+    plant --reverse <"$bug"
+done
+
+# A violation proves something only if the same run has none without the bug.
+for control in "${controls[@]}"; do
+    read -ra run <<<"$control"
+    if simulate "${run[@]}" >/dev/null; then echo "ok   without a bug: $control"; else echo "FAIL without a bug: $control" && status=1; fi
 done
 exit $status
