@@ -7,6 +7,7 @@ use tidings_api::{
 use tidings_core::backlog;
 use tidings_core::backlog::Backlog;
 use tidings_node::reader::EventReader;
+use tidings_types::offset::Offset;
 
 /// A backlog as the API shows it.
 pub(crate) fn backlog_info(backlog: Backlog, reader: &EventReader) -> BacklogInfo {
@@ -20,7 +21,7 @@ pub(crate) fn backlog_info(backlog: Backlog, reader: &EventReader) -> BacklogInf
         events: key.n_events,
         waits_for: wait_info(&key.reason),
         topic: reader.topic_text(key.topic),
-        offset: (!reader.is_copy(key.topic)).then_some(key.offset.get()),
+        offset: reader.shown_offset(key.topic, key.offset).map(Offset::get),
     });
     let tenants = backlog.tenants.into_iter().map(|tenant| WaitingTenantInfo {
         tenant: tenant.tenant,

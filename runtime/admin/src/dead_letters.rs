@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tidings_api::{DeadLetterInfo, EventInfo, time_text};
-use tidings_node::broker_topics::shown_position;
 use tidings_node::error::{CallError, CommandError};
 use tidings_state::{DeadLetterView, EventState, GroupView, StateMachine};
 use tidings_types::effect::CommandReply;
@@ -112,7 +111,7 @@ impl Admin {
                 let behind = behind.as_ref().and_then(|(topic, position)| {
                     Some((topic_of(state, group.id, topic)?, *position))
                 });
-                let matching = filter.of(state, group.id).map(|it| (locate(state, it), it));
+                let matching = filter.of(state, group.id).map(|it| (locate(it), it));
                 let mut matching: Vec<_> = matching.filter(|(at, _)| behind < Some(*at)).collect();
                 // In a copy, partitions are interleaved.
                 matching.sort_by_key(|(at, _)| *at);
@@ -165,7 +164,7 @@ impl Admin {
         let query = move |state: &StateMachine| {
             let topic = topic_of(state, id, &topic_name)?;
             let mut dead_letters = state.dead_letters(id);
-            let dead_letter = dead_letters.find(|it| locate(state, it) == (topic, position))?;
+            let dead_letter = dead_letters.find(|it| locate(it) == (topic, position))?;
             Some((dead_letter.clone(), state.original(id, topic, dead_letter.offset).cloned()))
         };
         let found = self.node.read_state(query).await?;
@@ -256,7 +255,7 @@ impl Admin {
             records: records.to_vec(),
         };
         if attempts.is_some() {
-            self.node.send_to_broker(&dead_letter).await?;
+            self.tell_store(&dead_letter).await?;
         }
         let wall_ms = self.node.wall_ms();
         self.node.run(Command::AddDeadLetter { dead_letter, wall_ms, is_forced: true }).await?;
@@ -326,7 +325,7 @@ impl Admin {
         };
         let matching = move |state: &StateMachine| {
             let is_named = |dead_letter: &&DeadLetterView| {
-                named.as_mut().is_none_or(|named| named.remove(&locate(state, dead_letter)))
+                named.as_mut().is_none_or(|named| named.remove(&locate(dead_letter)))
             };
             let selection = filter.of(state, group).filter(is_named);
             selection.map(|dead_letter| (dead_letter.topic, dead_letter.offset)).collect()
@@ -358,7 +357,7 @@ impl Admin {
     ) -> Option<DeadLetterInfo> {
         let event = only_event(dead_letter.records.clone())?;
         let original = original.and_then(only_event);
-        let position = self.reader.position_of(dead_letter.topic, dead_letter.offset, &event);
+        let position = event.position(dead_letter.offset);
         Some(DeadLetterInfo {
             group: group.to_string(),
             topic: self.reader.topic_text(dead_letter.topic),
@@ -375,11 +374,10 @@ impl Admin {
 
 /// The topic and position by which users identify a dead letter. An event at a broker can be a dead
 /// letter twice, if it was read twice; its position then refers to the older dead letter.
-fn locate(state: &StateMachine, dead_letter: &DeadLetterView) -> (TopicId, EventPosition) {
+fn locate(dead_letter: &DeadLetterView) -> (TopicId, EventPosition) {
     let &DeadLetterView { topic, offset, .. } = dead_letter;
-    let copy = state.topic(topic).filter(|topic| topic.name.copied().is_some());
-    let event = copy.and_then(|_| only_event(dead_letter.records.clone()));
-    (topic, shown_position(offset, event.as_ref()))
+    let event = only_event(dead_letter.records.clone());
+    (topic, event.map_or(offset.into(), |event| event.position(offset)))
 }
 
 fn no_dead_letter(group: &GroupName, topic: &TopicName, position: EventPosition) -> FindError {

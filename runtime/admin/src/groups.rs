@@ -262,11 +262,12 @@ impl Admin {
     }
 
     fn subscription_info(&self, subscription: &SubscriptionView) -> SubscriptionInfo {
-        let is_embedded = !self.reader.is_copy(subscription.topic);
+        let shown =
+            |offset| self.reader.shown_offset(subscription.topic, offset).map(|it| it.get());
         SubscriptionInfo {
             topic: self.reader.topic_text(subscription.topic),
-            ack_floor: is_embedded.then_some(subscription.floor.get()),
-            end: is_embedded.then_some(subscription.end.get()),
+            ack_floor: shown(subscription.floor),
+            end: shown(subscription.end),
             lag: subscription.lag,
             retrying: subscription.n_failed as u64,
         }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use tidings_api::TopicInfo;
-use tidings_node::bridge_status::bridge_name;
 use tidings_node::error::{CallError, CommandError};
 use tidings_state::{GroupView, StateMachine, TopicView};
 use tidings_types::effect::{CommandReply, Refused};
@@ -99,50 +98,30 @@ impl Admin {
         let mut readers = BTreeMap::<String, Vec<String>>::new();
         for group in groups {
             for subscription in &group.subscriptions {
-                // A group that reads the copy of a topic reads the topic.
                 let topic = self.reader.topic_text(subscription.topic);
-                if bridge_name(group.name.as_str()).is_some()
-                    && TopicName::new(&*topic).is_ok_and(|it| self.reader.stored_at(&it).is_some())
-                {
-                    // This group only sends the events that handlers emit to the broker.
-                    continue;
+                if !self.only_forwards(&group.name, &topic) {
+                    readers.entry(topic).or_default().push(group.name.to_string());
                 }
-                readers.entry(topic).or_default().push(group.name.to_string());
             }
         }
         let now = self.node.now();
         let history = lock(&self.history);
         let published = |topic: &TopicView| history.published(now, topic.id, topic.end.get());
-        // For a topic at a broker, this node only knows the events that its groups get.
-        let dead: Vec<_> = topics.iter().filter_map(|it| it.name.dead_letter_topic()).collect();
-        let mut copied = BTreeMap::<String, f64>::new();
-        for copy in &topics {
-            if let Some((topic, _)) = copy.name.copied() {
-                let fastest = copied.entry(topic.to_owned()).or_default();
-                *fastest = fastest.max(published(copy));
-            }
-        }
-        let info = |topic: TopicView| TopicInfo {
+        let info = |(topic, published_per_second): (TopicView, f64)| TopicInfo {
             name: topic.name.to_string(),
             start: topic.start.get(),
             end: topic.end.get(),
-            broker: self.reader.stored_at(&topic.name).map(str::to_owned),
+            broker: self.reader.address_of(&topic.name).map(str::to_owned),
             overrun: if topic.drops { "drop" } else { "keep" }.to_owned(),
             groups: readers.remove(topic.name.as_str()).unwrap_or_default(),
             publishers: view.publishers(topic.name.as_str()),
-            published_per_second: copied
-                .get(topic.name.as_str())
-                .copied()
-                .unwrap_or_else(|| published(&topic)),
+            published_per_second,
         };
-        // Copies, and dead letters on their way to the broker, are no topics for people.
-        let hidden =
-            |topic: &TopicView| topic.name.copied().is_some() || dead.contains(&topic.name);
-        topics.into_iter().filter(|topic| !hidden(topic)).map(info).collect()
+        self.shown_topics(topics, published).into_iter().map(info).collect()
     }
 }
 
-/// The groups that subscribe to a topic, or to its copies.
+/// The groups that read a topic under this name.
 fn readers<'a>(
     state: &'a StateMachine,
     topic: &'a TopicName,
@@ -150,7 +129,7 @@ fn readers<'a>(
     state.groups().filter(move |group| read_as(state, group, topic).is_some())
 }
 
-/// The topic that a group reads under this name: the topic itself, or its copy.
+/// The topic of a group that is [shown](TopicName::shown) with this name.
 fn read_as(state: &StateMachine, group: &GroupView, name: &TopicName) -> Option<TopicId> {
     let has_name = |topic: TopicView| topic.name.shown() == name.as_str();
     let mut topics = group.subscriptions.iter().map(|it| it.topic);

@@ -47,8 +47,7 @@ impl EventInfo {
             && !payload.contains(&b'\n')
             && !payload.contains(&b'\r');
         let data_base64 = (!is_exact).then(|| STANDARD.encode(payload));
-        let headers = headers::parse(event.headers()).unwrap_or_default();
-        let headers = headers.into_iter().filter(|(name, _)| *name != headers::COPIED_FROM);
+        let headers = headers::parse(event.headers()).unwrap_or_default().into_iter();
         let EventPosition { partition, offset } = position.into();
         Self {
             partition,

@@ -57,8 +57,7 @@ impl Bridge {
             direction: if reads { "in" } else { "out" }.to_owned(),
             url: config.url.clone(),
             remote: if reads { &config.read } else { &config.write }.clone(),
-            topic: TopicName::new(&*config.topic)
-                .map_or_else(|_| config.topic.clone(), |topic| topic.shown().to_owned()),
+            topic: config.topic.clone(),
             note: is_unordered.then(|| note.to_owned()),
             ..BridgeInfo::default()
         });

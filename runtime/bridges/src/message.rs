@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 use tidings_config::quantity::parse_time_ms;
-use tidings_node::broker_topics::CopiedFrom;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
@@ -80,7 +79,7 @@ impl Message {
         Self {
             id: Some(id.clone()),
             key: String::from_utf8_lossy(event.key()).into_owned(),
-            headers: headers_of(event, (id, kind), own, topic, style),
+            headers: headers_of(event, (id, kind), &own, topic, style),
             payload: event.payload_bytes(),
             ..Self::default()
         }
@@ -158,9 +157,7 @@ impl Received {
     }
 
     fn put(&mut self, name: &str, value: &str) {
-        if !CopiedFrom::is_header(name) {
-            headers::put(&mut self.headers, name, value);
-        }
+        headers::put(&mut self.headers, name, value);
     }
 
     /// Fails with the reason if the message cannot become an event.
@@ -193,11 +190,10 @@ fn restore(text: &str, encoding: &str, headers: &mut Vec<(&str, &str)>) -> Strin
 fn headers_of(
     event: &Event,
     (id, kind): (String, String),
-    mut own: Vec<(&str, &str)>,
+    own: &[(&str, &str)],
     topic: &str,
     style: &HeaderStyle,
 ) -> Vec<(String, String)> {
-    own.retain(|(name, _)| !CopiedFrom::is_header(name));
     let find = |name: &str| own.iter().find(|(own, _)| *own == name).map(|(_, value)| *value);
     let mut attributes = vec![
         ("specversion", "1.0".to_owned()),
@@ -354,20 +350,18 @@ mod tests {
         }
     }
 
-    /// The header tells a process whether it still owns the event's partition. With the header of
+    /// The origin tells a process whether it still owns the event's partition. With the origin of
     /// another process, the event would be handled after the partition has moved.
     #[test]
-    fn the_header_of_a_local_copy_is_neither_sent_nor_received() {
-        let mut own = Vec::new();
-        CopiedFrom { session: 1, position: EventPosition::default() }.put(&mut own, 2);
-        let (name, value) = headers::parse(&own).unwrap()[0];
-        let header = (name.to_owned(), value.to_owned());
+    fn the_origin_of_a_copy_is_not_sent() {
         let event =
-            NewEvent { id: "e", kind: "a.v1", key: b"", time_ms: 0, headers: &own, payload: b"" };
-        assert!(!Message::of(&stored(&event), "orders", &KAFKA).headers.contains(&header));
-        let message = Message { headers: vec![header], ..Message::default() };
-        let received = Received::new(message, &KAFKA, DEFAULTS);
-        assert_eq!(headers::parse(&received.headers).unwrap(), [("source", "bridge.in")]);
+            NewEvent { id: "e", kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload: b"" };
+        let origin = headers::Origin { session: 1, position: EventPosition::default(), fence: 2 };
+        let copy = stored(&NewEvent { headers: &origin.before(b""), ..event });
+        assert_eq!(copy.origin(), Some(origin));
+        let [of_copy, of_event] =
+            [copy, stored(&event)].map(|it| Message::of(&it, "orders", &KAFKA));
+        assert_eq!(of_copy, of_event);
     }
 
     /// Messages of programs that know no CloudEvents are complete events, too. If such a message is

@@ -15,83 +15,93 @@ use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
 use tidings_config::config::{BridgeConfig, BrokerConfig};
-use tidings_node::broker_topics::BrokerTopics;
+use tidings_node::node::NodeOptions;
 use tidings_node::service::ServiceSpec;
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::broker::{Bridge, Writer};
 use crate::outbound;
-use crate::topics::feed::{Feed, Feeds, PartitionReader};
+use crate::topics::feed::{Feed, PartitionReader};
+use crate::topics::store::{BrokerStore, Feeds};
 
-pub(crate) mod feed;
+// In reading order.
+mod publisher;
 
 pub(crate) mod partitions;
 
-mod publisher;
+mod copies;
+
+mod dead_letter;
+
+pub(crate) mod feed;
+
+mod store;
 
 /// The prefix of the names of the bridges that are created here.
 const PREFIX: &str = "broker";
 
 /// Stores the configured topics at the broker.
 pub(crate) fn connect<W: Writer, P: PartitionReader>(node: Node, config: BrokerConfig) -> Node {
+    node.extend(move |options| add_store::<W, P>(&config, options))
+}
+
+/// Gives the node its store, and the services that connect the store to the broker.
+fn add_store<W: Writer, P: PartitionReader>(
+    config: &BrokerConfig,
+    options: &mut NodeOptions,
+) -> Result<()> {
     let name =
         |(name, there): (&String, &String)| Some((TopicName::new(name).ok()?, there.clone()));
     let names: BTreeMap<_, _> = config.topics.iter().filter_map(name).collect();
-    let mut publishers = BTreeMap::new();
-    let mut topics = Vec::new();
-    for (name, there) in &names {
-        let (publisher, batches) = tokio::sync::mpsc::unbounded_channel();
-        publishers.insert(name.clone(), publisher);
-        topics.push((name.clone(), there.clone(), batches));
+    let (mut publishers, mut feeds) = (BTreeMap::new(), Vec::new());
+    let services = mem::take(&mut options.services);
+    for (topic, there) in &names {
+        let bridge = Arc::new(writing(config, topic, there.clone()));
+        let (publisher, task) = publisher::new::<W>(Arc::clone(&bridge));
+        publishers.insert(topic.clone(), publisher);
+        options.services.push(ServiceSpec { tasks: vec![task], ..outbound::spec::<W>(bridge) });
     }
-    let broker = BrokerTopics { url: config.url.clone(), publishers };
-    let add = move |services: Vec<ServiceSpec>| {
-        let mut added = Vec::new();
-        for (topic, there, batches) in topics {
-            let bridge = Arc::new(writing(&config, &topic, there));
-            let publish = publisher::task::<W>(Arc::clone(&bridge), batches);
-            added.push(ServiceSpec { tasks: vec![publish], ..outbound::spec::<W>(bridge) });
-        }
-        for mut service in services {
-            added.extend(add_feeds::<W, P>(&config, &names, &mut service)?);
-            added.push(service);
-        }
-        Ok(added)
-    };
-    node.broker(broker, add)
+    for mut service in services {
+        feeds.extend(add_feeds::<W, P>(config, &names, &mut service, &mut options.services)?);
+        options.services.push(service);
+    }
+    options.store = Some(Arc::new(BrokerStore { url: config.url.clone(), publishers, feeds }));
+    Ok(())
 }
 
-/// Lets a service read copies of its topics at the broker. Returns the services that make these
-/// copies, and the services that send its dead letters there.
+/// Lets a service read copies of its topics at the broker. Returns the feeds that fill these copies. Adds the
+/// services that run the feeds, and the services that send its dead letters to the broker.
 fn add_feeds<W: Writer, P: PartitionReader>(
     config: &BrokerConfig,
     names: &BTreeMap<TopicName, String>,
     service: &mut ServiceSpec,
-) -> Result<Vec<ServiceSpec>> {
+    added: &mut Vec<ServiceSpec>,
+) -> Result<Vec<Arc<Feed<P>>>> {
     let emitted: Vec<_> = names.keys().map(|it| (bridge_of(it.as_str()), it.clone())).collect();
-    let (mut added, mut feeds) = (Vec::new(), Vec::new());
+    let (copies, mut feeds) = (Arc::default(), Vec::new());
     for topic in mem::take(&mut service.topics) {
         let Some(there) = names.get(&topic) else {
             service.topics.push(topic);
             continue;
         };
         check(service, &topic)?;
-        let copy = copy(&topic, &service.group)?;
-        let dead = copy.dead_letter_topic().ok_or_else(|| too_long(&topic, &service.group))?;
+        let copy = topic.copy_for(&service.group).map_err(|_| too_long(&topic, &service.group))?;
+        let dead = dead_letter::topic_of(&copy).ok_or_else(|| too_long(&topic, &service.group))?;
         let dead_there = [there, service.group.as_str(), "dead"].join(&P::SEPARATOR.to_string());
         added.push(outbound::spec::<W>(Arc::new(writing(config, &dead, dead_there.clone()))));
         let mut emitted = emitted.clone();
         emitted.push((bridge_of(dead.as_str()), dead));
-        let bridge = reading(config, (&topic, there), &copy, &service.group);
-        let feed = Arc::new(Feed::<P>::new(bridge, service, copy.clone(), dead_there, emitted));
+        let bridge = reading(config, (&topic, there), &service.group);
+        let target = (copy.clone(), Arc::clone(&copies));
+        let feed = Arc::new(Feed::new(bridge, service, target, dead_there, emitted));
         added.push(feed.spec());
         feeds.push(feed);
         service.topics.push(copy);
     }
     if !feeds.is_empty() {
-        service.source = Some(Arc::new(Feeds(feeds)));
+        service.source = Some(Arc::new(Feeds { feeds: feeds.clone(), copies }));
     }
-    Ok(added)
+    Ok(feeds)
 }
 
 /// A key that waits for an operator would hold back its partition for days.
@@ -106,10 +116,6 @@ fn check(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
             ),
         }),
     }
-}
-
-fn copy(topic: &TopicName, group: &GroupName) -> Result<TopicName> {
-    topic.copy_for(group).map_err(|_| too_long(topic, group))
 }
 
 fn too_long(topic: &TopicName, group: &GroupName) -> Error {
@@ -133,14 +139,9 @@ fn writing(config: &BrokerConfig, topic: &TopicName, write: String) -> Bridge {
     Bridge { n_partitions: config.partitions, ..Bridge::new(name, bridge) }
 }
 
-fn reading(
-    config: &BrokerConfig,
-    (topic, there): (&TopicName, &str),
-    copy: &TopicName,
-    group: &GroupName,
-) -> Bridge {
-    let (read, copy) = (there.to_owned(), copy.to_string());
-    let bridge = BridgeConfig { read, topic: copy, create: true, ..config.connection() };
+fn reading(config: &BrokerConfig, (topic, there): (&TopicName, &str), group: &GroupName) -> Bridge {
     let name = bridge_name(&format!("{topic}.{group}"));
+    let (read, topic) = (there.to_owned(), topic.to_string());
+    let bridge = BridgeConfig { read, topic, create: true, ..config.connection() };
     Bridge { n_partitions: config.partitions, ..Bridge::new(name, bridge) }
 }

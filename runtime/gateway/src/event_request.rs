@@ -285,10 +285,8 @@ mod tests {
             assert_eq!(code(read_one(body.as_bytes())), "T0120", "{time}");
         }
         let long = "x".repeat(HEADERS_BYTES_MAX);
-        for header in [["a", &long], [headers::COPIED_FROM, "1 2 3 4"]] {
-            let body = json!({"type": "a", "data": 1, "headers": [header]}).to_string();
-            assert_eq!(code(read_one(body.as_bytes())), "T0120");
-        }
+        let body = json!({"type": "a", "data": 1, "headers": [["a", long]]}).to_string();
+        assert_eq!(code(read_one(body.as_bytes())), "T0120");
         assert_eq!(code(read_one(b"{\"type\":\"a\",\"data\":\"\xc0\xa0\"}")), "T0202");
         // Deeply nested JSON is refused without recursion.
         let bomb = format!("{{\"type\":\"a\",\"data\":{}", "[".repeat(1_000_000));

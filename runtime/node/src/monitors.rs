@@ -82,14 +82,13 @@ async fn served_elsewhere(
 /// names of their groups and topics are known.
 pub(crate) async fn log_poison_events(node: NodeHandle, poison_events: Vec<PoisonEvent>) {
     let reader = node.reader();
-    node.shared.wait_for_crash_report().await;
+    node.wait_for_crash_report().await;
     let n_more = poison_events.len().saturating_sub(POISON_EVENTS_LOGGED_MAX);
     for &PoisonEvent { group, topic, offset, .. } in
         poison_events.iter().take(POISON_EVENTS_LOGGED_MAX)
     {
         let event = reader.event_at(topic, offset).await.ok().flatten();
-        let position =
-            event.as_ref().map_or(offset.into(), |it| reader.position_of(topic, offset, it));
+        let position = event.as_ref().map_or(offset.into(), |it| it.position(offset));
         warn!(
             group = node.shared.groups.name_of(group),
             topic = reader.topic_text(topic),

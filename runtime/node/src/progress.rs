@@ -1,4 +1,4 @@
-//! The progress of groups, for routes that wait and for the copies of a broker's topics.
+//! The progress of groups, for routes that wait and for readers that commit to another system.
 
 use tidings_types::layout::acks::AckRange;
 use tidings_types::offset::Offset;

@@ -10,15 +10,15 @@ use tidings_state::TopicView;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::READ_STEP_BYTES;
-use tidings_types::name::TopicName;
-use tidings_types::offset::{EventPosition, Offset};
+use tidings_types::name::{TopicName, TopicSource};
+use tidings_types::offset::Offset;
 
-use crate::broker_topics::shown_position;
 use crate::command_client::CommandClient;
 use crate::error::ReadError;
 use crate::shared::Shared;
 
 /// An event, its place in the log, and when it was stored there.
+#[derive(Clone)]
 pub struct StoredEvent {
     pub topic: TopicId,
     pub offset: Offset,
@@ -43,25 +43,24 @@ impl EventReader {
         self.shared.topic_text(topic)
     }
 
-    /// The address of the broker that stores the topic, if the topic is not in the log.
-    pub fn stored_at(&self, topic: &TopicName) -> Option<&str> {
-        self.shared.stored_at(topic)
+    /// The address at which the topic is stored; `None` if the log stores it.
+    pub fn address_of(&self, topic: &TopicName) -> Option<&str> {
+        self.shared.store.as_ref()?.address_of(topic)
     }
 
-    /// Whether the topic is the local copy of a topic at a broker.
-    pub fn is_copy(&self, topic: TopicId) -> bool {
-        self.shared.topics.name(topic).is_some_and(|name| name.copied().is_some())
-    }
-
-    /// The [`shown_position`] of an event in any topic.
-    pub fn position_of(&self, topic: TopicId, offset: Offset, event: &Event) -> EventPosition {
-        shown_position(offset, self.is_copy(topic).then_some(event))
+    /// An offset of the log as users know it. `None` in a copy, where only the event has its
+    /// [position](Event::position).
+    pub fn shown_offset(&self, topic: TopicId, offset: Offset) -> Option<Offset> {
+        match self.shared.topics.name(topic).map(|name| name.source()) {
+            Some(TopicSource::Copy { .. }) => None,
+            Some(TopicSource::Publishers) | None => Some(offset),
+        }
     }
 
     /// Fails if a broker stores the topic.
     pub fn check_in_log(&self, name: &TopicName) -> Result<(), ReadError> {
-        let Some(url) = self.stored_at(name) else { return Ok(()) };
-        Err(ReadError::AtBroker { name: name.shown().to_owned(), url: url.to_owned() })
+        let Some(url) = self.address_of(name) else { return Ok(()) };
+        Err(ReadError::AtBroker { name: name.to_string(), url: url.to_owned() })
     }
 
     /// The id and the retained offsets of a topic in the log.

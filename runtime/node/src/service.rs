@@ -4,6 +4,8 @@ pub(crate) mod blocked_handlers;
 
 pub(crate) mod policy;
 
+mod event_source;
+
 pub(crate) mod worker_events;
 
 pub(crate) mod spec;
@@ -20,6 +22,7 @@ pub(crate) mod supervisor_context;
 
 pub(crate) mod supervisor;
 
+pub use event_source::EventSource;
 pub use policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
 pub use spec::{
     BoxFuture, Handler, NewHandler, NewTask, ServiceEnv, ServiceSpec, TaskSpec, new_handler,

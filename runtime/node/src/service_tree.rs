@@ -4,12 +4,10 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use tidings_core::supervision::{Restart, Strategy};
-use tidings_core::worker_batches::Delivery;
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
 
-use crate::broker_topics::shown_position;
 use crate::service_registry::{ChildState, ChildStatus, ServiceStatus};
 use crate::shared::Shared;
 use tidings_api::{ChildInfo, RunningInfo, ServiceInfo};
@@ -77,9 +75,7 @@ impl Shared {
             in_flight: inbox
                 .map_or(0, |inbox| inbox.with_batches(|batches| batches.n_held()) as u64),
             running: running.map(|running| {
-                let Delivery { topic, offset, event, .. } = &running.delivery;
-                let is_copy = self.topics.name(*topic).is_some_and(|name| name.copied().is_some());
-                let position = shown_position(*offset, is_copy.then_some(event));
+                let position = running.delivery.position();
                 RunningInfo {
                     topic: self.topic_text(running.delivery.topic),
                     partition: position.partition,

@@ -15,9 +15,7 @@ use tidings_log::{Disk, Identity, Reader};
 use tidings_state::Retention;
 use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};
-use tidings_types::layout::command::PoisonEvent;
-use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::EventPosition;
+use tidings_types::name::GroupName;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -25,7 +23,6 @@ use tokio::sync::watch;
 use crate::backlogs::Backlogs;
 use crate::blocked_services::Blockage;
 use crate::bridge_status::BridgeStatus;
-use crate::broker_topics::{BrokerTopics, EventSource};
 use crate::clock_agreement::ClockStatus;
 use crate::cluster_time::ClusterTime;
 use crate::decode_failures::DecodeFailures;
@@ -38,6 +35,7 @@ use crate::recent_durations::RecentDurations;
 use crate::running_file::RunningFile;
 use crate::service_registry::{ServiceRegistry, ServiceState};
 use crate::shortages::Shortages;
+use crate::topic_store::TopicStore;
 use crate::topics::TopicTable;
 use crate::worker_lease::WorkerLease;
 
@@ -68,10 +66,8 @@ pub(crate) struct Shared {
     pub(crate) registry: Arc<ServiceRegistry>,
     /// The status of each bridge of this process.
     pub(crate) bridges: BTreeMap<GroupName, Arc<BridgeStatus>>,
-    /// Topics that are not stored in the log.
-    pub(crate) broker: Option<BrokerTopics>,
-    /// One for each service that reads such topics.
-    pub(crate) sources: Vec<Arc<dyn EventSource>>,
+    /// Stores some topics in place of the log.
+    pub(crate) store: Option<Arc<dyn TopicStore>>,
     pub(crate) recent_attempts: RecentAttempts,
     pub(crate) incidents: Incidents,
     pub(crate) shortages: Arc<Shortages>,
@@ -95,9 +91,6 @@ pub(crate) struct Shared {
     pub(crate) admin: OnceLock<RequestHandler>,
     /// Whether the log has the events that ran when the last process crashed.
     pub(crate) is_crash_reported: watch::Sender<bool>,
-    /// The possible poison events among skipped copies, by their position at the broker.
-    pub(crate) broker_poison_events:
-        tokio::sync::Mutex<BTreeMap<(TopicId, EventPosition), PoisonEvent>>,
     pub(crate) retention: Retention,
     pub(crate) is_draining: AtomicBool,
     /// All events of its services are settled, and it has handed over.
@@ -139,11 +132,6 @@ impl Shared {
         self.halted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) async fn wait_for_crash_report(&self) {
-        let mut reported = self.is_crash_reported.subscribe();
-        reported.wait_for(|is_reported| *is_reported).await.expect("the sender is still here");
-    }
-
     /// Sends a message to another node, if there is a link.
     pub(crate) fn send(&self, to: NodeId, message: &PeerMessage) {
         if let Some(carrier) = &self.carrier {
@@ -151,14 +139,7 @@ impl Shared {
         }
     }
 
-    /// The address of the broker that stores the topic, if it is not in the log.
-    pub(crate) fn stored_at(&self, topic: &TopicName) -> Option<&str> {
-        let broker = self.broker.as_ref()?;
-        let is_there = broker.publishers.contains_key(topic) || topic.copied().is_some();
-        is_there.then_some(broker.url.as_str())
-    }
-
-    /// The name of a topic, or its id if the name is unknown. A copy has the name of its original.
+    /// The name by which users know a topic, or its id if the name is unknown.
     pub(crate) fn topic_text(&self, topic: TopicId) -> String {
         self.topics.name(topic).map_or_else(|| topic.to_string(), |name| name.shown().to_owned())
     }

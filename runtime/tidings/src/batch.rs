@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime};
 use std::vec::IntoIter;
 
 use tidings_core::worker_batches::Delivery;
-use tidings_node::broker_topics::fence_of;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
@@ -106,8 +105,8 @@ impl<E> Item<E> {
     }
 
     /// Offset of the event in its topic.
-    pub const fn offset(&self) -> Offset {
-        self.delivery.offset
+    pub fn offset(&self) -> Offset {
+        self.delivery.position().offset
     }
 
     /// Number of this attempt, as [`Cx::attempt`](crate::cx::Cx::attempt).
@@ -117,7 +116,7 @@ impl<E> Item<E> {
 
     /// Fencing token, as [`Cx::fence`](crate::cx::Cx::fence).
     pub fn fence(&self) -> u64 {
-        fence_of(&self.delivery)
+        self.delivery.fence()
     }
 
     /// When the event was published, by its publisher's clock.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tidings_core::worker_batches::Delivery;
-use tidings_node::broker_topics::{CopiedFrom, fence_of};
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
@@ -61,12 +60,12 @@ impl Cx {
 
     /// Partition of the topic that has the event; 0 unless another broker stores it.
     pub fn partition(&self) -> u32 {
-        CopiedFrom::of(&self.delivery.event).map_or(0, |copied| copied.position.partition)
+        self.delivery.position().partition
     }
 
     /// Offset of the event in its topic, or in its partition.
-    pub const fn offset(&self) -> Offset {
-        self.delivery.offset
+    pub fn offset(&self) -> Offset {
+        self.delivery.position().offset
     }
 
     /// Number of this call for the event, starting at 1. It can exceed the attempts of the retry policy,
@@ -82,7 +81,7 @@ impl Cx {
     /// handler changes nothing. For topics that another broker stores, it is the time at which the process
     /// got the partition, so the clocks of your machines must agree.
     pub fn fence(&self) -> u64 {
-        fence_of(&self.delivery)
+        self.delivery.fence()
     }
 
     /// When the event was published, by its publisher's clock.

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use tidings_core::worker_batches::Delivery;
-use tidings_node::broker_topics::CopiedFrom;
 use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::key::key_hash;
@@ -74,7 +73,7 @@ impl Emitted {
                 let seed = key_hash(unique_id(cause).as_bytes(), "");
                 SplitMix::new(seed ^ key_hash(context.group().as_bytes(), ""))
             };
-            self.id_seeds = CopiedFrom::of(&cause.event).map(id_seeds);
+            self.id_seeds = cause.event.origin().map(id_seeds);
         }
         let id = match &mut self.id_seeds {
             Some(seeds) => {

@@ -23,7 +23,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::time::{ClockId, clock_gettime};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::broker_topics::{CopiedFrom, fence_of};
 use tidings_types::id::TopicId;
 
 /// Exit code of a node whose journal is not read any more: it must not handle events unnoticed.
@@ -212,10 +211,9 @@ fn entry(
     JournalEntry { at_us: now_us(), group, worker, topic, offset, step }
 }
 
-/// Topic and position of an event. The offsets of a broker's topic repeat in each partition.
+/// Topic and position of an event. Offsets repeat in each partition.
 fn place_of(delivery: &Delivery) -> (TopicId, u64) {
-    let copied = CopiedFrom::of(&delivery.event);
-    (delivery.topic, copied.map_or(delivery.offset.get(), |copied| copied.position.number()))
+    (delivery.topic, delivery.position().number())
 }
 
 /// Publishers choose ids freely, and an id must be one word of a line.
@@ -237,7 +235,7 @@ impl RunningHandler {
         place: Place<'_>,
         delivery: &Delivery,
     ) -> Self {
-        let (id, attempt, fence) = (id_word(delivery), delivery.attempt, fence_of(delivery));
+        let (id, attempt, fence) = (id_word(delivery), delivery.attempt, delivery.fence());
         let entry = entry(place, delivery, HandlerStep::Start { id, attempt, fence });
         journal.write(&entry);
         let entry = JournalEntry { step: HandlerStep::Again, ..entry };

@@ -1,17 +1,16 @@
 //! The headers of a delivered event, and the headers that an emitted event inherits from it.
 
 use tidings_core::worker_batches::Delivery;
-use tidings_types::layout::headers::{self, CAUSE, COPIED_FROM, SOURCE};
+use tidings_types::layout::headers::{self, CAUSE, SOURCE};
 
 /// Every emitted event inherits these: W3C Trace Context, and the CloudEvents extension "Correlation".
 const ALWAYS_PROPAGATED: [&str; 3] = ["traceparent", "tracestate", "correlationid"];
 /// tidings sets these on emitted events, so authors can neither set nor propagate them.
-const RESERVED: [&str; 3] = [CAUSE, SOURCE, COPIED_FROM];
+const RESERVED: [&str; 2] = [CAUSE, SOURCE];
 
 /// The headers that the publisher has set. Malformed headers count as none.
 pub(crate) fn all(delivery: &Delivery) -> impl Iterator<Item = (&str, &str)> {
-    let parsed = headers::parse(delivery.event.headers()).unwrap_or_default();
-    parsed.into_iter().filter(|(name, _)| *name != COPIED_FROM)
+    headers::parse(delivery.event.headers()).unwrap_or_default().into_iter()
 }
 
 /// The first value of a header. The case of names does not matter, as in HTTP.

@@ -14,7 +14,6 @@ use tidings_config::config::{
     BridgeConfig, BrokerConfig, Config, LogConfig, RetentionConfig, TimeoutProfile,
 };
 use tidings_config::error::ConfigError;
-use tidings_node::broker_topics::BrokerTopics;
 use tidings_node::handle::NodeHandle;
 use tidings_node::node::{ClusterOptions, NodeOptions, Retention, RunningNode, start};
 use tidings_node::service::ServiceSpec;
@@ -55,13 +54,13 @@ pub struct Node {
     config: Config,
     services: Vec<Result<ServiceSpec, PlanError>>,
     probes: Result<Probes>,
-    broker: Option<(BrokerTopics, AddBroker)>,
+    extensions: Vec<Extension>,
     #[cfg(feature = "http")]
     routes: Routes,
 }
 
-/// Makes services read topics of a broker, and adds those that connect to it.
-type AddBroker = Box<dyn FnOnce(Vec<ServiceSpec>) -> Result<Vec<ServiceSpec>> + Send>;
+/// Changes the options with which the node starts.
+type Extension = Box<dyn FnOnce(&mut NodeOptions) -> Result<()> + Send>;
 
 impl Node {
     /// Reads the configuration from `TIDINGS_*` variables and from the file that `TIDINGS_CONFIG`
@@ -88,7 +87,7 @@ impl Node {
             config,
             services: Vec::new(),
             probes,
-            broker: None,
+            extensions: Vec::new(),
             #[cfg(feature = "http")]
             routes: Routes::default(),
         }
@@ -199,15 +198,15 @@ impl Node {
         (!broker.url.is_empty()).then_some(broker)
     }
 
-    /// Stores topics at a broker. When the node starts, `add` gets all of its services.
+    /// Changes the options of the node when it starts, and so has all of its services. For crates that
+    /// extend tidings.
     #[doc(hidden)]
     #[must_use]
-    pub fn broker(
+    pub fn extend(
         mut self,
-        topics: BrokerTopics,
-        add: impl FnOnce(Vec<ServiceSpec>) -> Result<Vec<ServiceSpec>> + Send + 'static,
+        extension: impl FnOnce(&mut NodeOptions) -> Result<()> + Send + 'static,
     ) -> Self {
-        self.broker = Some((topics, Box::new(add)));
+        self.extensions.push(Box::new(extension));
         self
     }
 
@@ -292,12 +291,7 @@ impl Node {
             let reason = "this program connects to no broker; add `.bridges()?` to its node";
             return Err(Error::Broker { reason: reason.to_owned() });
         }
-        let mut services = self.services.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let mut broker = None;
-        if let Some((topics, add)) = self.broker {
-            services = add(services)?;
-            broker = Some(topics);
-        }
+        let services = self.services.into_iter().collect::<Result<Vec<_>, _>>()?;
         let RetentionConfig { age, bytes, idle_group } = self.config.retention;
         let node = self.config.node.id;
         let cluster = &self.config.cluster;
@@ -306,17 +300,19 @@ impl Node {
             address: address.to_owned(),
             certs: cluster.certs.clone(),
         });
-        let options = NodeOptions {
+        let mut options = NodeOptions {
             node,
             cluster,
             services,
-            broker,
             relaxed: self.config.replica.timeouts == TimeoutProfile::Relaxed,
             drain_timeout: self.config.node.drain_timeout,
             payload_bytes: usize::try_from(self.config.delivery.bytes).unwrap_or(usize::MAX),
             retention: Retention { age, bytes, idle_group },
             ..NodeOptions::new(&self.config.node.data_dir)
         };
+        for extension in self.extensions {
+            extension(&mut options)?;
+        }
         let node = start(options).await?;
         let admin = Admin::start(&node.handle);
         #[cfg(feature = "http")]

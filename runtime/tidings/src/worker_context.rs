@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::broker_topics::CopiedFrom;
 use tidings_node::service::WorkerEvents;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
@@ -185,14 +184,15 @@ impl WorkerContext {
             }
             _ => return,
         };
+        let position = delivery.position();
         macro_rules! log {
             ($level:ident) => {
                 $level!(
                     group = self.context.group(),
                     event_id = delivery.event.id(),
                     kind = delivery.event.kind(),
-                    partition = CopiedFrom::of(&delivery.event).map(|it| it.position.partition),
-                    offset = delivery.offset.get(),
+                    partition = (position.partition != 0).then_some(position.partition),
+                    offset = position.offset.get(),
                     attempt = delivery.attempt,
                     error = shown.unwrap_or(error),
                     next,

@@ -209,9 +209,6 @@ async fn events_without_a_type_reach_services() {
     let event = RawEvent { headers: &[("long", &long[0])], ..event };
     let refused = publisher.publish_raw("greetings", &event).await.expect_err("it is too large");
     assert!(refused.to_string().contains("headers"), "{refused}");
-    let event = RawEvent { headers: &[("tidings-copied-from", "1 2 3 4")], ..event };
-    let refused = publisher.publish_raw("greetings", &event).await.expect_err("it is reserved");
-    assert!(refused.to_string().contains("tidings-copied-from"), "{refused}");
     running.stop().await;
 }
 

@@ -48,8 +48,6 @@ pub enum BadEvent {
         /// Encoded size.
         n_bytes: usize,
     },
-    #[error("header {name:?} is reserved for tidings")]
-    ReservedHeader { name: &'static str },
     /// Also raised for an empty id.
     #[error("invalid id {found:?}: must be 1 to {ID_BYTES_MAX} visible ASCII characters")]
     Id {

@@ -4,7 +4,8 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use thiserror::Error;
 
 use crate::id::NodeId;
@@ -26,10 +27,13 @@ pub enum BadName {
     EmptyToken,
 }
 
+fn check_length(name: &str) -> Result<(), BadName> {
+    let n_bytes = name.len();
+    if (1..=NAME_BYTES_MAX).contains(&n_bytes) { Ok(()) } else { Err(BadName::Length { n_bytes }) }
+}
+
 fn check(name: &str) -> Result<(), BadName> {
-    if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(BadName::Length { n_bytes: name.len() });
-    }
+    check_length(name)?;
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
     if let Some(found) = name.chars().find(|&c| !is_allowed(c)) {
         return Err(BadName::Character { found });
@@ -52,9 +56,9 @@ pub fn service_of(group: &str) -> (&str, Option<&str>) {
 
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident) => {
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
         $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
+        #[serde(into = "String")]
         pub struct $name(String);
 
         impl $name {
@@ -103,10 +107,14 @@ macro_rules! name {
 
 name!(
     /// Name of a topic, dot-separated: `users`, `orders.eu`.
+    ///
+    /// The name also says the [source](Self::source) of the topic's events.
     TopicName
 );
 name!(
     /// Name of a consumer group, which identifies a service's subscriptions durably.
+    #[derive(Deserialize)]
+    #[serde(try_from = "String")]
     GroupName
 );
 
@@ -121,39 +129,61 @@ impl GroupName {
     }
 }
 
-/// Separates the topic from the group in the name of a copy.
-const COPY: &str = "._copy.";
+/// Separates the topic from the group in the name of a copy. The grammar does not allow this character,
+/// so users can neither create nor address a copy.
+const COPY_SEPARATOR: char = '/';
 
-/// Topics of another broker are copied into the log, once for each group.
+/// Where the events of a topic in the log come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TopicSource {
+    /// Publishers and handlers append them.
+    Publishers,
+    /// They are copied for one group from a topic that a broker stores. Each of them has an
+    /// [`Origin`](crate::layout::headers::Origin).
+    Copy { of: TopicName, group: GroupName },
+}
+
 impl TopicName {
     /// The copy of this topic for a group.
     ///
     /// # Errors
     /// If both names together are too long.
     pub fn copy_for(&self, group: &GroupName) -> Result<Self, BadName> {
-        Self::new(format!("{self}{COPY}{group}"))
+        let name = format!("{self}{COPY_SEPARATOR}{group}");
+        check_length(&name).map(|()| Self(name))
     }
 
-    /// The topic and the group of a copy.
-    pub fn copied(&self) -> Option<(&str, &str)> {
-        self.0.split_once(COPY)
+    pub fn source(&self) -> TopicSource {
+        self.0.split_once(COPY_SEPARATOR).map_or(TopicSource::Publishers, |(of, group)| {
+            TopicSource::Copy { of: Self(of.to_owned()), group: GroupName(group.to_owned()) }
+        })
     }
 
-    /// The name for people: a copy has the name of its original.
+    /// The name by which users know the topic: a copy has the name of its original.
     pub fn shown(&self) -> &str {
-        self.copied().map_or(&self.0, |(topic, _)| topic)
+        self.0.split_once(COPY_SEPARATOR).map_or(&self.0, |(of, _)| of)
     }
+}
 
-    /// The topic with the dead letters of a copy, which the broker stores, too.
-    pub fn dead_letter_topic(&self) -> Option<Self> {
-        let (topic, group) = self.copied()?;
-        Self::new(format!("{topic}.{group}.dead")).ok()
+/// Only the binary formats of the log and the links can name a copy. Text comes from users.
+impl<'de> Deserialize<'de> for TopicName {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let is_binary = !deserializer.is_human_readable();
+        let name = String::deserialize(deserializer)?;
+        let checked = match name.split_once(COPY_SEPARATOR) {
+            Some((of, group)) if is_binary => check_length(&name).and(check(of)).and(check(group)),
+            _ => check(&name),
+        };
+        checked.map(|()| Self(name)).map_err(D::Error::custom)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde::de::value::{self, StrDeserializer};
+
     use super::*;
+    use crate::codec::{decode, encode};
 
     #[test]
     fn groups_of_nodes_belong_to_one_service() {
@@ -164,14 +194,32 @@ mod tests {
         }
     }
 
+    fn orders_and_mail() -> (TopicName, GroupName) {
+        (TopicName::new("orders.eu").unwrap(), GroupName::new("mail").unwrap())
+    }
+
     #[test]
     fn copies_are_shown_as_their_original() {
-        let (topic, group) =
-            (TopicName::new("orders.eu").unwrap(), GroupName::new("mail").unwrap());
+        let (topic, group) = orders_and_mail();
         let copy = topic.copy_for(&group).unwrap();
-        assert_eq!((copy.shown(), copy.copied()), ("orders.eu", Some(("orders.eu", "mail"))));
-        assert_eq!(copy.dead_letter_topic().unwrap().as_str(), "orders.eu.mail.dead");
-        assert_eq!((topic.shown(), topic.dead_letter_topic()), ("orders.eu", None));
+        assert_eq!((topic.shown(), topic.source()), ("orders.eu", TopicSource::Publishers));
+        assert_eq!(
+            (copy.shown(), copy.source()),
+            ("orders.eu", TopicSource::Copy { of: topic, group })
+        );
+    }
+
+    /// A seek on a copy would commit events that no handler has got.
+    #[test]
+    fn only_the_log_can_name_a_copy() {
+        let (topic, group) = orders_and_mail();
+        let copy = topic.copy_for(&group).unwrap();
+        assert!(TopicName::new(copy.as_str()).is_err());
+        let from_text = |name| TopicName::deserialize(StrDeserializer::<value::Error>::new(name));
+        assert_eq!(from_text(topic.as_str()), Ok(topic.clone()));
+        assert!(from_text(copy.as_str()).is_err());
+        assert_eq!(decode(&encode(&copy)), Ok(copy));
+        assert!(decode::<TopicName>(&encode(&"a/b/c")).is_err());
     }
 
     #[test]

@@ -29,8 +29,6 @@ use crate::events::search::LOOKUP_MAX;
 
 /// How much earlier than its stored time an event may seem to be handled, because clocks differ.
 const CLOCK_SLACK_MS: u64 = 60_000;
-/// Time limit of the search in one copy of a broker's topic.
-const COPY_SEARCH_MAX: Duration = Duration::from_millis(500);
 /// Clocks of nodes differ, and attempts are reported a moment after their end.
 const ATTEMPT_SLACK_MS: u64 = 1_000;
 /// How long after an event its handlers are expected to run, if their attempts are not known.
@@ -84,16 +82,13 @@ impl Admin {
         mut found: StoredEvent,
         with_related: bool,
     ) -> Result<DeliveryHistoryInfo, FindError> {
-        let copies = self.find_copies(&found).await?;
-        let mut groups =
-            if copies.is_empty() { self.group_deliveries(&found).await? } else { Vec::new() };
-        for copy in copies {
+        let mut groups: Vec<GroupDeliveryInfo> = Vec::new();
+        for delivered in self.delivered_as(&found).await? {
             let has_dead_letter = groups.iter().any(|group| group.state == "dead");
-            groups.extend(self.group_deliveries(&copy).await?);
-            // Only a copy knows the position at the broker. If the id is at several positions, operators
-            // need the first dead letter's position.
+            groups.extend(self.group_deliveries(&delivered).await?);
+            // If the id is at several positions, operators need the position of the first dead letter.
             if !has_dead_letter {
-                found = copy;
+                found = delivered;
             }
         }
         self.mark_probably_ignored(found.event.kind(), &mut groups).await?;
@@ -107,10 +102,7 @@ impl Admin {
         }
         Ok(DeliveryHistoryInfo {
             topic: self.reader.topic_text(found.topic),
-            event: EventInfo::new(
-                self.reader.position_of(found.topic, found.offset, &found.event),
-                &found.event,
-            ),
+            event: EventInfo::new(found.event.position(found.offset), &found.event),
             stored_at: time_text(found.stored_ms),
             caused_by,
             groups,
@@ -136,30 +128,6 @@ impl Admin {
             }
         }
         Ok(())
-    }
-
-    /// If a broker stores the event: the newest local copy of each group that has one.
-    async fn find_copies(&self, found: &StoredEvent) -> Result<Vec<StoredEvent>, FindError> {
-        // A dead letter on its way to the broker has the id of its event.
-        let spans = self.spans().await?;
-        let publisher = self.node.publisher();
-        let found_in = publisher.topic_name(found.topic);
-        let mut names = spans.iter().filter_map(|span| publisher.topic_name(span.topic));
-        let origin = names.find(|name| name.dead_letter_topic() == found_in).or(found_in);
-        let topic = origin.as_ref().map_or("", TopicName::shown);
-        let mut copies = Vec::new();
-        for span in spans {
-            if !self.reader.is_copy(span.topic) || self.reader.topic_text(span.topic) != topic {
-                continue;
-            }
-            let deadline = self.node.now() + COPY_SEARCH_MAX;
-            let is_copy = |event: &Event| event.id() == found.event.id();
-            let page = self.search_back(span, is_copy, 1, deadline).await?;
-            if let Some(&(offset, _)) = page.events.first() {
-                copies.extend(self.reader.stored_event_at(span.topic, offset).await?);
-            }
-        }
-        Ok(copies)
     }
 
     /// Recent attempts of one group on an event, as recorded by this process.
@@ -329,7 +297,7 @@ impl Admin {
 
     fn related(&self, stored: &StoredEvent, group: &str) -> RelatedEventInfo {
         let &StoredEvent { topic, offset, ref event, .. } = stored;
-        let position = self.reader.position_of(topic, offset, event);
+        let position = event.position(offset);
         RelatedEventInfo {
             topic: self.reader.topic_text(topic),
             partition: position.partition,

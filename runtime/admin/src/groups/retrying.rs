@@ -3,13 +3,11 @@
 use std::collections::BTreeSet;
 
 use tidings_api::RetryingEventInfo;
-use tidings_node::broker_topics::shown_position;
 use tidings_node::error::{CallError, CommandError};
 use tidings_state::{RetryingEventView, StateMachine};
 use tidings_types::effect::{CommandReply, NEVER_MS};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::layout::records::Event;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EventPosition, Offset};
 
@@ -44,8 +42,7 @@ impl Admin {
         let (failing, n_all) = self.node.read_state(query).await?;
         let mut events = Vec::with_capacity(failing.len());
         for view in failing {
-            let copy = self.read_copy(group, view.topic, view.offset).await?;
-            events.push(self.retrying_event_info(view, copy.as_ref()));
+            events.push(self.retrying_event_info(group, view).await?);
         }
         Ok((events, n_all))
     }
@@ -94,30 +91,30 @@ impl Admin {
             if !topics.contains(&topic) {
                 continue;
             }
-            let copy = self.read_copy(group, topic, offset).await?;
-            if positions.contains(&(topic, shown_position(offset, copy.as_ref()))) {
+            let (position, _) = self.identify(group, topic, offset).await?;
+            if positions.contains(&(topic, position)) {
                 found.push((topic, offset));
             }
         }
         Ok(found)
     }
 
-    fn retrying_event_info(
+    async fn retrying_event_info(
         &self,
+        group: GroupId,
         view: RetryingEventView,
-        copy: Option<&Event>,
-    ) -> RetryingEventInfo {
-        let position = shown_position(view.offset, copy);
+    ) -> Result<RetryingEventInfo, FindError> {
+        let (position, id) = self.identify(group, view.topic, view.offset).await?;
         let is_paused = view.retry_at_ms == NEVER_MS;
-        RetryingEventInfo {
+        Ok(RetryingEventInfo {
             topic: self.reader.topic_text(view.topic),
             partition: position.partition,
             offset: position.offset.get(),
-            id: copy.map(|event| event.id().to_owned()),
+            id,
             failed_attempts: view.attempts,
             uncounted_attempts: view.n_uncounted,
             next_attempt_at: (!is_paused).then(|| self.time_text_of(view.retry_at_ms)),
             message: view.message,
-        }
+        })
     }
 }

@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tidings_core::supervision::Restart;
-use tidings_node::broker_topics::{CopiedFrom, EventSource};
 use tidings_node::progress::Progress;
 use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};
 use tidings_types::id::NodeId;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;
+use tidings_types::layout::headers::Origin;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EventPosition, Offset};
 use tokio::sync::watch;
@@ -24,6 +24,8 @@ use tokio::time::sleep;
 use crate::broker::{Backoff, Bridge, BrokerError, wall_ms};
 use crate::inbound::{Failure, first_request, interrupted, refuse};
 use crate::message::{HeaderStyle, Message, Received};
+use crate::topics::copies::Copies;
+use crate::topics::dead_letter;
 use crate::topics::partitions::Partitions;
 
 /// How often the broker is told which events are handled.
@@ -68,6 +70,8 @@ pub(crate) struct Feed<P: PartitionReader + ?Sized> {
     pub(crate) replay: Option<AtomicU32>,
     /// Topic in the log that its events are copied to.
     pub(crate) copy: TopicName,
+    /// Shared by the feeds of the group.
+    copies: Arc<Copies>,
     /// Groups and topics through which events that handlers emit reach the broker.
     emitted: Vec<(GroupName, TopicName)>,
     partitions: Mutex<Partitions<P::Receipt>>,
@@ -91,7 +95,7 @@ impl<P: PartitionReader> Feed<P> {
     pub(crate) fn new(
         bridge: Bridge,
         spec: &ServiceSpec,
-        copy: TopicName,
+        (copy, copies): (TopicName, Arc<Copies>),
         dead_letters: String,
         emitted: Vec<(GroupName, TopicName)>,
     ) -> Self {
@@ -106,6 +110,7 @@ impl<P: PartitionReader> Feed<P> {
             is_broadcast: spec.is_broadcast,
             replay: (spec.start == GroupStart::Replay).then(|| AtomicU32::new(id)),
             copy,
+            copies,
             emitted,
             partitions: Mutex::new(Partitions::new(id)),
             phase: watch::Sender::new(Phase::Waiting),
@@ -163,6 +168,40 @@ impl<P: PartitionReader> Feed<P> {
     async fn phase_is(&self, wanted: Phase) {
         let mut phase = self.phase.subscribe();
         phase.wait_for(|phase| *phase == wanted).await.expect("it sends as long as it lives");
+    }
+
+    /// Begins to read, because the group can take new copies.
+    pub(super) fn start(&self) {
+        self.change_phase(Phase::Waiting, Phase::Reading);
+    }
+
+    /// Gives up all partitions at once, because the group handles no copies now.
+    pub(super) fn stop(&self) {
+        if let Some(id) = &self.replay {
+            id.fetch_add(1, Ordering::Relaxed);
+        }
+        self.restart();
+        self.partitions().lose_all();
+        self.change_phase(Phase::Reading, Phase::Waiting);
+    }
+
+    fn change_phase(&self, from: Phase, to: Phase) {
+        self.phase.send_if_modified(|phase| {
+            let applies = *phase == from;
+            if applies {
+                *phase = to;
+            }
+            applies
+        });
+    }
+
+    /// Finishes the events that have started, and then stops for good.
+    pub(super) fn begin_hand_over(&self) {
+        self.phase.send_replace(Phase::Stopping);
+    }
+
+    pub(super) async fn handed_over(&self) {
+        self.phase_is(Phase::HandedOver).await;
     }
 
     /// Whether the feed should read, or go on reading.
@@ -325,27 +364,27 @@ impl<P: PartitionReader> Copier<P> {
         let split = |(offset, message, receipt)| ((offset, receipt), (offset, message));
         let (read, received): (Vec<_>, BTreeMap<_, _>) = messages.into_iter().map(split).unzip();
         let since_ms = feed.partitions().read((partition, session), read.into_iter());
-        let Some(since_ms) = since_ms else { return Ok(()) };
+        let Some(fence) = since_ms else { return Ok(()) };
         let kind = format!("{}.v1", feed.copy.shown());
         let (mut copies, mut from) = (Vec::new(), Vec::new());
         for (offset, message) in received {
-            let copied = CopiedFrom { session, position: EventPosition { partition, offset } };
+            let origin = Origin { session, position: EventPosition { partition, offset }, fence };
             if message.is_instruction {
-                feed.partitions().refuse(copied);
+                feed.partitions().refuse(origin);
                 continue;
             }
             let mut received = Received::new(message, &P::HEADERS, (&kind, feed.copy.shown()));
-            copied.put(&mut received.headers, since_ms);
+            received.headers = origin.before(&received.headers);
             match received.check() {
                 Ok(()) => {
                     copies.push(received);
-                    from.push(copied);
+                    from.push(origin);
                 }
                 Err(reason) => {
-                    let topic = feed.copy.dead_letter_topic().expect("checked at the start");
+                    let topic = dead_letter::topic_of(&feed.copy).expect("checked at the start");
                     let refused = refuse(&feed.bridge, publisher, &topic, &reason, &received);
                     refused.await.map_err(unstored)?;
-                    feed.partitions().refuse(copied);
+                    feed.partitions().refuse(origin);
                 }
             }
         }
@@ -354,7 +393,7 @@ impl<P: PartitionReader> Copier<P> {
         while n_stored < copies.len() {
             let request = first_request(copies.get(n_stored..).unwrap_or_default());
             let from = from.get(n_stored..n_stored + request.len()).unwrap_or_default();
-            let stored = self.env.handle.store_copies(topic, &request, from).await;
+            let stored = feed.copies.append(&self.env.handle, topic, &request, from).await;
             let stored = stored.map_err(unstored)?;
             let mut partitions = feed.partitions();
             for ((stored, from), copy) in stored.iter().zip(from).zip(&request) {
@@ -370,46 +409,4 @@ impl<P: PartitionReader> Copier<P> {
 
 fn unstored(failure: impl Into<Failure>) -> BrokerError {
     BrokerError::Unreachable(failure.into().to_string())
-}
-
-/// The feeds of one group.
-pub(crate) struct Feeds<P: PartitionReader>(pub(crate) Vec<Arc<Feed<P>>>);
-
-impl<P: PartitionReader> EventSource for Feeds<P> {
-    fn set_joined(&self, is_joined: bool) {
-        for feed in &self.0 {
-            if !is_joined {
-                if let Some(id) = &feed.replay {
-                    id.fetch_add(1, Ordering::Relaxed);
-                }
-                feed.restart();
-                feed.partitions().lose_all();
-            }
-            let phase = if is_joined { Phase::Reading } else { Phase::Waiting };
-            feed.phase.send_if_modified(|now| {
-                let can_change = matches!(now, Phase::Waiting | Phase::Reading);
-                can_change && std::mem::replace(now, phase) != phase
-            });
-        }
-    }
-
-    fn try_start(&self, event: CopiedFrom) -> bool {
-        let now = Instant::now();
-        self.0.iter().all(|feed| feed.partitions().try_start(event, now))
-    }
-
-    fn dead_lettered(&self, event: CopiedFrom) {
-        self.0.iter().for_each(|feed| feed.partitions().dead_lettered(event));
-    }
-
-    fn hand_over(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        Box::pin(async move {
-            for feed in &self.0 {
-                feed.phase.send_replace(Phase::Stopping);
-            }
-            for feed in &self.0 {
-                feed.phase_is(Phase::HandedOver).await;
-            }
-        })
-    }
 }

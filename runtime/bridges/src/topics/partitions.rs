@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::Instant;
 
-use tidings_node::broker_topics::CopiedFrom;
 use tidings_node::progress::Progress;
+use tidings_types::layout::headers::Origin;
 use tidings_types::offset::{EventPosition, Offset};
 
 /// The window of a partition: no further event is read while this many are unsettled. The copies
@@ -30,9 +30,9 @@ pub(crate) struct Partitions<R> {
     n_sessions: u32,
     owned: BTreeMap<u32, Partition<R>>,
     /// Events that became dead letters. An operator may redrive them.
-    dead: BTreeSet<CopiedFrom>,
+    dead: BTreeSet<Origin>,
     /// Copies that are not settled, with their size, by their offset in the log.
-    copies: BTreeMap<Offset, (CopiedFrom, usize)>,
+    copies: BTreeMap<Offset, (Origin, usize)>,
     /// Size of all these copies.
     copy_bytes: usize,
     /// The window of a partition, unless the broker has a lower limit.
@@ -40,7 +40,7 @@ pub(crate) struct Partitions<R> {
     /// No further event is read while the copies have this size.
     copy_bytes_max: usize,
     /// Events that could not be copied, and are settled because of that.
-    refused: Vec<(CopiedFrom, R)>,
+    refused: Vec<(Origin, R)>,
 }
 
 #[derive(Debug)]
@@ -77,7 +77,7 @@ enum State {
 
 /// Settled events whose emitted events may still be on their way to the broker.
 #[derive(Debug)]
-pub(crate) struct Settled<R>(Vec<(CopiedFrom, R)>);
+pub(crate) struct Settled<R>(Vec<(Origin, R)>);
 
 impl<R> Partitions<R> {
     pub(crate) const fn new(feed: u32) -> Self {
@@ -177,13 +177,13 @@ impl<R> Partitions<R> {
     }
 
     /// Notes where in the log a copy is.
-    pub(crate) fn copied(&mut self, at: Offset, from: CopiedFrom, n_bytes: usize) {
+    pub(crate) fn copied(&mut self, at: Offset, from: Origin, n_bytes: usize) {
         self.copies.insert(at, (from, n_bytes));
         self.copy_bytes += n_bytes;
     }
 
     /// Settles an event that cannot be copied.
-    pub(crate) fn refuse(&mut self, from: CopiedFrom) {
+    pub(crate) fn refuse(&mut self, from: Origin) {
         let settled = self.settle_one(from);
         self.refused.extend(settled);
     }
@@ -194,19 +194,19 @@ impl<R> Partitions<R> {
 
     /// The event becomes a dead letter. If an operator redrives it, it may start here even if
     /// another process owns its partition by then.
-    pub(crate) fn dead_lettered(&mut self, event: CopiedFrom) {
+    pub(crate) fn dead_lettered(&mut self, event: Origin) {
         if self.is_own(event) {
             self.dead.insert(event);
         }
     }
 
-    fn is_own(&self, event: CopiedFrom) -> bool {
+    fn is_own(&self, event: Origin) -> bool {
         event.session >> 32 == u64::from(self.feed)
     }
 
     /// Whether a handler may start the event. If not, it counts as left out.
-    pub(crate) fn try_start(&mut self, event: CopiedFrom, now: Instant) -> bool {
-        let CopiedFrom { session, position: EventPosition { partition, offset } } = event;
+    pub(crate) fn try_start(&mut self, event: Origin, now: Instant) -> bool {
+        let Origin { session, position: EventPosition { partition, offset }, .. } = event;
         // The copies of an earlier process are skipped at the start, unless an operator redrives one.
         let is_redriven = self.dead.contains(&event) || !self.is_own(event);
         let owned = self.owned.get_mut(&partition).filter(|owned| owned.session == session);
@@ -248,8 +248,8 @@ impl<R> Partitions<R> {
         Settled(copies.into_iter().filter_map(|(from, _)| self.settle_one(from)).collect())
     }
 
-    fn settle_one(&mut self, from: CopiedFrom) -> Option<(CopiedFrom, R)> {
-        let CopiedFrom { session, position: EventPosition { partition, offset } } = from;
+    fn settle_one(&mut self, from: Origin) -> Option<(Origin, R)> {
+        let Origin { session, position: EventPosition { partition, offset }, .. } = from;
         let owned = self.owned.get_mut(&partition).filter(|owned| owned.session == session)?;
         if owned.left_out.contains(&offset) {
             return None;
@@ -260,7 +260,7 @@ impl<R> Partitions<R> {
     /// The broker has everything that the handlers of these events emitted.
     pub(crate) fn confirm(&mut self, Settled(settled): Settled<R>) {
         let mut changed = BTreeSet::new();
-        for (CopiedFrom { session, position }, receipt) in settled {
+        for (Origin { session, position, .. }, receipt) in settled {
             let owned = self.owned.get_mut(&position.partition);
             if let Some(owned) = owned.filter(|owned| owned.session == session) {
                 owned.confirmed.push(receipt);

@@ -1,18 +1,19 @@
 //! Publishes to a topic of the broker. Publishers get their result once the broker has confirmed.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
-use tidings_node::broker_topics::{BrokerBatch, Published};
-use tidings_node::service::{ServiceEnv, TaskSpec};
-use tidings_types::layout::records::Event;
+use tidings_node::service::{BoxFuture, ServiceEnv, TaskSpec};
+use tidings_node::topic_store::{Published, StoreReceipt};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::layout::records::{Event, Records, RecordsBuilder};
 use tidings_types::limits::PUBLISH_TIMEOUT;
-use tokio::sync::Mutex;
-use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::sleep;
+use tidings_types::sync::Permit;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
 
 use crate::broker::{Bridge, BrokerError, Stored, Writer};
 use crate::outbound::{Connection, Sender};
@@ -23,11 +24,47 @@ const EVENTS_MAX: usize = 2_000;
 const RETRY_MAX: Duration = PUBLISH_TIMEOUT.saturating_sub(Duration::from_secs(1));
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The task that sends published events to the broker.
-pub(crate) fn task<W: Writer>(
-    bridge: Arc<Bridge>,
-    batches: UnboundedReceiver<BrokerBatch>,
-) -> TaskSpec {
+/// Takes the events that are published to one topic.
+pub(super) struct TopicPublisher(mpsc::UnboundedSender<Batch>);
+
+/// The events of one publish.
+struct Batch {
+    events: Vec<Event>,
+    reply: oneshot::Sender<Published>,
+    /// Bounds the events without a result.
+    _permit: Permit,
+}
+
+impl TopicPublisher {
+    /// The future resolves when the broker has confirmed the events, or after [`PUBLISH_TIMEOUT`]. Then
+    /// the events may still be published.
+    pub(super) fn publish(
+        &self,
+        events: &[NewEvent<'_>],
+        permit: Permit,
+    ) -> Result<StoreReceipt, PublishError> {
+        let mut records = RecordsBuilder::with_capacity(0);
+        events.iter().for_each(|event| records.push(event));
+        // No topic of the log has this id.
+        let records = records.finish(TopicId::new(0), ProducerId::NONE, Sequence::new(0));
+        let records = Records::parse(records).expect("it was just built");
+        let events = records.events().map(|event| event.expect("it was just built")).collect();
+        let (reply, result) = oneshot::channel();
+        self.0
+            .send(Batch { events, reply, _permit: permit })
+            .map_err(|_| PublishError::Stopping)?;
+        Ok(Box::pin(async {
+            match timeout(PUBLISH_TIMEOUT, result).await {
+                Ok(Ok(published)) => published,
+                Ok(Err(_)) | Err(_) => Err(PublishError::Unknown),
+            }
+        }))
+    }
+}
+
+/// The publisher of a topic, and the task that sends its events to the broker.
+pub(super) fn new<W: Writer>(bridge: Arc<Bridge>) -> (TopicPublisher, TaskSpec) {
+    let (publisher, batches) = mpsc::unbounded_channel::<Batch>();
     // A restarted task continues with the next batch.
     let batches = Arc::new(Mutex::new(batches));
     let run = Arc::new(move |_: &ServiceEnv| {
@@ -47,16 +84,16 @@ pub(crate) fn task<W: Writer>(
             }
             Ok(())
         };
-        Box::pin(publishing) as Pin<Box<dyn Future<Output = _> + Send>>
+        Box::pin(publishing) as BoxFuture<'static, _>
     });
-    TaskSpec { name: "publish", restart: Restart::Permanent, run }
+    (TopicPublisher(publisher), TaskSpec { name: "publish", restart: Restart::Permanent, run })
 }
 
 /// Sends all events, and gives each publisher its result.
-async fn publish<W: Writer>(sender: &mut Sender<W>, batches: Vec<BrokerBatch>) {
+async fn publish<W: Writer>(sender: &mut Sender<W>, batches: Vec<Batch>) {
     let events: Vec<Event> = batches.iter().flat_map(|batch| &batch.events).cloned().collect();
     let mut results = send(sender, &events).await.into_iter();
-    for BrokerBatch { events, reply, .. } in batches {
+    for Batch { events, reply, .. } in batches {
         let published = result_of(results.by_ref().take(events.len()).collect());
         // The publisher may have stopped waiting.
         let _ = reply.send(published);

@@ -5,8 +5,6 @@ use std::env;
 use std::process::{self, Command, Stdio};
 
 use tidings_admin::{DeadLetterSelection, RetrySelection, SeekTo};
-use tidings_node::broker_topics::CopiedFrom;
-use tidings_types::event::NewEvent;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
@@ -255,20 +253,6 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     for event in published {
         assert_eq!(next_call(&mut calls).await, event.id.as_str());
     }
-    running.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publisher_cannot_forge_a_position() {
-    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
-    let running = start(node(&dir, &cluster.bootstrap_servers())).await;
-    let (node, mut headers) = (running.admin(), Vec::new());
-    CopiedFrom { session: 1, position: EventPosition::new(3, 17) }.put(&mut headers, 0);
-    let event =
-        NewEvent { id: "a", kind: "a.v1", key: b"", time_ms: 1, headers: &headers, payload: b"" };
-    let embedded = node.publisher().topic(&topic("payments")).await.unwrap();
-    let stored = node.publisher().publish(embedded, &event).await.unwrap();
-    assert_eq!(node.delivery_history("a", false).await.unwrap().event.position(), stored);
     running.stop().await;
 }
 

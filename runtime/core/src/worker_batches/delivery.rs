@@ -10,7 +10,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
 
 /// One delivery of an event to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +32,18 @@ pub struct Delivery {
     /// must be [`DeliveryResult::Reacted`].
     pub given_up: Option<Arc<FinalError>>,
     pub event: Event,
+}
+
+impl Delivery {
+    /// The position by which users know the event. [`Self::offset`] is its place in the log.
+    pub fn position(&self) -> EventPosition {
+        self.event.position(self.offset)
+    }
+
+    /// The fencing token, which grows whenever the event may have moved to another process.
+    pub fn fence(&self) -> u64 {
+        self.event.origin().map_or_else(|| self.epoch.get().into(), |origin| origin.fence)
+    }
 }
 
 /// Why an event becomes a dead letter.

@@ -80,8 +80,7 @@ pub(crate) async fn publish(
 }
 
 async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
-    // Only the node itself writes to its copies of a broker's topics.
-    if let Some(topic) = api.publisher().known_topic(name).filter(|_| name.copied().is_none()) {
+    if let Some(topic) = api.publisher().known_topic(name) {
         return Ok(topic);
     }
     // The topic may be new, and this node may not have applied that yet.

@@ -12,7 +12,6 @@ use tidings_types::seam::millis;
 use tracing::warn;
 
 use crate::blocked_services::{Blockage, BlockedWorkers};
-use crate::broker_topics::shown_position;
 use crate::metrics::GroupLabel;
 use crate::service::policy::PolicyLookup;
 use crate::service_registry::ServiceStatus;
@@ -93,8 +92,7 @@ impl BlockedHandlerMonitor {
             let (topic, event) = (running.delivery.topic, &running.delivery.event);
             let overdue =
                 now.saturating_sub(running.since).saturating_sub(policy(event.kind()).timeout);
-            let is_copy = shared.topics.name(topic).is_some_and(|name| name.copied().is_some());
-            let position = shown_position(running.delivery.offset, is_copy.then_some(event));
+            let position = running.delivery.position();
             let workers = groups.entry(group).or_insert_with(|| BlockedWorkers {
                 longest: BlockedHandlerInfo {
                     worker,

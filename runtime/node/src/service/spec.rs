@@ -16,9 +16,9 @@ use tidings_types::limits::HANDLER_TIMEOUT_DEFAULT;
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::bridge_status::BridgeStatus;
-use crate::broker_topics::EventSource;
 use crate::handle::NodeHandle;
 use crate::publish::RawPublisher;
+use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
 use crate::service::worker_events::WorkerEvents;
 
@@ -100,7 +100,7 @@ pub struct ServiceSpec {
     pub bridge: Option<Arc<BridgeStatus>>,
     /// Topics with a handler that pauses keys.
     pub pausing_topics: Vec<TopicName>,
-    /// Set if some of its topics are copies of a broker's topics.
+    /// Set if the events of some of its topics come from outside the log.
     pub source: Option<Arc<dyn EventSource>>,
 }
 

@@ -79,9 +79,7 @@ pub(crate) async fn join_group(
         return Err(CommandError::Unknown);
     };
     if let Some(source) = source {
-        source.set_joined(false);
-        node.skip_copies(group).await?;
-        source.set_joined(true);
+        source.start(node, group).await?;
     }
     node.commands.join_group(group, declaration).await?;
     Ok(Some(group))

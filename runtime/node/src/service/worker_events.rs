@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tidings_core::retry::{RetryDecision, decide};
 use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::event::ID_BYTES;
@@ -15,13 +14,12 @@ use tidings_types::name::TopicName;
 use tidings_types::seam::{Clock, SplitMix};
 use tracing::warn;
 
-use crate::broker_dead_letter::dead_letter;
-use crate::broker_topics::{CopiedFrom, EventSource};
 use crate::decode_failures::DecodeFailures;
 use crate::error::CommandError;
 use crate::publish::RawPublisher;
 use crate::report_sender::ReportSender;
 use crate::running_file::{self, RunningSlot};
+use crate::service::event_source::EventSource;
 use crate::service::policy::{OnMaxAttempts, PolicyLookup};
 use crate::worker_inbox::WorkerInbox;
 use crate::worker_lease::WorkerLease;
@@ -46,7 +44,6 @@ pub(crate) struct WorkerParts {
     pub(crate) publisher: RawPublisher,
     /// The generator for retry jitter. A mutex, because the supervisor also uses it after a crash.
     pub(crate) rng: Arc<Mutex<SplitMix>>,
-    /// Set if events can be copies of a broker's events.
     pub(crate) source: Option<Arc<dyn EventSource>>,
 }
 
@@ -57,16 +54,11 @@ impl WorkerParts {
         batches.is_idle()
     }
 
-    fn finish(&self, batches: &mut WorkerBatches, result: DeliveryResult, now: Duration) {
+    fn finish(&self, batches: &mut WorkerBatches, mut result: DeliveryResult, now: Duration) {
         if let Some(running) = batches.running() {
             self.decode_failures.record(&running.delivery.event, &result, &*self.clock);
+            result = self.recorded_result(&running.delivery, result);
         }
-        let result = match batches.running() {
-            Some(running) if self.source.is_some() => {
-                self.with_dead_letter(&running.delivery, result)
-            }
-            _ => result,
-        };
         batches.finish(result, now);
     }
 
@@ -121,21 +113,17 @@ impl WorkerParts {
         (reason, class): (DeadReason, FailureClass),
         message: String,
     ) -> DeliveryResult {
-        if (self.policy)(delivery.event.kind()).reacts || self.copied_from(delivery).is_some() {
+        let source_reacts = self.source.as_ref().is_some_and(|source| source.reacts_to(delivery));
+        if source_reacts || (self.policy)(delivery.event.kind()).reacts {
             DeliveryResult::GiveUp { reason, class, message }
         } else {
             DeliveryResult::DeadLetter { reason, message }
         }
     }
 
-    fn copied_from(&self, delivery: &Delivery) -> Option<CopiedFrom> {
-        self.source.as_ref().and_then(|_| CopiedFrom::of(&delivery.event))
-    }
-
     /// Whether this process may still handle the event.
     fn try_start(&self, delivery: &Delivery) -> bool {
-        let copied = self.source.as_ref().zip(self.copied_from(delivery));
-        copied.is_none_or(|(source, copied)| source.try_start(copied))
+        self.source.as_ref().is_none_or(|source| source.try_start(delivery))
     }
 
     /// While other events run, no event can be left out: results keep the order of delivery.
@@ -145,40 +133,15 @@ impl WorkerParts {
             && batches.peek().is_some_and(|next| !self.try_start(next))
     }
 
-    /// Gives a copied event the offset that people know.
-    fn show_as_published(&self, delivery: &mut Delivery) {
-        if let Some(copied) = self.copied_from(delivery) {
-            delivery.offset = copied.position.offset;
-        }
-    }
-
-    /// Adds the dead letter of a copied event to the events that are published with it: the broker
-    /// has to store the dead letter, because the data of this process can be lost.
-    pub(crate) fn with_dead_letter(
+    /// The result that the log records for a delivery.
+    pub(crate) fn recorded_result(
         &self,
         delivery: &Delivery,
         result: DeliveryResult,
     ) -> DeliveryResult {
-        let copied = self.source.as_ref().zip(self.copied_from(delivery));
-        let result = match result {
-            DeliveryResult::DeadLetter { reason, message } if copied.is_some() => {
-                match delivery.given_up {
-                    Some(_) => DeliveryResult::Reacted(Vec::new()),
-                    // The event becomes a dead letter when it is redelivered.
-                    None => DeliveryResult::GiveUp { reason, class: FailureClass::Error, message },
-                }
-            }
-            result => result,
-        };
-        match (result, copied) {
-            (DeliveryResult::Reacted(mut sections), Some((source, copied))) => {
-                source.dead_lettered(copied);
-                let n_bytes = sections.iter().map(Bytes::len).sum::<usize>();
-                let n_bytes = n_bytes + delivery.event.encoded_bytes();
-                sections.extend(dead_letter(&self.publisher, delivery, copied, n_bytes));
-                DeliveryResult::Reacted(sections)
-            }
-            (result, _) => result,
+        match &self.source {
+            Some(source) => source.finish(delivery, result, &self.publisher),
+            None => result,
         }
     }
 }
@@ -241,7 +204,7 @@ impl WorkerEvents {
             if has_started {
                 slot.write(&self.note);
             }
-            let mut next = next?;
+            let next = next?;
             // An event that runs alone asks here whether it may start. An event that runs together
             // with other events has already got this permission.
             if is_alone && !self.parts.try_start(&next) {
@@ -253,7 +216,6 @@ impl WorkerEvents {
                 };
                 inbox.with_batches(|batches| batches.finish(settled, now));
             } else if self.is_taken(&next) {
-                self.parts.show_as_published(&mut next);
                 return Some(next);
             } else {
                 last = Some(DeliveryResult::Reacted(Vec::new()));
@@ -272,9 +234,7 @@ impl WorkerEvents {
 
     /// Returns the next event without starting it.
     pub fn peek(&self) -> Option<Delivery> {
-        let mut next = self.parts.inbox.with_batches(|batches| batches.peek().cloned())?;
-        self.parts.show_as_published(&mut next);
-        Some(next)
+        self.parts.inbox.with_batches(|batches| batches.peek().cloned())
     }
 
     /// Finishes all started events, in start order.
@@ -321,7 +281,7 @@ impl WorkerEvents {
         self.parts.give_up(delivery, (DeadReason::Fatal, FailureClass::Error), message)
     }
 
-    /// The name of a topic, if this node knows its id. A copy has the name of its original.
+    /// The name by which users know a topic, if this node knows its id.
     pub fn topic_name(&self, topic: TopicId) -> Option<String> {
         Some(self.parts.publisher.topic_name(topic)?.shown().to_owned())
     }

@@ -1,27 +1,79 @@
-//! The headers of an event: pairs of names and values.
+//! The headers of an event: pairs of names and values. In a copy, an [`Origin`] precedes them.
 //!
 //! ```text
-//!   name length u16 · value length u16 · name · value   (for each header)
+//!   0xffff u16 · partition u32 · offset u64 · session u64 · fence u64   (only in a copy)
+//!   name length u16 · value length u16 · name · value                   (for each header)
 //! ```
 //!
 //! The publisher sets them. `HEADERS_BYTES_MAX` limits their encoded size, which also counts towards
 //! the size of the event. Events that a handler emits get [`CAUSE`] and [`SOURCE`].
 
+use bytes::{Buf, BufMut};
+
 use super::byte_reader::Malformed;
+use super::records::Event;
 use crate::event::BadEvent;
 use crate::limits::HEADERS_BYTES_MAX;
+use crate::offset::{EventPosition, Offset};
 
 /// Header with the id of the event whose handler emitted this event. Named as in CloudEvents.
 pub const CAUSE: &str = "causationid";
 /// Header with the group whose handler emitted the event. Named as in CloudEvents.
 pub const SOURCE: &str = "source";
-/// Header of the local copy of an event at a broker: its session, partition, offset and fencing token.
-pub const COPIED_FROM: &str = "tidings-copied-from";
+
+/// Begins an origin. No name has this length, so a publisher cannot forge an origin.
+const ORIGIN_MARK: [u8; 2] = u16::MAX.to_le_bytes();
+const ORIGIN_BYTES: usize = 28;
+
+/// Where the original of an event in a [copy](crate::name::TopicSource::Copy) is stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Origin {
+    /// A process gets a new session each time that it takes over a partition. Never reused.
+    pub session: u64,
+    pub position: EventPosition,
+    /// The fencing token of the session: the wall time at which it began, in milliseconds since 1970.
+    pub fence: u64,
+}
+
+impl Origin {
+    /// Returns these encoded headers with the origin in front.
+    pub fn before(&self, headers: &[u8]) -> Vec<u8> {
+        let mut encoded = Vec::with_capacity(ORIGIN_MARK.len() + ORIGIN_BYTES + headers.len());
+        encoded.put_slice(&ORIGIN_MARK);
+        encoded.put_u32_le(self.position.partition);
+        encoded.put_u64_le(self.position.offset.get());
+        encoded.put_u64_le(self.session);
+        encoded.put_u64_le(self.fence);
+        encoded.put_slice(headers);
+        encoded
+    }
+
+    /// The origin at the start of encoded headers, and the bytes after it.
+    fn split(headers: &[u8]) -> Option<(Self, &[u8])> {
+        let (mut origin, rest) =
+            headers.strip_prefix(&ORIGIN_MARK)?.split_at_checked(ORIGIN_BYTES)?;
+        let position = EventPosition::new(origin.get_u32_le(), origin.get_u64_le());
+        Some((Self { position, session: origin.get_u64_le(), fence: origin.get_u64_le() }, rest))
+    }
+}
+
+impl Event {
+    /// `None` unless the event is a copy.
+    pub fn origin(&self) -> Option<Origin> {
+        Origin::split(self.headers()).map(|(origin, _)| origin)
+    }
+
+    /// The position by which users know the event that has this offset in the log. A copy has the
+    /// position of its original.
+    pub fn position(&self, offset: Offset) -> EventPosition {
+        self.origin().map_or(offset.into(), |origin| origin.position)
+    }
+}
 
 /// Encodes the headers that a publisher has set.
 ///
 /// # Errors
-/// If they are too large, or one of them is [`COPIED_FROM`].
+/// If they are too large.
 pub fn encode<'a>(
     pairs: impl Iterator<Item = (&'a str, &'a str)> + Clone,
 ) -> Result<Vec<u8>, BadEvent> {
@@ -31,9 +83,6 @@ pub fn encode<'a>(
     }
     let mut encoded = Vec::with_capacity(n_bytes);
     for (name, value) in pairs {
-        if name == COPIED_FROM {
-            return Err(BadEvent::ReservedHeader { name: COPIED_FROM });
-        }
         put(&mut encoded, name, value);
     }
     Ok(encoded)
@@ -51,12 +100,13 @@ pub fn put(target: &mut Vec<u8>, name: &str, value: &str) {
 }
 
 fn start_of(text: &str) -> &str {
-    let ends = (0..=text.len().min(u16::MAX.into())).rev();
+    let ends = (0..=text.len().min(usize::from(u16::MAX) - 1)).rev();
     ends.filter_map(|end| text.get(..end)).next().unwrap_or_default()
 }
 
-/// Parses all headers.
-pub fn parse(mut bytes: &[u8]) -> Result<Vec<(&str, &str)>, Malformed> {
+/// Parses all names and values.
+pub fn parse(bytes: &[u8]) -> Result<Vec<(&str, &str)>, Malformed> {
+    let mut bytes = Origin::split(bytes).map_or(bytes, |(_, rest)| rest);
     let malformed = |why| Malformed { what: "headers", why };
     let mut headers = Vec::new();
     while !bytes.is_empty() {
@@ -84,6 +134,27 @@ mod tests {
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc"), ("d", "")]));
         bytes.pop();
         assert!(parse(&bytes).is_err());
+    }
+
+    #[test]
+    fn an_origin_has_its_golden_bytes_and_is_no_header() {
+        let origin = Origin { session: 5, position: EventPosition::new(3, 17), fence: 9 };
+        let headers = b"\x01\0\x02\0abc".as_slice();
+        let bytes = origin.before(headers);
+        let numbers = [17, 5, 9].map(u64::to_le_bytes);
+        assert_eq!(bytes, [b"\xff\xff\x03\0\0\0", numbers.as_flattened(), headers].concat());
+        assert_eq!(Origin::split(&bytes), Some((origin, headers)));
+        assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
+    }
+
+    /// With a forged origin, an event would have a wrong position and a wrong fencing token.
+    #[test]
+    fn a_publisher_cannot_forge_an_origin() {
+        for n_bytes in [0, 1, 255, 65_534, 65_535, 65_536] {
+            let mut bytes = Vec::new();
+            put(&mut bytes, &"a".repeat(n_bytes), &"b".repeat(ORIGIN_BYTES));
+            assert_eq!(Origin::split(&bytes), None, "a name of {n_bytes} bytes");
+        }
     }
 
     /// A later check of the size must find that the headers are too large.

@@ -18,7 +18,7 @@ struct World {
     next: Offset,
     committed: Offset,
     /// Copies in the log: where from, and whether the group has settled them.
-    log: Vec<(CopiedFrom, bool)>,
+    log: Vec<(Origin, bool)>,
     handled: Vec<Offset>,
 }
 
@@ -53,7 +53,8 @@ impl World {
             return;
         }
         for offset in events {
-            let from = CopiedFrom { session, position: EventPosition { partition: 0, offset } };
+            let from =
+                Origin { session, position: EventPosition { partition: 0, offset }, fence: 0 };
             self.partitions.copied(Offset::new(self.log.len() as u64), from, 100);
             self.log.push((from, false));
             self.next = offset.next();
@@ -156,7 +157,7 @@ fn settled_events_can_be_redriven() {
     assert!(world.partitions.try_start(dead, world.now));
     assert!(!world.partitions.try_start(open, world.now));
     assert!(
-        world.partitions.try_start(CopiedFrom { session: 5, ..open }, world.now),
+        world.partitions.try_start(Origin { session: 5, ..open }, world.now),
         "of an earlier process"
     );
 }
@@ -187,7 +188,7 @@ fn a_refused_event_is_not_committed_before_its_report() {
     let offset = Offset::new(2);
     world.partitions.read((0, session), [(offset, offset)].into_iter());
     let position = EventPosition { partition: 0, offset };
-    world.partitions.refuse(CopiedFrom { session, position });
+    world.partitions.refuse(Origin { session, position, fence: 0 });
     world.partitions.confirm(settled);
     assert_eq!(world.partitions.position(0), Some(offset));
     let refused = world.partitions.take_refused();
@@ -220,7 +221,7 @@ fn the_window_is_used_by_unsettled_events_only() {
     partitions.read((3, session), offsets().map(|offset| (offset, ())));
     for offset in offsets() {
         let position = EventPosition { partition: 3, offset };
-        partitions.copied(offset, CopiedFrom { session, position }, 1 << 20);
+        partitions.copied(offset, Origin { session, position, fence: 0 }, 1 << 20);
     }
     assert_eq!(partitions.window_used(100).unwrap(), "10 unsettled events of partition 3");
     let mut settle_all_but = |start, len| {

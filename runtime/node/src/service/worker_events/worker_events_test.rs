@@ -1,6 +1,5 @@
 //! Tests of worker events: which events start, and when.
 
-use std::pin::Pin;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -8,19 +7,17 @@ use tidings_core::worker_batches::BatchId;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, ProducerId, Sequence};
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use super::*;
+use crate::handle::NodeHandle;
+use crate::service::BoxFuture;
 use crate::testkit::TestCore;
 
-/// Copied from a broker.
 fn delivery(offset: u64) -> Delivery {
-    let mut headers = Vec::new();
-    let position = EventPosition { partition: 0, offset: Offset::new(offset) };
-    CopiedFrom { session: 1, position }.put(&mut headers, 0);
     let mut builder = RecordsBuilder::with_capacity(0);
     let event =
-        NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: &headers, payload: b"" };
+        NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload: b"" };
     builder.push(&event);
     let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
     let event = Records::parse(records).unwrap().events().next().unwrap().unwrap();
@@ -58,16 +55,26 @@ fn worker_events(node: &TestCore, source: Option<Arc<dyn EventSource>>) -> Worke
 struct Permits(AtomicU32);
 
 impl EventSource for Permits {
-    fn set_joined(&self, _: bool) {}
+    fn start<'a>(
+        &'a self,
+        _: &'a NodeHandle,
+        _: GroupId,
+    ) -> BoxFuture<'a, Result<(), CommandError>> {
+        Box::pin(async { Ok(()) })
+    }
 
-    fn try_start(&self, _: CopiedFrom) -> bool {
+    fn stop(&self) {}
+
+    fn try_start(&self, _: &Delivery) -> bool {
         self.0.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
-    fn dead_lettered(&self, _: CopiedFrom) {}
+    fn reacts_to(&self, _: &Delivery) -> bool {
+        false
+    }
 
-    fn hand_over(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        Box::pin(async {})
+    fn finish(&self, _: &Delivery, result: DeliveryResult, _: &RawPublisher) -> DeliveryResult {
+        result
     }
 }
 

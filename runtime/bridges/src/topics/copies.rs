@@ -1,0 +1,96 @@
+//! The copies in the log, from one start of a service to the next.
+//!
+//! Only the position at the broker counts, so copies are skipped at each start and made again. The new
+//! copy of an event inherits the crashes that were counted for the old copy. Otherwise, an event that
+//! crashes the process would never become a dead letter.
+
+use std::collections::BTreeMap;
+
+use tidings_core::error::PublishError;
+use tidings_node::error::{CallError, CommandError};
+use tidings_node::handle::NodeHandle;
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::command::{Command, PoisonEvent};
+use tidings_types::layout::headers::Origin;
+use tidings_types::name::TopicSource;
+use tidings_types::offset::EventPosition;
+use tokio::sync::Mutex;
+
+/// Skips and appends the copies of one group.
+#[derive(Debug, Default)]
+pub(crate) struct Copies {
+    /// The possible poison events among the skipped copies, by their position at the broker.
+    poison_events: Mutex<BTreeMap<(TopicId, EventPosition), PoisonEvent>>,
+}
+
+impl Copies {
+    /// Settles the copies that the previous start has left, because these events are copied again.
+    pub(super) async fn skip(&self, node: &NodeHandle, group: GroupId) -> Result<(), CommandError> {
+        self.remember_poison_events(node, group).await?;
+        let topics = node.read_state(move |state| {
+            let subscriptions = state.groups().filter(|it| it.id == group);
+            let subscriptions = subscriptions.flat_map(|it| it.subscriptions);
+            subscriptions.filter_map(|it| state.topic(it.topic)).collect::<Vec<_>>()
+        });
+        for topic in topics.await? {
+            if matches!(topic.name.source(), TopicSource::Copy { .. }) {
+                node.run(Command::Seek { group, topic: topic.id, to: topic.end }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remember_poison_events(
+        &self,
+        node: &NodeHandle,
+        group: GroupId,
+    ) -> Result<(), CallError> {
+        node.wait_for_crash_report().await;
+        let snapshots = node.read_state(|state| state.group_snapshots()).await?;
+        let Some(snapshot) = snapshots.into_iter().find(|it| it.group == group) else {
+            return Ok(());
+        };
+        for (topic, offset, n_crashes) in snapshot.poison_events {
+            // If the copy cannot be read, counting starts again.
+            let event = node.reader().event_at(topic, offset).await.ok().flatten();
+            if let Some(Origin { position, .. }) = event.and_then(|event| event.origin()) {
+                let poison_event = PoisonEvent { group, topic, offset, n_crashes };
+                self.poison_events.lock().await.insert((topic, position), poison_event);
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends copies to their topic, and returns their positions in the log. `origins` has the origin of
+    /// each copy.
+    pub(super) async fn append(
+        &self,
+        node: &NodeHandle,
+        topic: TopicId,
+        copies: &[NewEvent<'_>],
+        origins: &[Origin],
+    ) -> Result<Vec<EventPosition>, PublishError> {
+        let publisher = node.publisher();
+        let poison_events = self.poison_events.lock().await;
+        let poison_event_of =
+            |origin: &Origin| poison_events.get(&(topic, origin.position)).copied();
+        let Some(PoisonEvent { group, .. }) = origins.iter().find_map(poison_event_of) else {
+            drop(poison_events);
+            return publisher.publish_all(topic, copies).await;
+        };
+        // No copy may be delivered before its crashes are known. The lock keeps other partitions
+        // from ending the suspension early.
+        let _suspension = node.control().suspend_delivery(group);
+        let stored = publisher.publish_all(topic, copies).await?;
+        let mut events = Vec::new();
+        for (origin, &EventPosition { offset, .. }) in origins.iter().zip(&stored) {
+            let Some(old) = poison_event_of(origin) else { continue };
+            let crash = |n_crashes| PoisonEvent { offset, n_crashes, ..old };
+            events.extend((0..old.n_crashes).map(crash));
+        }
+        // The copies are stored already, so the error must not say that they were refused.
+        node.run(Command::ReportCrash { events }).await.map_err(|_| PublishError::Unknown)?;
+        Ok(stored)
+    }
+}

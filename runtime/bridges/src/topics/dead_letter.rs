@@ -1,0 +1,81 @@
+//! Dead letters of copies. The broker has to store them, because the data of this process can be lost.
+
+use bytes::Bytes;
+use tidings_core::worker_batches::{Delivery, DeliveryResult, FinalError};
+use tidings_node::publish::RawPublisher;
+use tidings_types::event::NewEvent;
+use tidings_types::id::TopicId;
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::command::DeadLetter;
+use tidings_types::layout::headers;
+use tidings_types::layout::records::{Event, RECORDS_HEADER_BYTES, only_event, single_event};
+use tidings_types::limits::TRANSACTION_BYTES_MAX;
+use tidings_types::name::{TopicName, TopicSource};
+use tidings_types::offset::EventPosition;
+
+/// The topic of the log through which the dead letters of a copy reach the broker. `None` if the topic is
+/// no copy, or the name would be too long.
+pub(super) fn topic_of(copy: &TopicName) -> Option<TopicName> {
+    let TopicSource::Copy { of, group } = copy.source() else { return None };
+    TopicName::new(format!("{of}.{group}.dead")).ok()
+}
+
+/// Publishes the dead letter for the broker in the transaction that makes a copy a dead letter. Only
+/// [`DeliveryResult::Reacted`] can publish events, so it is the result of each such copy.
+pub(super) fn add_to(
+    result: DeliveryResult,
+    delivery: &Delivery,
+    publisher: &RawPublisher,
+) -> DeliveryResult {
+    let mut sections = match result {
+        // The event becomes a dead letter when it is redelivered.
+        DeliveryResult::DeadLetter { reason, message } if delivery.given_up.is_none() => {
+            return DeliveryResult::GiveUp { reason, class: FailureClass::Error, message };
+        }
+        DeliveryResult::DeadLetter { .. } => Vec::new(),
+        DeliveryResult::Reacted(sections) => sections,
+        result => return result,
+    };
+    let Delivery { topic, event, attempt, given_up, .. } = delivery;
+    let target = publisher.topic_name(*topic).as_ref().and_then(topic_of);
+    if let Some(target) = target.and_then(|name| publisher.known_topic(&name)) {
+        let n_bytes = sections.iter().map(Bytes::len).sum::<usize>() + event.encoded_bytes();
+        sections.push(encode(target, event, (attempt - 1, given_up.as_deref()), n_bytes));
+    }
+    DeliveryResult::Reacted(sections)
+}
+
+/// The dead letter for the broker of a copy that an operator gives up.
+pub(super) fn forced(event: &Event, forced: &DeadLetter) -> Event {
+    let error = FinalError { reason: forced.reason, message: forced.message.clone() };
+    let section = encode(forced.topic, event, (forced.attempts, Some(&error)), 0);
+    only_event(section).expect("it was just encoded")
+}
+
+/// The section with the dead letter, for a transaction that has `n_bytes` already. If the event does not
+/// fit, its payload is left out: the broker has it at the position in the header.
+fn encode(
+    topic: TopicId,
+    event: &Event,
+    (n_attempts, error): (u32, Option<&FinalError>),
+    n_bytes: usize,
+) -> Bytes {
+    let EventPosition { partition, offset } = event.origin().expect("it is a copy").position;
+    let mut added = Vec::new();
+    headers::put(&mut added, "deadletterposition", &format!("{partition}:{offset}"));
+    headers::put(&mut added, "deadletterattempts", &n_attempts.to_string());
+    if let Some(error) = error {
+        headers::put(&mut added, "deadletterreason", error.reason.as_str());
+        headers::put(&mut added, "deadlettererror", &error.message);
+    }
+    let mut all = added.clone();
+    for (name, value) in headers::parse(event.headers()).unwrap_or_default() {
+        headers::put(&mut all, name, value);
+    }
+    let event = NewEvent { headers: &all, ..event.as_new() };
+    let fits = n_bytes + RECORDS_HEADER_BYTES + event.encoded_bytes() <= TRANSACTION_BYTES_MAX;
+    if fits && event.check().is_ok() {
+        return single_event(topic, &event);
+    }
+    single_event(topic, &NewEvent { headers: &added, payload: b"", ..event })
+}

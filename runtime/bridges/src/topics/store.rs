@@ -1,0 +1,127 @@
+//! The broker as the node sees it: the store of some topics, and the source of each service that reads them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tidings_core::error::PublishError;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_node::error::CommandError;
+use tidings_node::handle::NodeHandle;
+use tidings_node::publish::RawPublisher;
+use tidings_node::service::{BoxFuture, EventSource};
+use tidings_node::topic_store::{StoreReceipt, TopicStore};
+use tidings_types::event::NewEvent;
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::DeadLetter;
+use tidings_types::layout::headers::Origin;
+use tidings_types::layout::records::Event;
+use tidings_types::name::TopicName;
+use tidings_types::sync::Permit;
+
+use crate::topics::copies::Copies;
+use crate::topics::dead_letter;
+use crate::topics::feed::{Feed, PartitionReader};
+use crate::topics::publisher::TopicPublisher;
+
+/// The topics at the broker.
+pub(super) struct BrokerStore<P: PartitionReader> {
+    /// Addresses of the broker.
+    pub(super) url: String,
+    pub(super) publishers: BTreeMap<TopicName, TopicPublisher>,
+    /// The feeds of all services.
+    pub(super) feeds: Vec<Arc<Feed<P>>>,
+}
+
+impl<P: PartitionReader> TopicStore for BrokerStore<P> {
+    fn address_of(&self, topic: &TopicName) -> Option<&str> {
+        self.publishers.contains_key(topic).then_some(&self.url)
+    }
+
+    fn publish(
+        &self,
+        topic: &TopicName,
+        events: &[NewEvent<'_>],
+        permit: Permit,
+    ) -> Result<StoreReceipt, PublishError> {
+        self.publishers.get(topic).expect("the topic has an address").publish(events, permit)
+    }
+
+    fn dead_letter_topic(&self, copy: &TopicName) -> Option<TopicName> {
+        dead_letter::topic_of(copy)
+    }
+
+    fn dead_letter(&self, event: &Event, forced: &DeadLetter) -> Event {
+        dead_letter::forced(event, forced)
+    }
+
+    fn dead_lettered(&self, event: Origin) {
+        self.feeds.iter().for_each(|feed| feed.partitions().dead_lettered(event));
+    }
+
+    fn hand_over(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.feeds.iter().for_each(|feed| feed.begin_hand_over());
+            for feed in &self.feeds {
+                feed.handed_over().await;
+            }
+        })
+    }
+}
+
+impl<P: PartitionReader> fmt::Debug for BrokerStore<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BrokerStore").field("url", &self.url).finish_non_exhaustive()
+    }
+}
+
+/// The feeds of one service. Its other topics are in the log, and their events have no origin.
+pub(super) struct Feeds<P: PartitionReader> {
+    pub(super) feeds: Vec<Arc<Feed<P>>>,
+    pub(super) copies: Arc<Copies>,
+}
+
+impl<P: PartitionReader> EventSource for Feeds<P> {
+    fn start<'a>(
+        &'a self,
+        node: &'a NodeHandle,
+        group: GroupId,
+    ) -> BoxFuture<'a, Result<(), CommandError>> {
+        Box::pin(async move {
+            // A copy that was made during the skip would count as handled.
+            self.stop();
+            self.copies.skip(node, group).await?;
+            self.feeds.iter().for_each(|feed| feed.start());
+            Ok(())
+        })
+    }
+
+    fn stop(&self) {
+        self.feeds.iter().for_each(|feed| feed.stop());
+    }
+
+    fn try_start(&self, delivery: &Delivery) -> bool {
+        let Some(origin) = delivery.event.origin() else { return true };
+        let now = Instant::now();
+        self.feeds.iter().all(|feed| feed.partitions().try_start(origin, now))
+    }
+
+    fn reacts_to(&self, delivery: &Delivery) -> bool {
+        delivery.event.origin().is_some()
+    }
+
+    fn finish(
+        &self,
+        delivery: &Delivery,
+        result: DeliveryResult,
+        publisher: &RawPublisher,
+    ) -> DeliveryResult {
+        let Some(origin) = delivery.event.origin() else { return result };
+        let result = dead_letter::add_to(result, delivery, publisher);
+        if matches!(result, DeliveryResult::Reacted(_)) {
+            self.feeds.iter().for_each(|feed| feed.partitions().dead_lettered(origin));
+        }
+        result
+    }
+}

@@ -1,0 +1,39 @@
+//! Lets a [topic store](crate::topic_store) decide which events a service handles, and with which result.
+
+use std::pin::Pin;
+
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_types::id::GroupId;
+
+use crate::error::CommandError;
+use crate::handle::NodeHandle;
+use crate::publish::RawPublisher;
+
+/// The source of a service's events, if they come from outside the log.
+pub trait EventSource: Send + Sync {
+    /// Runs each time that the service starts, before this process joins its group.
+    fn start<'a>(
+        &'a self,
+        node: &'a NodeHandle,
+        group: GroupId,
+    ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send + 'a>>;
+
+    /// The service has stopped and handles no further events.
+    fn stop(&self);
+
+    /// Whether a handler may start the event now. If not, it is skipped, and the source delivers it again
+    /// to this process or to another process.
+    fn try_start(&self, delivery: &Delivery) -> bool;
+
+    /// Whether the source publishes something together with the dead letter of this event. Then the event
+    /// is [given up](DeliveryResult::GiveUp) first, as for a service that reacts to dead letters.
+    fn reacts_to(&self, delivery: &Delivery) -> bool;
+
+    /// Returns the result that the log records for a delivery.
+    fn finish(
+        &self,
+        delivery: &Delivery,
+        result: DeliveryResult,
+        publisher: &RawPublisher,
+    ) -> DeliveryResult;
+}
