@@ -23,6 +23,35 @@ use crate::publish::Publisher;
 /// It has up to 64 events, unless [`Plan::batch`](crate::plan::Plan::batch) sets another size. If the
 /// handler fails the whole batch, each event is retried alone. `retry_in` then applies to each event;
 /// `fatal` and `skip` apply only to a batch of one, and otherwise count as a failed attempt.
+///
+/// ```
+/// # use tidings::prelude::*;
+/// # #[derive(Event, Serialize, Deserialize)]
+/// # #[event(topic = "orders", type = "order.placed.v1", key = id)]
+/// # struct OrderPlaced { id: u64 }
+/// # struct Ledger;
+/// # impl Ledger {
+/// async fn placed(&mut self, orders: Batch<OrderPlaced>, cx: &mut BatchCx) -> Handled {
+///     for item in &orders {
+///         if item.event.id == 0 {
+///             cx.fail(item.idx(), Failure::fatal("no order has the id 0")); // the other events succeed
+///         }
+///     }
+///     Ok(())
+/// }
+/// # }
+/// # impl Service for Ledger {
+/// #     const GROUP: &'static str = "ledger";
+/// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
+/// # }
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() {
+/// #     let node = tidings::testkit::TestNode::start(|| Ledger).await;
+/// #     node.publisher().publish_all(&[0, 1, 2].map(|id| OrderPlaced { id })).await.unwrap();
+/// #     node.wait_until_settled("ledger").await;
+/// #     assert_eq!(node.dead_letters().await.len(), 1);
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Batch<E> {
     pub(crate) items: Vec<Item<E>>,
@@ -152,7 +181,7 @@ impl BatchCx {
     }
 
     /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
-    /// is virtual, like that of its events.
+    /// is virtual, like the times of its events.
     pub fn now(&self) -> SystemTime {
         self.context.now()
     }

@@ -1,4 +1,4 @@
-//! The encoding of event content: JSON.
+//! The encoding of event content: JSON ([RFC 8259](https://www.rfc-editor.org/rfc/rfc8259)).
 //!
 //! `tidings tail`, `curl` and services in other languages can read it, and types can gain fields.
 //! For another format, implement [`Event`](crate::event::Event) manually.
@@ -17,6 +17,7 @@ use crate::codec::checked::{Checked, NullsInSome, in_field};
 /// An event's content cannot be encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("content cannot be encoded: {reason}")]
+#[non_exhaustive]
 pub struct EncodeError {
     /// Error text of the codec.
     pub reason: String,
@@ -25,6 +26,7 @@ pub struct EncodeError {
 /// Bytes cannot be decoded as the content of an event type.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("content cannot be decoded: {reason}")]
+#[non_exhaustive]
 pub struct DecodeError {
     /// Error text of the codec.
     pub reason: String,
@@ -56,7 +58,7 @@ impl Json {
     /// Appends the encoded value to `target`. Integers of any size and finite floats are exact.
     ///
     /// # Errors
-    /// If `Serialize` fails, or JSON cannot carry the value:
+    /// An [`EncodeError`] if `Serialize` fails, or if JSON cannot carry the value:
     /// - a float that is NaN or infinite,
     /// - more than 127 levels of nested sequences, maps, structs and variants,
     /// - a map whose keys are not strings, numbers or booleans,
@@ -83,7 +85,7 @@ impl Json {
     /// Decodes a value.
     ///
     /// # Errors
-    /// If the bytes are not JSON of this type.
+    /// A [`DecodeError`] if the bytes are not JSON of this type.
     pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
         serde_json::from_slice(payload).map_err(DecodeError::new)
     }

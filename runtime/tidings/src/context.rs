@@ -27,7 +27,7 @@ pub struct ServiceContext {
     propagated: Arc<[&'static str]>,
 }
 
-/// What tests observe.
+/// The means by which tests observe handlers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Probes {
     /// Counts attempts.
@@ -61,7 +61,7 @@ impl ServiceContext {
         self.group.as_str()
     }
 
-    /// Name of the node.
+    /// Name of the node, such as `n1`.
     pub fn node(&self) -> String {
         self.node.to_string()
     }
@@ -77,7 +77,7 @@ impl ServiceContext {
     }
 
     /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
-    /// is virtual, like that of its events.
+    /// is virtual, like the times of its events.
     pub fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.publisher.wall_ms())
     }

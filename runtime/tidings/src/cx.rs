@@ -15,6 +15,36 @@ use crate::headers;
 use crate::publish::Publisher;
 
 /// Context of one delivery: event metadata, `emit` and the publisher.
+///
+/// ```
+/// # use tidings::prelude::*;
+/// # #[derive(Event, Serialize, Deserialize)]
+/// # #[event(topic = "orders", type = "order.placed.v1", key = id)]
+/// # struct OrderPlaced { id: u64 }
+/// # #[derive(Event, Serialize, Deserialize)]
+/// # #[event(topic = "payments", type = "payment.requested.v1", key = order)]
+/// # struct PaymentRequested { order: u64 }
+/// # struct Payments;
+/// # impl Payments {
+/// async fn placed(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
+///     let tenant = cx.header("tenant").unwrap_or("none");
+///     println!("attempt {} of {}, for {tenant}", cx.attempt(), cx.event_id());
+///     cx.emit(PaymentRequested { order: order.id });
+///     Ok(())
+/// }
+/// # }
+/// # impl Service for Payments {
+/// #     const GROUP: &'static str = "payments";
+/// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
+/// # }
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() {
+/// #     let node = tidings::testkit::TestNode::start(|| Payments).await;
+/// #     node.publish(OrderPlaced { id: 7 }).await;
+/// #     node.wait_until_settled("payments").await;
+/// #     assert_eq!(node.published::<PaymentRequested>().await.len(), 1);
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Cx {
     pub(crate) context: Arc<ServiceContext>,
@@ -76,7 +106,7 @@ impl Cx {
 
     /// Fencing token: grows whenever a process joins or leaves the group.
     ///
-    /// A process that was suspended cannot know that its events were given to another one. If your own
+    /// A process that was suspended cannot know that its events were given to another process. If your own
     /// database keeps the highest token of each key and refuses writes with a lower one, a late
     /// handler changes nothing. For topics that another broker stores, it is the time at which the process
     /// got the partition, so the clocks of your machines must agree.
@@ -90,7 +120,7 @@ impl Cx {
     }
 
     /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
-    /// is virtual, like that of its events.
+    /// is virtual, like the times of its events.
     pub fn now(&self) -> SystemTime {
         self.context.now()
     }
@@ -127,7 +157,7 @@ impl Cx {
         self.emitted.push(&event, Some(at_ms), &self.delivery, &self.context);
     }
 
-    /// For events that are published immediately, whatever the result of this handler call.
+    /// The publisher, for events that are published immediately, whatever the result of this handler call.
     pub fn publisher(&self) -> &Publisher {
         self.context.publisher()
     }

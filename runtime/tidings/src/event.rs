@@ -13,6 +13,22 @@ use crate::codec::{DecodeError, EncodeError};
 /// key belong to the type, because the order of events is fixed when they are published: a
 /// subscriber cannot repair a wrong key.
 ///
+/// ```
+/// # use tidings::prelude::*;
+/// #[derive(Event, Serialize, Deserialize)]
+/// #[event(topic = "orders", type = "order.placed.v1", key = customer)]
+/// struct OrderPlaced {
+///     customer: String,
+///     cents: u64,
+/// }
+///
+/// let order = OrderPlaced { customer: "ada".to_owned(), cents: 950 };
+/// assert_eq!((OrderPlaced::TOPIC, OrderPlaced::TYPE), ("orders", "order.placed.v1"));
+/// assert_eq!(order.key().to_string(), "ada");
+/// ```
+///
+/// An event may take 1 MiB, and its key 1 KiB.
+///
 /// A derived type is stored as JSON. Publishing and emitting refuse a value that JSON cannot carry,
 /// such as NaN: see [`Json::encode`](crate::codec::Json::encode). Debug builds and the feature
 /// `testkit` also refuse an event that its own type cannot decode. For example, serde writes a `u128`
@@ -44,13 +60,13 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// Appends the encoded content to `target`.
     ///
     /// # Errors
-    /// If the content cannot be encoded. The event is then not published.
+    /// An [`EncodeError`] if the content cannot be encoded. The event is then not published.
     fn encode(&self, target: &mut Vec<u8>) -> Result<(), EncodeError>;
 
     /// Decodes the content.
     ///
     /// # Errors
-    /// If the bytes are not content of this type. The event then becomes a dead letter.
+    /// A [`DecodeError`] if the bytes are not content of this type. The event then becomes a dead letter.
     fn decode(payload: &[u8]) -> Result<Self, DecodeError>;
 
     /// Adds a header, which is stored with the event when it is published or emitted.
@@ -117,7 +133,8 @@ impl<E: Event> Event for WithHeaders<E> {
     }
 }
 
-/// Id of a published event: a UUIDv7 in text form.
+/// Id of a published event: a UUID of version 7 ([RFC 9562](https://www.rfc-editor.org/rfc/rfc9562)), as
+/// 36 characters of text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EventId([u8; ID_BYTES]);
 

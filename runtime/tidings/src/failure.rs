@@ -1,4 +1,4 @@
-//! Errors of handlers, and what they mean for the event.
+//! Errors of handlers, and their effects on the event.
 //!
 //! | in the handler | effect |
 //! |---|---|
@@ -27,20 +27,34 @@ pub use tidings_types::layout::command::DeadReason;
 /// Result of a handler. `Ok(())` acknowledges the event.
 pub type Handled = Result<(), Failure>;
 
-/// Why an attempt failed, and what happens to the event.
+/// The reason why an attempt failed, and its effect on the event.
 ///
-/// `?` converts into it whatever converts into `Box<dyn Error + Send + Sync>`: error types,
+/// `?` converts into it every type that converts into `Box<dyn Error + Send + Sync>`: error types,
 /// `anyhow::Error`, that box itself, and text. For that reason it does not implement [`Error`]. Its
 /// message is the text of the error, followed by the texts of its causes.
 ///
 /// Rust allows no further conversion for a `Box<dyn Error>` that is not `Send` and `Sync`. Write
 /// `.map_err(Failure::retryable)?` for it; the methods of [`FailureExt`] take it as it is.
+///
+/// ```
+/// # use tidings::prelude::*;
+/// fn check(quantity: &str) -> Handled {
+///     let quantity: u32 = quantity.parse().fatal()?;
+///     if 100 < quantity {
+///         return Err(Failure::retryable_in(1.hours(), "not in stock"));
+///     }
+///     Ok(())
+/// }
+///
+/// assert!(check("many").is_err_and(|failure| failure.is_fatal()));
+/// assert!(check("500").is_err_and(|failure| failure.to_string() == "not in stock"));
+/// ```
 pub struct Failure {
     action: FailureAction,
     message: String,
 }
 
-/// What happens to the event.
+/// The effect of a failure on its event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureAction {
     Retry,
@@ -93,7 +107,7 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     }
 }
 
-/// The reason of a [`Failure`]: whatever `?` takes, or a `Box<dyn Error>` that is not `Send` and `Sync`.
+/// The reason of a [`Failure`]: any error that `?` takes, or a `Box<dyn Error>` that is not `Send` and `Sync`.
 ///
 /// The compiler infers `K`. It only keeps the implementations from overlapping.
 pub trait Reason<K> {
@@ -149,13 +163,17 @@ impl fmt::Debug for Failure {
     }
 }
 
-/// Sets what an error means for the event. Implemented for `Option`, and for `Result` with any
+/// Sets the effect of an error on the event. Implemented for `Option`, and for `Result` with any
 /// [`Reason`] as its error.
 pub trait FailureExt<K>: Sized {
     /// The value if there is no error.
     type Value;
 
-    #[doc(hidden)]
+    /// Converts an error or `None` into a [`Failure`], and then changes that with `convert`. The other
+    /// methods are short forms of this one.
+    ///
+    /// # Errors
+    /// The result of `convert`.
     fn or_failure(self, convert: impl FnOnce(Failure) -> Failure) -> Result<Self::Value, Failure>;
 
     /// Makes the event a dead letter if this is an error: `user.email.parse::<Address>().fatal()?`.

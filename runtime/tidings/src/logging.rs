@@ -13,7 +13,7 @@ const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 /// [`Node::run`](crate::Node::run) calls this unless the program has set up its own logging.
 ///
 /// # Errors
-/// If the directives are invalid.
+/// A text that names the invalid directive.
 pub fn start(directives: &str, format: LogFormat) -> Result<(), String> {
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter(directives)?)

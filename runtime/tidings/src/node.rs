@@ -69,7 +69,7 @@ impl Node {
     /// By default, data is stored in `./.tidings` and HTTP listens on `127.0.0.1:7270`.
     ///
     /// # Errors
-    /// [`Error::Config`] if the configuration is invalid. It lists all problems.
+    /// [`Error::Config`] if the configuration is invalid. It names the setting and its source.
     pub fn from_env() -> Result<Self> {
         let loaded = tidings_config::load(tidings_config::load::Options::default())?;
         Ok(Self::with(loaded.config))
@@ -215,7 +215,7 @@ impl Node {
     /// these routes, to everybody.
     ///
     /// Routes run on the same threads as the services. The closure is called once the node has
-    /// started. What they publish is shown to operators as published by the service that was added
+    /// started. Operators see the events of routes as published by the service that was added
     /// before them.
     #[cfg(feature = "http")]
     #[must_use]

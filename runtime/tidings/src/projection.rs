@@ -1,6 +1,6 @@
 //! Projections: tables that a service derives from events, stored in a redb file.
 //!
-//! One transaction stores what a batch changes together with the sources and ids of its events, and is on disk
+//! One transaction stores the changes of a batch together with the sources and ids of its events, and is on disk
 //! before the batch is acked. So a redelivered event changes nothing twice, and a crash between
 //! commit and ack loses nothing.
 //!
@@ -115,7 +115,7 @@ pub enum Error {
     Damaged {
         /// The projection's file.
         file: PathBuf,
-        /// What redb found.
+        /// The error of redb.
         cause: redb::Error,
     },
     /// Another version of redb or of the service wrote the file.
@@ -123,7 +123,7 @@ pub enum Error {
     OtherVersion {
         /// The projection's file.
         file: PathBuf,
-        /// What redb found.
+        /// The error of redb.
         cause: redb::Error,
     },
     /// An I/O error, or a table that does not exist. Nothing was changed.
@@ -131,7 +131,7 @@ pub enum Error {
     Storage {
         /// The projection's file.
         file: PathBuf,
-        /// What redb reported.
+        /// The error of redb.
         cause: redb::Error,
     },
 }
@@ -162,7 +162,8 @@ impl Projection {
     /// letter.
     ///
     /// # Errors
-    /// If the file cannot be used.
+    /// [`Error::Damaged`] if the file fails its check, [`Error::OtherVersion`] if its format or its
+    /// tables differ, and [`Error::Storage`] after an I/O error.
     pub fn open(&self) -> Result<(), Error> {
         let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
         if database.is_none() {
@@ -176,7 +177,7 @@ impl Projection {
     /// The handler returns the result. With `Ok` all changes are on disk, with an error none is.
     ///
     /// # Errors
-    /// If `write` fails or the file cannot be used.
+    /// The failure of `write`, or an [`Error`](enum@Error) of the file as a failure that is retried.
     pub async fn apply<E: Event>(
         &self,
         batch: Batch<E>,
@@ -202,7 +203,7 @@ impl Projection {
     /// Reads a snapshot of the tables. Blocks the thread while it reads from disk.
     ///
     /// # Errors
-    /// If `read` fails or the file cannot be used.
+    /// The errors of [`open`](Self::open), and [`Error::Storage`] if `read` fails.
     pub fn read<T>(
         &self,
         read: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,

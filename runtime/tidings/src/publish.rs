@@ -46,7 +46,7 @@ pub struct Published {
 /// An event without a Rust type.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RawEvent<'a> {
-    /// By default a new one. Give an event that may be published twice the same id both times, so that
+    /// By default a new id. Give an event that may be published twice the same id both times, so that
     /// services recognize it.
     pub id: Option<&'a str>,
     /// Event type, such as `order.placed.v1`.
@@ -64,14 +64,23 @@ pub struct RawEvent<'a> {
 /// Cheap to clone. All clones share one producer, so events get their offsets in the order of
 /// publishing. A topic is created with its first event.
 ///
-/// ```no_run
+/// ```
 /// # use tidings::prelude::*;
 /// # #[derive(Event, Serialize, Deserialize)]
-/// # #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
-/// # struct UserSignedUp { user_id: Uuid }
-/// # async fn example(publisher: Publisher, event: UserSignedUp) -> Result<(), PublishError> {
-/// let published = publisher.publish(&event).await?; // synced to disk by a majority of nodes
-/// println!("{} is event {} of topic {}", published.id, published.offset, published.topic);
+/// # #[event(topic = "orders", type = "order.placed.v1", key = id)]
+/// # struct OrderPlaced { id: u64 }
+/// # struct Shipping;
+/// # impl Service for Shipping {
+/// #     const GROUP: &'static str = "shipping";
+/// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::placed) }
+/// # }
+/// # impl Shipping { async fn placed(&mut self, _: OrderPlaced, _: &mut Cx) -> Handled { Ok(()) } }
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), PublishError> {
+/// # let node = tidings::testkit::TestNode::start(|| Shipping).await;
+/// # let publisher = node.publisher();
+/// let published = publisher.publish(&OrderPlaced { id: 7 }).await?; // synced to disk by a majority of nodes
+/// assert_eq!((published.topic, published.offset.get()), ("orders", 0));
 /// # Ok(())
 /// # }
 /// ```
@@ -82,7 +91,7 @@ pub struct Publisher {
     /// A read-write lock, because each publish reads it and only the first event of a topic writes
     /// it.
     topics: Arc<RwLock<HashMap<&'static str, TopicId>>>,
-    /// Who publishes, for operators: the name of a service, or `http`.
+    /// The publisher's name, for operators: the name of a service, or `http`.
     source: Arc<str>,
 }
 
@@ -111,7 +120,8 @@ impl Publisher {
     /// Events submitted one after the other get their offsets in that order.
     ///
     /// # Errors
-    /// If the event is refused. It is then not stored.
+    /// The errors of [`publish`](Self::publish) that refuse the event, which is then not stored. A missing
+    /// confirmation is an error of the receipt.
     pub async fn submit<E: Event>(&self, event: &E) -> Result<Receipt, PublishError> {
         let topic = self.topic::<E>().await?;
         let encoded = EncodedEvent::of(event)?;
@@ -126,7 +136,8 @@ impl Publisher {
     /// Submits an event, or returns an error instead of waiting if the node is busy.
     ///
     /// # Errors
-    /// If the event is refused or the node is busy. It is then not stored.
+    /// The errors of [`submit`](Self::submit), and [`PublishError::Node`] if the memory for events that
+    /// are not stored yet is full. The event is then not stored.
     pub async fn try_submit<E: Event>(&self, event: &E) -> Result<Receipt, PublishError> {
         let topic = self.topic::<E>().await?;
         let encoded = EncodedEvent::of(event)?;
@@ -145,6 +156,7 @@ impl Publisher {
     /// deletes them.
     ///
     /// # Errors
+    /// The errors of [`publish`](Self::publish), and [`PublishError::Node`] if the schedule is full.
     /// The event may still be stored if [`PublishError::retry`] returns `Unknown`.
     pub async fn publish_at<E: Event>(
         &self,
@@ -166,6 +178,7 @@ impl Publisher {
     /// error, some of them may already have been stored.
     ///
     /// # Errors
+    /// The errors of [`publish`](Self::publish); the limit of 1 MiB applies to all events together.
     /// The events may still be stored if [`PublishError::retry`] returns `Unknown`.
     pub async fn publish_all<E: Event>(
         &self,
@@ -194,6 +207,8 @@ impl Publisher {
     /// ```
     ///
     /// # Errors
+    /// The errors of [`publish`](Self::publish), and [`PublishError::Node`] if the id or the type is empty
+    /// or too long.
     /// The event may still be stored if [`PublishError::retry`] returns `Unknown`.
     pub async fn publish_raw(
         &self,

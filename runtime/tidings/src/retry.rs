@@ -6,7 +6,16 @@ use std::time::Duration;
 use tidings_core::retry::RetryPolicy;
 use tidings_types::limits::ATTEMPTS_DEFAULT;
 
-/// Retry with exponential back-off: `Retry::exponential(100.millis()..=30.secs()).attempts(20)`.
+/// Retry with exponential back-off, for [`Plan::retry`](crate::plan::Plan::retry).
+///
+/// ```
+/// # use tidings::prelude::*;
+/// let patient = Retry::exponential(1.secs()..=10.mins()).attempts(100);
+/// let once = Retry::exponential(0.secs()..=0.secs()).attempts(1);
+/// ```
+///
+/// The delays follow "full jitter" in M. Brooker, Exponential Backoff And Jitter, AWS Architecture
+/// Blog, 2015.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Retry {
     pub(crate) policy: RetryPolicy,

@@ -31,7 +31,35 @@ use crate::worker_context::WorkerContext;
 /// connection pools in `self`, but never state about a key: the next event of that key would not find
 /// it. A restart of the worker also creates a new value. Keep such state in a database or a projection.
 ///
-/// [`Plan::on`] has an example.
+/// ```
+/// # use tidings::prelude::*;
+/// # #[derive(Event, Serialize, Deserialize)]
+/// # #[event(topic = "orders", type = "order.placed.v1", key = id)]
+/// # struct OrderPlaced { id: u64 }
+/// struct Shipping;
+///
+/// impl Service for Shipping {
+///     const GROUP: &'static str = "shipping";
+///
+///     fn plan(plan: Plan<Self>) -> Plan<Self> {
+///         plan.on(Self::placed)
+///     }
+/// }
+///
+/// impl Shipping {
+///     async fn placed(&mut self, order: OrderPlaced, _: &mut Cx) -> Handled {
+///         println!("shipping order {}", order.id);
+///         Ok(())
+///     }
+/// }
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() {
+/// #     let node = tidings::testkit::TestNode::start(|| Shipping).await;
+/// #     node.publish(OrderPlaced { id: 7 }).await;
+/// #     node.wait_until_settled("shipping").await;
+/// #     assert_eq!(node.attempts(), 1);
+/// # }
+/// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a service",
     note = "add `impl Service for {Self}` with its `GROUP` and its `plan`"
