@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, OffsetRange, OutcomeRefused, Refused};
 use tidings_types::id::{ProducerId, Sequence};
-use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
+use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, Records};
@@ -144,7 +144,7 @@ fn error_texts_of_failed_attempts_are_limited() {
             epoch: GroupEpoch::FIRST,
             class: FailureClass::Panic,
             is_counted: true,
-            retry_at_ms: 9,
+            next: NextAttempt::At(9),
             message: "x".repeat(MESSAGE_BYTES_MAX),
         };
         let failed_attempts = offsets.map(failed_attempt).collect();
@@ -153,7 +153,7 @@ fn error_texts_of_failed_attempts_are_limited() {
     };
     let waiting = |n_bytes, attempts| {
         let message = "x".repeat(n_bytes);
-        EventState::Waiting { attempts, n_uncounted: 0, retry_at_ms: 9, message }
+        EventState::Waiting { attempts, n_uncounted: 0, next: NextAttempt::At(9), message }
     };
     (0..n_fit).step_by(1_024).for_each(|start| fail(&mut state, start..start + 1_024));
     assert_eq!(event_state(&state, n_fit - 1), waiting(MESSAGE_BYTES_MAX, 1));

@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_types::effect::{FailureRecord, RedrivenEvent, Refused, is_retry_waiting};
+use tidings_types::effect::{FailureRecord, RedrivenEvent, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
-use tidings_types::layout::acks::FailedAttempt;
+use tidings_types::layout::acks::{FailedAttempt, NextAttempt};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Records;
 use tidings_types::limits::GROUP_DEAD_LETTERS_MAX;
@@ -168,16 +168,15 @@ impl DeadLetters {
         now_ms: u64,
     ) -> Option<FailureRecord> {
         let redriving = self.redriven.get_mut(&(topic, failed_attempt.offset))?;
-        redriving.failures.add(failed_attempt.is_counted, failed_attempt.retry_at_ms, now_ms);
+        redriving.failures.add(failed_attempt.is_counted, failed_attempt.next, now_ms);
         Some(redriving.failures)
     }
 
     /// Retries a redriven event without waiting for its back-off. `false`: it was not waiting.
     pub(crate) fn retry_now(&mut self, topic: TopicId, offset: Offset) -> bool {
         let redriving = self.redriven.get_mut(&(topic, offset));
-        let redriving =
-            redriving.filter(|redriving| is_retry_waiting(redriving.failures.retry_at_ms));
-        redriving.map(|redriving| redriving.failures.retry_at_ms = 0).is_some()
+        let redriving = redriving.filter(|redriving| redriving.failures.next.is_waiting());
+        redriving.map(|redriving| redriving.failures.next = NextAttempt::NOW).is_some()
     }
 
     /// Deletes a dead letter permanently. `false`: it does not exist.

@@ -9,11 +9,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::effect::{
-    Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, given_up, given_up_ms,
-};
+use tidings_types::effect::{Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
-use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass};
+use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset};
@@ -238,7 +236,7 @@ impl Group {
                 class: FailureClass::ProcessCrashed,
                 is_counted: true,
                 // An event that is given up stays so.
-                retry_at_ms: given_up(failures.retry_at_ms).map_or(0, given_up_ms),
+                next: failures.next.given_up().map_or(NextAttempt::NOW, NextAttempt::GivenUp),
                 message: "the process crashed while it handled the event".to_owned(),
             };
             return Some((n_crashes, self.record_failure(topic, &failed_attempt, now_ms, quota)));

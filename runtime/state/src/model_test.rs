@@ -7,15 +7,16 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use tidings_types::effect::{BatchReply, Effect, NEVER_MS, given_up_ms};
+use tidings_types::effect::{BatchReply, Effect};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
-use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
+use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{
     Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent,
 };
-use tidings_types::layout::entry::SectionKind;
-use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES};
+use tidings_types::layout::entry::{
+    ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES, SectionKind,
+};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
@@ -349,11 +350,11 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
                 class: FailureClass::Error,
                 is_counted,
                 // Some events are given up or paused.
-                retry_at_ms: match (offset, is_counted) {
-                    (5, true) => given_up_ms(DeadReason::Fatal),
-                    (5, false) => given_up_ms(DeadReason::WaitedTooLong),
-                    (1 | 2, true) => NEVER_MS,
-                    _ => offset * 100,
+                next: match (offset, is_counted) {
+                    (5, true) => NextAttempt::GivenUp(DeadReason::Fatal),
+                    (5, false) => NextAttempt::GivenUp(DeadReason::WaitedTooLong),
+                    (1 | 2, true) => NextAttempt::Paused,
+                    _ => NextAttempt::At(offset * 100),
                 },
                 message: format!("attempt on {offset} failed"),
             };

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, FailedEvent, FailureRecord, GroupSnapshot,
-    NEVER_MS, OffsetRange, OutcomeRefused, RedrivenEvent, Refused, SubscriptionSnapshot, given_up,
+    OffsetRange, OutcomeRefused, RedrivenEvent, Refused, SubscriptionSnapshot,
 };
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
-use tidings_types::layout::acks::{AckRange, Acks};
+use tidings_types::layout::acks::{AckRange, Acks, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{Records, RecordsBuilder};
@@ -276,12 +276,12 @@ impl Model {
             self.effects.push(effect);
         }
         for failure in acks.failed_attempts {
-            let (offset, retry_at_ms) = (failure.offset, failure.retry_at_ms);
+            let (offset, next) = (failure.offset, failure.next);
             let event_ref = (topic, offset.get());
             let effect = match self.refusal(id, event_ref, failure.epoch) {
                 Some(why) => Effect::OutcomeRefused { group: id, topic, offset, why },
                 None => {
-                    let failure = (failure.is_counted, retry_at_ms, failure.message);
+                    let failure = (failure.is_counted, next, failure.message);
                     let now_ms = self.ts_ms;
                     let failures = self.group(id).unwrap().fail(event_ref, failure, now_ms);
                     Effect::Failed { group: id, topic, offset, failures }
@@ -452,13 +452,15 @@ impl Model {
         for (topic, offset) in events {
             let event_ref = (topic, offset.get());
             let redriven = found.redriven_idx(event_ref).map(|idx| &mut found.redriven[idx]);
-            let retry_at_ms = match redriven {
-                Some(dead_letter) => Some(&mut dead_letter.failures.retry_at_ms),
-                None => found.failed.get_mut(&event_ref).map(|failed| &mut failed.0.retry_at_ms),
+            let next = match redriven {
+                Some(dead_letter) => Some(&mut dead_letter.failures.next),
+                None => found.failed.get_mut(&event_ref).map(|failed| &mut failed.0.next),
             };
-            let is_waiting = |ms: &&mut u64| **ms > 0 && given_up(**ms).is_none();
-            if let Some(retry_at_ms) = retry_at_ms.filter(is_waiting) {
-                *retry_at_ms = 0;
+            let is_waiting = |next: &&mut NextAttempt| {
+                !matches!(next, NextAttempt::At(0) | NextAttempt::GivenUp(_))
+            };
+            if let Some(next) = next.filter(is_waiting) {
+                *next = NextAttempt::NOW;
                 effects.push(Effect::RetryNow { group, topic, offset });
             }
         }
@@ -487,9 +489,8 @@ impl Model {
             };
             if 1 < n_crashes {
                 let message = "the process crashed while it handled the event".to_owned();
-                let retry_at_ms =
-                    given_up(failures.retry_at_ms).map_or(0, |_| failures.retry_at_ms);
-                failures = found.fail(event_ref, (true, retry_at_ms, message), now_ms);
+                let next = failures.next.given_up().map_or(NextAttempt::NOW, |_| failures.next);
+                failures = found.fail(event_ref, (true, next, message), now_ms);
             }
             self.effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });
         }
@@ -915,7 +916,7 @@ impl Model {
         let subscription = |subscription: &SubscriptionSnapshot| {
             let (topic, end) = (subscription.topic, subscription.end);
             let waits = |offset: &u64| !group.is_settled((topic, *offset));
-            let is_paused = |failed: &FailedEvent| failed.failures.retry_at_ms == NEVER_MS;
+            let is_paused = |failed: &FailedEvent| failed.failures.next == NextAttempt::Paused;
             let n_acked_above = subscription.acked.iter().map(|range| u64::from(range.len)).sum();
             SubscriptionView {
                 topic,
@@ -956,9 +957,9 @@ impl Model {
         if group.is_settled(event_ref) {
             return EventState::Acked;
         }
-        let (FailureRecord { attempts, n_uncounted, retry_at_ms, .. }, message) =
+        let (FailureRecord { attempts, n_uncounted, next, .. }, message) =
             group.failed.get(&event_ref).cloned().unwrap_or_default();
-        EventState::Waiting { attempts, n_uncounted, retry_at_ms, message }
+        EventState::Waiting { attempts, n_uncounted, next, message }
     }
 }
 
@@ -1004,7 +1005,7 @@ impl Group {
     fn fail(
         &mut self,
         event_ref: EventRef,
-        (is_counted, retry_at_ms, message): (bool, u64, String),
+        (is_counted, next, message): (bool, NextAttempt, String),
         now_ms: u64,
     ) -> FailureRecord {
         let failures = match self.redriven_idx(event_ref) {
@@ -1018,7 +1019,7 @@ impl Group {
         *failures = FailureRecord {
             attempts: failures.attempts + 1,
             n_uncounted: failures.n_uncounted + u32::from(!is_counted),
-            retry_at_ms,
+            next,
             since_ms: if failures.attempts == 0 { now_ms } else { failures.since_ms },
         };
         *failures

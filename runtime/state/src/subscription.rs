@@ -6,11 +6,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::effect::{
-    FailedEvent, FailureRecord, NEVER_MS, SubscriptionSnapshot, is_retry_waiting,
-};
+use tidings_types::effect::{FailedEvent, FailureRecord, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
-use tidings_types::layout::acks::FailedAttempt;
+use tidings_types::layout::acks::{FailedAttempt, NextAttempt};
 use tidings_types::offset::Offset;
 
 use crate::chunked_map::ChunkedMap;
@@ -36,7 +34,7 @@ pub(crate) struct FailedAttempts {
 
 impl FailedAttempts {
     const fn is_paused(&self) -> bool {
-        self.failures.retry_at_ms == NEVER_MS
+        matches!(self.failures.next, NextAttempt::Paused)
     }
 }
 
@@ -88,14 +86,14 @@ impl Subscription {
         now_ms: u64,
         quota: &mut Quota,
     ) -> FailureRecord {
-        let &FailedAttempt { offset, is_counted, retry_at_ms, .. } = failed_attempt;
+        let &FailedAttempt { offset, is_counted, next, .. } = failed_attempt;
         assert!(!self.cursor.is_acked(offset), "a settled event cannot fail");
         let mut failures = FailureRecord::default();
         if let Some(before) = self.failed.remove(offset) {
             self.release(&before, quota);
             failures = before.failures;
         }
-        failures.add(is_counted, retry_at_ms, now_ms);
+        failures.add(is_counted, next, now_ms);
         let message = quota.reserve_message(&failed_attempt.message);
         let failed = FailedAttempts { failures, message };
         self.n_paused += usize::from(failed.is_paused());
@@ -106,10 +104,10 @@ impl Subscription {
     /// Retries a failed event without waiting for its back-off. `false`: it was not waiting.
     pub(crate) fn retry_now(&mut self, offset: Offset) -> bool {
         let failed = self.failed.get(offset);
-        let waiting = failed.filter(|failed| is_retry_waiting(failed.failures.retry_at_ms));
+        let waiting = failed.filter(|failed| failed.failures.next.is_waiting());
         let Some(mut failed) = waiting.cloned() else { return false };
         self.n_paused -= usize::from(failed.is_paused());
-        failed.failures.retry_at_ms = 0;
+        failed.failures.next = NextAttempt::NOW;
         self.failed.insert(offset, failed);
         true
     }

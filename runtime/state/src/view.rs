@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
-use tidings_types::layout::acks::AckRange;
+use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::limits::SECTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -90,11 +90,7 @@ pub struct RetryingEventView {
     pub attempts: u32,
     /// How many of these failures do not count against the retry policy.
     pub n_uncounted: u32,
-    /// Earliest time of the next attempt, in milliseconds of cluster time; [`NEVER_MS`] if the
-    /// event is paused.
-    ///
-    /// [`NEVER_MS`]: tidings_types::effect::NEVER_MS
-    pub retry_at_ms: u64,
+    pub next: NextAttempt,
     /// The last error text; empty for a redriven event.
     pub message: String,
 }
@@ -110,8 +106,7 @@ pub enum EventState {
         attempts: u32,
         /// How many of these failures do not count against the retry policy.
         n_uncounted: u32,
-        /// Earliest time of the next attempt, in milliseconds of cluster time.
-        retry_at_ms: u64,
+        next: NextAttempt,
         /// The last error text.
         message: String,
     },
@@ -206,7 +201,7 @@ impl StateMachine {
                     offset: dead_letter.offset,
                     attempts: dead_letter.failures.attempts,
                     n_uncounted: dead_letter.failures.n_uncounted,
-                    retry_at_ms: dead_letter.failures.retry_at_ms,
+                    next: dead_letter.failures.next,
                     message: String::new(),
                 },
             ))
@@ -238,7 +233,7 @@ impl StateMachine {
         EventState::Waiting {
             attempts: failures.attempts,
             n_uncounted: failures.n_uncounted,
-            retry_at_ms: failures.retry_at_ms,
+            next: failures.next,
             message: failed.map_or(String::new(), |failed| failed.message.as_ref().to_owned()),
         }
     }
@@ -294,7 +289,7 @@ fn retrying_events_of(
         offset,
         attempts: failed.failures.attempts,
         n_uncounted: failed.failures.n_uncounted,
-        retry_at_ms: failed.failures.retry_at_ms,
+        next: failed.failures.next,
         message: failed.message.as_ref().to_owned(),
     })
 }

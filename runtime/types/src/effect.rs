@@ -9,48 +9,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-pub use crate::effect::refused::{OutcomeRefused, Refused};
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
-use crate::layout::acks::AckRange;
-use crate::layout::command::DeadReason;
+use crate::layout::acks::{AckRange, NextAttempt};
 use crate::name::{GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
 
-/// Sentinel retry time: never retried automatically. The event and its key stay paused until an
-/// operator retries it.
-pub const NEVER_MS: u64 = u64::MAX;
-
-/// The retry time that marks an event as given up for this reason. It is long past, so the event is
-/// due at once: not to be handled, but so that its service can react and it becomes a dead letter.
-pub const fn given_up_ms(reason: DeadReason) -> u64 {
-    match reason {
-        DeadReason::AttemptsExhausted => 1,
-        DeadReason::Fatal => 2,
-        DeadReason::Undecodable => 3,
-        DeadReason::Operator => 4,
-        DeadReason::ProcessCrashed => 5,
-        DeadReason::WaitedTooLong => 6,
-    }
-}
-
-/// Why an event with this retry time is given up. `None` if it is not.
-pub const fn given_up(retry_at_ms: u64) -> Option<DeadReason> {
-    match retry_at_ms {
-        1 => Some(DeadReason::AttemptsExhausted),
-        2 => Some(DeadReason::Fatal),
-        3 => Some(DeadReason::Undecodable),
-        4 => Some(DeadReason::Operator),
-        5 => Some(DeadReason::ProcessCrashed),
-        6 => Some(DeadReason::WaitedTooLong),
-        _ => None,
-    }
-}
-
-/// Whether an event with this retry time waits for its next attempt: for its back-off to end, or for
-/// an operator.
-pub const fn is_retry_waiting(retry_at_ms: u64) -> bool {
-    0 < retry_at_ms && given_up(retry_at_ms).is_none()
-}
+pub use crate::effect::refused::{OutcomeRefused, Refused};
 
 /// The failed attempts on an event that is not settled. The default is an event without any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -59,22 +23,20 @@ pub struct FailureRecord {
     pub attempts: u32,
     /// How many of these failures do not count against the retry policy.
     pub n_uncounted: u32,
-    /// Earliest time of the next attempt, in milliseconds of cluster time. [`NEVER_MS`] if an
-    /// operator must retry the event, and [`given_up_ms`] if it is given up.
-    pub retry_at_ms: u64,
+    pub next: NextAttempt,
     /// Time of the first failure, in milliseconds of cluster time.
     pub since_ms: u64,
 }
 
 impl FailureRecord {
     /// Adds a failure that happened at the cluster time `now_ms`.
-    pub const fn add(&mut self, is_counted: bool, retry_at_ms: u64, now_ms: u64) {
+    pub const fn add(&mut self, is_counted: bool, next: NextAttempt, now_ms: u64) {
         if self.attempts == 0 {
             self.since_ms = now_ms;
         }
         self.attempts = self.attempts.saturating_add(1);
         self.n_uncounted = self.n_uncounted.saturating_add(!is_counted as u32);
-        self.retry_at_ms = retry_at_ms;
+        self.next = next;
     }
 }
 
@@ -257,26 +219,4 @@ pub enum CommandReply {
     Discarded(u32),
     /// The command was applied.
     Done,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// An event that waits for the dead-letter quota is stored as given up, whatever the reason.
-    #[test]
-    fn retry_time_keeps_every_reason_for_giving_up() {
-        for reason in [
-            DeadReason::Fatal,
-            DeadReason::AttemptsExhausted,
-            DeadReason::Undecodable,
-            DeadReason::Operator,
-            DeadReason::ProcessCrashed,
-            DeadReason::WaitedTooLong,
-        ] {
-            assert_eq!(given_up(given_up_ms(reason)), Some(reason));
-            assert!(!is_retry_waiting(given_up_ms(reason)));
-        }
-        assert_eq!([0, 1_000, NEVER_MS].map(given_up), [None; 3]);
-    }
 }

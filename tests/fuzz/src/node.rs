@@ -11,7 +11,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{
     ClusterId, GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId,
 };
-use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
+use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, GroupStart};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
@@ -206,7 +206,7 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         epoch,
         class,
         is_counted: true,
-        retry_at_ms: 9_000,
+        next: NextAttempt::At(9_000),
         message,
     }];
     let acks = Acks { group, topic, ranges, failed_attempts };

@@ -14,8 +14,8 @@ use tidings_node::error::{CallError, ReadError};
 use tidings_node::reader::StoredEvent;
 use tidings_node::reports::AttemptRecord;
 use tidings_state::{EventState, GroupView, StateMachine};
-use tidings_types::effect::NEVER_MS;
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
 use tidings_types::name::{TopicName, service_of};
@@ -178,11 +178,11 @@ impl Admin {
         let (word, failed_attempts, next_attempt_at) = match event_state {
             EventState::Unknown => ("not_subscribed", 0, None),
             EventState::Waiting { attempts: 0, .. } => ("pending", 0, None),
-            EventState::Waiting { attempts, retry_at_ms: NEVER_MS, .. } => {
+            EventState::Waiting { attempts, next: NextAttempt::Paused, .. } => {
                 ("paused", *attempts, None)
             }
-            EventState::Waiting { attempts, retry_at_ms, .. } => {
-                ("retrying", *attempts, Some(self.time_text_of(*retry_at_ms)))
+            EventState::Waiting { attempts, next, .. } => {
+                ("retrying", *attempts, next.due_ms().map(|at_ms| self.time_text_of(at_ms)))
             }
             EventState::Acked => ("settled", 0, None),
             EventState::Dead => ("dead", 0, None),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tidings_api::RetryingEventInfo;
 use tidings_node::error::{CallError, CommandError};
 use tidings_state::{RetryingEventView, StateMachine};
-use tidings_types::effect::{CommandReply, NEVER_MS};
+use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName};
@@ -105,7 +105,6 @@ impl Admin {
         view: RetryingEventView,
     ) -> Result<RetryingEventInfo, FindError> {
         let (position, id) = self.identify(group, view.topic, view.offset).await?;
-        let is_paused = view.retry_at_ms == NEVER_MS;
         Ok(RetryingEventInfo {
             topic: self.reader.topic_text(view.topic),
             partition: position.partition,
@@ -113,7 +112,7 @@ impl Admin {
             id,
             failed_attempts: view.attempts,
             uncounted_attempts: view.n_uncounted,
-            next_attempt_at: (!is_paused).then(|| self.time_text_of(view.retry_at_ms)),
+            next_attempt_at: view.next.due_ms().map(|at_ms| self.time_text_of(at_ms)),
             message: view.message,
         })
     }

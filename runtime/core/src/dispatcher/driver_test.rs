@@ -11,12 +11,12 @@ use bytes::Bytes;
 use tidings_log::Block;
 use tidings_replica::Proposal;
 use tidings_state::{EventState, StateMachine};
-use tidings_types::effect::{Accepted, Effect, OffsetRange, Refused, given_up_ms};
+use tidings_types::effect::{Accepted, Effect, OffsetRange, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{
     GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId, WorkerId,
 };
-use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass};
+use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::records::{Records, RecordsBuilder};
@@ -646,9 +646,12 @@ impl World {
         let (seen, key_hash) = ((group, d.topic, d.offset), d.event.key_hash);
         let mut is_redriven = false;
         match self.state.event_state(group, d.topic, d.offset) {
-            EventState::Waiting { attempts, retry_at_ms, .. } => {
+            EventState::Waiting { attempts, next, .. } => {
                 assert_eq!(d.attempt, attempts + 1, "{seen:?}");
-                assert!(retry_at_ms <= self.now_ms, "{seen:?} started during its back-off");
+                assert!(
+                    next.due_ms().is_some_and(|at_ms| at_ms <= self.now_ms),
+                    "{seen:?} started during its back-off"
+                );
             }
             EventState::Redriven => is_redriven = true,
             other => panic!("{seen:?} is delivered although it is {other:?}"),
@@ -923,7 +926,7 @@ impl World {
             epoch: snapshot.epoch,
             is_counted: true,
             class: FailureClass::Error,
-            retry_at_ms: given_up_ms(DeadReason::AttemptsExhausted),
+            next: NextAttempt::GivenUp(DeadReason::AttemptsExhausted),
             message: "too often".to_owned(),
         };
         let failed_attempts = vec![failed_attempt];

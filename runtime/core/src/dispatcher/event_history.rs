@@ -1,6 +1,7 @@
 //! Event history: the failures of an unsettled event. Most events have none.
 
-use tidings_types::effect::{FailureRecord, given_up};
+use tidings_types::effect::FailureRecord;
+use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 
@@ -50,7 +51,7 @@ impl EventHistory {
 
     /// An operator retries the event now.
     pub(super) const fn retry_now(&mut self) {
-        self.failures.retry_at_ms = 0;
+        self.failures.next = NextAttempt::NOW;
         self.last_failure = Some(ResultNumber::FORGIVEN);
     }
 
@@ -59,7 +60,7 @@ impl EventHistory {
         if EVENT_CRASHES_MAX <= self.n_crashes {
             return Some(DeadReason::ProcessCrashed);
         }
-        given_up(self.failures.retry_at_ms)
+        self.failures.next.given_up()
     }
 
     /// Why the event is given up, with the last error as far as this leader knows it. The state

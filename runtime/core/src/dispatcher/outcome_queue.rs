@@ -11,9 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
-use tidings_types::effect::{given_up, given_up_ms};
 use tidings_types::id::TopicId;
-use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, cut_message};
+use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, NextAttempt, cut_message};
 use tidings_types::layout::command::{DeadLetter, DeadReason};
 use tidings_types::layout::records::single_event;
 use tidings_types::layout::transaction::Transaction;
@@ -121,18 +120,17 @@ impl OutcomeQueue {
         &mut self,
         id: TrackedId,
         (class, message): (FailureClass, &str),
-        (retry_at_ms, is_counted): (u64, bool),
+        (next, is_counted): (NextAttempt, bool),
         scheduler: &mut Scheduler,
     ) {
         let message = cut_message(message).to_owned();
         scheduler.await_commit(id, Stage::Failing);
-        if given_up(retry_at_ms).is_some() {
+        if next.given_up().is_some() {
             scheduler.change_history(id, |it| it.last_error = Some(message.as_str().into()));
         }
         let tracked = scheduler.get(id);
         let (offset, epoch) = (tracked.offset, self.epoch);
-        let failed_attempt =
-            FailedAttempt { offset, epoch, class, is_counted, retry_at_ms, message };
+        let failed_attempt = FailedAttempt { offset, epoch, class, is_counted, next, message };
         let pending = PendingFailure { id, delivery_id: tracked.delivery_id, failed_attempt };
         self.pending_acks(tracked.topic).failures.push(pending);
     }
@@ -179,7 +177,7 @@ impl OutcomeQueue {
     }
 
     fn give_up(&mut self, id: TrackedId, why: (DeadReason, &str), scheduler: &mut Scheduler) {
-        self.fail(id, (FailureClass::Error, why.1), (given_up_ms(why.0), true), scheduler);
+        self.fail(id, (FailureClass::Error, why.1), (NextAttempt::GivenUp(why.0), true), scheduler);
     }
 
     /// While the quota is used up, dead letters must not hold the memory that other keys need. The

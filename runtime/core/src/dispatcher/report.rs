@@ -2,9 +2,8 @@
 
 use std::mem;
 
-use tidings_types::effect::given_up_ms;
 use tidings_types::id::WorkerId;
-use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::acks::{FailureClass, NextAttempt};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::BREAKER_PROBE_INTERVAL;
 use tidings_types::seam::millis;
@@ -81,11 +80,16 @@ impl GroupDispatcher {
             | DeliveryResult::Skipped { .. }
             | DeliveryResult::Ignored => outcome_queue.succeed(id, scheduler),
             DeliveryResult::Retry { after, class, message } => {
-                let retry_at_ms = step.now_ms.saturating_add(millis(*after));
-                outcome_queue.fail(id, (*class, message), (retry_at_ms, is_counted), scheduler);
+                let next = NextAttempt::after(step.now_ms, millis(*after));
+                outcome_queue.fail(id, (*class, message), (next, is_counted), scheduler);
             }
             DeliveryResult::GiveUp { reason, class, message } => {
-                outcome_queue.fail(id, (*class, message), (given_up_ms(*reason), true), scheduler);
+                outcome_queue.fail(
+                    id,
+                    (*class, message),
+                    (NextAttempt::GivenUp(*reason), true),
+                    scheduler,
+                );
             }
             DeliveryResult::DeadLetter { reason, message } => {
                 outcome_queue.dead_letter(id, (*reason, message), Vec::new(), scheduler, step);

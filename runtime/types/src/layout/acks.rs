@@ -3,17 +3,18 @@
 //! ```text
 //!   group u32 · topic u32 · n_ranges u32 · n_failures u32
 //!   range    start u64 · len u32                                            (n_ranges times)
-//!   failure  offset u64 · epoch u32 · class u8 · is counted u8 · retry at u64
+//!   failure  offset u64 · epoch u32 · class u8 · is counted u8 · next attempt u64
 //!            message len u16 · message                                      (n_failures times)
 //! ```
 //!
-//! Ranges contain successful events. A failure contains the earliest time of the next attempt, in
-//! cluster time. A dead letter is a command instead, because it includes the payload.
+//! Ranges contain successful events. A failure says how its event continues: see [`NextAttempt`].
+//! A dead letter is a command instead, because it includes the payload.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::{ByteReader, Malformed};
+use super::command::DeadReason;
 use crate::id::{GroupId, TopicId};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::offset::{GroupEpoch, Offset};
@@ -56,6 +57,95 @@ impl FailureClass {
     }
 }
 
+/// How an event continues after a failed attempt.
+///
+/// The log and checkpoints store it in one `u64`: 1 to 6 are the reasons for giving up, the largest
+/// number is a pause, and every other number is a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u64", into = "u64")]
+pub enum NextAttempt {
+    /// The next attempt may start at this time, in milliseconds of cluster time.
+    At(u64),
+    /// The event and its key wait until an operator retries the event.
+    Paused,
+    /// There is no further attempt. The event is delivered once more, so that its service can
+    /// react, and then becomes a dead letter.
+    GivenUp(DeadReason),
+}
+
+impl NextAttempt {
+    /// The next attempt may start at once.
+    pub const NOW: Self = Self::At(0);
+
+    /// The next attempt follows after a back-off. An endless back-off is a pause.
+    pub const fn after(now_ms: u64, back_off_ms: u64) -> Self {
+        match now_ms.saturating_add(back_off_ms) {
+            u64::MAX => Self::Paused,
+            at_ms => Self::At(at_ms),
+        }
+    }
+
+    /// Whether the event was told to wait, for a back-off or for an operator.
+    pub const fn is_waiting(self) -> bool {
+        matches!(self, Self::At(1..) | Self::Paused)
+    }
+
+    /// Why the event is given up, if it is.
+    pub const fn given_up(self) -> Option<DeadReason> {
+        match self {
+            Self::GivenUp(reason) => Some(reason),
+            Self::At(_) | Self::Paused => None,
+        }
+    }
+
+    /// The cluster time from which the event can be delivered again; `None` while it is paused.
+    pub const fn due_ms(self) -> Option<u64> {
+        match self {
+            Self::At(at_ms) => Some(at_ms),
+            Self::Paused => None,
+            Self::GivenUp(_) => Some(0),
+        }
+    }
+}
+
+impl Default for NextAttempt {
+    fn default() -> Self {
+        Self::NOW
+    }
+}
+
+impl From<NextAttempt> for u64 {
+    fn from(next: NextAttempt) -> Self {
+        match next {
+            NextAttempt::GivenUp(DeadReason::AttemptsExhausted) => 1,
+            NextAttempt::GivenUp(DeadReason::Fatal) => 2,
+            NextAttempt::GivenUp(DeadReason::Undecodable) => 3,
+            NextAttempt::GivenUp(DeadReason::Operator) => 4,
+            NextAttempt::GivenUp(DeadReason::ProcessCrashed) => 5,
+            NextAttempt::GivenUp(DeadReason::WaitedTooLong) => 6,
+            // These times are long past, like 0, and must not be read as reasons.
+            NextAttempt::At(0..=6) => 0,
+            NextAttempt::At(at_ms) => at_ms,
+            NextAttempt::Paused => Self::MAX,
+        }
+    }
+}
+
+impl From<u64> for NextAttempt {
+    fn from(number: u64) -> Self {
+        match number {
+            1 => Self::GivenUp(DeadReason::AttemptsExhausted),
+            2 => Self::GivenUp(DeadReason::Fatal),
+            3 => Self::GivenUp(DeadReason::Undecodable),
+            4 => Self::GivenUp(DeadReason::Operator),
+            5 => Self::GivenUp(DeadReason::ProcessCrashed),
+            6 => Self::GivenUp(DeadReason::WaitedTooLong),
+            u64::MAX => Self::Paused,
+            at_ms => Self::At(at_ms),
+        }
+    }
+}
+
 /// Consecutive events that were handled successfully.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AckRange {
@@ -64,7 +154,7 @@ pub struct AckRange {
     pub len: u32,
 }
 
-/// A failed attempt on an event that will be retried.
+/// A failed attempt on an event that is not settled by it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedAttempt {
     pub offset: Offset,
@@ -73,8 +163,7 @@ pub struct FailedAttempt {
     pub class: FailureClass,
     /// Whether the failure uses one of the attempts that the retry policy allows.
     pub is_counted: bool,
-    /// Earliest time of the next attempt, in milliseconds of cluster time.
-    pub retry_at_ms: u64,
+    pub next: NextAttempt,
     /// The error text, truncated to [`MESSAGE_BYTES_MAX`].
     pub message: String,
 }
@@ -108,7 +197,7 @@ impl Acks {
             bytes.put_u32_le(failed_attempt.epoch.get());
             bytes.put_u8(failed_attempt.class as u8);
             bytes.put_u8(failed_attempt.is_counted.into());
-            bytes.put_u64_le(failed_attempt.retry_at_ms);
+            bytes.put_u64_le(failed_attempt.next.into());
             bytes.put_u16_le(u16::try_from(message.len()).expect("just truncated"));
             bytes.put_slice(message.as_bytes());
         }
@@ -148,12 +237,12 @@ fn read_failure(reader: &mut ByteReader) -> Result<FailedAttempt, Malformed> {
         1 => true,
         _ => return Err(reader.malformed("flag is neither 0 nor 1")),
     };
-    let retry_at_ms = reader.u64()?;
+    let next = NextAttempt::from(reader.u64()?);
     let n_bytes = reader.u16()?;
     let message = reader.bytes(n_bytes.into())?;
     let message = String::from_utf8(message.to_vec());
     let message = message.map_err(|_| reader.malformed("message is not UTF-8"))?;
-    Ok(FailedAttempt { offset, epoch, class, is_counted, retry_at_ms, message })
+    Ok(FailedAttempt { offset, epoch, class, is_counted, next, message })
 }
 
 /// Truncates an error text to [`MESSAGE_BYTES_MAX`], between characters.
@@ -181,7 +270,7 @@ mod tests {
                 epoch: GroupEpoch::new(6),
                 class: FailureClass::Panic,
                 is_counted: true,
-                retry_at_ms: 7,
+                next: NextAttempt::At(7),
                 message: message.to_owned(),
             }],
         }
@@ -193,6 +282,30 @@ mod tests {
             \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x07\0\0\0\0\0\0\0\x02\0no";
         assert_eq!(sample("no").encode(), &golden[..]);
         assert_eq!(Acks::parse(Bytes::from_static(golden)), Ok(sample("no")));
+    }
+
+    /// Every state must be read back as it was written, and a time must never be read as a reason
+    /// for giving up.
+    #[test]
+    fn next_attempts_keep_their_numbers() {
+        let given_up = [
+            DeadReason::AttemptsExhausted,
+            DeadReason::Fatal,
+            DeadReason::Undecodable,
+            DeadReason::Operator,
+            DeadReason::ProcessCrashed,
+            DeadReason::WaitedTooLong,
+        ];
+        let given_up = given_up.map(NextAttempt::GivenUp);
+        let others =
+            [(0, NextAttempt::NOW), (7, NextAttempt::At(7)), (u64::MAX, NextAttempt::Paused)];
+        for (number, next) in (1..).zip(given_up).chain(others) {
+            assert_eq!((u64::from(next), NextAttempt::from(number)), (number, next));
+            assert_eq!(next.is_waiting(), 7 <= number);
+        }
+        for at_ms in 1..7 {
+            assert_eq!(NextAttempt::from(u64::from(NextAttempt::At(at_ms))), NextAttempt::NOW);
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::strategy::Union;
 
-use super::acks::{AckRange, Acks, FailedAttempt, FailureClass};
+use super::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use super::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent};
 use super::entry::{EntryBuilder, EntryData, SectionKind};
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
@@ -57,12 +57,12 @@ fn acks() -> impl Strategy<Value = Acks> {
         epoch(),
         prop::sample::select(classes.to_vec()),
         any::<bool>(),
-        any::<u64>(),
+        any::<u64>().prop_map(NextAttempt::from),
         "\\PC{0,20}",
     );
     let failed_attempt =
-        failed_attempt.prop_map(|(offset, epoch, class, is_counted, retry_at_ms, message)| {
-            FailedAttempt { offset, epoch, class, is_counted, retry_at_ms, message }
+        failed_attempt.prop_map(|(offset, epoch, class, is_counted, next, message)| {
+            FailedAttempt { offset, epoch, class, is_counted, next, message }
         });
     let (ranges, failed_attempts) =
         (prop::collection::vec(range, 0..9), prop::collection::vec(failed_attempt, 0..9));

@@ -1,6 +1,6 @@
 //! Gates: why the next event of a key waits, and when its key may pass.
 
-use tidings_types::effect::NEVER_MS;
+use tidings_types::layout::acks::NextAttempt;
 use tidings_types::limits::{GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX};
 use tidings_types::seam::millis;
 
@@ -78,7 +78,11 @@ impl Scheduler {
             (Some(it), _) => at(Queue::Handler(it), order),
             // Other possible poison events wait for this event, so it goes first.
             (None, Some(history)) if 0 < history.n_crashes => at(Queue::Ready(kind), 0),
-            (None, Some(history)) => at(Queue::Ready(kind), history.failures.retry_at_ms),
+            (None, Some(history)) => match history.failures.next {
+                NextAttempt::At(at_ms) => at(Queue::Ready(kind), at_ms),
+                // An event that is given up has no back-off, so it goes before the retries that had one.
+                NextAttempt::GivenUp(_) | NextAttempt::Paused => at(Queue::Ready(kind), 1),
+            },
             (None, None) => at(Queue::Ready(kind), order),
         }
     }
@@ -98,10 +102,12 @@ impl Scheduler {
                 }
                 self.given_up.insert(id);
             }
-        } else if failures.retry_at_ms == NEVER_MS {
+        } else if failures.next == NextAttempt::Paused {
             return at(Queue::Paused, order);
-        } else if self.now_ms < failures.retry_at_ms {
-            return at(Queue::BackOff, failures.retry_at_ms);
+        } else if let NextAttempt::At(at_ms) = failures.next
+            && self.now_ms < at_ms
+        {
+            return at(Queue::BackOff, at_ms);
         } else if let Some((event_type, failure)) = event_type.zip(last_failure)
             && self.breakers.holds(event_type, failure)
             && !self.breakers.is_probe(event_type, (tracked.topic, tracked.offset))
