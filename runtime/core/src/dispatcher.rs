@@ -7,7 +7,7 @@
 //!   1 read      log_scan              taken from the log, in its order across all topics
 //!   2 queue     key_table, scheduler  waits behind the earlier events of its key, and at the gates
 //!   3 deliver   group                 sent in a batch to any member with a free worker
-//!   4 report    report                the worker's result decides: ack, retry or dead letter
+//!   4 report    group                 the worker's result decides: ack, retry or dead letter
 //!   5 propose   outcome_queue         the outcome goes to the log
 //!   6 settle    group                 the outcome is committed, the event is forgotten
 //!   7 confirm   in_flight             the member may forget the outcome
@@ -39,7 +39,6 @@ mod group;
 mod group_members;
 mod handler_speed;
 mod in_flight;
-mod key_queues;
 mod key_table;
 mod log_scan;
 mod member_messages;
@@ -51,11 +50,9 @@ mod payload_store;
 mod pending_proposals;
 #[cfg(test)]
 mod promises_test;
-mod report;
 mod resume;
 mod scheduler;
 mod step;
-mod subscription_reader;
 mod tenants;
 mod token_bucket;
 mod tracked_events;

@@ -31,8 +31,6 @@ mod memberships;
 
 mod peers;
 
-mod replica;
-
 mod requests;
 
 mod scheduled;
@@ -47,8 +45,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_log::Reader;
-use tidings_replica::{Proposal, Replica, StepTime};
-use tidings_types::effect::Effect;
+use tidings_replica::{
+    Input as ReplicaInput, Output as ReplicaOutput, Proposal, ProposeRefused, Replica, StepTime,
+};
+use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, Incarnation, NodeId, Token};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::entry::SectionKind;
@@ -57,20 +57,20 @@ use tidings_types::seam::{Rng, SplitMix};
 
 use crate::backlog::Backlog;
 use crate::declaration::Declaration;
-use crate::dispatcher::{Dispatcher, GroupCounts};
+use crate::dispatcher::{self, Dispatcher, GroupCounts};
 use crate::failure_detector::FailureDetector;
 use crate::input::Input;
 use crate::member::{self, Member};
-use crate::message::{Message, NotProposed};
-use crate::output::Output;
+use crate::message::{CommandFailure, Message, NotProposed};
+use crate::output::{Note, Output};
 use crate::process::connected_peers::ConnectedPeers;
 use crate::process::leader::LeaderSearch;
 use crate::process::memberships::GroupMemberships;
-use crate::process::requests::Requests;
+use crate::process::requests::{Requester, Requests};
 use crate::process::scheduler::Scheduler;
-use crate::producer::{BatchSender, OpenBatches, Producer};
+use crate::producer::{self, BatchSender, OpenBatches, Producer};
 use crate::session::{SessionId, ToLeader, ToMember};
-use crate::task::{Done, EventRead, ReadResult};
+use crate::task::{Done, EventRead, ReadResult, Task};
 
 pub use leader::Leader;
 
@@ -92,7 +92,7 @@ pub struct Parts {
     /// How often the node has started, including this start.
     pub incarnation: Incarnation,
     /// The replica, and the outputs of opening it. A process without a replica only runs services.
-    pub replica: Option<(Box<Replica>, Vec<tidings_replica::Output>)>,
+    pub replica: Option<(Box<Replica>, Vec<ReplicaOutput>)>,
     /// Scales the leases between processes: 1, or more for longer timeouts. `None` if there are no
     /// other processes, so that leases are not needed.
     pub timeout_factor: Option<u32>,
@@ -309,13 +309,13 @@ impl<R> Process<R> {
                 self.change_replicas(now, change, reply, out)
             }
             Input::TransferLeadership { to } => {
-                self.step_replica(now, tidings_replica::Input::TransferLeadership { to }, out);
+                self.step_replica(now, ReplicaInput::TransferLeadership { to }, out);
             }
             Input::RecoverWithout(nodes) => {
-                self.step_replica(now, tidings_replica::Input::RecoverWithout(nodes), out);
+                self.step_replica(now, ReplicaInput::RecoverWithout(nodes), out);
             }
             Input::Written(written) => {
-                self.step_replica(now, tidings_replica::Input::Persisted(written), out);
+                self.step_replica(now, ReplicaInput::Persisted(written), out);
             }
             Input::TaskDone(result) => match result.0 {
                 Done::Replica(input) | Done::Written { input, .. } => {
@@ -351,7 +351,7 @@ impl<R> Process<R> {
         let replica_at = self.replica.as_deref().and_then(Replica::wake_at);
         if self.tick_at <= now.mono {
             self.tick_at = now.mono + TICK;
-            self.step_replica(now, tidings_replica::Input::Tick, out);
+            self.step_replica(now, ReplicaInput::Tick, out);
             self.find_leader(now, out);
             self.join_due_groups(now, out);
             self.leave_former_groups(now);
@@ -360,7 +360,7 @@ impl<R> Process<R> {
             self.refuse_expired(now, out);
             self.append_scheduled(now, out);
         } else if replica_at.is_some_and(|at| at <= now.mono) {
-            self.step_replica(now, tidings_replica::Input::Wake, out);
+            self.step_replica(now, ReplicaInput::Wake, out);
         }
         if self.producer.wake_at().is_some_and(|at| at <= now.mono) {
             self.producer.advance(now.mono);
@@ -388,7 +388,7 @@ impl<R> Process<R> {
                 return;
             }
             let proposals = std::mem::take(&mut self.proposals);
-            self.step_replica(now, tidings_replica::Input::Propose(proposals), out);
+            self.step_replica(now, ReplicaInput::Propose(proposals), out);
         }
         unreachable!("a refused proposal was repeated without a pause");
     }
@@ -414,5 +414,183 @@ impl<R> Process<R> {
 
     fn propose(&mut self, token: Token, kind: SectionKind, body: bytes::Bytes) {
         self.proposals.push(Proposal { token, kind, body, may_wait: false });
+    }
+}
+
+/// The part that made a proposal.
+enum Proposer {
+    Producer,
+    Dispatcher,
+    /// A command, or a batch from another process.
+    Request,
+}
+
+const fn proposer(token: Token) -> Proposer {
+    match token {
+        token if producer::is_proposal(token) => Proposer::Producer,
+        token if dispatcher::is_proposal(token) => Proposer::Dispatcher,
+        _ => Proposer::Request,
+    }
+}
+
+impl<R> Process<R> {
+    fn step_replica(&mut self, now: StepTime, input: ReplicaInput, out: &mut Vec<Output<R>>) {
+        let Some(replica) = &mut self.replica else { return };
+        let mut outputs = Vec::new();
+        replica.step(now, input, &mut outputs);
+        for output in outputs {
+            self.execute_replica_output(now, output, out);
+        }
+    }
+
+    fn execute_replica_output(
+        &mut self,
+        now: StepTime,
+        output: ReplicaOutput,
+        out: &mut Vec<Output<R>>,
+    ) {
+        match output {
+            ReplicaOutput::Write(job) => out.push(Output::Write(job)),
+            ReplicaOutput::Send { to, bytes } => {
+                out.push(Output::Send { to, message: Message::Raft(bytes) });
+            }
+            ReplicaOutput::Applied { effects, .. } => self.applied(now, effects, out),
+            ReplicaOutput::CommandApplied { token, reply } => {
+                self.reply(now, token, reply.map_err(CommandFailure::Refused), out);
+            }
+            ReplicaOutput::OutcomeApplied { token } => match proposer(token) {
+                Proposer::Producer => {}
+                Proposer::Dispatcher => self.work.push_back(Work::ProposalApplied(token)),
+                Proposer::Request => {
+                    if let Some(Requester::Scheduler) = self.requests.take(token) {
+                        self.scheduled_appended();
+                        self.append_scheduled(now, out);
+                    }
+                }
+            },
+            ReplicaOutput::ProposalRefused { token, reason } => {
+                self.lost(now, token, Some(reason), out)
+            }
+            ReplicaOutput::ProposalUnknown { token } => self.lost(now, token, None, out),
+            ReplicaOutput::RoleChanged { is_leader, groups, .. } => {
+                out.push(Output::Note(Note::Role { is_leader, groups: groups.clone() }));
+                self.role_changed(now, is_leader, &groups, out);
+            }
+            ReplicaOutput::SnapshotInstalled => out.push(Output::Note(Note::SnapshotInstalled)),
+            ReplicaOutput::Run(task) => out.push(Output::Run(Task::Replica(task))),
+            ReplicaOutput::Damaged(damage) => out.push(Output::Damaged(damage)),
+        }
+    }
+
+    /// Producers get their results at once. Delivery handles the effects later, in pieces.
+    fn applied(&mut self, now: StepTime, effects: Vec<Effect>, out: &mut Vec<Output<R>>) {
+        let effects = Arc::new(effects);
+        out.push(Output::Note(Note::Applied(Arc::clone(&effects))));
+        for effect in &*effects {
+            let Effect::BatchReply(result) = effect else { continue };
+            if let Some(to) = self.connected_peers.with_producer(result.producer) {
+                out.push(Output::Send { to, message: Message::BatchReply(result.clone()) });
+            }
+            self.producer.batch_replied(now.mono, result.clone());
+        }
+        self.work.push_back(Work::Effects(effects, 0));
+    }
+
+    /// A proposal was refused, or leadership ended before its result was known.
+    fn lost(
+        &mut self,
+        now: StepTime,
+        token: Token,
+        refused: Option<ProposeRefused>,
+        out: &mut Vec<Output<R>>,
+    ) {
+        let reason = refused.map(not_proposed);
+        match proposer(token) {
+            Proposer::Producer => match reason {
+                Some(reason) => self.producer.proposal_refused(now.mono, token, reason),
+                None => self.producer.proposal_unknown(now.mono, token),
+            },
+            Proposer::Dispatcher => self.work.push_back(Work::ProposalLost(token)),
+            Proposer::Request => {
+                let failure = match reason {
+                    Some(_) => CommandFailure::NotProposed,
+                    None => CommandFailure::Unknown,
+                };
+                match self.requests.take(token) {
+                    Some(Requester::PeerBatch(to, id)) => {
+                        let message = match reason {
+                            Some(reason) => Message::BatchRefused { id, reason },
+                            None => Message::BatchUnknown { id },
+                        };
+                        out.push(Output::Send { to, message });
+                    }
+                    Some(other) => self.reply_to(now, token, other, Err(failure), out),
+                    None => {}
+                }
+            }
+        }
+    }
+
+    fn role_changed(
+        &mut self,
+        now: StepTime,
+        is_leader: bool,
+        groups: &[GroupSnapshot],
+        out: &mut Vec<Output<R>>,
+    ) {
+        if let Leader::Peer(to) = self.leader() {
+            out.push(Output::Send { to, message: Message::Disconnect });
+            self.leader_lost(now, out);
+        }
+        for to in self.connected_peers.disconnect_all() {
+            out.push(Output::Send { to, message: Message::Disconnect });
+        }
+        self.work.retain(Work::is_for_member);
+        if !is_leader {
+            self.dispatcher.stop_leading();
+            self.detector.iter_mut().for_each(FailureDetector::stop_leading);
+            return self.leader_lost(now, out);
+        }
+        if let Some(detector) = &mut self.detector {
+            detector.start_leading(now.mono, groups);
+            detector.next_check(now.mono).into_iter().for_each(|at| self.wake_before(at));
+        }
+        self.dispatch(now, |dispatcher, now| dispatcher.start_leading(now, groups));
+        // The member has no session yet, so requests to it may be lost.
+        self.exchange_delivery_messages(now, out);
+        self.leader_found(now, Leader::This, out);
+    }
+
+    /// This process can reach the leader.
+    fn leader_found(&mut self, now: StepTime, leader: Leader, out: &mut Vec<Output<R>>) {
+        self.search.found(leader);
+        self.producer.set_has_leader(now.mono, true);
+        self.member.start_session(now.mono);
+        self.exchange_delivery_messages(now, out);
+        self.send_waiting(now, out);
+        self.memberships.retry_now();
+        self.join_due_groups(now, out);
+    }
+
+    /// This process can no longer reach the leader, or no longer leads.
+    fn leader_lost(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        self.search.lost(now.mono);
+        self.producer.set_has_leader(now.mono, false);
+        self.member.end_session();
+        for (token, requester) in self.requests.take_all() {
+            self.reply_to(now, token, requester, Err(CommandFailure::Unknown), out);
+        }
+    }
+}
+
+const fn not_proposed(reason: ProposeRefused) -> NotProposed {
+    match reason {
+        ProposeRefused::NotLeader => NotProposed::NotLeader,
+        ProposeRefused::StorageFull => NotProposed::StorageFull,
+        // A section is never too large, because batches are limited, and only commands change the
+        // replicas.
+        ProposeRefused::Busy
+        | ProposeRefused::TooLarge { .. }
+        | ProposeRefused::ChangeNotPossible => NotProposed::Busy,
     }
 }

@@ -10,8 +10,6 @@ pub(crate) mod worker_events;
 
 pub(crate) mod spec;
 
-pub(crate) mod poll_tracker;
-
 pub(crate) mod worker;
 
 pub(crate) mod task;

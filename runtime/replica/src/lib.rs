@@ -53,8 +53,6 @@ mod snapshot_transfers;
 
 mod proposal_queue;
 
-mod proposal_results;
-
 mod checkpoint_schedule;
 
 mod apply;

@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use tidings_log::DiskSpace;
+use tidings_types::effect::Effect;
 use tidings_types::id::Token;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{
@@ -23,7 +24,7 @@ use tidings_types::layout::entry::{
 use tidings_types::limits::{ENTRIES_IN_FLIGHT_MAX, ENTRY_BYTES_MAX, OUTCOMES_DELAY_MAX};
 use tidings_types::offset::{LogIndex, Term};
 
-use crate::interface::{Proposal, ProposeRefused};
+use crate::interface::{Output, Proposal, ProposeRefused};
 
 /// Sections of one entry. The entry header allows 65,535.
 const SECTIONS_MAX: usize = 8_192;
@@ -245,6 +246,55 @@ fn is_dead_letter(proposal: &Proposal) -> bool {
         Command::parse(&proposal.body),
         Ok(Command::AddDeadLetter { is_forced: false, .. } | Command::AddDeadLetterEmitting { .. })
     )
+}
+
+/// The sections of one entry were applied, with these effects.
+pub(crate) fn report_applied(recipients: Vec<ReplyTo>, effects: &[Effect], out: &mut Vec<Output>) {
+    // Replies are in the order of their sections.
+    let mut replies = effects
+        .iter()
+        .filter_map(|effect| match effect {
+            Effect::CommandApplied { section, reply } => Some((*section, reply)),
+            _ => None,
+        })
+        .peekable();
+    for (number, reply_to) in (0..).zip(recipients) {
+        let reply = replies.next_if(|&(section, _)| section == number).map(|(_, reply)| reply);
+        match (reply_to, reply) {
+            (ReplyTo::Outcome(token), _) | (ReplyTo::Records(token), None) => {
+                out.push(Output::OutcomeApplied { token });
+            }
+            // A batch has a reply of this kind only if it was malformed.
+            (ReplyTo::Command(token) | ReplyTo::Records(token), Some(reply)) => {
+                out.push(Output::CommandApplied { token, reply: reply.clone() });
+            }
+            (ReplyTo::Command(_), None) | (ReplyTo::Own, _) => {}
+        }
+    }
+}
+
+/// Leadership has ended, and these proposals get no result from the log.
+pub(crate) fn report_lost(lost: LostProposals, out: &mut Vec<Output>) {
+    let unknown = lost.unknown.into_iter().filter_map(token);
+    out.extend(unknown.map(|token| Output::ProposalUnknown { token }));
+    report_refused(lost.refused, ProposeRefused::NotLeader, out);
+}
+
+/// The proposals are certainly not in the log.
+pub(crate) fn report_refused(
+    recipients: Vec<ReplyTo>,
+    reason: ProposeRefused,
+    out: &mut Vec<Output>,
+) {
+    let tokens = recipients.into_iter().filter_map(token);
+    out.extend(tokens.map(|token| Output::ProposalRefused { token, reason }));
+}
+
+fn token(reply_to: ReplyTo) -> Option<Token> {
+    match reply_to {
+        ReplyTo::Records(token) | ReplyTo::Outcome(token) | ReplyTo::Command(token) => Some(token),
+        ReplyTo::Own => None,
+    }
 }
 
 #[cfg(test)]

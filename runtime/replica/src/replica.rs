@@ -14,6 +14,7 @@
 //! - After it has found damage it neither votes nor replies, because its acknowledgements are worth
 //!   nothing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,7 +22,7 @@ use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use tidings_log::{DiskSpace, Reader, TailCut};
 use tidings_state::{Retention, ScheduledEvent, StateMachine};
-use tidings_types::effect::Effect;
+use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{NodeId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::TICK;
@@ -30,16 +31,19 @@ use tidings_types::offset::{LogIndex, Offset, Term};
 use crate::apply::Applier;
 use crate::checkpoint_schedule::CheckpointSchedule;
 use crate::cluster_clock::ClusterClock;
-use crate::interface::{Damage, Input, Output, Proposal, ProposeRefused, StepTime};
-use crate::membership::MembershipChange;
+use crate::followers::MemberStatus;
+use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
+use crate::membership::{MembershipChange, is_member};
+use crate::membership_plan::RemovalRefused;
 use crate::open::{OpenError, RecoveredLog, open};
 use crate::options::ReplicaOptions;
-use crate::proposal_queue::ProposalQueue;
-use crate::proposal_results;
+use crate::proposal_queue::{ProposalQueue, report_applied, report_lost, report_refused};
 use crate::ready::Consensus;
+use crate::recovery_wire;
 use crate::snapshot_transfers::SnapshotTransfers;
+use crate::snapshot_wire;
 use crate::status::{CommitMark, ReplicaStatus, Role};
-use crate::{recovery_wire, snapshot_wire};
+use crate::wire;
 
 /// One replica of the log and its state machine.
 pub struct Replica {
@@ -341,7 +345,7 @@ impl Replica {
                     }
                 }
                 let recipients = self.proposals.applied(position.0, position.1);
-                proposal_results::applied(recipients, effects, &mut self.replies);
+                report_applied(recipients, effects, &mut self.replies);
                 self.change_applied(position, false);
                 if wants_checkpoint {
                     self.checkpoint(position, now, out);
@@ -385,7 +389,7 @@ impl Replica {
             let n_bytes = data.len();
             let Some(position) = self.consensus.propose(data) else {
                 // Leadership is being transferred.
-                proposal_results::refused(sealed.recipients, ProposeRefused::Busy, out);
+                report_refused(sealed.recipients, ProposeRefused::Busy, out);
                 self.checkpoints.leadership_lost();
                 break;
             };
@@ -417,13 +421,210 @@ impl Replica {
             _ => {}
         }
     }
+
+    fn settle_role(&mut self, now: StepTime, out: &mut Vec<Output>) {
+        let elected = self.consensus.is_leader().then(|| self.consensus.term());
+        if self.elected != elected {
+            self.leadership_lost(out);
+            self.clock.set_leader(false, now);
+            self.elected = elected;
+        }
+        let is_caught_up = Some(self.applier.applied().1) == elected;
+        if elected.is_some() && !self.is_leader && is_caught_up {
+            self.is_leader = true;
+            // The clock already includes entries of earlier terms that this step has applied.
+            self.clock.set_leader(true, now);
+            let groups = self.applier.state().group_snapshots();
+            let term = self.consensus.term();
+            out.push(Output::RoleChanged { is_leader: true, term, groups });
+        }
+    }
+
+    /// Leadership has ended, or another term has started without a step in between.
+    fn leadership_lost(&mut self, out: &mut Vec<Output>) {
+        report_lost(self.proposals.clear(), out);
+        self.checkpoints.leadership_lost();
+        if let Some((_, _, token)) = self.change_in_flight.take() {
+            out.push(Output::ProposalUnknown { token });
+        }
+        if self.is_leader {
+            self.is_leader = false;
+            let (term, groups) = (self.elected.unwrap_or_default(), Vec::new());
+            out.push(Output::RoleChanged { is_leader: false, term, groups });
+        }
+    }
+
+    /// Replaces the log and the state by the log and the state of a snapshot.
+    fn restore(&mut self, index: LogIndex, term: Term, now: StepTime, out: &mut Vec<Output>) {
+        self.emit(out);
+        let state =
+            self.snapshots.take_restored().expect("raft-rs accepts only a received snapshot");
+        self.applier = Applier::new(state, term);
+        self.checkpoints.restored(index, now.mono);
+        self.consensus.log_mut().checkpointed(index);
+        let ts_ms = self.applier.state().ts_ms();
+        self.clock.observe(ts_ms, now);
+        out.push(Output::SnapshotInstalled);
+    }
+
+    fn checkpoint(
+        &mut self,
+        (index, term): (LogIndex, Term),
+        now: StepTime,
+        out: &mut Vec<Output>,
+    ) {
+        let (purged, _) = self.consensus.log().purged();
+        let keep: Vec<_> = self.applier.state().checkpoints().chain([purged]).collect();
+        if !self.checkpoints.start(index, keep.clone(), now.mono) {
+            return;
+        }
+        out.push(Output::Run(DiskTask::WriteCheckpoint {
+            index,
+            term,
+            consensus: self.consensus.encode(index),
+            state: Box::new(self.applier.state().clone()),
+            local: self.consensus.log_mut().local_part(),
+            keep,
+        }));
+    }
+
+    fn purge(&mut self, out: &mut Vec<Output>) {
+        // A follower that is getting this snapshot needs the entries after it next.
+        if self.snapshots.is_sending() {
+            return;
+        }
+        let (purged, _) = self.consensus.log().purged();
+        if let Some(index) = self.checkpoints.take_purge(purged) {
+            let job = self.consensus.log_mut().purge(index);
+            self.checkpoints.purge_started(job.id);
+            self.consensus.write(job, out);
+        }
+    }
+
+    /// Whether a purge waited for scheduled events, and all of them are written again.
+    fn is_purge_released(&self) -> bool {
+        let is_free = |index| self.applier.state().scheduled_before(index).next().is_none();
+        self.held_purge.is_some_and(is_free)
+    }
+
+    /// Proposes the purge that is due, if there is one.
+    fn propose_purge(&mut self, now: StepTime) {
+        self.held_purge = None;
+        let (purged, _) = self.consensus.log().purged();
+        let now_ms = self.clock.read_ms(now);
+        let purge = self.applier.state().due_purge(&self.retention, now_ms, purged);
+        let Some((index, groups)) = purge else { return };
+        if self.applier.state().scheduled_before(index).next().is_some() {
+            self.held_purge = Some(index);
+        } else if self.checkpoints.must_propose_purge(index) {
+            self.proposals.admit_own(Command::PurgePast { index, groups }, now.mono);
+        }
+    }
+
+    /// Whether this replica is a voter or learner, as far as it knows.
+    pub fn is_member(&self) -> bool {
+        is_member(self.consensus.conf(), self.node)
+    }
+
+    /// The members of the cluster as far as this replica knows, and whether each member votes.
+    /// During a change, these are the voters before it.
+    pub fn members(&self) -> BTreeMap<NodeId, bool> {
+        let conf = self.consensus.conf();
+        let is_changing = !conf.voters_outgoing.is_empty();
+        let voters = if is_changing { &conf.voters_outgoing } else { &conf.voters };
+        let all = conf.learners.iter().chain(&conf.voters).chain(voters);
+        all.map(|node| (wire::node(*node), voters.contains(node))).collect()
+    }
+
+    /// The nodes that were members and were removed for good.
+    pub fn removed(&self) -> impl Iterator<Item = NodeId> {
+        let (conf, removed) = (self.consensus.conf(), self.consensus.removed());
+        // Until the end of the change is on disk, their votes are needed.
+        let is_over = self.consensus.is_change_stored();
+        let is_free = move |id: &&u64| is_over && !conf.voters_outgoing.contains(id);
+        removed.iter().filter(is_free).map(|id| wire::node(*id))
+    }
+
+    /// The smallest id that is larger than the id of every present and former member.
+    pub fn next_node(&self) -> NodeId {
+        let (conf, removed) = (self.consensus.conf(), self.consensus.removed());
+        let members = conf.voters.iter().chain(&conf.learners).chain(removed);
+        let newest = members.max().map_or(self.node, |&id| wire::node(id));
+        NodeId::new(newest.max(self.node).get() + 1)
+    }
+
+    /// Whether this replica votes, as far as it knows.
+    pub fn is_voter(&self) -> bool {
+        self.consensus.is_voter(self.node.get().into())
+    }
+
+    /// The next change by which nodes that want to join become members of the cluster, if this
+    /// replica leads.
+    pub fn growth(&self, joining: &BTreeSet<NodeId>) -> Option<MembershipChange> {
+        let may_change = self.is_leader && self.change_in_flight.is_none();
+        may_change.then(|| self.consensus.nodes().growth(joining)).flatten()
+    }
+
+    /// The change that removes these nodes for good, if this replica leads. A learner can take over
+    /// their vote.
+    ///
+    /// # Errors
+    /// If the cluster could not go on without them.
+    pub fn removal(
+        &self,
+        nodes: &[NodeId],
+        successor: Option<NodeId>,
+    ) -> Result<MembershipChange, RemovalRefused> {
+        if self.change_in_flight.is_some() {
+            return Err(RemovalRefused::Busy);
+        }
+        self.consensus.nodes().removal(nodes, successor)
+    }
+
+    /// How each member is doing, this replica included. Empty unless it leads.
+    pub fn member_statuses(&self) -> Vec<MemberStatus> {
+        if self.is_leader { self.consensus.member_statuses() } else { Vec::new() }
+    }
+
+    fn change(&mut self, token: Token, change: &MembershipChange, out: &mut Vec<Output>) {
+        let is_valid = change.is_valid(self.node) && self.consensus.can_become_voters(change);
+        let reason = if !self.is_leader {
+            ProposeRefused::NotLeader
+        } else if self.change_in_flight.is_some() || !is_valid {
+            ProposeRefused::ChangeNotPossible
+        } else if let Some((index, term)) = self.consensus.propose_change(change) {
+            self.change_in_flight = Some((index, term, token));
+            return;
+        } else {
+            ProposeRefused::Busy
+        };
+        out.push(Output::ProposalRefused { token, reason });
+    }
+
+    /// The entry of a membership change was applied, or the entry that ends a joint configuration.
+    /// If the change was invalid, raft-rs has replaced it by an empty entry.
+    fn change_applied(&mut self, position: (LogIndex, Term), is_valid: bool) {
+        let Some((index, term, token)) = self.change_in_flight else { return };
+        if is_valid && index <= position.0 {
+            self.change_in_flight = Some((position.0, position.1, token));
+        } else if (index, term) == position {
+            self.change_in_flight = None;
+            let reason = ProposeRefused::ChangeNotPossible;
+            self.replies.push(Output::ProposalRefused { token, reason });
+        }
+    }
+
+    /// Replies to a membership change as soon as the new voters can do without the old voters.
+    fn settle_change(&mut self, out: &mut Vec<Output>) {
+        let applied = self.applier.applied().0;
+        let is_over = |&mut (index, ..): &mut (LogIndex, Term, Token)| {
+            index <= applied && self.consensus.is_change_over(index)
+        };
+        if let Some((_, _, token)) = self.change_in_flight.take_if(is_over) {
+            out.push(Output::CommandApplied { token, reply: Ok(CommandReply::Done) });
+        }
+    }
 }
-
-mod changes;
-
-mod checkpoints;
-
-mod roles;
 
 #[cfg(test)]
 mod replica_test;

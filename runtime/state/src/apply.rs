@@ -1,20 +1,31 @@
 //! Applies committed entries section by section, each completely or not at all.
+//!
+//! A published batch gets its offsets once, however often it is sent. An outcome settles its event
+//! or counts a failed attempt. [`command`] has the administrative commands.
 
 mod command;
 
-mod outcomes;
-
 mod purge;
 
-mod records;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::effect::{Effect, Refused};
-use tidings_types::id::TopicId;
+use tidings_types::effect::{
+    Accepted, BatchReply, CommandReply, Effect, OffsetRange, OutcomeRefused, Refused,
+};
+use tidings_types::id::{GroupId, ProducerId, TopicId};
 use tidings_types::layout::Malformed;
+use tidings_types::layout::acks::{AckRange, Acks, cut_message};
+use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::entry::{EntryData, SectionKind};
+use tidings_types::layout::records::{EVENT_FIXED_BYTES, Records};
+use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::{LogIndex, Offset};
 
+use crate::dead_letters::DeadLetterView;
+use crate::group::group_mut;
+use crate::producers::SequenceCheck;
+use crate::schedule::is_readable;
 use crate::state::StateMachine;
 
 impl StateMachine {
@@ -50,11 +61,9 @@ impl StateMachine {
         for (number, section) in (0_u16..).zip(entry.sections) {
             let body = section.body;
             let outcome = match section.kind {
-                SectionKind::Records => records::apply(self, section.at, body, effects),
-                SectionKind::Acks => outcomes::apply_acks(self, body, effects),
-                SectionKind::Transaction => {
-                    outcomes::apply_transaction(self, section.at, body, effects)
-                }
+                SectionKind::Records => apply_records(self, section.at, body, effects),
+                SectionKind::Acks => apply_acks(self, body, effects),
+                SectionKind::Transaction => apply_transaction(self, section.at, body, effects),
                 SectionKind::Command => {
                     let reply = command::apply(self, section.at, &body, effects);
                     effects.push(Effect::CommandApplied { section: number, reply });
@@ -76,4 +85,264 @@ impl StateMachine {
         }
         Ok(())
     }
+}
+
+/// Applies a records section that starts at `at` in its entry's data.
+///
+/// # Errors
+/// If the section is too malformed to identify its producer.
+fn apply_records(
+    state: &mut StateMachine,
+    at: u32,
+    body: Bytes,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refused> {
+    let Ok(records) = Records::parse(body.clone()) else {
+        return Err(Refused::Malformed);
+    };
+    let (producer, sequence) = (records.producer, records.sequence);
+    if producer == ProducerId::NONE {
+        return accept_records(state, at, &records, body, effects).map(|_| ());
+    }
+    let result = match state.producers.check(producer, sequence, state.ts_ms) {
+        SequenceCheck::Known(answer) => answer,
+        SequenceCheck::Next => {
+            let answer = accept_records(state, at, &records, body, effects);
+            state.producers.record((producer, sequence), answer.clone(), state.ts_ms);
+            answer
+        }
+    };
+    effects.push(Effect::BatchReply(BatchReply { producer, sequence, result }));
+    Ok(())
+}
+
+/// Assigns offsets to the events of a section.
+///
+/// `FLAG_FOREIGN_IDS` has no effect yet. A duplicate check of such ids belongs here, before the
+/// events get their offsets.
+///
+/// # Errors
+/// If the topic does not exist or the header is invalid.
+fn accept_records(
+    state: &mut StateMachine,
+    at: u32,
+    records: &Records,
+    section: Bytes,
+    effects: &mut Vec<Effect>,
+) -> Result<OffsetRange, Refused> {
+    check_records(records)?;
+    let topic = records.topic;
+    let no_such_topic = Refused::NoSuchTopic { topic };
+    let offset_range = if records.is_scheduled() {
+        state.topics.get(topic).ok_or(no_such_topic)?;
+        Arc::make_mut(&mut state.schedule).add(records)
+    } else {
+        state.topics.assign_offsets(topic, records.n_events).ok_or(no_such_topic)?
+    };
+    let accepted = Accepted { offset_range, index: state.applied, at, records: section };
+    effects.push(Effect::Accepted(accepted));
+    Ok(offset_range)
+}
+
+/// Checks that the number of events is positive and possible for the size of the section. Scheduled
+/// events are read here, because the state needs their times.
+fn check_records(records: &Records) -> Result<(), Refused> {
+    let n_events_max = records.events_bytes() / EVENT_FIXED_BYTES;
+    let can_be = 0 < records.n_events
+        && records.n_events as usize <= n_events_max
+        && (!records.is_scheduled() || is_readable(records));
+    if can_be { Ok(()) } else { Err(Refused::Malformed) }
+}
+
+/// Stores events that are appended to their topic later: one section, with its start in the entry's
+/// data.
+///
+/// # Errors
+/// If the section is invalid, its topic does not exist, or too many events are scheduled.
+fn schedule_records(
+    state: &mut StateMachine,
+    sections: Vec<(u32, Bytes)>,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    for (at, section) in sections {
+        let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
+        if !records.is_scheduled() {
+            return Err(Refused::Malformed);
+        }
+        state.schedule.check_room([&records], false)?;
+        accept_records(state, at, &records, section, effects)?;
+    }
+    Ok(CommandReply::Done)
+}
+
+/// Size of a transaction section before the first emitted records, and of the length before each.
+const TRANSACTION_HEADER_BYTES: u32 = 24;
+const EMITTED_HEADER_BYTES: u32 = 4;
+
+/// Applies an acks section.
+fn apply_acks(
+    state: &mut StateMachine,
+    body: Bytes,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refused> {
+    let acks = Acks::parse(body).map_err(|_| Refused::Malformed)?;
+    let Acks { group, topic, ranges, failed_attempts } = acks;
+    let StateMachine { groups, topics, quota, ts_ms, .. } = state;
+    let mut found = group_mut(groups, group).ok();
+    for range in ranges {
+        let result = match &mut found {
+            Some(found) => found.ack(topic, range, topics, quota),
+            None => Err(OutcomeRefused::NoSuchEvent),
+        };
+        effects.push(match result {
+            Ok(()) => Effect::Settled { group, topic, range, dead: false },
+            Err(why) => Effect::OutcomeRefused { group, topic, offset: range.start, why },
+        });
+    }
+    for failure in failed_attempts {
+        let result = match &mut found {
+            Some(found) => found.fail(topic, &failure, *ts_ms, topics, quota),
+            None => Err(OutcomeRefused::NoSuchEvent),
+        };
+        let offset = failure.offset;
+        effects.push(match result {
+            Ok(failures) => Effect::Failed { group, topic, offset, failures },
+            Err(why) => Effect::OutcomeRefused { group, topic, offset, why },
+        });
+    }
+    Ok(())
+}
+
+/// Applies a transaction section that starts at `at` in its entry's data, completely or not at all.
+///
+/// # Errors
+/// If it is malformed or emits to a topic that does not exist.
+fn apply_transaction(
+    state: &mut StateMachine,
+    at: u32,
+    body: Bytes,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refused> {
+    let transaction = Transaction::parse(body).map_err(|_| Refused::Malformed)?;
+    let emitted = transaction.records().map_err(|_| Refused::Malformed)?;
+    for records in &emitted {
+        check_records(records)?;
+        let topic = records.topic;
+        state.topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
+    }
+    let Transaction { group, topic, offset, epoch, .. } = transaction;
+    if group == GroupId::SCHEDULER {
+        // An event that was cancelled meanwhile is not appended.
+        if Arc::make_mut(&mut state.schedule).remove(offset) {
+            accept_emitted(state, at, &emitted, transaction.emitted, effects);
+        }
+        return Ok(());
+    }
+    state.schedule.check_room(&emitted, true)?;
+    let checked = match state.groups.get(&group) {
+        Some(found) => found.check(topic, offset, epoch, &state.topics),
+        None => Err(OutcomeRefused::NoSuchEvent),
+    };
+    if let Err(why) = checked {
+        effects.push(Effect::OutcomeRefused { group, topic, offset, why });
+        return Ok(());
+    }
+    accept_emitted(state, at, &emitted, transaction.emitted, effects);
+    let found = group_mut(&mut state.groups, group).expect("just checked");
+    found.settle(topic, offset..offset.next(), &mut state.quota);
+    effects.push(settled(group, topic, offset, false));
+    Ok(())
+}
+
+/// Accepts the checked events of a transaction section that starts at `at`.
+fn accept_emitted(
+    state: &mut StateMachine,
+    at: u32,
+    emitted: &[Records],
+    sections: Vec<Bytes>,
+    effects: &mut Vec<Effect>,
+) {
+    let mut at = at + TRANSACTION_HEADER_BYTES;
+    for (records, section) in emitted.iter().zip(sections) {
+        at += EMITTED_HEADER_BYTES;
+        let n_bytes = section.len() as u32;
+        let placed = accept_records(state, at, records, section, effects);
+        assert!(placed.is_ok(), "all of it was checked");
+        at += n_bytes;
+    }
+}
+
+/// Applies the command that dead-letters an event at this wall time. A refused outcome is an effect
+/// and not an error, unless an operator waits for the reply.
+///
+/// # Errors
+/// If the group does not exist or the dead letter does not contain its event.
+fn apply_dead_letter(
+    state: &mut StateMachine,
+    (dead_letter, wall_ms): (DeadLetter, u64),
+    is_forced: bool,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let DeadLetter { group, topic, offset, epoch, .. } = dead_letter;
+    let records = Bytes::from(dead_letter.records);
+    let parsed = Records::parse(records.clone()).map_err(|_| Refused::Malformed)?;
+    check_records(&parsed)?;
+    if parsed.n_events != 1 || parsed.topic != topic {
+        return Err(Refused::Malformed);
+    }
+    let dead_letter = DeadLetterView {
+        topic,
+        offset,
+        reason: dead_letter.reason,
+        message: match dead_letter.message.as_str() {
+            "" => last_error(state, group, topic, offset),
+            message => cut_message(message).to_owned(),
+        },
+        attempts: dead_letter.attempts,
+        dead_at_ms: wall_ms,
+        records,
+    };
+    let StateMachine { groups, topics, quota, .. } = state;
+    let found = group_mut(groups, group)?;
+    let epoch = (!is_forced).then_some(epoch);
+    effects.push(match found.add_dead_letter(dead_letter, epoch, topics, quota) {
+        Ok(()) => settled(group, topic, offset, true),
+        Err(why) if is_forced => return Err(Refused::Outcome(why)),
+        Err(why) => Effect::OutcomeRefused { group, topic, offset, why },
+    });
+    Ok(CommandReply::Done)
+}
+
+/// Applies the command that dead-letters an event and publishes these sections, each with its start
+/// in the entry's data. Sections of topics that were removed meanwhile are dropped.
+///
+/// # Errors
+/// As [`apply_dead_letter`].
+fn apply_reaction(
+    state: &mut StateMachine,
+    dead_letter: (DeadLetter, u64),
+    sections: Vec<(u32, Bytes)>,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let n_before = effects.len();
+    let reply = apply_dead_letter(state, dead_letter, false, effects)?;
+    if effects.get(n_before).is_some_and(|it| matches!(it, Effect::Settled { dead: true, .. })) {
+        for (at, section) in sections {
+            if let Ok(records) = Records::parse(section.clone()) {
+                let _ = accept_records(state, at, &records, section, effects);
+            }
+        }
+    }
+    Ok(reply)
+}
+
+/// The text of the last failed attempt.
+fn last_error(state: &StateMachine, group: GroupId, topic: TopicId, offset: Offset) -> String {
+    let subscription = state.groups.get(&group).and_then(|found| found.subscriptions.get(&topic));
+    let failed = subscription.and_then(|subscription| subscription.failed(offset));
+    failed.map(|failed| failed.message.as_ref().to_owned()).unwrap_or_default()
+}
+
+fn settled(group: GroupId, topic: TopicId, offset: Offset, dead: bool) -> Effect {
+    Effect::Settled { group, topic, range: AckRange { start: offset, len: 1 }, dead }
 }

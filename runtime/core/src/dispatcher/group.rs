@@ -13,31 +13,34 @@
 //! delivers nothing until every listed member has resumed or was removed: a key that still runs at
 //! one member must not start at another.
 
-mod deliver;
-
 use std::collections::BTreeSet;
 use std::mem;
 use std::ops::Range;
 
 use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused};
-use tidings_types::id::{Incarnation, NodeId, TopicId};
-use tidings_types::limits::POISON_EVENT_RESTART_WAIT;
+use tidings_types::id::{Incarnation, NodeId, TopicId, WorkerId};
+use tidings_types::layout::acks::{FailureClass, NextAttempt};
+use tidings_types::layout::command::DeadReason;
+use tidings_types::limits::{BREAKER_PROBE_INTERVAL, EVENT_CRASHES_MAX, POISON_EVENT_RESTART_WAIT};
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::millis;
 
 use crate::backlog::Backlog;
 use crate::dispatcher::breaker::EventRef;
 use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group_members::GroupMembers;
+use crate::dispatcher::in_flight::{Reported, SentBatch};
+use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::outcome_queue::OutcomeQueue;
-use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::scheduler::{BatchSize, Scheduler};
 use crate::dispatcher::step::StepContext;
-use crate::dispatcher::tracked_events::Stage;
-use crate::output::PauseReason;
-use crate::session::ToMember;
+use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::output::{Notice, PauseReason};
+use crate::session::{BadMessage, ToMember};
 use crate::task::ReadResult;
-use crate::worker_batches::BatchId;
+use crate::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 
 /// Events that are scanned at least before the next delivery, so that batches can be full.
 const SCAN_STEP_EVENTS: usize = 256;
@@ -314,5 +317,193 @@ impl GroupDispatcher {
             (true, false) => step.report_resume(PauseReason::TooManyBlocked),
             _ => {}
         }
+    }
+
+    /// Delivers as many events as possible. Returns whether there were any.
+    fn deliver(&mut self, step: &mut StepContext<'_>) -> bool {
+        // With limits, an event must start when it is delivered.
+        let may_prefetch = !self.scheduler.has_limits();
+        let (mut has_delivered, mut without_work) = (false, Vec::new());
+        while self.scheduler.may_start_batch() {
+            let window = (self.scheduler.batches(), may_prefetch);
+            let Some(member) = self.members.least_busy(window, &without_work, step.sessions) else {
+                break;
+            };
+            let Some((kind, size)) = self.next_batch(member) else {
+                without_work.push(member);
+                continue;
+            };
+            let ids = self.scheduler.take_batch((member, kind), size);
+            self.send_batch((member, kind), &ids, step);
+            self.members.chose(member);
+            (self.has_retried, has_delivered) = (kind == AttemptKind::Retry, true);
+        }
+        has_delivered
+    }
+
+    /// The kind of attempts and the size of the next batch for a member. While first attempts are ready, retries
+    /// get every second batch and half of the workers at most.
+    fn next_batch(&mut self, member_idx: MemberIdx) -> Option<(AttemptKind, BatchSize)> {
+        let member = self.members.get(member_idx);
+        let adaptive = BatchSize::Adaptive(member.speed.batch_size());
+        let declaration = member.declaration.as_ref()?;
+        let first = self.scheduler.peek(member_idx, AttemptKind::First).map(|event| {
+            let is_batched = declaration.is_batched(event.kind());
+            if is_batched { BatchSize::Fixed(declaration.batching) } else { adaptive }
+        });
+        let first = first.filter(|&size| !self.scheduler.waits_to_fill(member_idx, size));
+        let n_retries = self.scheduler.batches().running(member_idx).n_retries;
+        let may_retry = first.is_none() || (!self.has_retried && 2 * n_retries < member.n_workers);
+        if may_retry && self.scheduler.peek(member_idx, AttemptKind::Retry).is_some() {
+            return Some((AttemptKind::Retry, adaptive));
+        }
+        first.map(|size| (AttemptKind::First, size))
+    }
+
+    fn send_batch(
+        &mut self,
+        (member, kind): (MemberIdx, AttemptKind),
+        ids: &[TrackedId],
+        step: &mut StepContext<'_>,
+    ) {
+        let Self { scheduler, outcome_queue, members, .. } = self;
+        let Some(&first) = ids.first() else { return };
+        // Even the reaction of its service has crashed a process. A possible poison event is alone
+        // in its batch.
+        if EVENT_CRASHES_MAX < scheduler.get(first).n_crashes()
+            && let Some(error) = scheduler.get(first).history().and_then(EventHistory::final_error)
+        {
+            let why = (error.reason, error.message.as_str());
+            return outcome_queue.dead_letter(first, why, Vec::new(), scheduler, step);
+        }
+        let deliveries = ids.iter().map(|&id| scheduler.delivery(id, outcome_queue.epoch()));
+        let deliveries: Vec<_> = deliveries.collect();
+        let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
+        let redriven = (0..).zip(ids).filter_map(redrive).collect();
+        let (group, batch) = (step.group, step.batch_ids.next());
+        let events = ids.iter().copied().map(Some).collect();
+        scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported: 0 });
+        members.send(member, ToMember::Deliver { group, batch, deliveries, redriven }, step);
+    }
+
+    /// Applies a report.
+    ///
+    /// # Errors
+    /// If the report does not continue its batch. Then no part of the report is applied.
+    pub(super) fn report(
+        &mut self,
+        (member_idx, worker): (MemberIdx, WorkerId),
+        mut report: BatchReport,
+        step: &mut StepContext<'_>,
+    ) -> Result<(), BadMessage> {
+        let Some(Reported { ended, returned }) = self.scheduler.report(member_idx, &report)? else {
+            return Ok(());
+        };
+        let speed = &mut self.members.get_mut(member_idx).speed;
+        if 0 < report.n_returned {
+            speed.batch_returned(!report.duration.is_zero());
+        } else if report.is_last {
+            speed.batch_ended(ended.len(), report.duration);
+        }
+        for (id, outcome) in ended.into_iter().zip(&mut report.outcomes) {
+            id.into_iter().for_each(|id| self.apply_result(id, &mut outcome.result, step));
+        }
+        returned.into_iter().for_each(|id| self.scheduler.requeue(id));
+        self.notify_outcomes((member_idx, worker), report.outcomes, step);
+        Ok(())
+    }
+
+    /// Emits outcomes for logs, metrics and the delivery history.
+    pub(super) fn notify_outcomes(
+        &self,
+        (member_idx, worker): (MemberIdx, WorkerId),
+        outcomes: Vec<Outcome>,
+        step: &mut StepContext<'_>,
+    ) {
+        if !outcomes.is_empty() {
+            let (group, member) = (step.group, self.members.get(member_idx).node);
+            step.out.notices.push(Notice::Outcomes { group, member, worker, outcomes });
+        }
+    }
+
+    /// Turns the result of an event in flight into an outcome, or lets the event wait again.
+    pub(super) fn apply_result(
+        &mut self,
+        id: TrackedId,
+        result: &mut DeliveryResult,
+        step: &StepContext<'_>,
+    ) {
+        if self.scheduler.get(id).is_settled {
+            return self.scheduler.requeue(id);
+        }
+        let is_counted = self.judge(id, result);
+        let Self { scheduler, outcome_queue, .. } = self;
+        match result {
+            DeliveryResult::DoneEmitting(emitted) if !emitted.is_empty() => {
+                outcome_queue.succeed_emitting(id, mem::take(emitted), scheduler, step);
+            }
+            DeliveryResult::Done
+            | DeliveryResult::DoneEmitting(_)
+            | DeliveryResult::Skipped { .. }
+            | DeliveryResult::Ignored => outcome_queue.succeed(id, scheduler),
+            DeliveryResult::Retry { after, class, message } => {
+                let next = NextAttempt::after(step.now_ms, millis(*after));
+                outcome_queue.fail(id, (*class, message), (next, is_counted), scheduler);
+            }
+            DeliveryResult::GiveUp { reason, class, message } => {
+                outcome_queue.fail(
+                    id,
+                    (*class, message),
+                    (NextAttempt::GivenUp(*reason), true),
+                    scheduler,
+                );
+            }
+            DeliveryResult::DeadLetter { reason, message } => {
+                outcome_queue.dead_letter(id, (*reason, message), Vec::new(), scheduler, step);
+            }
+            DeliveryResult::Reacted(emitted) => {
+                match scheduler.get(id).history().and_then(EventHistory::final_error) {
+                    Some(error) => {
+                        let why = (error.reason, error.message.as_str());
+                        outcome_queue.dead_letter(id, why, mem::take(emitted), scheduler, step);
+                    }
+                    None => scheduler.requeue(id),
+                }
+            }
+            DeliveryResult::NotStarted => scheduler.requeue(id),
+        }
+    }
+
+    /// Tells the circuit breaker of a result, and returns whether a failure uses an attempt. If the
+    /// worker has taken a failure that does not count for the last attempt, it becomes a retry.
+    fn judge(&mut self, id: TrackedId, result: &mut DeliveryResult) -> bool {
+        const EXHAUSTED: DeadReason = DeadReason::AttemptsExhausted;
+        let (class, message, is_last) = match result {
+            DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => {
+                self.scheduler.note_success(id);
+                return true;
+            }
+            DeliveryResult::Retry { class: FailureClass::RetryIn, .. } => {
+                // The handler has chosen the time. As a probe, the event would take every turn.
+                self.scheduler.change_history(id, |history| history.last_failure = None);
+                return false;
+            }
+            DeliveryResult::Retry { after, class, message } => {
+                (*class, message, millis(*after) == u64::MAX)
+            }
+            DeliveryResult::GiveUp { reason: EXHAUSTED, class, message } => (*class, message, true),
+            DeliveryResult::DeadLetter { reason: EXHAUSTED, message } => {
+                (FailureClass::Error, message, true)
+            }
+            // The other results say something about the event, or are intended. They do not mean that
+            // the handler, or a system that it needs, is down.
+            _ => return true,
+        };
+        let is_counted = self.scheduler.note_failure(id, message);
+        if is_last && !is_counted {
+            let (after, message) = (BREAKER_PROBE_INTERVAL, mem::take(message));
+            *result = DeliveryResult::Retry { after, class, message };
+        }
+        is_counted
     }
 }

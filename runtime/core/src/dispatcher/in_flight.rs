@@ -9,7 +9,7 @@ use std::mem;
 use slab::Slab;
 
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_queues::AttemptKind;
+use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::tracked_events::{BatchPosition, TrackedEvents, TrackedId};
 use crate::session::{BadMessage, Positions};
 use crate::worker_batches::{BatchId, BatchReport};

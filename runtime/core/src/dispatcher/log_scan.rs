@@ -3,23 +3,41 @@
 //! The scan continues only while the next event of every subscription is known. So events with the
 //! same key keep their order across topics, and a topic that cannot be read stops the scan.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
 use std::ops::Range;
 
-use tidings_types::effect::{Accepted, SubscriptionSnapshot};
+use tidings_log::Block;
+use tidings_types::effect::{Accepted, OffsetRange, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
+use tidings_types::layout::Malformed;
+use tidings_types::layout::records::{Event, Events, Records};
 use tidings_types::limits::READ_STEP_BYTES;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::step::StepContext;
-use crate::dispatcher::subscription_reader::{LogOrder, ScannedEvent, SubscriptionReader};
+use crate::output::PauseReason;
 use crate::task::{EventRead, ReadResult};
 
 /// Fetched events of one group that are not scanned yet. Each subscription may exceed it by one block.
 const FETCHED_BYTES_MAX: usize = 8 * READ_STEP_BYTES;
 /// Concurrent reads of one scan.
 const READS_IN_FLIGHT_MAX: usize = 8;
+/// Pause after a read that found nothing although there are events.
+pub(super) const PAUSE_AFTER_END_MS: u64 = 20;
+/// Pause after a failed read.
+pub(super) const PAUSE_AFTER_FAILURE_MS: u64 = 1_000;
+/// A smaller section is copied, so that it does not keep a large log entry in memory.
+const SHARED_SECTION_BYTES_MIN: usize = 64 << 10;
+
+/// The next unsettled event of a subscription.
+#[derive(Debug)]
+pub(super) struct ScannedEvent {
+    pub(super) at: (TopicId, Offset),
+    pub(super) event: Event,
+    pub(super) history: Option<Box<EventHistory>>,
+}
 
 /// All subscriptions of a group.
 #[derive(Debug, Default)]
@@ -34,7 +52,7 @@ pub(super) struct LogScan {
 }
 
 impl LogScan {
-    /// Adds a subscription. A known one keeps its state, which is newer.
+    /// Adds a subscription. A known subscription keeps its state, which is newer.
     pub(super) fn add_subscription(&mut self, snapshot: &SubscriptionSnapshot) {
         let topic = snapshot.topic;
         self.subscriptions.entry(topic).or_insert_with(|| SubscriptionReader::new(snapshot));
@@ -150,5 +168,307 @@ impl LogScan {
         } else {
             self.behind.remove(&topic);
         }
+    }
+}
+
+/// Reads one subscription of a group.
+///
+/// ```text
+///   offsets:   tracked or settled │ fetched, not scanned │ not fetched │
+///              0                 next                 fetched         end
+/// ```
+///
+/// Events from `next` on can already be settled or have failed: under an earlier leader, or at a
+/// member that has resumed. `settled_ahead` and `histories` keep that until `next` reaches them.
+#[derive(Debug)]
+struct SubscriptionReader {
+    topic: TopicId,
+    /// The next event to scan.
+    next: Offset,
+    /// The next event to fetch.
+    fetched: Offset,
+    /// The end of the topic as of the last effect: its next offset.
+    end: Offset,
+    sections: VecDeque<FetchedSection>,
+    sections_bytes: usize,
+    /// Start of the current read.
+    reading_from: Option<Offset>,
+    /// No read starts before this time.
+    read_after_ms: u64,
+    /// The last read failed, and the pause was reported.
+    is_failing: bool,
+    /// Settled ranges from `next` on: start to end.
+    settled_ahead: BTreeMap<Offset, Offset>,
+    /// The histories of events from `next` on.
+    histories: BTreeMap<Offset, Box<EventHistory>>,
+}
+
+/// The place of a records section in the log: its entry, and its start in the entry's data.
+type LogOrder = (LogIndex, u32);
+
+#[derive(Debug)]
+struct FetchedSection {
+    log_order: LogOrder,
+    /// The offsets of `events`.
+    offsets: Range<Offset>,
+    n_bytes: usize,
+    events: Events,
+}
+
+impl SubscriptionReader {
+    fn new(snapshot: &SubscriptionSnapshot) -> Self {
+        let acked = snapshot.acked.iter().map(|it| (it.start, it.start.plus(it.len.into())));
+        let failed = snapshot.failed.iter();
+        let failed =
+            failed.map(|it| (it.offset, EventHistory::of_earlier_term(it.failures).into()));
+        Self {
+            topic: snapshot.topic,
+            next: snapshot.floor,
+            fetched: snapshot.floor,
+            end: snapshot.end,
+            sections: VecDeque::new(),
+            sections_bytes: 0,
+            reading_from: None,
+            read_after_ms: 0,
+            is_failing: false,
+            settled_ahead: acked.collect(),
+            histories: failed.collect(),
+        }
+    }
+
+    /// New events of the topic. They are taken without a read if there is capacity and everything
+    /// before them is fetched.
+    fn accept(&mut self, accepted: &Accepted, has_capacity: bool) {
+        let OffsetRange { first, n_events, .. } = accepted.offset_range;
+        self.end = self.end.max(first.plus(n_events.into()));
+        // If the records are malformed, reading them from the log will report the error.
+        if has_capacity
+            && self.fetched == first
+            && !self.is_reading()
+            && let Ok(records) = Records::parse(accepted.records.clone())
+        {
+            self.add_fetched(first, (accepted.index, accepted.at), &records);
+        }
+    }
+
+    /// The place in the log of the next fetched event.
+    fn log_order(&self) -> Option<LogOrder> {
+        self.sections.front().map(|section| section.log_order)
+    }
+
+    /// Whether the next event exists and is not fetched.
+    fn is_behind(&self) -> bool {
+        self.sections.is_empty() && self.fetched < self.end
+    }
+
+    /// Events that are not scanned yet, including settled events.
+    const fn n_unread(&self) -> u64 {
+        self.end.since(self.next)
+    }
+
+    const fn read_after_ms(&self) -> u64 {
+        self.read_after_ms
+    }
+
+    const fn fetched_bytes(&self) -> usize {
+        self.sections_bytes
+    }
+
+    const fn is_reading(&self) -> bool {
+        self.reading_from.is_some()
+    }
+
+    fn is_reading_from(&self, from: Offset) -> bool {
+        self.reading_from == Some(from)
+    }
+
+    /// Starts a read if one is needed and allowed now. Returns its first offset.
+    fn begin_read(&mut self, now_ms: u64) -> Option<Offset> {
+        if !self.is_behind() || self.is_reading() || now_ms < self.read_after_ms {
+            return None;
+        }
+        self.reading_from = Some(self.fetched);
+        self.reading_from
+    }
+
+    /// Skips settled events that would be fetched next: the log may have purged them.
+    fn skip_settled(&mut self) {
+        if !self.sections.is_empty() || self.is_reading() {
+            return;
+        }
+        while let Some(range) = self.settled_ahead.first_entry()
+            && *range.key() <= self.fetched
+        {
+            self.fetched = self.fetched.max(range.remove());
+        }
+        self.next = self.fetched;
+    }
+
+    /// The result of a read.
+    fn end_read(&mut self, result: ReadResult, step: &mut StepContext<'_>) {
+        self.reading_from = None;
+        let added = match result {
+            ReadResult::Blocks(blocks) => self.take_blocks(&blocks),
+            ReadResult::End => return self.read_after_ms = step.now_ms + PAUSE_AFTER_END_MS,
+            ReadResult::Failed(message) => Err(message),
+        };
+        match added {
+            Err(message) => self.report_failure(message, step),
+            Ok(()) if mem::take(&mut self.is_failing) => {
+                let (topic, at, message) = (self.topic, self.next, String::new());
+                step.report_resume(PauseReason::ReadFailed { topic, at, message });
+            }
+            Ok(()) => {}
+        }
+    }
+
+    /// The log can be ahead of the effects that the dispatcher has seen. Such blocks are left out:
+    /// earlier events of another topic may still be unknown.
+    fn take_blocks(&mut self, blocks: &[Block]) -> Result<(), String> {
+        for Block { offset_range, index, at, records, .. } in blocks {
+            let end = offset_range.first.plus(offset_range.n_events.into());
+            if self.end < end {
+                break;
+            }
+            if self.fetched < offset_range.first {
+                return Err("the read skipped events".to_owned());
+            }
+            if self.fetched < end {
+                self.add_fetched(offset_range.first, (*index, *at), records);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports that events cannot be read. The same read is repeated later: no event is ever
+    /// skipped.
+    fn report_failure(&mut self, message: String, step: &mut StepContext<'_>) {
+        self.read_after_ms = step.now_ms + PAUSE_AFTER_FAILURE_MS;
+        if !mem::replace(&mut self.is_failing, true) {
+            let (topic, at) = (self.topic, self.next);
+            step.report_pause(PauseReason::ReadFailed { topic, at, message });
+        }
+    }
+
+    fn add_fetched(&mut self, first: Offset, log_order: LogOrder, records: &Records) {
+        let n_bytes = records.events_bytes();
+        let is_shared = SHARED_SECTION_BYTES_MIN <= n_bytes;
+        let events = if is_shared { records.events() } else { records.detached().events() };
+        self.fetched = first.plus(records.n_events.into());
+        self.sections_bytes += n_bytes;
+        let offsets = first..self.fetched;
+        self.sections.push_back(FetchedSection { log_order, offsets, n_bytes, events });
+    }
+
+    /// Scans the next event of the first fetched section. `None` if that event is settled.
+    ///
+    /// If its bytes are malformed, all fetched events are dropped and fetched again.
+    fn scan(&mut self, step: &mut StepContext<'_>) -> Option<ScannedEvent> {
+        let section = self.sections.front_mut()?;
+        let (offset, event) = (section.offsets.start, section.events.next());
+        section.offsets.start = offset.next();
+        if section.offsets.is_empty() {
+            self.sections_bytes -= section.n_bytes;
+            self.sections.pop_front();
+        }
+        let missing = Malformed { what: "records section", why: "an event is missing" };
+        let event = match event.unwrap_or(Err(missing)) {
+            Ok(event) => event,
+            Err(malformed) => {
+                self.sections.clear();
+                (self.sections_bytes, self.fetched) = (0, self.next);
+                self.report_failure(malformed.to_string(), step);
+                return None;
+            }
+        };
+        if offset < self.next {
+            return None;
+        }
+        self.next = offset.next();
+        let (at, history) = ((self.topic, offset), self.histories.remove(&offset));
+        (!self.is_settled_ahead(offset)).then_some(ScannedEvent { at, event, history })
+    }
+
+    /// Remembers settled offsets from `next` on. Ranges never overlap, so one lookup decides
+    /// whether an offset is settled.
+    fn settle(&mut self, offsets: Range<Offset>) {
+        let (mut start, mut end) = (offsets.start.max(self.next), offsets.end.min(self.end));
+        if end <= start {
+            return;
+        }
+        while let Some((&offset, _)) = self.histories.range(start..end).next() {
+            self.histories.remove(&offset);
+        }
+        while let Some((&first, &last)) = self.settled_ahead.range(..=end).next_back()
+            && start <= last
+        {
+            self.settled_ahead.remove(&first);
+            (start, end) = (start.min(first), end.max(last));
+        }
+        self.settled_ahead.insert(start, end);
+    }
+
+    fn has(&self, offset: Offset) -> bool {
+        offset < self.end
+    }
+
+    /// The history of an event that is neither scanned nor settled, to read or change it. `None` for
+    /// all other events.
+    fn history_ahead(&mut self, offset: Offset) -> Option<&mut EventHistory> {
+        let range = self.settled_ahead.range(..=offset).next_back();
+        let is_settled = range.is_some_and(|(_, &end)| offset < end);
+        let is_ahead = self.next <= offset && self.has(offset) && !is_settled;
+        is_ahead.then(|| &mut **self.histories.entry(offset).or_default())
+    }
+
+    /// Whether the offset is settled. Drops ranges that end before it.
+    fn is_settled_ahead(&mut self, offset: Offset) -> bool {
+        while let Some(range) = self.settled_ahead.first_entry() {
+            if offset < *range.key() {
+                return false;
+            }
+            if offset < *range.get() {
+                return true;
+            }
+            range.remove();
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Settled events can be purged at any time, so they must not be read: the read would fail
+    /// forever and stop the group. The test settles events that were never read.
+    #[test]
+    fn read_starts_after_settled_events() {
+        let offset = Offset::new;
+        let snapshot = SubscriptionSnapshot {
+            topic: TopicId::new(1),
+            floor: offset(5),
+            acked: Vec::new(),
+            failed: Vec::new(),
+            end: offset(30),
+        };
+        let mut subscription = SubscriptionReader::new(&snapshot);
+        subscription.history_ahead(offset(7)).unwrap().n_crashes = 1;
+        subscription.settle(offset(6)..offset(9));
+        subscription.settle(offset(12)..offset(14));
+        subscription.skip_settled();
+        assert_eq!(subscription.next, offset(5), "the first event is not settled");
+        subscription.settle(offset(5)..offset(6));
+        subscription.skip_settled();
+        assert_eq!(subscription.begin_read(0), Some(offset(9)));
+        subscription.settle(offset(9)..offset(12));
+        subscription.skip_settled();
+        assert_eq!(subscription.next, offset(9), "during a read");
+        subscription.reading_from = None;
+        subscription.skip_settled();
+        assert_eq!((subscription.next, subscription.histories.len()), (offset(14), 0));
+        subscription.settle(offset(14)..offset(30));
+        subscription.skip_settled();
+        assert_eq!((subscription.begin_read(0), subscription.n_unread()), (None, 0));
     }
 }

@@ -22,7 +22,7 @@ use tidings_types::limits::{RESUME_BATCHES_MAX, RESUME_EVENTS_MAX};
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::in_flight::SentBatch;
-use crate::dispatcher::key_queues::AttemptKind;
+use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};

@@ -6,20 +6,22 @@
 //! - Loses when it dies: the handler. The events are in the inbox, outside the actor, and the
 //!   supervisor returns them to the dispatcher.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tidings_types::limits::{RETURN_AFTER, WORKER_START_TIMEOUT, WORKER_STOP_TIMEOUT};
+use tidings_types::seam::Clock;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::warn;
 
 use crate::messages::ToPubSub;
-use crate::service::poll_tracker::PollTracker;
 use crate::service::spec::{Handler, NewHandler, ServiceEnv};
 use crate::service::worker_events::{WorkerEvents, WorkerParts};
-use crate::worker_inbox::InboxReady;
+use crate::worker_inbox::{InboxReady, WorkerInbox};
 
 pub(crate) struct WorkerActor {
     pub(crate) new_handler: NewHandler,
@@ -140,5 +142,41 @@ async fn deadline(parts: &WorkerParts) -> HandlerTimeout {
         // The runtime's timer has a resolution of 1 ms; a shorter sleep would spin.
         let wait = wake_at.saturating_sub(now).max(Duration::from_millis(1));
         tokio::time::sleep(wait).await;
+    }
+}
+
+/// Wraps a handler's future and records each poll in the worker's inbox.
+///
+/// A handler that blocks occupies a thread of the user's runtime. No timeout can stop it, because
+/// the timeout is polled on the same thread. [`blocked_handlers`](super::blocked_handlers) finds it
+/// by these records.
+struct PollTracker<'a, F> {
+    inner: F,
+    inbox: &'a WorkerInbox,
+    clock: &'a Arc<dyn Clock>,
+}
+
+impl<'a, F: Future + Unpin> PollTracker<'a, F> {
+    const fn new(inner: F, inbox: &'a WorkerInbox, clock: &'a Arc<dyn Clock>) -> Self {
+        Self { inner, inbox, clock }
+    }
+}
+
+impl<F: Future + Unpin> Future for PollTracker<'_, F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        self.inbox.poll_started(self.clock.now());
+        let _polling = Polling(self.inbox);
+        Pin::new(&mut self.inner).poll(cx)
+    }
+}
+
+/// Records the end of the poll when it is dropped, also after a panic.
+struct Polling<'a>(&'a WorkerInbox);
+
+impl Drop for Polling<'_> {
+    fn drop(&mut self) {
+        self.0.poll_ended();
     }
 }

@@ -15,7 +15,7 @@ use tidings_types::limits::{
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
-use super::{outcomes, purge, records};
+use super::{apply_dead_letter, apply_reaction, check_records, purge, schedule_records};
 use crate::group::{Group, group_mut};
 use crate::schedule::ScheduledEvent;
 use crate::state::StateMachine;
@@ -47,11 +47,11 @@ pub(super) fn apply(
             leave(state, group, node, incarnation, effects).map(|()| CommandReply::Done)
         }
         Command::AddDeadLetter { dead_letter, wall_ms, is_forced } => {
-            outcomes::apply_dead_letter(state, (dead_letter, wall_ms), is_forced, effects)
+            apply_dead_letter(state, (dead_letter, wall_ms), is_forced, effects)
         }
         Command::AddDeadLetterEmitting { dead_letter, wall_ms, emitted } => {
             let sections = last_sections(at, body, &emitted);
-            outcomes::apply_reaction(state, (dead_letter, wall_ms), sections, effects)
+            apply_reaction(state, (dead_letter, wall_ms), sections, effects)
         }
         Command::ReportCrash { events } => {
             report_crash(state, &events, effects);
@@ -87,7 +87,7 @@ pub(super) fn apply(
         Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
         Command::RemoveTopic { topic } => purge::remove_topic(state, topic, effects),
         Command::Schedule { records } => {
-            records::schedule(state, last_sections(at, body, &[records]), effects)
+            schedule_records(state, last_sections(at, body, &[records]), effects)
         }
         Command::CancelScheduled { ids } => Ok(cancel_scheduled(state, &ids)),
         Command::SetDrops { topic, drops } => match state.topics.set_drops(topic, drops) {
@@ -342,7 +342,7 @@ fn edit(
     records: Bytes,
 ) -> Result<(), Refused> {
     let parsed = Records::parse(records.clone()).map_err(|_| Refused::Malformed)?;
-    records::check(&parsed)?;
+    check_records(&parsed)?;
     let StateMachine { groups, quota, .. } = state;
     group_mut(groups, group)?.dead_letters.edit(event_ref, records, quota)
 }

@@ -8,7 +8,7 @@ use crate::backlog::{
     BACKLOG_NAMES_MAX, Backlog, OpenBreaker, WaitReason, WaitingCount, WaitingKey, WaitingTenant,
 };
 use crate::dispatcher::event_types::TypeId;
-use crate::dispatcher::key_queues::{AttemptKind, Queue, QueuedKeys};
+use crate::dispatcher::key_table::{AttemptKind, Queue, QueuedKeys};
 use crate::dispatcher::tenants::prefix;
 use crate::dispatcher::tracked_events::{KeyId, Stage};
 

@@ -14,7 +14,7 @@ use super::Scheduler;
 use crate::declaration::{Batching, Limit};
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_queues::{AttemptKind, Queue};
+use crate::dispatcher::key_table::{AttemptKind, Queue};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 use crate::worker_batches::Delivery;
 

@@ -16,9 +16,9 @@ use tidings_types::seam::millis;
 
 use super::Scheduler;
 use crate::dispatcher::breaker::EventRef;
-use crate::dispatcher::key_queues::{AttemptKind, Queue};
+use crate::dispatcher::key_table::{AttemptKind, Queue};
+use crate::dispatcher::log_scan::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
 use crate::dispatcher::step::StepContext;
-use crate::dispatcher::subscription_reader::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 use crate::output::PauseReason;
 use crate::task::{EventRead, ReadResult};

@@ -7,7 +7,7 @@ use tidings_types::seam::millis;
 use super::Scheduler;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::TypeId;
-use crate::dispatcher::key_queues::{AttemptKind, Place, Queue};
+use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 
 /// Keys that leave a closed gate in one step. The end of an outage can release a million keys, and
