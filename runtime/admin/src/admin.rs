@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tidings_api::time_text;
@@ -16,6 +16,7 @@ use tidings_types::id::NodeId;
 use crate::history::History;
 use crate::metrics::Metrics;
 use crate::problems::log::ProblemLog;
+use crate::recorder::Recorder;
 use crate::view::PeerView;
 
 /// Answers the queries of operators and carries out their commands, for the whole cluster.
@@ -27,6 +28,7 @@ pub struct Admin {
     pub(crate) reader: EventReader,
     pub(crate) reports: Reports,
     pub(crate) control: Control,
+    pub(crate) recorder: Arc<Recorder>,
     /// Whether `tidings up` has started this node, and so its whole cluster.
     pub(crate) is_launched: bool,
     /// For how long retention keeps the events of a group that no node runs.
@@ -40,8 +42,9 @@ pub struct Admin {
 impl Admin {
     /// Starts the admin of a node. Until the node stops, the admin answers the admins of other nodes,
     /// records the history, and logs problems. Call it once for each node, right after its start: other
-    /// nodes show a node without an admin as not responding.
-    pub fn start(node: &NodeHandle) -> Arc<Self> {
+    /// nodes show a node without an admin as not responding. `recorder` must be the node's
+    /// [observer](tidings_node::node::NodeOptions::observer).
+    pub fn start(node: &NodeHandle, recorder: Arc<Recorder>) -> Arc<Self> {
         let NodeReport { data_dir, retention, .. } = node.reports().node();
         let admin = Arc::new(Self {
             node: node.clone(),
@@ -53,7 +56,8 @@ impl Admin {
             peer_views: Mutex::default(),
             history: Mutex::default(),
             problem_log: Mutex::default(),
-            metrics: Metrics::new(),
+            metrics: Metrics::new(&recorder.metrics),
+            recorder,
         });
         // Weak, because the admin holds the node. The tasks below keep the admin alive.
         let weak = Arc::downgrade(&admin);
@@ -94,11 +98,6 @@ impl fmt::Debug for Admin {
 /// `tidings up` keeps the settings, output and data of a node in one directory.
 fn is_launched(data: &Path) -> bool {
     ["node.toml", "log.txt"].iter().all(|name| data.with_file_name(name).exists())
-}
-
-/// A panic cannot leave the state of an admin half-changed, so a poisoned lock is safe to use.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The first items, at most `max`, and the number of all items.

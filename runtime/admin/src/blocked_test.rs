@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidings_api::{GroupInfo, OverviewInfo, ProblemInfo};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_node::service::{Handler, ServiceSpec, WorkerEvents};
-use tidings_node::testkit::{TestCore, TestNetwork};
+use tidings_node::testkit::{TestNetwork, TestOptions};
 use tidings_types::id::NodeId;
 use tidings_types::name::GroupName;
 use tokio::runtime::{Builder, Runtime};
@@ -48,7 +48,7 @@ impl Handler for Blocking {
     }
 }
 
-/// Three nodes. Each has its own threads for the group `readers` and for `local`, which runs everywhere.
+/// Three nodes. Each has its own threads for the group `readers` and the broadcast service `local`.
 struct Cluster {
     nodes: Vec<TestNode>,
     gate: Arc<Gate>,
@@ -71,9 +71,14 @@ impl Cluster {
             let threads =
                 Builder::new_multi_thread().worker_threads(n_threads).enable_all().build();
             let threads = threads.unwrap();
-            let (id, handle) = (NodeId::new(node), threads.handle().clone());
-            let started = TestCore::start_on_threads(handle, id, &network, vec![shared, local]);
-            cluster.nodes.push(TestNode::new(started.await.unwrap()));
+            let options = TestOptions {
+                node: NodeId::new(node),
+                network: Some(network.clone()),
+                services: vec![shared, local],
+                services_runtime: Some(threads.handle().clone()),
+                ..TestOptions::default()
+            };
+            cluster.nodes.push(TestNode::start(options).await);
             cluster.threads.push(threads);
         }
         cluster.until("all have joined", |readers, _| readers.members.len() == 3).await;

@@ -12,9 +12,10 @@ use tidings_types::id::NodeId;
 use tidings_types::seam::millis;
 use tokio::time::{sleep, timeout};
 
-use crate::admin::{Admin, lock};
+use crate::admin::Admin;
 use crate::backlog::backlog_info;
 use crate::error::{FindError, MembershipError};
+use crate::lock::lock;
 use crate::problems::node::{HistoryFindings, node_problems};
 use crate::question::Question;
 use crate::view::leader::judge;
@@ -215,6 +216,10 @@ impl Admin {
             backlogs.insert(group, backlog_info(backlog, &self.reader));
         }
         let (report, wall_ms) = (self.reports.node(), self.node.wall_ms());
+        let fsync_p99 = lock(&self.recorder.syncs).percentile(99);
+        // A copy, so that the PubSub actor does not wait while percentiles are computed.
+        let deliveries = lock(&self.recorder.deliveries).clone();
+        let with_name = |(group, summary)| (self.reports.group_text(group), summary);
         let uptime_ms = millis(report.uptime);
         Ok(LocalView {
             node: NodeInfo {
@@ -230,7 +235,7 @@ impl Admin {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 uptime_ms,
                 applied_index: status.applied.get(),
-                fsync_p99_us: report.log.fsync_p99.map(|time| time.as_micros() as u64),
+                fsync_p99_us: fsync_p99.map(|time| time.as_micros() as u64),
                 log_bytes: report.log.n_bytes,
                 disk_free_bytes: self.reports.disk_free_bytes(),
                 disk_space: space_text(report.log.space).to_owned(),
@@ -238,7 +243,7 @@ impl Admin {
             },
             services: report.services,
             publishers: self.reports.publishers(),
-            deliveries: self.reports.deliveries(),
+            deliveries: deliveries.summaries(self.node.now()).into_iter().map(with_name).collect(),
             backlogs,
             busy,
             bridges: report.bridges.into_values().collect(),

@@ -10,7 +10,6 @@ use tidings_api::{
     ForgetInfo, GroupInfo, HandlerMsInfo, SubscriptionInfo, WaitReason, printable, time_text,
 };
 use tidings_node::error::{CallError, CommandError};
-use tidings_node::reports::{DeliverySummary, operator_pause};
 use tidings_state::{DeadLetterLimit, GroupView, StateMachine, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
@@ -22,6 +21,7 @@ use tracing::warn;
 
 use crate::admin::Admin;
 use crate::error::{FindError, ForgetError};
+use crate::recorder::deliveries::{DeliverySummary, operator_pause};
 use crate::view::ClusterView;
 
 pub(crate) mod retrying;

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_api::{HistoryInfo, HistoryTotals};
-use tidings_node::reports::{RATE_WINDOW, round_rate};
 use tidings_state::{GroupView, TopicView};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::seam::millis;
+
+use crate::recorder::recent_rate::{RATE_WINDOW, round_rate};
 
 /// Interval of the samples that are kept for an hour.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -188,7 +189,7 @@ mod tests {
         assert_eq!(groups["group 2"].len(), 61);
     }
 
-    /// A page that is opened must show rates at once, also if nobody has asked for minutes.
+    /// A page that is opened must show rates at once, also if no client has asked for minutes.
     #[test]
     fn rates_are_known_at_the_first_request() {
         let mut history = History::default();

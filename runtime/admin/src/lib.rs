@@ -2,8 +2,8 @@
 //!
 //! [`Admin`] is the entry. Its methods are in one module for each thing that operators work with, and
 //! their results are the plain types of `tidings-api`. It uses a node only through
-//! [`NodeHandle`](tidings_node::handle::NodeHandle), and no event passes through it on its way to a
-//! handler.
+//! [`NodeHandle`](tidings_node::handle::NodeHandle), and a [`Recorder`] observes the node for it. No
+//! event passes through this crate on its way to a handler.
 
 mod admin;
 pub mod error;
@@ -23,9 +23,11 @@ mod topics;
 mod backlog;
 mod copies;
 mod history;
+mod lock;
 mod metrics;
 mod problems;
 mod question;
+mod recorder;
 mod view;
 
 pub use admin::Admin;
@@ -33,6 +35,7 @@ pub use dead_letters::{DeadLetterFilter, DeadLetterPage, DeadLetterSelection};
 pub use events::search::{EventFilter, SearchPage};
 pub use groups::retrying::RetrySelection;
 pub use groups::seek::SeekTo;
+pub use recorder::Recorder;
 
 #[cfg(test)]
 mod blocked_test;

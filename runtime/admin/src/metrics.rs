@@ -1,11 +1,11 @@
-//! The metrics that are computed from queries, under the names that dashboards rely on.
+//! The metrics that are computed from records and queries, under the names that dashboards rely on.
 //!
 //! The node has the metrics that its actors update. Keys are never labels: there are too many, and they
 //! are often personal data.
 
 use std::fmt;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
@@ -14,8 +14,12 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tidings_api::{BacklogInfo, GroupInfo, WaitInfo, WaitingCountInfo, printable};
+use tidings_node::metrics::duration_histogram;
+
+use crate::lock::lock;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct GroupLabel {
@@ -30,6 +34,13 @@ pub(crate) struct BridgeLabel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct PeerLabel {
     pub(crate) peer: String,
+}
+
+/// Labels of a group's outcomes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct OutcomeLabel {
+    pub(crate) group: String,
+    pub(crate) outcome: &'static str,
 }
 
 /// Labels of a problem. Its subject is a service, a node or `cluster`.
@@ -49,6 +60,22 @@ pub(crate) struct CertificateLabel {
 struct RequestLabel {
     route: &'static str,
     code: u16,
+}
+
+/// The metrics that the recorder updates for each report of a worker.
+#[derive(Debug)]
+pub(crate) struct AttemptMetrics {
+    pub(crate) handler_seconds: Family<OutcomeLabel, Histogram>,
+    pub(crate) attempts: Family<OutcomeLabel, Counter>,
+}
+
+impl Default for AttemptMetrics {
+    fn default() -> Self {
+        Self {
+            handler_seconds: Family::new_with_constructor(duration_histogram),
+            attempts: Family::default(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -75,15 +102,19 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(attempts: &AttemptMetrics) -> Self {
         let mut metrics = Self { registry: Registry::with_prefix("tidings"), ..Self::default() };
-        metrics.register();
+        metrics.register(attempts);
         metrics.registry.register_collector(Box::new(Arc::clone(&metrics.backlogs)));
         metrics
     }
 
-    fn register(&mut self) {
+    fn register(&mut self, of_attempts: &AttemptMetrics) {
         let r = &mut self.registry;
+        let text = "Time that handlers took with one event";
+        r.register("handler_duration_seconds", text, of_attempts.handler_seconds.clone());
+        let text = "Attempts to handle an event; ignored means that its type has no handler";
+        r.register("attempts", text, of_attempts.attempts.clone());
         r.register("group_lag_events", "Events not settled", self.group_lag.clone());
         let text = "Age of the oldest event that is not settled, by its publisher's clock";
         r.register("group_oldest_unsettled_seconds", text, self.group_oldest_seconds.clone());
@@ -169,13 +200,13 @@ pub(crate) struct BacklogMetrics(Mutex<Vec<(String, BacklogInfo)>>);
 impl BacklogMetrics {
     pub(crate) fn set(&self, groups: Vec<GroupInfo>) {
         let backlogs = groups.into_iter().filter_map(|group| Some((group.name, group.backlog?)));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = backlogs.collect();
+        *lock(&self.0) = backlogs.collect();
     }
 }
 
 impl Collector for BacklogMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let backlogs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let backlogs = lock(&self.0);
         for (name, help, samples) in BACKLOG_GAUGES {
             let mut gauge = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for (group, backlog) in backlogs.iter() {

@@ -16,7 +16,7 @@ use tidings_node::bridge_status::{BridgeStatus, bridge_group};
 use tidings_node::service::{
     Handler, HandlerPolicy, NewTask, OnMaxAttempts, ServiceSpec, TaskSpec, WorkerEvents,
 };
-use tidings_node::testkit::TestCore;
+use tidings_node::testkit::{TestCore, TestOptions};
 use tidings_types::event::NewEvent;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::GroupStart;
@@ -25,7 +25,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
 
-use crate::{Admin, DeadLetterSelection, EventFilter};
+use crate::{Admin, DeadLetterSelection, EventFilter, Recorder};
 
 /// A node in memory with its admin.
 pub(crate) struct TestNode {
@@ -34,12 +34,15 @@ pub(crate) struct TestNode {
 }
 
 impl TestNode {
-    pub(crate) fn new(core: TestCore) -> Self {
-        Self { admin: Admin::start(&core.handle), core }
+    pub(crate) async fn start(options: TestOptions) -> Self {
+        let recorder = Arc::<Recorder>::default();
+        let observer = Arc::<Recorder>::clone(&recorder);
+        let core = TestCore::start(TestOptions { observer, ..options }).await.unwrap();
+        Self { admin: Admin::start(&core.handle, recorder), core }
     }
 
-    async fn start(disk: Arc<MemoryDisk>, service: ServiceSpec) -> Self {
-        Self::new(TestCore::start_on(disk, vec![service], "nowhere").await.unwrap())
+    async fn with(disk: Arc<MemoryDisk>, service: ServiceSpec) -> Self {
+        Self::start(TestOptions { disk, services: vec![service], ..TestOptions::default() }).await
     }
 }
 
@@ -130,7 +133,7 @@ pub(crate) fn service_with<H: Handler + 'static>(
 }
 
 async fn start_on(disk: Arc<MemoryDisk>, journal: &Journal, workers: usize) -> TestNode {
-    TestNode::start(disk, service(journal, workers)).await
+    TestNode::with(disk, service(journal, workers)).await
 }
 
 pub(crate) async fn publish(node: &TestNode, key: &str, payload: &str) -> Offset {
@@ -314,7 +317,7 @@ async fn a_stopped_service_is_named_and_can_be_restarted() {
     };
     let task = TaskSpec { name: "port", restart: Restart::Permanent, run };
     let spec = ServiceSpec { tasks: vec![task], ..service(&journal, 1) };
-    let node = TestNode::start(Arc::default(), spec).await;
+    let node = TestNode::with(Arc::default(), spec).await;
 
     let overview = wait_for_problem(&node, Some("readers has stopped")).await;
     assert_eq!(overview.problems[0].command, "tidings service restart readers");
@@ -344,7 +347,7 @@ async fn a_paused_bridge_stays_paused() {
         let task = TaskSpec { name: "copy", restart: Restart::Permanent, run };
         let spec = ServiceSpec::of_task(group.clone(), task);
         let spec = ServiceSpec { bridge: Some(Arc::clone(&bridge)), ..spec };
-        (TestNode::start(disk, spec).await, bridge)
+        (TestNode::with(disk, spec).await, bridge)
     };
     let state = async |node: &TestNode| node.admin.bridges().await.unwrap()[0].state.clone();
     let wait = Duration::from_secs(5);

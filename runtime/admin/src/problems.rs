@@ -166,7 +166,7 @@ fn start_command(nodes: &[&NodeInfo]) -> String {
     format!("tidings revive{}", names.collect::<String>())
 }
 
-/// The problems of a service, and events of it that wait for someone.
+/// The problems of a service, including its events that are retried or wait for an operator.
 fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
     let sum = |count: fn(&GroupInfo) -> u64| groups.iter().map(|group| count(group)).sum::<u64>();
     let lag = sum(|group| group.lag);

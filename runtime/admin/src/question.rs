@@ -32,7 +32,7 @@ impl Admin {
             question.inspect_err(|error| warn!(%error, "cannot decode the question of a node"));
         Some(match question.ok()? {
             Question::View => json(&self.local_view().await.ok()?),
-            Question::Incidents => json(&self.reports.incidents()),
+            Question::Incidents => json(&self.own_incidents()),
             Question::ServiceTree(name) => json(&self.reports.service_tree(&name)),
             Question::RestartService(name) => json(&self.control.restart_service(&name)),
             Question::Drain => {

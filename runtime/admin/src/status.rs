@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use tidings_api::{CheckInfo, HistoryInfo, IncidentInfo, OverviewInfo, StatusInfo};
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
@@ -16,20 +15,17 @@ use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::admin::{Admin, lock};
+use crate::admin::Admin;
 use crate::bridges::{bridge_check, merge_bridges};
 use crate::history::{SAMPLE_INTERVAL, Sample};
+use crate::lock::lock;
 use crate::problems::problems;
 use crate::question::Question;
+use crate::recorder::incidents::merge_incidents;
 use crate::view::{ClusterView, VIEW_TIMEOUT, role_text, space_text};
 
-/// How often a node looks for problems while nobody asks.
+/// How often a node looks for problems while no client asks.
 const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
-const INCIDENTS_MAX: usize = 200;
-/// Incidents with the same message that are closer than this are one incident.
-const SAME_INCIDENT_MS: u64 = 10_000;
-/// The kinds of incidents that each node reports only about its own workers.
-const OF_ONE_NODE: [&str; 3] = ["crash", "service_restarted", "service_stopped"];
 
 impl Admin {
     /// The readiness checks of this node. Does not wait.
@@ -130,7 +126,11 @@ impl Admin {
     pub async fn incidents(&self) -> Vec<IncidentInfo> {
         let others: BTreeMap<_, Vec<IncidentInfo>> =
             self.control.ask_admins(&Question::Incidents, VIEW_TIMEOUT).await;
-        merge_incidents(others.into_values().flatten().chain(self.reports.incidents()).collect())
+        merge_incidents(others.into_values().flatten().chain(self.own_incidents()).collect())
+    }
+
+    pub(crate) fn own_incidents(&self) -> Vec<IncidentInfo> {
+        self.recorder.incidents.list(&self.node.id().to_string())
     }
 
     /// Looks for problems until the node stops.
@@ -170,53 +170,5 @@ impl Admin {
         let sample = Sample::new(self.node.now(), &topics, &groups, handled);
         lock(&self.history).add(&Arc::new(sample));
         Ok((topics, groups))
-    }
-}
-
-/// The incidents of several nodes, the newest first. An incident that several nodes have noticed is
-/// listed once.
-fn merge_incidents(mut all: Vec<IncidentInfo>) -> Vec<IncidentInfo> {
-    all.sort_by(|a, b| b.time.cmp(&a.time));
-    let mut merged: Vec<IncidentInfo> = Vec::new();
-    for incident in all {
-        let is_same = |other: &&IncidentInfo| {
-            other.message == incident.message
-                && (other.node == incident.node || !OF_ONE_NODE.contains(&&*incident.kind))
-        };
-        let newer = merged.iter().rev().find(is_same);
-        let is_repeated =
-            newer.is_some_and(|newer| ms_between(&incident, newer) < SAME_INCIDENT_MS);
-        if !is_repeated {
-            merged.push(incident);
-        }
-    }
-    merged.truncate(INCIDENTS_MAX);
-    merged
-}
-
-fn ms_between(older: &IncidentInfo, newer: &IncidentInfo) -> u64 {
-    let ms = |incident: &IncidentInfo| incident.time.parse().map(Timestamp::as_millisecond);
-    let (older, newer) = (ms(older).unwrap_or_default(), ms(newer).unwrap_or_default());
-    newer.abs_diff(older)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_incident_that_two_nodes_notice_is_listed_once() {
-        let incident = |time: &str, node: &str| IncidentInfo {
-            time: format!("2026-01-01T00:00:{time}Z"),
-            kind: "node_unreachable".to_owned(),
-            node: node.to_owned(),
-            group: None,
-            message: "n3 is unreachable".to_owned(),
-        };
-        let all = vec![incident("01.2", "n1"), incident("01.3", "n2"), incident("30", "n1")];
-        assert_eq!(merge_incidents(all), [incident("30", "n1"), incident("01.3", "n2")]);
-
-        let crash = |node| IncidentInfo { kind: "crash".to_owned(), ..incident("01.2", node) };
-        assert_eq!(merge_incidents(vec![crash("n1"), crash("n2"), crash("n1")]).len(), 2);
     }
 }

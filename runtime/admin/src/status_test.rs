@@ -10,7 +10,7 @@ use tidings_api::ProblemInfo;
 use tidings_log::disk::{DiskCall, Fault};
 use tidings_log::{Disk, MemoryDisk};
 use tidings_node::handle::NodeHandle;
-use tidings_node::testkit::{TestCore, TestNetwork};
+use tidings_node::testkit::{TestNetwork, TestOptions};
 use tidings_types::event::NewEvent;
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
@@ -84,8 +84,8 @@ impl Cluster {
 
     async fn start_node(&mut self, node: u32, disk: Arc<MemoryDisk>) {
         let (id, network) = (NodeId::new(node), Some(self.network.clone()));
-        let started = TestCore::start_as(id, network, disk, Vec::new(), "nowhere".into());
-        self.nodes.insert(node, TestNode::new(started.await.unwrap()));
+        let options = TestOptions { node: id, network, disk, ..TestOptions::default() };
+        self.nodes.insert(node, TestNode::start(options).await);
     }
 
     async fn crash(&mut self, node: u32) -> Arc<MemoryDisk> {
@@ -144,7 +144,7 @@ impl Cluster {
         self.admin(asked).overview().await.unwrap().problems
     }
 
-    /// Waits until the log reports a problem although nobody asks. Then the status and the metrics of
+    /// Waits until the log reports a problem although no client asks. Then the status and the metrics of
     /// the asked node must have it too.
     async fn problem(&self, asked: u32, kind: &str, node: u32) -> ProblemInfo {
         let name = format!("n{node}");

@@ -10,8 +10,9 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::TopicName;
 
-use crate::admin::{Admin, lock};
+use crate::admin::Admin;
 use crate::error::FindError;
+use crate::lock::lock;
 use crate::view::ClusterView;
 
 impl Admin {

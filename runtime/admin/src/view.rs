@@ -10,9 +10,11 @@ use tidings_api::{
     BacklogInfo, BridgeInfo, EventTypeInfo, GroupInfo, NodeInfo, NodeWorkersInfo, time_text,
 };
 use tidings_log::DiskSpace;
-use tidings_node::reports::{DeliverySummary, ServiceSummary};
+use tidings_node::reports::ServiceSummary;
 use tidings_replica::{MemberStatus, Role};
 use tidings_types::id::NodeId;
+
+use crate::recorder::deliveries::DeliverySummary;
 
 pub(crate) mod leader;
 

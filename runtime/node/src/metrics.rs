@@ -1,7 +1,7 @@
 //! The metrics that the actors update, under the names that dashboards rely on.
 //!
 //! Counters are atomics, and labels are looked up once per batch. Event ids and keys are never
-//! labels. `tidings-admin` adds the gauges that are computed when the metrics are read.
+//! labels. `tidings-admin` adds the metrics that are computed from its records and queries.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -23,13 +23,6 @@ pub(crate) struct TopicLabel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct GroupLabel {
     pub(crate) group: String,
-}
-
-/// Labels of a group's outcomes.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct OutcomeLabel {
-    pub(crate) group: String,
-    pub(crate) outcome: &'static str,
 }
 
 /// Label of a stage between publish and commit that holds bytes.
@@ -58,8 +51,6 @@ pub(crate) struct Metrics {
     pub(crate) publish_bytes: Gauge,
     /// The part of `in_flight` that is sent to the log writer and not durable yet.
     pub(crate) write_bytes: Gauge,
-    pub(crate) handler_seconds: Family<OutcomeLabel, Histogram>,
-    pub(crate) attempts: Family<OutcomeLabel, Counter>,
     pub(crate) dead_letters: Family<GroupLabel, Counter>,
     pub(crate) lost_events: Family<GroupLabel, Counter>,
     pub(crate) child_restarts: Family<GroupLabel, Counter>,
@@ -71,8 +62,8 @@ pub(crate) struct Metrics {
     pub(crate) is_leader: Gauge,
 }
 
-/// Bucket bounds of all duration histograms: 50 µs, doubling, up to about 100 s.
-fn seconds() -> Histogram {
+/// A histogram of durations in seconds. Its bucket bounds are 50 µs, doubling, up to about 100 s.
+pub fn duration_histogram() -> Histogram {
     Histogram::new((0..22).map(|power| 0.000_05 * f64::from(1_u32 << power)))
 }
 
@@ -83,17 +74,15 @@ impl Metrics {
         let mut metrics = Self {
             registry: Registry::with_prefix("tidings"),
             published: Family::default(),
-            publish_seconds: seconds(),
-            commit_seconds: seconds(),
-            fsync_seconds: seconds(),
-            timer_delay_seconds: seconds(),
+            publish_seconds: duration_histogram(),
+            commit_seconds: duration_histogram(),
+            fsync_seconds: duration_histogram(),
+            timer_delay_seconds: duration_histogram(),
             log_bytes: Gauge::default(),
             scheduled_events: Gauge::default(),
             publish_bytes: in_flight.get_or_create_owned(&StageLabel { stage: "publish" }),
             write_bytes: in_flight.get_or_create_owned(&StageLabel { stage: "write" }),
             in_flight,
-            handler_seconds: Family::new_with_constructor(seconds),
-            attempts: Family::default(),
             dead_letters: Family::default(),
             lost_events: Family::default(),
             child_restarts: Family::default(),
@@ -128,10 +117,6 @@ impl Metrics {
         let text =
             "Bytes in flight by stage: publish (not committed yet) or write (not on disk yet)";
         r.register("in_flight_bytes", text, self.in_flight.clone());
-        let text = "Time that handlers took with one event";
-        r.register("handler_duration_seconds", text, self.handler_seconds.clone());
-        let text = "Attempts to handle an event; ignored means that its type has no handler";
-        r.register("attempts", text, self.attempts.clone());
         r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());
         let help = "Events that retention deleted before the group handled them";
         r.register("lost_events", help, self.lost_events.clone());

@@ -27,11 +27,9 @@ use crate::clock_agreement::ClockStatus;
 use crate::cluster_time::ClusterTime;
 use crate::decode_failures::DecodeFailures;
 use crate::group_table::GroupTable;
-use crate::incidents::Incidents;
 use crate::metrics::Metrics;
+use crate::observer::Observer;
 use crate::peer_message::PeerMessage;
-use crate::recent_attempts::RecentAttempts;
-use crate::recent_durations::RecentDurations;
 use crate::running_file::RunningFile;
 use crate::service_registry::{ServiceRegistry, ServiceState};
 use crate::shortages::Shortages;
@@ -68,15 +66,12 @@ pub(crate) struct Shared {
     pub(crate) bridges: BTreeMap<GroupName, Arc<BridgeStatus>>,
     /// Stores some topics in place of the log.
     pub(crate) store: Option<Arc<dyn TopicStore>>,
-    pub(crate) recent_attempts: RecentAttempts,
-    pub(crate) incidents: Incidents,
+    pub(crate) observer: Arc<dyn Observer>,
     pub(crate) shortages: Arc<Shortages>,
     /// Why the last checkpoint or snapshot could not be written.
     pub(crate) checkpoint_error: Mutex<Option<String>>,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
-    /// The durations of recent syncs of the log.
-    pub(crate) syncs: Mutex<RecentDurations>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cluster_time: ClusterTime,
     pub(crate) running: Arc<RunningFile>,

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use tidings_admin::Admin;
+use tidings_admin::{Admin, Recorder};
 use tidings_config::config::{
     BridgeConfig, BrokerConfig, Config, LogConfig, RetentionConfig, TimeoutProfile,
 };
@@ -300,6 +300,7 @@ impl Node {
             address: address.to_owned(),
             certs: cluster.certs.clone(),
         });
+        let recorder = Arc::<Recorder>::default();
         let mut options = NodeOptions {
             node,
             cluster,
@@ -308,13 +309,14 @@ impl Node {
             drain_timeout: self.config.node.drain_timeout,
             payload_bytes: usize::try_from(self.config.delivery.bytes).unwrap_or(usize::MAX),
             retention: Retention { age, bytes, idle_group },
+            observer: Arc::<Recorder>::clone(&recorder),
             ..NodeOptions::new(&self.config.node.data_dir)
         };
         for extension in self.extensions {
             extension(&mut options)?;
         }
         let node = start(options).await?;
-        let admin = Admin::start(&node.handle);
+        let admin = Admin::start(&node.handle, recorder);
         #[cfg(feature = "http")]
         let http = match Http::start(&self.config, &admin, self.routes) {
             Ok(http) => http,

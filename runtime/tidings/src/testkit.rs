@@ -14,13 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tidings_admin::Admin;
 use tidings_admin::error::FindError;
+use tidings_admin::{Admin, Recorder};
 use tidings_api::{DeadLetterInfo, GroupInfo};
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::service::ServiceSpec;
-use tidings_node::testkit::{TestCore, TestDisk, TestNetwork};
+use tidings_node::testkit::{TestCore, TestDisk, TestNetwork, TestOptions};
 use tidings_types::backoff::Backoff;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, TopicName};
@@ -194,10 +194,21 @@ impl TestNodeBuilder {
         pause();
         let path = data.path().to_owned();
         let wall_ms = stopped.map(|(at, wall_ms)| wall_ms + millis(at.elapsed()));
-        let core = TestCore::start_at(wall_ms, node, network, disk, self.services, path).await;
+        let recorder = Arc::<Recorder>::default();
+        let options = TestOptions {
+            node,
+            network,
+            disk,
+            data: path,
+            services: self.services,
+            services_runtime: None,
+            observer: Arc::<Recorder>::clone(&recorder),
+            wall_ms,
+        };
+        let core = TestCore::start(options).await;
         let core = core.unwrap_or_else(|error| panic!("node did not start: {error}"));
         let publisher = Publisher::new(core.handle.clone(), "test");
-        let admin = Admin::start(&core.handle);
+        let admin = Admin::start(&core.handle, recorder);
         TestNode { core, admin, publisher, n_attempts: self.n_attempts, data }
     }
 }

@@ -12,7 +12,6 @@ use tidings_api::{
 use tidings_core::backlog::Backlog;
 use tidings_node::error::{CallError, ReadError};
 use tidings_node::reader::StoredEvent;
-use tidings_node::reports::AttemptRecord;
 use tidings_state::{EventState, GroupView, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
@@ -26,6 +25,7 @@ use crate::admin::Admin;
 use crate::backlog::wait_info;
 use crate::error::FindError;
 use crate::events::search::LOOKUP_MAX;
+use crate::recorder::recent_attempts::AttemptRecord;
 
 /// How much earlier than its stored time an event may seem to be handled, because clocks differ.
 const CLOCK_SLACK_MS: u64 = 60_000;
@@ -137,13 +137,13 @@ impl Admin {
         topic: TopicId,
         offset: Offset,
     ) -> Vec<AttemptInfo> {
-        attempts_of(group, &self.reports.attempts(topic, offset, 0))
+        attempts_of(group, &self.recorder.attempts.of(topic, offset, 0))
     }
 
     /// Recent attempts of all groups on an event, as recorded by this process.
     fn attempts_on(&self, found: &StoredEvent) -> Vec<AttemptRecord> {
         let since_ms = found.stored_ms.saturating_sub(CLOCK_SLACK_MS);
-        self.reports.attempts(found.topic, found.offset, since_ms)
+        self.recorder.attempts.of(found.topic, found.offset, since_ms)
     }
 
     /// The state of an event in each group, with the attempts that this process remembers.

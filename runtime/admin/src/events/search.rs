@@ -235,21 +235,21 @@ impl Admin {
 
 #[cfg(test)]
 mod tests {
-    use tidings_node::testkit::TestCore;
+    use tidings_node::testkit::TestOptions;
     use tidings_types::event::NewEvent;
 
     use super::*;
+    use crate::node_test::TestNode;
 
     /// Only a lookup that has read everything may say that an event does not exist.
     #[tokio::test(start_paused = true)]
     async fn lookup_that_runs_out_of_time_is_incomplete() {
-        let node = TestCore::start(Vec::new(), "nowhere").await.unwrap();
-        let publisher = node.handle.publisher();
+        let TestNode { core, admin } = TestNode::start(TestOptions::default()).await;
+        let publisher = core.handle.publisher();
         let topic = publisher.topic(&TopicName::new("users").unwrap()).await.unwrap();
         let event =
             NewEvent { id: "e-1", kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload: b"1" };
         publisher.publish_all(topic, &[event]).await.unwrap();
-        let admin = Admin::start(&node.handle);
         let find = async |id, limit| admin.find_event(id, limit).await.map(|it| it.offset);
         assert_eq!(find("e-1", LOOKUP_MAX).await, Ok(Offset::ZERO));
         assert!(matches!(find("e-2", LOOKUP_MAX).await, Err(FindError::NotFound { .. })));

@@ -11,12 +11,11 @@ use std::time::Duration;
 use axum::Router;
 use serde_json::Value;
 use tempfile::TempDir;
-use tidings_admin::Admin;
+use tidings_admin::{Admin, Recorder};
 use tidings_gateway::serve::{GatewayOptions, RunningGateway, serve};
-use tidings_node::handle::NodeHandle;
 use tidings_node::node::{NodeOptions, RunningNode, start};
 use tidings_node::service::ServiceSpec;
-use tidings_node::testkit::{TestCore, TestDisk, TestNetwork};
+use tidings_node::testkit::{TestCore, TestNetwork, TestOptions};
 use tidings_types::id::NodeId;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
@@ -51,10 +50,12 @@ impl Served {
         token: Option<&str>,
     ) -> Self {
         let (services_runtime, data) = ground();
-        let options = NodeOptions { services, ..NodeOptions::new(data.path()) };
+        let recorder = Arc::<Recorder>::default();
+        let observer = Arc::<Recorder>::clone(&recorder);
+        let options = NodeOptions { services, observer, ..NodeOptions::new(data.path()) };
         let node = services_runtime.block_on(start(options)).unwrap();
-        let handle = node.handle.clone();
-        let mut served = Self::on(services_runtime, data, &handle, (routes, token));
+        let admin = Admin::start(&node.handle, recorder);
+        let mut served = Self::on(services_runtime, data, admin, (routes, token));
         served.node = Some(node);
         served
     }
@@ -81,17 +82,22 @@ impl Served {
     ) -> Vec<Self> {
         let start = |id| {
             let (services_runtime, data) = ground();
-            let (disk, path) = (Arc::new(TestDisk::new()), data.path().to_owned());
-            let services = if id == 1 { services.to_vec() } else { Vec::new() };
-            let start = TestCore::start_as(NodeId::new(id), network.cloned(), disk, services, path);
-            let core = services_runtime.block_on(start).unwrap();
-            (services_runtime, data, core)
+            let recorder = Arc::<Recorder>::default();
+            let options = TestOptions {
+                node: NodeId::new(id),
+                network: network.cloned(),
+                data: data.path().to_owned(),
+                services: if id == 1 { services.to_vec() } else { Vec::new() },
+                observer: Arc::<Recorder>::clone(&recorder),
+                ..TestOptions::default()
+            };
+            let core = services_runtime.block_on(TestCore::start(options)).unwrap();
+            (services_runtime, data, Admin::start(&core.handle, recorder), core)
         };
         // All nodes must run before any of them is ready.
         let started: Vec<_> = (1..=n_nodes).map(start).collect();
-        let serve = |(services_runtime, data, core): (_, _, TestCore)| {
-            let handle = core.handle.clone();
-            let mut served = Self::on(services_runtime, data, &handle, (Router::new(), None));
+        let serve = |(services_runtime, data, admin, core)| {
+            let mut served = Self::on(services_runtime, data, admin, (Router::new(), None));
             served.core = Some(core);
             served
         };
@@ -101,10 +107,9 @@ impl Served {
     fn on(
         services_runtime: Runtime,
         data: TempDir,
-        handle: &NodeHandle,
+        admin: Arc<Admin>,
         (routes, token): (Router, Option<&str>),
     ) -> Self {
-        let admin = Admin::start(handle);
         let (end, ended) = oneshot::channel();
         let listen = "127.0.0.1:0".parse().unwrap();
         let (token, drain_timeout) = (token.map(str::to_owned), Duration::from_secs(10));

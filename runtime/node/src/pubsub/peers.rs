@@ -16,8 +16,8 @@ use tracing::{error, warn};
 
 use crate::call::send_reply;
 use crate::error::CommandError;
-use crate::incidents::IncidentKind;
 use crate::messages::ToPubSub;
+use crate::observer::IncidentKind;
 use crate::peer_message::{PeerMessage, PeerReply, PeerRequest};
 use crate::peers::PeerResult;
 use crate::pubsub::{EXIT_REPLACE, PubSubActor, State};

@@ -62,7 +62,7 @@ pub struct TaskSpec {
     pub run: NewTask,
 }
 
-/// What a service can use of the process it runs in.
+/// The parts of its process that a service can use.
 #[derive(Clone, Debug)]
 pub struct ServiceEnv {
     /// The service's group. For a broadcast service, it ends in the node's name.
@@ -96,7 +96,7 @@ pub struct ServiceSpec {
     pub strategy: Strategy,
     pub new_handler: NewHandler,
     pub policy: PolicyLookup,
-    /// What operators see if it is a bridge to another broker.
+    /// The status that operators see, if it is a bridge to another broker.
     pub bridge: Option<Arc<BridgeStatus>>,
     /// Topics with a handler that pauses keys.
     pub pausing_topics: Vec<TopicName>,

@@ -12,7 +12,7 @@ use tidings_types::offset::{GroupEpoch, Offset};
 use super::*;
 use crate::handle::NodeHandle;
 use crate::service::BoxFuture;
-use crate::testkit::TestCore;
+use crate::testkit::{TestCore, TestOptions};
 
 fn delivery(offset: u64) -> Delivery {
     let mut builder = RecordsBuilder::with_capacity(0);
@@ -82,7 +82,7 @@ impl EventSource for Permits {
 /// handler has not seen, and no event may be settled twice.
 #[tokio::test(start_paused = true)]
 async fn partition_moves_while_a_batch_starts() {
-    let node = TestCore::start(Vec::new(), "nowhere").await.unwrap();
+    let node = TestCore::start(TestOptions::default()).await.unwrap();
     for n_permits in 0..4 {
         let mut events = worker_events(&node, Some(Arc::new(Permits(AtomicU32::new(n_permits)))));
         events.parts.lease.set_end(Duration::MAX);
@@ -103,7 +103,7 @@ async fn partition_moves_while_a_batch_starts() {
 /// start the next one by itself: that batch would run under the deadline of the last event.
 #[tokio::test(start_paused = true)]
 async fn each_notification_runs_one_batch() {
-    let node = TestCore::start(Vec::new(), "nowhere").await.unwrap();
+    let node = TestCore::start(TestOptions::default()).await.unwrap();
     let mut events = worker_events(&node, None);
     let inbox = Arc::clone(&events.parts.inbox);
     inbox.with_batches(|batches| batches.deliver(BatchId::new(1), vec![delivery(1)]));

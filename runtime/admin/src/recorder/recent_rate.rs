@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Current rates are averages over this time.
-pub const RATE_WINDOW: Duration = Duration::from_secs(10);
+pub(crate) const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Events within this time share one entry, which bounds the memory.
 const BUCKET: Duration = Duration::from_millis(100);
 
@@ -41,7 +41,7 @@ impl RecentRate {
 }
 
 /// Rounds a rate to one digit, because the exact moment of a sample is chance.
-pub fn round_rate(rate: f64) -> f64 {
+pub(crate) fn round_rate(rate: f64) -> f64 {
     (rate * 10.0).round() / 10.0
 }
 

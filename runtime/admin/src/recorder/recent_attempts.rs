@@ -4,29 +4,31 @@
 //! once per report of up to 64 outcomes.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::limits::RECENT_ATTEMPTS_MAX;
 use tidings_types::offset::Offset;
 
+use crate::lock::lock;
+
 /// One attempt to handle an event.
 #[derive(Clone, Debug)]
-pub struct AttemptRecord {
-    pub group: GroupId,
-    pub topic: TopicId,
-    pub offset: Offset,
-    pub attempt: u32,
-    pub node: NodeId,
-    pub worker: WorkerId,
+pub(crate) struct AttemptRecord {
+    pub(crate) group: GroupId,
+    pub(crate) topic: TopicId,
+    pub(crate) offset: Offset,
+    pub(crate) attempt: u32,
+    pub(crate) node: NodeId,
+    pub(crate) worker: WorkerId,
     /// Wall time at which the attempt ended, in milliseconds since 1970.
-    pub at_ms: u64,
-    pub duration: Duration,
+    pub(crate) at_ms: u64,
+    pub(crate) duration: Duration,
     /// `done`, `skipped`, `ignored`, `failed` or `dead`.
-    pub outcome: &'static str,
+    pub(crate) outcome: &'static str,
     /// The error text. Only failures have a text, so successful attempts allocate nothing.
-    pub message: Option<Box<str>>,
+    pub(crate) message: Option<Box<str>>,
 }
 
 /// A ring buffer of attempts, oldest first.
@@ -37,7 +39,7 @@ pub(crate) struct RecentAttempts {
 
 impl RecentAttempts {
     pub(crate) fn record(&self, attempts: impl Iterator<Item = AttemptRecord>) {
-        let mut ring = self.lock();
+        let mut ring = lock(&self.ring);
         for attempt in attempts {
             if ring.len() == RECENT_ATTEMPTS_MAX {
                 ring.pop_front();
@@ -50,15 +52,10 @@ impl RecentAttempts {
     pub(crate) fn of(&self, topic: TopicId, offset: Offset, since_ms: u64) -> Vec<AttemptRecord> {
         let is_of_event =
             |attempt: &&AttemptRecord| (attempt.topic, attempt.offset) == (topic, offset);
-        let ring = self.lock();
+        let ring = lock(&self.ring);
         let recent = ring.iter().rev().take_while(|attempt| since_ms <= attempt.at_ms);
         let mut found: Vec<_> = recent.filter(is_of_event).cloned().collect();
         found.reverse();
         found
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<AttemptRecord>> {
-        // A panic cannot leave the ring half-changed, so a poisoned lock is safe to use.
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,0 +1,218 @@
+//! Records the activity of a node for its admin: attempts, pauses, incidents and syncs.
+//!
+//! The records are bounded and in memory. Attempts and pauses are known only while the node leads.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tidings_core::worker_batches::{DeliveryResult, Outcome};
+use tidings_core::{Note, Notice, PauseReason};
+use tidings_node::observer::{IncidentKind, Observer};
+use tidings_types::effect::Effect;
+use tidings_types::id::{GroupId, NodeId, WorkerId};
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::seam::Clock;
+use tracing::{info, warn};
+
+use crate::lock::lock;
+use crate::metrics::{AttemptMetrics, OutcomeLabel};
+use crate::recorder::deliveries::{Deliveries, Pause, PauseCause, operator_pause};
+use crate::recorder::incidents::Incidents;
+use crate::recorder::recent_attempts::{AttemptRecord, RecentAttempts};
+use crate::recorder::recent_durations::RecentDurations;
+
+pub(crate) mod deliveries;
+pub(crate) mod incidents;
+pub(crate) mod recent_attempts;
+mod recent_durations;
+pub(crate) mod recent_rate;
+
+/// The observer of a node. It exists before the node starts, so that it misses nothing, and is then
+/// given to [`Admin::start`](crate::admin::Admin::start).
+#[derive(Debug, Default)]
+pub struct Recorder {
+    pub(crate) deliveries: Mutex<Deliveries>,
+    pub(crate) attempts: RecentAttempts,
+    pub(crate) incidents: Incidents,
+    /// The durations of recent syncs of the log.
+    pub(crate) syncs: Mutex<RecentDurations>,
+    pub(crate) metrics: AttemptMetrics,
+}
+
+impl Observer for Recorder {
+    fn note(&self, note: &Note, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
+        match note {
+            Note::Role { is_leader: false, .. } => lock(&self.deliveries).leadership_lost(),
+            Note::Applied(effects) => {
+                effects.iter().for_each(|effect| self.applied(effect, clock, group_text))
+            }
+            Note::Delivery(Notice::Outcomes { group, member, worker, outcomes }) => {
+                self.record_attempts(*group, (*member, *worker), outcomes, clock);
+                self.count_outcomes(&group_text(*group), outcomes);
+            }
+            Note::Delivery(Notice::Paused { group, reason }) => {
+                self.paused(*group, &group_text(*group), reason, clock.wall_ms())
+            }
+            Note::Delivery(Notice::Resumed { group, reason }) => {
+                self.resumed(*group, &group_text(*group), reason, clock.wall_ms())
+            }
+            _ => {}
+        }
+    }
+
+    fn incident(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {
+        self.incidents.add(at_ms, kind, group, message);
+    }
+
+    fn synced(&self, duration: Duration) {
+        lock(&self.syncs).add(duration);
+    }
+}
+
+impl Recorder {
+    fn applied(&self, effect: &Effect, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
+        match *effect {
+            // Delivery to the group restarts and reports its pauses again.
+            Effect::SeekApplied(ref group) => {
+                lock(&self.deliveries).of(group.group).clear_dispatcher_pauses()
+            }
+            Effect::GroupRemoved { group } => lock(&self.deliveries).remove(group),
+            Effect::Paused { group, is_paused: true } => {
+                let reason = operator_pause(&group_text(group));
+                let pause = Pause { reason, since_ms: Some(clock.wall_ms()) };
+                lock(&self.deliveries).of(group).pauses.insert(PauseCause::Operator, pause);
+            }
+            Effect::Paused { group, is_paused: false } => {
+                lock(&self.deliveries).of(group).pauses.remove(&PauseCause::Operator);
+            }
+            _ => {}
+        }
+    }
+
+    fn paused(&self, group: GroupId, name: &str, reason: &PauseReason, at_ms: u64) {
+        let text = pause_text(reason);
+        warn!(group = name, ?reason, "{text}");
+        self.incident(at_ms, IncidentKind::DeliveryPaused, Some(name), &format!("{name}: {text}"));
+        // The other reasons hold back only some events, and the backlog shows them.
+        if let &PauseReason::ReadFailed { topic, .. } = reason {
+            let pause = Pause { reason: text, since_ms: Some(at_ms) };
+            lock(&self.deliveries).of(group).pauses.insert(PauseCause::ReadFailed(topic), pause);
+        }
+    }
+
+    fn resumed(&self, group: GroupId, name: &str, reason: &PauseReason, at_ms: u64) {
+        let text = resume_text(reason);
+        info!(group = name, ?reason, "{text}");
+        self.incident(at_ms, IncidentKind::DeliveryResumed, Some(name), &format!("{name}: {text}"));
+        if let &PauseReason::ReadFailed { topic, .. } = reason {
+            lock(&self.deliveries).of(group).pauses.remove(&PauseCause::ReadFailed(topic));
+        }
+    }
+
+    fn record_attempts(
+        &self,
+        group: GroupId,
+        (node, worker): (NodeId, WorkerId),
+        outcomes: &[Outcome],
+        clock: &dyn Clock,
+    ) {
+        let (at_ms, now) = (clock.wall_ms(), clock.now());
+        let mut deliveries = lock(&self.deliveries);
+        let summary = &mut deliveries.of(group).attempts;
+        for outcome in outcomes {
+            match outcome_text(&outcome.result) {
+                Some(("failed", _)) if asks_to_wait(&outcome.result) => {}
+                Some(("failed" | "dead", _)) => summary.failed(outcome.attempt, at_ms),
+                Some(("ignored", _)) => summary.ignored(now),
+                Some(_) => summary.succeeded(outcome.duration, now),
+                None => {}
+            }
+        }
+        drop(deliveries);
+        let attempts = outcomes.iter().filter_map(|outcome| {
+            let (label, message) = outcome_text(&outcome.result)?;
+            Some(AttemptRecord {
+                group,
+                topic: outcome.topic,
+                offset: outcome.offset,
+                attempt: outcome.attempt,
+                node,
+                worker,
+                at_ms,
+                duration: outcome.duration,
+                outcome: label,
+                message: message.map(Into::into),
+            })
+        });
+        self.attempts.record(attempts);
+    }
+
+    fn count_outcomes(&self, group: &str, outcomes: &[Outcome]) {
+        for label in ["done", "skipped", "ignored", "failed", "dead"] {
+            let has_label = |outcome: &&Outcome| {
+                outcome_text(&outcome.result).is_some_and(|(text, _)| text == label)
+            };
+            let n_outcomes = outcomes.iter().filter(has_label).count() as u64;
+            if n_outcomes == 0 {
+                continue;
+            }
+            let labels = OutcomeLabel { group: group.to_owned(), outcome: label };
+            self.metrics.attempts.get_or_create(&labels).inc_by(n_outcomes);
+            if label == "ignored" {
+                // No handler ran.
+                continue;
+            }
+            let seconds = self.metrics.handler_seconds.get_or_create(&labels);
+            let timed = outcomes.iter().filter(has_label);
+            timed.for_each(|outcome| seconds.observe(outcome.duration.as_secs_f64()));
+        }
+    }
+}
+
+/// A handler that asks for a later attempt is not failing.
+const fn asks_to_wait(result: &DeliveryResult) -> bool {
+    matches!(result, DeliveryResult::Retry { class: FailureClass::RetryIn, .. })
+}
+
+/// Label and error text of an outcome; `None` for an event that returns without an attempt.
+fn outcome_text(result: &DeliveryResult) -> Option<(&'static str, Option<&str>)> {
+    match result {
+        DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => Some(("done", None)),
+        DeliveryResult::Skipped { reason } => {
+            Some(("skipped", Some(reason.as_str()).filter(|reason| !reason.is_empty())))
+        }
+        DeliveryResult::Ignored => Some(("ignored", None)),
+        DeliveryResult::Retry { message, .. } => Some(("failed", Some(message))),
+        DeliveryResult::DeadLetter { message, .. } | DeliveryResult::GiveUp { message, .. } => {
+            Some(("dead", Some(message)))
+        }
+        DeliveryResult::Reacted(_) | DeliveryResult::NotStarted => None,
+    }
+}
+
+/// Which events of a group are held back, and why.
+fn pause_text(reason: &PauseReason) -> String {
+    match reason {
+        PauseReason::TooManyBlocked => {
+            "the reading limit is reached, so no further events are read".to_owned()
+        }
+        PauseReason::DeadLettersFull => {
+            "the quota of dead letters is used up, so failing keys wait".to_owned()
+        }
+        PauseReason::BreakerOpen { event_type, .. } => {
+            format!("the circuit breaker of {event_type} is open, so its retries wait")
+        }
+        PauseReason::ReadFailed { topic, at, message } => {
+            format!("{topic} cannot be read at offset {at}: {message}; retrying")
+        }
+    }
+}
+
+const fn resume_text(reason: &PauseReason) -> &'static str {
+    match reason {
+        PauseReason::TooManyBlocked => "events are read again",
+        PauseReason::DeadLettersFull => "there is room for dead letters again",
+        PauseReason::BreakerOpen { .. } => "a circuit breaker has closed",
+        PauseReason::ReadFailed { .. } => "the log can be read again",
+    }
+}

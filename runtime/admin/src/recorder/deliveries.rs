@@ -1,0 +1,215 @@
+//! How delivery to each group is going: its pauses, and how its handlers are doing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::id::{GroupId, TopicId};
+
+use crate::recorder::recent_durations::RecentDurations;
+use crate::recorder::recent_rate::RecentRate;
+
+/// The record of each group that was paused or has had an attempt.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Deliveries(BTreeMap<GroupId, GroupRecord>);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct GroupRecord {
+    /// The group stays paused until the last cause is removed.
+    pub(crate) pauses: BTreeMap<PauseCause, Pause>,
+    pub(crate) attempts: AttemptSummary,
+}
+
+/// Why delivery to a group is paused. Several causes can hold at once; causes that need an operator
+/// come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PauseCause {
+    Operator,
+    ReadFailed(TopicId),
+}
+
+impl PauseCause {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Operator => "operator",
+            Self::ReadFailed(_) => "read_error",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Pause {
+    pub(crate) reason: String,
+    /// Wall time. `None` if the pause is older than this process.
+    pub(crate) since_ms: Option<u64>,
+}
+
+/// The reason that is shown for a group that an operator has paused.
+pub(crate) fn operator_pause(group: &str) -> String {
+    format!("paused by an operator; resume with `tidings group resume {group}`")
+}
+
+/// A summary of the newest attempts of a group's handler.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AttemptSummary {
+    /// The durations of successful attempts.
+    durations: RecentDurations,
+    /// Successful attempts.
+    handled: RecentRate,
+    /// Events of types without a handler. They say nothing about the health of the handlers.
+    ignored: RecentRate,
+    /// First attempts that have failed since the last success.
+    n_failed: u32,
+    /// Wall time of the first of them.
+    failing_since_ms: u64,
+}
+
+/// How delivery to a group is going, as far as this node knows. Only the leader knows all of it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct DeliverySummary {
+    /// As in [`GroupInfo`](tidings_api::GroupInfo).
+    pub(crate) paused_by: Option<String>,
+    pub(crate) reason: Option<String>,
+    /// Wall time of the pause, or of the first failure.
+    pub(crate) since_ms: Option<u64>,
+    pub(crate) consecutive_failures: u32,
+    /// Run time of recent successful attempts: 50th and 99th percentile.
+    pub(crate) duration_us: Option<(u64, u64)>,
+    pub(crate) handled_per_second: f64,
+    pub(crate) ignored_per_second: f64,
+}
+
+impl AttemptSummary {
+    pub(crate) fn succeeded(&mut self, duration: Duration, now: Duration) {
+        self.durations.add(duration);
+        self.handled.add(now);
+        self.n_failed = 0;
+    }
+
+    pub(crate) fn ignored(&mut self, now: Duration) {
+        self.ignored.add(now);
+    }
+
+    /// Only first attempts count, so that one event that is retried again and again does not make its
+    /// service look broken.
+    pub(crate) fn failed(&mut self, attempt: u32, at_ms: u64) {
+        if self.n_failed == 0 {
+            self.failing_since_ms = at_ms;
+        }
+        self.n_failed += u32::from(attempt == 1);
+    }
+}
+
+impl Deliveries {
+    pub(crate) fn of(&mut self, group: GroupId) -> &mut GroupRecord {
+        self.0.entry(group).or_default()
+    }
+
+    /// Forgets a group that was removed.
+    pub(crate) fn remove(&mut self, group: GroupId) {
+        self.0.remove(&group);
+    }
+
+    /// Forgets the state that only the leader has, because this process no longer leads.
+    pub(crate) fn leadership_lost(&mut self) {
+        for record in self.0.values_mut() {
+            record.clear_dispatcher_pauses();
+            record.attempts = AttemptSummary::default();
+        }
+    }
+
+    pub(crate) fn summaries(&self, now: Duration) -> Vec<(GroupId, DeliverySummary)> {
+        self.0.iter().map(|(group, record)| (*group, record.summary(now))).collect()
+    }
+}
+
+impl GroupRecord {
+    /// Removes the causes that the dispatcher has reported. The pause of an operator is in the log.
+    pub(crate) fn clear_dispatcher_pauses(&mut self) {
+        self.pauses.retain(|cause, _| *cause == PauseCause::Operator);
+    }
+
+    /// Why the group is paused: the first cause, the reasons of all, and since when. `None` if it is
+    /// not paused.
+    fn pause(&self) -> Option<(PauseCause, Pause)> {
+        let (&cause, first) = self.pauses.first_key_value()?;
+        let reasons: Vec<_> = self.pauses.values().map(|pause| pause.reason.as_str()).collect();
+        Some((cause, Pause { reason: reasons.join("; and "), since_ms: first.since_ms }))
+    }
+
+    fn summary(&self, now: Duration) -> DeliverySummary {
+        let (attempts, (cause, pause)) = (&self.attempts, self.pause().unzip());
+        let failing_since_ms = (0 < attempts.n_failed).then_some(attempts.failing_since_ms);
+        let micros =
+            |percent| attempts.durations.percentile(percent).map(|it| it.as_micros() as u64);
+        DeliverySummary {
+            paused_by: cause.map(|cause| cause.as_str().to_owned()),
+            since_ms: pause.as_ref().map_or(failing_since_ms, |pause| pause.since_ms),
+            reason: pause.map(|pause| pause.reason),
+            consecutive_failures: attempts.n_failed,
+            duration_us: micros(50).zip(micros(99)),
+            handled_per_second: attempts.handled.per_second(now),
+            ignored_per_second: attempts.ignored.per_second(now),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pause(reason: &str) -> Pause {
+        Pause { reason: reason.to_owned(), since_ms: Some(7) }
+    }
+
+    /// A group must stay paused, with the right reason, until its last cause is removed.
+    #[test]
+    fn group_is_paused_until_its_last_cause_is_removed() {
+        let (mut deliveries, group) = (Deliveries::default(), GroupId::new(1));
+        deliveries
+            .of(group)
+            .pauses
+            .insert(PauseCause::ReadFailed(TopicId::new(2)), pause("it fails"));
+        deliveries.of(group).pauses.insert(PauseCause::Operator, pause("maintenance"));
+        let both = (PauseCause::Operator, pause("maintenance; and it fails"));
+        assert_eq!(deliveries.of(group).pause(), Some(both));
+        deliveries.of(group).pauses.remove(&PauseCause::ReadFailed(TopicId::new(2)));
+        deliveries.of(group).pauses.remove(&PauseCause::ReadFailed(TopicId::new(1)));
+        assert_eq!(
+            deliveries.of(group).pause(),
+            Some((PauseCause::Operator, pause("maintenance")))
+        );
+        deliveries.of(group).pauses.remove(&PauseCause::Operator);
+        assert_eq!(deliveries.of(group).pause(), None);
+    }
+
+    /// The pause of an operator is in the log, so a change of leadership does not end it.
+    #[test]
+    fn an_operators_pause_outlives_the_leader() {
+        let (mut deliveries, group) = (Deliveries::default(), GroupId::new(1));
+        deliveries
+            .of(group)
+            .pauses
+            .insert(PauseCause::ReadFailed(TopicId::new(2)), pause("it fails"));
+        deliveries.of(group).pauses.insert(PauseCause::Operator, pause("maintenance"));
+        deliveries.leadership_lost();
+        assert_eq!(
+            deliveries.of(group).pause(),
+            Some((PauseCause::Operator, pause("maintenance")))
+        );
+    }
+
+    /// A poison event alone is no outage: it is retried while other events succeed or no events are
+    /// published.
+    #[test]
+    fn only_first_attempts_make_a_handler_look_broken() {
+        let mut attempts = AttemptSummary::default();
+        (1..=20).for_each(|attempt| attempts.failed(attempt, 100));
+        assert_eq!(attempts.n_failed, 1);
+        (0..4).for_each(|_| attempts.failed(1, 200));
+        assert_eq!((attempts.n_failed, attempts.failing_since_ms), (5, 100));
+        attempts.succeeded(Duration::from_millis(2), Duration::ZERO);
+        assert_eq!(attempts.n_failed, 0);
+    }
+}

@@ -1,0 +1,128 @@
+//! The newest incidents that this process has noticed, and one list for several nodes.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+
+use jiff::Timestamp;
+use tidings_api::{IncidentInfo, time_text};
+use tidings_node::observer::IncidentKind;
+use tidings_types::layout::acks::cut_message;
+
+use crate::lock::lock;
+
+const INCIDENTS_MAX: usize = 200;
+/// An incident that repeats within this time is noted once: a handler can panic thousands of times a
+/// second.
+const REPEAT_AFTER_MS: u64 = 10_000;
+/// The incidents that each node reports only about its own workers.
+const OF_ONE_NODE: [IncidentKind; 3] =
+    [IncidentKind::Crash, IncidentKind::ServiceRestarted, IncidentKind::ServiceStopped];
+
+/// A ring in memory, which is lost on restart. All of them are also logged.
+#[derive(Debug, Default)]
+pub(crate) struct Incidents {
+    ring: Mutex<VecDeque<Incident>>,
+}
+
+#[derive(Debug)]
+struct Incident {
+    at_ms: u64,
+    kind: IncidentKind,
+    group: Option<String>,
+    message: String,
+}
+
+impl Incidents {
+    pub(crate) fn add(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {
+        let mut ring = lock(&self.ring);
+        let mut newest = ring.iter().rev().take_while(|it| at_ms < it.at_ms + REPEAT_AFTER_MS);
+        let is_repeated = |it: &Incident| (it.kind, it.group.as_deref()) == (kind, group);
+        if kind == IncidentKind::Crash && newest.any(is_repeated) {
+            return;
+        }
+        if ring.len() == INCIDENTS_MAX {
+            ring.pop_front();
+        }
+        // A panic can quote a whole payload.
+        let (group, message) = (group.map(str::to_owned), cut_message(message).to_owned());
+        ring.push_back(Incident { at_ms, kind, group, message });
+    }
+
+    /// The incidents of this node, the newest one first.
+    pub(crate) fn list(&self, node: &str) -> Vec<IncidentInfo> {
+        let ring = lock(&self.ring);
+        let info = |incident: &Incident| IncidentInfo {
+            time: time_text(incident.at_ms),
+            kind: incident.kind.as_str().to_owned(),
+            node: node.to_owned(),
+            group: incident.group.clone(),
+            message: incident.message.clone(),
+        };
+        ring.iter().rev().map(info).collect()
+    }
+}
+
+/// The incidents of several nodes, the newest first. An incident that several nodes have noticed is
+/// listed once.
+pub(crate) fn merge_incidents(mut all: Vec<IncidentInfo>) -> Vec<IncidentInfo> {
+    all.sort_by(|a, b| b.time.cmp(&a.time));
+    let mut merged: Vec<IncidentInfo> = Vec::new();
+    for incident in all {
+        let is_same = |other: &&IncidentInfo| {
+            other.message == incident.message
+                && (other.node == incident.node
+                    || !OF_ONE_NODE.iter().any(|kind| kind.as_str() == incident.kind))
+        };
+        let newer = merged.iter().rev().find(is_same);
+        let is_repeated = newer.is_some_and(|newer| ms_between(&incident, newer) < REPEAT_AFTER_MS);
+        if !is_repeated {
+            merged.push(incident);
+        }
+    }
+    merged.truncate(INCIDENTS_MAX);
+    merged
+}
+
+fn ms_between(older: &IncidentInfo, newer: &IncidentInfo) -> u64 {
+    let ms = |incident: &IncidentInfo| incident.time.parse().map(Timestamp::as_millisecond);
+    let (older, newer) = (ms(older).unwrap_or_default(), ms(newer).unwrap_or_default());
+    newer.abs_diff(older)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_incident_that_two_nodes_notice_is_listed_once() {
+        let incident = |time: &str, node: &str| IncidentInfo {
+            time: format!("2026-01-01T00:00:{time}Z"),
+            kind: "node_unreachable".to_owned(),
+            node: node.to_owned(),
+            group: None,
+            message: "n3 is unreachable".to_owned(),
+        };
+        let all = vec![incident("01.2", "n1"), incident("01.3", "n2"), incident("30", "n1")];
+        assert_eq!(merge_incidents(all), [incident("30", "n1"), incident("01.3", "n2")]);
+
+        let crash = |node| IncidentInfo { kind: "crash".to_owned(), ..incident("01.2", node) };
+        assert_eq!(merge_incidents(vec![crash("n1"), crash("n2"), crash("n1")]).len(), 2);
+    }
+
+    #[test]
+    fn repeated_crashes_do_not_push_out_other_incidents() {
+        let incidents = Incidents::default();
+        incidents.add(0, IncidentKind::LeaderElected, None, "n1 leads");
+        for n in 0..1_000 {
+            incidents.add(n, IncidentKind::Crash, Some("mail"), &format!("crash {n}"));
+        }
+        incidents.add(1_000, IncidentKind::Crash, Some("users"), "another group");
+        let messages = || {
+            let list = incidents.list("n1").into_iter();
+            list.map(|incident| incident.message).collect::<Vec<_>>()
+        };
+        assert_eq!(messages(), ["another group", "crash 0", "n1 leads"]);
+        incidents.add(20_000, IncidentKind::Crash, Some("mail"), "later");
+        assert_eq!(messages(), ["later", "another group", "crash 0", "n1 leads"]);
+    }
+}
