@@ -15,10 +15,29 @@ fmt-dashboard mode="--write":
 loom:
     CARGO_TARGET_DIR=target/loom RUSTFLAGS="--cfg tidings_loom" cargo test -p tidings-types --release --lib --locked sync -- --nocapture
 
+accept_tests := "cargo test --release --test accept -- --include-ignored --test-threads 1 --nocapture"
+
+# The acceptance tests without brokers on a release build, or only the tests whose paths contain one of the filters.
+accept *filters:
+    cargo build --release --bin tidings --bin welcome
+    {{accept_tests}} --skip brokers:: --skip release:: {{filters}}
+
 # The release binary on a bad disk, under SIGKILLs, and 1,000 simulated worlds.
-proof:
-    cargo build --release --bin tidings
-    tests/accept/proof.sh target/release/tidings
+proof: (accept "disk_faults::" "guarantees_hold_when_a_lone_node_is_killed")
+    cargo run --release -p tidings-sim -- run --nodes 1 --seeds 0..250
+    cargo run --release -p tidings-sim -- run --nodes 3 --seeds 0..500
+    cargo run --release -p tidings-sim -- run --nodes 5 --seeds 0..250
+
+# The acceptance tests with a broker: nats, kafka, rabbitmq, or the URL of a broker that runs already.
+brokers broker filter="brokers::":
+    cargo build --release -p tidings-cli --features "brokers${ACCEPT_KAFKA_TLS:+,kafka-tls}"
+    cargo build --release -p tidings-bridges --features brokers --example broker_load
+    ACCEPT_BROKER={{broker}} {{accept_tests}} {{filter}}
+
+# The checks that a release must pass: half an hour on a machine that does nothing else.
+release-checks filter="":
+    cargo build --release --bin tidings --bin welcome
+    {{accept_tests}} release::{{filter}}
 
 # Plants each bug of tests/bugs in a copy of the sources; the simulator must catch all of them.
 bugs *patches="":

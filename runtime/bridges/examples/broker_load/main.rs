@@ -1,4 +1,4 @@
-//! Fills a broker, and checks the output of bridges. For `tests/accept/brokers.sh`.
+//! Fills a broker, and checks the output of bridges. For `tests/accept/brokers.rs`.
 //!
 //! ```text
 //! broker_load fill URL PLACE N      publishes N numbered messages with 500 keys
@@ -12,7 +12,7 @@
 //!
 //! PLACE is a stream of NATS, a topic of Kafka, or an exchange of RabbitMQ with a queue of this name.
 
-#![expect(clippy::print_stdout, reason = "its output is for a script")]
+#![expect(clippy::print_stdout, reason = "its output is for a test")]
 
 #[cfg(feature = "kafka")]
 mod kafka;

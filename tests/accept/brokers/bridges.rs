@@ -1,0 +1,239 @@
+//! Bridges to any broker lose nothing and keep the order of each key, while processes are killed.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::Instant;
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::brokers::route::*;
+use crate::brokers::server::{Broker, Kind, new_place};
+use crate::harness::*;
+
+/// Causes a fault several times, and returns how often. A fault proves little while the bridges
+/// are still connecting, so each fault waits until they copy again.
+fn interrupt(route: &mut Route, node: &mut Node, fault: fn(&mut Route, &mut Node)) -> u64 {
+    let (n_faults, mut n_while_copying) = (sized(3, 12), 0);
+    for _ in 0..n_faults {
+        route.wait_for_progress(node, n_read);
+        n_while_copying += u64::from(n_written(node) < route.n_messages);
+        fault(route, node);
+    }
+    println!("{n_while_copying} of {n_faults} faults came while the node copied");
+    assert!(0 < n_while_copying || !is_full_size());
+    n_faults
+}
+
+/// Three nodes with the default timeouts, which share both bridges.
+fn three_nodes(route: &Route) -> Cluster {
+    let cluster = Cluster::new(&[]);
+    let settings = cluster.folder.write("bridges.toml", route.bridges());
+    cluster.command("up -n 3 --port 0").env("TIDINGS_CONFIG", settings).text();
+    cluster
+}
+
+#[test]
+#[ignore = "broker"]
+fn nothing_is_lost_when_the_node_is_killed() {
+    let Some(mut route) = Broker::any(Kind::chosen()).map(Route::filled) else { return };
+    let mut node = Node::serving(&route.bridges());
+    let n_kills = interrupt(&mut route, &mut node, |route, node| node.serve(&route.bridges()));
+    let n_repeated = route.assert_copied(&node, n_kills * DUPLICATES_PER_FAULT);
+    let (_, deduplicates) = route.broker.kind.replays_and_deduplicates();
+    assert!(n_repeated == 0 || !deduplicates);
+}
+
+#[test]
+#[ignore = "broker"]
+fn nothing_is_lost_when_the_broker_is_killed() {
+    let Some(mut route) = Broker::own(Kind::chosen(), "").map(Route::filled) else { return };
+    let mut node = Node::serving(&route.bridges());
+    let n_kills = interrupt(&mut route, &mut node, |route, _| {
+        route.broker.crash();
+        route.broker.start();
+    });
+    route.assert_copied(&node, n_kills * DUPLICATES_PER_FAULT);
+}
+
+#[test]
+#[ignore = "broker"]
+fn bridges_continue_soon_after_the_broker_was_away() {
+    let Some(mut route) = Broker::own(Kind::chosen(), "").map(Route::filled) else { return };
+    let mut node = Node::serving(&route.bridges());
+    route.wait_for_progress(&node, n_read);
+    route.broker.crash();
+    // The events that wait for the broker must not be blamed for these crashes.
+    for _ in 0..4 {
+        sleep(secs(2));
+        node.serve(&route.bridges());
+    }
+    sleep(sized(secs(12), secs(45)));
+    route.broker.start();
+    let began = Instant::now();
+    route.wait_for_progress(&node, n_read);
+    if n_written(&node) < n_read(&node) {
+        route.wait_for_progress(&node, n_written);
+    }
+    assert!(began.elapsed() <= secs(15), "{:?}", began.elapsed());
+    route.assert_copied(&node, DUPLICATES_PER_FAULT);
+}
+
+#[test]
+#[ignore = "broker"]
+fn oversized_messages_and_a_missing_target_do_not_delay_other_messages() {
+    let Some(route) = Broker::any(Kind::chosen()).map(Route::filled) else { return };
+    route.broker.load("large", &route.source, 3).text();
+    let nowhere = bridge("nowhere", &route.broker.url, "write", "NOWHERE", "orders");
+    let node = Node::serving(&(route.bridges() + &nowhere));
+    route.assert_copied(&node, 0);
+    assert_eq!(node.events("bridge.in.refused").len(), 3);
+}
+
+mod alone {
+    use super::*;
+
+    /// Each of three nodes is killed, and then suspended, while messages are published.
+    #[test]
+    #[ignore = "broker"]
+    fn another_node_takes_over_the_bridges_of_a_node_that_fails() {
+        let Some(route) = Broker::any(Kind::chosen()).map(Route::new) else { return };
+        // Kafka notices a crash after `session.timeout.ms`.
+        let takeover_max = secs(if route.broker.kind == Kind::Kafka { 11 } else { 4 });
+        let (cluster, suspension) = (three_nodes(&route), sized(secs(4), secs(10)));
+        // Messages keep coming until the last fault is over.
+        let mut feeder = route.broker.load("fill", &route.source, route.n_messages);
+        feeder.arg((3 * (takeover_max + suspension + secs(2))).as_secs().to_string());
+        let mut feeder = Process::start(feeder, cluster.folder.join("feeder.log"));
+        route.wait_for_progress(&cluster, n_read);
+        for node in NODES {
+            cluster.run(&format!("kill {node}"));
+            let began = Instant::now();
+            // The events that were under way at the crash arrive within this time.
+            sleep(millis(300));
+            let before = n_read(&cluster);
+            wait_until(PATIENCE, || before < n_read(&cluster));
+            println!("{:?} after the crash of {node}, another node reads", began.elapsed());
+            assert!(began.elapsed() < takeover_max);
+            cluster.run(&format!("revive {node}"));
+        }
+        for pid in NODES.map(|node| cluster.pid(node)) {
+            signal(pid, Signal::STOP);
+            sleep(suspension);
+            signal(pid, Signal::CONT);
+        }
+        assert!(feeder.wait(secs(300)).success());
+        route.assert_copied(&cluster, 6 * DUPLICATES_PER_FAULT);
+    }
+}
+
+mod manual {
+    use super::*;
+
+    #[test]
+    #[ignore = "broker"]
+    fn a_new_group_reads_the_messages_that_another_group_has_acknowledged() {
+        let (replays, _) = Kind::chosen().replays_and_deduplicates();
+        if !replays {
+            return skip("this broker does not replay");
+        }
+        let Some(broker) = Broker::any(Kind::chosen()) else { return };
+        let route = Route::filled_with(broker, 20_000);
+        let mut node = Node::serving(&route.bridge_in());
+        route.wait_for_progress(&node, n_read);
+        node.stop();
+        fs::remove_dir_all(&node.data).unwrap();
+        node.serve(
+            &(route.bridge_in() + "group = \"tidings-test-replay\"\n" + &route.bridge_out()),
+        );
+        route.assert_copied(&node, 0);
+    }
+
+    #[test]
+    #[ignore = "broker"]
+    fn bridges_report_a_wrong_password_and_work_over_tls_with_the_right_one() {
+        if Kind::chosen() == Kind::Kafka && std::env::var_os("ACCEPT_KAFKA_TLS").is_none() {
+            return skip("it needs the feature kafka-tls, and ACCEPT_KAFKA_TLS");
+        }
+        let Some((broker, tls_url, access)) = Broker::protected(Kind::chosen()) else { return };
+        let route = Route::filled(broker);
+        let with_password = |password| {
+            let bridges = [route.bridge_in(), route.bridge_out()];
+            let bridges = bridges.map(|it| format!("{it}{access}password = {password:?}\n"));
+            bridges.concat().replace(&route.broker.url, &tls_url)
+        };
+        let mut node = Node::serving(&with_password("wrong"));
+        wait_until(PATIENCE, || node.run("bridge show in")["last_error"].is_string());
+        node.stop();
+        node.serve(&with_password("guest"));
+        route.assert_copied(&node, 0);
+    }
+
+    /// Each of three nodes is stopped twice while many messages wait, as for an update.
+    #[test]
+    #[ignore = "broker"]
+    fn nothing_is_lost_in_rolling_restarts() {
+        let Some(route) = Broker::any(Kind::chosen()).map(Route::filled) else { return };
+        let cluster = three_nodes(&route);
+        for node in NODES.repeat(2) {
+            signal(cluster.pid(node), Signal::TERM);
+            becomes(secs(60), 2, || cluster.n_running());
+            cluster.run(&format!("revive {node}"));
+        }
+        route.assert_copied(&cluster, 6 * DUPLICATES_PER_FAULT);
+    }
+
+    /// The broker's own client reads as its documentation advises, and writes the same headers. The
+    /// median of three rounds counts: a round can take less than a second, and a new JVM is slow.
+    #[test]
+    #[ignore = "broker"]
+    fn bridges_keep_up_with_the_client_of_the_broker() {
+        if !is_full_size() {
+            return skip("it needs ACCEPT_FULL");
+        }
+        let Some(mut route) = Broker::any(Kind::chosen()).map(Route::new) else { return };
+        let rounds = [(); 3].map(|()| {
+            let (mut node, n_messages) = (Node::new(), route.n_messages);
+            let mut renew = || {
+                (route.source, route.target) = (new_place(), new_place());
+                route.broker.fill(&route.source, n_messages);
+                [route.bridge_in(), route.bridge_out()]
+            };
+            let [bridge_in, bridge_out] = renew();
+            let read = rate(&mut node, &bridge_in, "topics/orders", "/end", n_messages);
+            let ack_floor = "/subscriptions/0/ack_floor";
+            let written = rate(&mut node, &bridge_out, "groups/bridge.out", ack_floor, n_messages);
+            renew();
+            let of_client = |action, place| {
+                route.broker.load(action, place, n_messages).json()["per_s"].as_f64().unwrap()
+            };
+            [read, of_client("speed", &route.source), written, of_client("write", &route.target)]
+        });
+        println!("per second, in by bridge and client, out by bridge and client: {rounds:.0?}");
+        let median = |idx: usize| {
+            let mut rates = rounds.map(|round| round[idx]);
+            rates.sort_by(f64::total_cmp);
+            rates[1]
+        };
+        let (in_min, out_min) =
+            if route.broker.kind == Kind::Kafka { (0.3, 0.2) } else { (0.4, 0.5) };
+        assert!(in_min <= median(0) / median(1) && out_min <= median(2) / median(3));
+    }
+
+    /// Runs the node until a counter has reached all messages. Returns the counter's growth per
+    /// second since its first sample above 0. A command for each sample would cost too much CPU time.
+    fn rate(node: &mut Node, settings: &str, path: &str, pointer: &str, n_messages: u64) -> f64 {
+        node.serve(settings);
+        let (began, mut samples) = (Instant::now(), Vec::new());
+        while samples.last().is_none_or(|(n, _)| *n < n_messages) {
+            assert!(began.elapsed() < secs(300), "{path} has reached {:?}", samples.last());
+            sleep(millis(40));
+            let shown = node.get(&format!("/v1/{path}")).unwrap().json().unwrap_or(json!({}));
+            let n = shown.pointer(pointer).and_then(|n| n.as_u64()).filter(|n| 0 < *n);
+            samples.extend(n.map(|n| (n, Instant::now())));
+        }
+        node.stop();
+        let [(first, began), .., (last, ended)] = samples[..] else { panic!("only one sample") };
+        (last - first) as f64 / (ended - began).as_secs_f64()
+    }
+}

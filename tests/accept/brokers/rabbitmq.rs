@@ -1,0 +1,176 @@
+//! The ways in which RabbitMQ returns, rejects and delays messages.
+//!
+//! Another program's part is played by the Python client pika. Unlike the client of the bridges, it
+//! can send texts that are not UTF-8.
+
+use std::process::Command;
+use std::thread::sleep;
+
+use serde_json::json;
+
+use crate::brokers::route::*;
+use crate::brokers::server::{Broker, Kind};
+use crate::harness::*;
+
+/// Whether pika is installed. If it is not, the current test is reported as skipped.
+fn has_pika() -> bool {
+    let is_there = Command::new("sh").args(["-c", "python3 -c 'import pika'"]).try_text().is_ok();
+    if !is_there {
+        skip("the Python package pika is not installed");
+    }
+    is_there
+}
+
+/// Runs lines of Python that have a `channel` to the broker, and returns their output.
+#[track_caller]
+fn with_channel(broker: &Broker, lines: &[&str]) -> String {
+    let connect = "channel = pika.BlockingConnection(pika.URLParameters(sys.argv[1])).channel()";
+    let program = format!("import pika, sys\n{connect}\n{}", lines.join("\n"));
+    Command::new("python3").args(["-c", &program, &broker.url]).text()
+}
+
+fn broker_with_pika() -> Option<Broker> {
+    has_pika().then(|| Broker::any(Kind::RabbitMq))?
+}
+
+/// RabbitMQ closes the channel for a message that it will never take.
+#[test]
+#[ignore = "broker"]
+fn only_the_events_that_the_broker_never_takes_become_dead_letters() {
+    let limits = "max_message_size = 65536\nframe_max = 8192\n";
+    let Some(Some(broker)) = has_pika().then(|| Broker::own(Kind::RabbitMq, limits)) else {
+        return;
+    };
+    // "unbound" is as after a crash between the creation of an exchange and its binding, and
+    // "chosen" is as an operator would bind a queue.
+    with_channel(
+        &broker,
+        &[
+            "for name in ('unbound', 'chosen'): channel.exchange_declare(name, 'topic', durable=True)",
+            "quorum = {'x-queue-type': 'quorum', 'x-single-active-consumer': True}",
+            "quorum['x-delivery-limit'] = 2**31 - 1",
+            "channel.queue_declare('unbound', durable=True, arguments=quorum)",
+            "for name in ('chosen', 'ids', 'ids-out'): channel.queue_declare(name, durable=True)",
+            "channel.queue_bind('chosen', 'chosen', 'wanted')",
+            "for id in ('', 'order 7'):",
+            "    channel.basic_publish('', 'ids', b'{}', pika.BasicProperties(message_id=id))",
+        ],
+    );
+    let creating = |name, direction, place, topic| {
+        bridge(name, &broker.url, direction, place, topic) + "create = true\n"
+    };
+    let writers = ["large", "headers", "copy", "unbound", "chosen"];
+    let settings = [
+        writers.map(|name| creating(name, "write", name, name)).concat(),
+        creating("back", "read", "copy", "back"),
+        bridge("ids", &broker.url, "read", "ids", "ids"),
+        creating("ids-out", "write", "ids-out", "ids"),
+    ];
+    let node = Node::serving(&settings.concat());
+    let (small, text) = (|key| json!({ "key": key }), |n_bytes| "a".repeat(n_bytes));
+    let large = |key| json!({ "key": key, "data": text(100_000) });
+    node.publish_fields("large", [large("k"), small("k"), large("b"), small("c")]);
+    let with_header = |name, value| json!({ "key": "k", "headers": [[name, value]] });
+    let too_long = [with_header("A".to_owned(), text(10_000)), with_header(text(300), text(1))];
+    node.publish_fields("headers", too_long);
+    node.publish_fields("headers", [small("k")]);
+    let copies = json!([["CC", "boss@example.com"], ["BCC", "audit@example.com"]]);
+    node.publish_fields("copy", [json!({ "key": "k", "headers": copies })]);
+    node.publish_fields("unbound", [json!({})]);
+    node.publish_fields("chosen", [small("other")]);
+
+    let expected = json!({ "copied": 2, "refused": 2, "lag": 0, "state": "running", "last_error": "larger than" });
+    node.bridge_becomes("large", expected);
+    node.bridge_becomes("headers", json!({ "copied": 1, "refused": 2, "lag": 0 }));
+    let copies = r#"["BCC","audit@example.com"],["CC","boss@example.com"]"#;
+    wait_until(PATIENCE, || json!(node.events("back")).to_string().contains(copies));
+    node.bridge_becomes("unbound", json!({ "copied": 1 }));
+    // The quotation mark ends the text of the error.
+    let unrouted = json!({ "copied": 0, "state": "failing", "last_error": "NO_ROUTE\"" });
+    node.bridge_becomes("chosen", unrouted);
+    node.bridge_becomes("ids-out", json!({ "copied": 2 }));
+    let print_ids = "print([channel.basic_get('ids-out')[1].message_id for _ in range(2)])";
+    assert_contains(&with_channel(&broker, &[print_ids]), "order 7");
+}
+
+/// The queue is bound in the middle of a batch, again and again.
+#[test]
+#[ignore = "broker"]
+fn later_events_of_a_key_do_not_overtake_the_events_that_were_returned() {
+    let Some(broker) = broker_with_pika() else { return };
+    let route = Route::filled_with(broker, 20_000);
+    let mut node = Node::serving(&route.bridge_in());
+    wait_until(secs(180), || route.n_messages <= n_read(&node));
+    route.broker.fill(&route.target, 0);
+    let out = format!("out = '{}'", route.target);
+    with_channel(&route.broker, &[&out, "channel.queue_unbind(out, out, '#')"]);
+    node.spawn(node.with_settings(tidings("serve --quiet"), &route.bridges()));
+    with_channel(
+        &route.broker,
+        &[
+            &out,
+            "for _ in range(2000):",
+            "    if channel.queue_declare(out, passive=True).method.message_count > 5000: break",
+            "    channel.queue_unbind(out, out, '#')",
+            "    channel.queue_bind(out, out, '#')",
+        ],
+    );
+    assert_contains(&node.run("bridge show out").to_string(), "no queue takes it");
+    route.assert_copied(&node, DUPLICATES_PER_FAULT);
+}
+
+mod manual {
+    use super::*;
+
+    /// The client of the bridges ends its connection if a text is not UTF-8. The queue drops a message
+    /// that has returned 20 times.
+    #[test]
+    #[ignore = "broker"]
+    fn an_unreadable_message_costs_no_other_message() {
+        let Some(route) = broker_with_pika().map(Route::new) else { return };
+        route.broker.fill(&route.source, 0);
+        let unreadable = r"pika.BasicProperties(content_type=b'\xff')";
+        let publish = format!("channel.basic_publish('{}', '', b'', {unreadable})", route.source);
+        with_channel(&route.broker, &["channel.confirm_delivery()", &publish]);
+        route.broker.fill(&route.source, route.n_messages);
+        route.assert_copied(&Node::serving(&route.bridges()), DUPLICATES_PER_FAULT);
+    }
+
+    /// RabbitMQ returns messages for which no queue is bound, and rejects messages for a full queue.
+    #[test]
+    #[ignore = "broker"]
+    fn events_that_the_broker_does_not_store_do_not_count_as_copied() {
+        let Some(broker) = broker_with_pika() else { return };
+        let route = Route::filled_with(broker, 20_000);
+        with_channel(
+            &route.broker,
+            &[
+                &format!("out, full = '{0}', '{0}-full'", route.target),
+                "channel.exchange_declare(out, 'topic', durable=True)",
+                "limit = {'x-max-length': 0, 'x-overflow': 'reject-publish'}",
+                "channel.queue_declare(full, durable=True, arguments=limit)",
+                "for key in range(0, 500, 2): channel.queue_bind(full, out, f'k{key}')",
+            ],
+        );
+        let node = Node::serving(&route.bridges());
+        route.wait_for_progress(&node, n_read);
+        sleep(secs(5));
+        let bridge = node.run("bridge show out");
+        assert!(bridge["copied"] == 0 && bridge["last_error"].is_string(), "{bridge}");
+    }
+
+    /// A queue that recovers answers only after the bridge has given up. That subscription must not
+    /// stay the active subscription.
+    #[test]
+    #[ignore = "broker"]
+    fn a_queue_that_answers_late_is_read() {
+        let Some(broker) = Broker::own(Kind::RabbitMq, "") else { return };
+        let route = Route::filled_with(broker, 20_000);
+        route.broker.evaluate(&format!("sys:suspend('%2F_{}').", route.source));
+        let node = Node::serving(&route.bridges());
+        sleep(secs(12));
+        route.broker.evaluate(&format!("sys:resume('%2F_{}').", route.source));
+        route.wait_for_progress(&node, n_read);
+        route.assert_copied(&node, DUPLICATES_PER_FAULT);
+    }
+}

@@ -1,0 +1,101 @@
+//! Topics that the broker stores, and whose events several processes share.
+
+use std::collections::BTreeSet;
+use std::thread;
+
+use serde_json::Value;
+
+use crate::brokers::server::{Broker, Kind, new_place};
+use crate::harness::*;
+use crate::verify::verify;
+
+/// The chosen broker, if it can store topics.
+fn broker() -> Option<Broker> {
+    if Kind::chosen() == Kind::RabbitMq {
+        skip("RabbitMQ cannot store topics");
+        return None;
+    }
+    Broker::any(Kind::chosen())
+}
+
+/// Three processes share the events. A process that is killed loses its data.
+#[track_caller]
+fn verify_at(broker: &Broker, faults: &str) -> Value {
+    let load = sized("--for 20s --rate 300", "--for 3m --rate 2000");
+    verify(&format!("--broker {} {load} {faults}", broker.url))
+}
+
+/// The processes have the default timeouts, and lose their partitions if they wait too long for a core.
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "broker"]
+    fn guarantees_hold_when_processes_are_killed() {
+        let Some(broker) = broker() else { return };
+        verify_at(&broker, sized("--kill-every 6s", "--kill-every 10s"));
+    }
+
+    #[test]
+    #[ignore = "broker"]
+    fn guarantees_hold_when_processes_are_suspended() {
+        let Some(broker) = broker() else { return };
+        let pauses = sized("--pause-every 14s", "--pause-every 15s");
+        verify_at(&broker, pauses);
+        // No other process takes over the partitions that the only process has lost. With NATS, that
+        // is the same case as above.
+        if broker.kind == Kind::Kafka {
+            verify_at(&broker, &format!("--processes 1 --kill-every 0s {pauses}"));
+        }
+    }
+
+    /// The stream exists already, and has no partitions.
+    #[test]
+    #[ignore = "broker"]
+    fn guarantees_hold_in_a_stream_that_another_program_has_created() {
+        if Kind::chosen() != Kind::Nats {
+            return skip("only NATS has streams without partitions");
+        }
+        let (Some(broker), stream) = (broker(), new_place()) else { return };
+        broker.fill(&stream, 0);
+        verify_at(&broker, &format!("--topic {stream} --kill-every {}", sized("6s", "10s")));
+    }
+
+    #[test]
+    #[ignore = "broker"]
+    fn two_processes_with_the_example_services_share_the_mails_and_both_count() {
+        const N_USERS: usize = 1_000;
+        const N_CLIENTS: usize = 8;
+        let Some(broker) = broker() else { return };
+        let topics = [format!("users={}", new_place()), format!("mail={}", new_place())];
+        let settings =
+            format!("[broker]\nurl = {:?}\ntopics = {topics:?}\npartitions = 12", broker.url);
+        let mut nodes = [Node::new(), Node::new()];
+        for node in &mut nodes {
+            node.spawn(node.with_settings(demo(), &settings));
+        }
+        nodes.iter_mut().for_each(Node::wait_until_ready);
+        let sign_up =
+            |n: usize| assert_eq!(nodes[n % 2].sign_up(&format!("user{n}@example.org")), 201);
+        thread::scope(|scope| {
+            for first in 0..N_CLIENTS {
+                scope.spawn(move || (first..N_USERS).step_by(N_CLIENTS).for_each(sign_up));
+            }
+        });
+
+        let mails = || nodes.iter().flat_map(Node::mails);
+        let n_mailed =
+            || mails().map(|it| it["event_id"].to_string()).collect::<BTreeSet<_>>().len();
+        let n_counted = || nodes.each_ref().map(|node| node.n_counted() as usize);
+        becomes(secs(60), (N_USERS, [N_USERS; 2]), || (n_mailed(), n_counted()));
+        assert_eq!(mails().count(), N_USERS);
+    }
+
+    #[test]
+    #[ignore = "broker"]
+    fn processes_that_start_and_stop_gracefully_repeat_no_event() {
+        let Some(broker) = broker() else { return };
+        let report = verify_at(&broker, sized("--join-every 6s", "--join-every 10s"));
+        assert_eq!(report["duplicates"], 0);
+    }
+}

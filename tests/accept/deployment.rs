@@ -1,0 +1,90 @@
+//! The files for systemd, Compose and Kubernetes.
+//!
+//! The validators need no network: `apt-get install systemd`, and
+//! `pip install check-jsonschema kubernetes-validate`.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::harness::*;
+
+const UNIT: &str = include_str!("../../cluster-config/systemd/tidings.service");
+const COMPOSE: &str = "cluster-config/compose.yaml";
+
+fn kubernetes_files() -> Vec<PathBuf> {
+    let files = fs::read_dir("cluster-config/kubernetes").unwrap().map(|it| it.unwrap().path());
+    files.filter(|file| file.extension().is_some_and(|it| it == "yaml")).collect()
+}
+
+/// The program that the unit starts, and its arguments.
+fn command_of_unit() -> (&'static str, &'static str) {
+    line_after(UNIT, "ExecStart=").split_once(' ').unwrap()
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_unit_is_valid() {
+    if !is_installed("systemd-analyze") {
+        return;
+    }
+    // The unit names an installed program, which this machine may not have.
+    let (folder, program) = (Folder::new(), command_of_unit().0);
+    let unit = folder.write("tidings.service", UNIT.replace(program, binary().to_str().unwrap()));
+    let output = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(unit).output();
+    // Unknown settings are only warnings, and other units may have warnings too.
+    let (is_valid, said) = output.map(|it| (it.status.success(), format!("{it:?}"))).unwrap();
+    assert!(is_valid && !said.contains("tidings.service"), "{said}");
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_compose_file_is_valid() {
+    if is_installed("check-jsonschema") {
+        let arguments = ["--builtin-schema", "vendor.compose-spec", COMPOSE];
+        Command::new("check-jsonschema").args(arguments).text();
+    }
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_kubernetes_files_are_valid() {
+    if is_installed("kubernetes-validate") {
+        let files = kubernetes_files();
+        Command::new("kubernetes-validate").args(["--strict", "--quiet"]).args(files).text();
+    }
+}
+
+/// A node refuses variables that it does not know.
+#[test]
+#[ignore = "acceptance"]
+fn all_variables_in_the_files_exist() {
+    fn variables(text: &str) -> BTreeSet<&str> {
+        let words = text.split(|c: char| !c.is_ascii_uppercase() && c != '_');
+        words.filter(|word| word.starts_with("TIDINGS_") && word.contains("__")).collect()
+    }
+    let files =
+        kubernetes_files().iter().map(text_of).collect::<String>() + &text_of(COMPOSE) + UNIT;
+    let reference = tidings("config reference --quiet").text();
+    let (used, known) = (variables(&files), variables(&reference));
+    assert!(!used.is_empty() && used.is_subset(&known), "{:?}", &used - &known);
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_unit_runs_a_node_and_does_not_restart_one_with_wrong_settings() {
+    let mut node = Node::new();
+    let with_settings = |folder: &Folder, settings| {
+        let mut command = tidings(command_of_unit().1);
+        command.env("TIDINGS_CONFIG", folder.write("tidings.toml", settings));
+        command
+    };
+    node.start(with_settings(&node.folder, ""));
+    node.stop();
+
+    let wrong = with_settings(&node.folder, r#"http.port = "none""#);
+    let status = Process::start(wrong, node.folder.join("wrong.log")).wait(secs(20));
+    let code = line_after(UNIT, "RestartPreventExitStatus=").parse().unwrap();
+    assert_eq!(status.code(), Some(code));
+}

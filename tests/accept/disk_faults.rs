@@ -1,0 +1,291 @@
+//! Disk faults under load: slow and failed syncs, failed writes, and full or read-only disks.
+//!
+//! After each fault of a lone node, the node restarts in the same directory without a fault, and
+//! every acknowledged event must be there.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::os::unix::process::ExitStatusExt;
+use std::process::Command;
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant, SystemTime};
+
+use crate::harness::*;
+
+/// Requests per second.
+const RATE: u64 = 300;
+/// The first segment of a new node.
+const FIRST_SEGMENT: &str = "log/0000000000000000.seg";
+const READ: &str = "/v1/topics/users/events?from=0&limit=5";
+/// The code of the problem that a full disk causes.
+const DISK_IS_FULL: &str = "T0124";
+
+fn assert_nothing_is_lost(mut node: Node, requests: &[Request]) {
+    node.kill();
+    node.start(demo());
+    node.assert_handled(requests);
+    node.stop();
+}
+
+/// Every refusal has a documented reason: too much in flight, no leader, disk full, or stopping.
+fn assert_refusals_are_typed(requests: &[Request]) {
+    for request in requests {
+        if let Outcome::Refused(status, code) = &request.outcome {
+            assert!(matches!(status, 429 | 503) && !code.is_empty(), "{request:?}");
+        }
+    }
+}
+
+/// The 300th call on the open segment fails: the process exits at once and acknowledges nothing
+/// more. If the fault lasts, the next start must fail as well.
+fn assert_node_exits(fault: &str, is_lasting: bool) {
+    /// The failing call is delayed, so that the responses for earlier events arrive before it ends.
+    const DELAY: Duration = millis(400);
+    /// The longest way of a response from the node to this process, on a busy machine.
+    const ON_ITS_WAY: Duration = millis(250);
+    let Some(strace) = Strace::new() else { return };
+    let mut node = Node::new();
+    let when = if is_lasting { "300+" } else { "300" };
+    let delayed = format!("{fault}:delay_enter={}:when={when}", DELAY.as_micros());
+    node.start(strace.around(&demo(), &delayed, Some(&node.data.join(FIRST_SEGMENT))));
+    let load = SignUps::start(&node, RATE);
+    assert!(!node.process().wait(secs(30)).success());
+    let ended = SystemTime::now();
+    sleep(ON_ITS_WAY);
+    let requests = load.stop();
+
+    let began = strace.first_fault();
+    let failed = began + DELAY;
+    assert!(ended < failed + secs(1), "it ended after {:?}", ended.duration_since(failed));
+    let acknowledged = || requests.iter().filter(|request| request.is_acknowledged());
+    for request in acknowledged() {
+        let is_from_before = request.sent <= began && request.answered <= began + ON_ITS_WAY;
+        assert!(is_from_before, "{request:?}, although the failed call began at {began:?}");
+    }
+    // The fault struck in the middle of the load.
+    assert!(acknowledged().any(|request| request.answered <= began));
+    assert!(requests.iter().any(|request| request.sent < failed && began < request.answered));
+    if is_lasting {
+        let from_the_start = strace.around(&demo(), &format!("{fault}:when=1+"), None);
+        assert!(!node.spawn(from_the_start).wait(secs(20)).success());
+    }
+    assert_nothing_is_lost(node, &requests);
+}
+
+/// Calls on one file or on all files are slow or interrupted. The node keeps acknowledging, and its
+/// probes and reads do not wait for the disk.
+fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
+    let Some(strace) = Strace::new() else { return };
+    let mut node = Node::new();
+    node.start(strace.around(&demo(), fault, file.map(|file| node.data.join(file)).as_deref()));
+    let load = SignUps::start(&node, RATE);
+    load.wait_for(secs(30), Request::is_acknowledged);
+    let probe = |path, goes_on: &dyn Fn() -> bool| {
+        let mut get = node.connect();
+        while goes_on() {
+            let began = Instant::now();
+            assert_eq!(get(path).unwrap().status, 200, "{path}");
+            assert!(began.elapsed() < secs(1), "{path} took {:?}", began.elapsed());
+            sleep(millis(25));
+        }
+    };
+    meanwhile(["/livez", "/readyz", READ], probe, || sleep(duration));
+    let (requests, began) = (load.stop(), strace.first_fault());
+    assert!(requests.iter().any(|request| request.is_acknowledged() && began < request.answered));
+    assert_refusals_are_typed(&requests);
+    assert_nothing_is_lost(node, &requests);
+}
+
+/// Without a small disk, strace lets the preparation of a segment fail.
+#[test]
+#[ignore = "acceptance"]
+fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
+    let (disk, mut node) = (SmallDisk::mount(), Node::new());
+    let strace;
+    if let Some(disk) = &disk {
+        node.data = disk.join("data");
+        node.start(demo());
+    } else {
+        strace = Strace::new();
+        let Some(strace) = &strace else { return };
+        // Each attempt fails at its first call, once a second. That lasts long enough for
+        // publishes, which wait up to 5 s, to be refused, and for stored events to be settled.
+        let prepared = node.data.join("log/0000000000000002.seg.tmp");
+        node.start(strace.around(&demo(), "pwritev:error=ENOSPC:when=4..16", Some(&prepared)));
+    }
+    // Read models must keep up: the file of one that is behind could not grow on a full disk.
+    let load = SignUps::start(&node, RATE / 4);
+    // Acks, transactions and dead letters continue only if there is a prepared segment.
+    wait_until(secs(60), || node.data.join("log/0000000000000001.seg").exists());
+    // The services may need some space for their own files. A segment needs more.
+    disk.iter().for_each(|disk| disk.fill(65 << 20));
+
+    let is_refused = |it: &Request| it.outcome == Outcome::Refused(503, DISK_IS_FULL.to_owned());
+    let refused = load.wait_for(secs(30), is_refused);
+    node.wait_until_settled();
+    assert_eq!(node.get(READ).unwrap().status, 200);
+    assert_eq!(node.get("/readyz").unwrap().status, 503);
+    assert!(load.so_far().iter().rev().take(20).any(is_refused), "the disk is not full any more");
+
+    disk.iter().for_each(SmallDisk::free);
+    load.wait_for(secs(60), |request| request.is_acknowledged() && refused.answered < request.sent);
+    let requests = load.stop();
+    assert_refusals_are_typed(&requests);
+    assert_nothing_is_lost(node, &requests);
+}
+
+/// A node notices a full disk when it prepares a segment: after 8 MiB, and again after 40 MiB.
+#[test]
+#[ignore = "acceptance"]
+fn three_nodes_store_events_with_one_full_disk_and_refuse_them_with_two() {
+    let Some(second) = SmallDisk::mount() else { return };
+    let third = SmallDisk::mount().unwrap();
+    let cluster = Cluster::started(&[RELAXED]);
+    cluster.run("down");
+    for (node, disk) in [("n2", &second), ("n3", &third)] {
+        Command::new("mv").arg(cluster.file(node, "data")).arg(disk.join("data")).text();
+        symlink(disk.join("data"), cluster.file(node, "data")).unwrap();
+    }
+    cluster.run("up");
+
+    third.fill(0);
+    cluster.publish_megabytes(30).unwrap();
+    let is_paused = |node: &&serde_json::Value| node["disk_space"].to_string().contains("_paused");
+    assert_eq!(cluster.members().iter().filter(is_paused).count(), 1);
+    assert!(cluster.try_run("node safe-to-stop n1").is_err());
+
+    second.fill(0);
+    assert_contains(&cluster.publish_megabytes(30).unwrap_err(), DISK_IS_FULL);
+
+    second.free();
+    third.free();
+    eventually(secs(30), || cluster.publish(0));
+    assert_eq!(cluster.n_running(), 3);
+}
+
+/// The new node is killed three times while it receives a snapshot. Then it is killed at its first
+/// rename of a file, after a restart at the second, and so on. The other nodes purge their logs
+/// meanwhile.
+#[test]
+#[ignore = "acceptance"]
+fn a_new_node_that_crashes_while_it_joins_gets_all_retained_events() {
+    if cfg!(debug_assertions) && !is_full_size() {
+        return skip("it needs a release build, because logs are purged only after 512 MiB");
+    }
+    let Some(strace) = Strace::new() else { return };
+    let cluster = Cluster::started(&[RELAXED, ("TIDINGS_RETENTION__BYTES", "512MiB")]);
+    cluster.publish_megabytes(700).unwrap();
+    // Otherwise the new node would get the whole log, and no snapshot.
+    let has_purged = |node: &&str| !cluster.file(node, "data").join(FIRST_SEGMENT).exists();
+    wait_until(secs(30), || NODES.iter().all(has_purged));
+    let new = cluster.add_node();
+    let start = |fault: &str| {
+        let command = strace.around(&cluster.serve(&new), fault, None);
+        Process::start(command, cluster.folder.join("new.log"))
+    };
+
+    for _ in 0..3 {
+        // The last crash may have left a file.
+        let began = SystemTime::now();
+        let is_new = |file: &fs::DirEntry| {
+            began < file.metadata().and_then(|it| it.modified()).unwrap_or(began)
+        };
+        let has_half_a_snapshot = || {
+            let files = fs::read_dir(cluster.file(&new, "data/ckpt/0")).into_iter().flatten();
+            files
+                .flatten()
+                .filter(is_new)
+                .any(|it| it.path().to_string_lossy().ends_with(".snap.tmp"))
+        };
+        // Its syncs are slow, so that the unfinished file can be seen.
+        start("fsync,fdatasync:delay_enter=100000").wait_until(secs(30), has_half_a_snapshot);
+    }
+    let crashes_at_rename = |n: &u32| {
+        thread::scope(|scope| {
+            scope.spawn(|| cluster.publish_megabytes(40).unwrap());
+            let (mut node, began) =
+                (start(&format!("rename:signal=KILL:when={n}")), Instant::now());
+            wait_until(secs(20), || node.ended().is_some() || secs(10) < began.elapsed());
+            node.terminate().signal() == Some(9)
+        })
+    };
+    assert_ne!((1..=8).filter(crashes_at_rename).count(), 0);
+
+    cluster.run(&format!("revive {new}"));
+    cluster.at(&NODES).run(&format!("node replace n3 --with {new} --timeout 60s"));
+    let retained = |node: &str| -> Vec<_> {
+        let events = cluster.at(&[node]).events("t").into_iter();
+        events.map(|event| (event["offset"].clone(), event["id"].clone())).collect()
+    };
+    let expected = retained("n1");
+    assert!(!expected.is_empty());
+    assert_eq!(retained(&new), expected);
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn one_failed_sync_ends_the_node() {
+        assert_node_exits("fdatasync:error=EIO", false);
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn syncs_that_fail_for_ever_end_the_node_and_its_next_start() {
+        assert_node_exits("fdatasync:error=EIO", true);
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn a_failed_write_ends_the_node() {
+        assert_node_exits("pwritev:error=EIO", false);
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn a_write_that_takes_nothing_ends_the_node() {
+        assert_node_exits("pwritev:retval=0", false);
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn a_disk_that_turns_read_only_ends_the_node_and_its_next_start() {
+        assert_node_exits("pwritev,fdatasync:error=EROFS", true);
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn the_node_goes_on_when_writes_are_interrupted() {
+        assert_node_goes_on("pwritev:error=EINTR:when=100+7", Some(FIRST_SEGMENT), secs(3));
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn the_node_goes_on_when_every_sync_takes_200_ms_more() {
+        assert_node_goes_on("fdatasync:delay_exit=200000:when=100+", None, secs(5));
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn the_node_goes_on_when_a_sync_stalls_for_5_s() {
+        assert_node_goes_on("fdatasync:delay_enter=5000000:when=300", Some(FIRST_SEGMENT), secs(9));
+    }
+
+    /// One sync of the leader takes 10 s. The other nodes have the entries that it could not write.
+    #[test]
+    #[ignore = "acceptance"]
+    fn another_node_leads_when_the_disk_of_the_leader_stalls() {
+        let Some(strace) = Strace::new() else { return };
+        let cluster = Cluster::started(&[RELAXED]);
+        let old = cluster.leader();
+        let _tracer = strace.attach(cluster.pid(&old), "fdatasync:delay_enter=10000000:when=1");
+        for n in 0..20 {
+            let began = Instant::now();
+            cluster.publish(n).unwrap();
+            assert!(began.elapsed() < secs(5), "event {n} took {:?}", began.elapsed());
+        }
+        assert_ne!(cluster.leader(), old);
+    }
+}

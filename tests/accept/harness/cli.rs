@@ -1,0 +1,151 @@
+//! The `tidings` command, used as scripts use it: with its exit code and its JSON output.
+
+use std::env::var_os;
+use std::fmt::Display;
+use std::io::Write;
+use std::path::{Path, PathBuf, absolute};
+use std::process::{Command, Output, Stdio};
+
+use serde_json::Value;
+
+/// The binary under test.
+pub(crate) fn binary() -> PathBuf {
+    let built = Path::new(env!("CARGO_BIN_EXE_test-node")).with_file_name("tidings");
+    absolute(var_os("ACCEPT_BINARY").map_or(built, PathBuf::from)).unwrap()
+}
+
+/// Another program of the same build.
+pub(crate) fn program_beside_binary(name: &str) -> PathBuf {
+    let path = binary().with_file_name(name);
+    assert!(path.exists(), "{} is not built; see the justfile", path.display());
+    path
+}
+
+/// The binary under test with these arguments, which are separated by spaces.
+pub(crate) fn tidings(words: &str) -> Command {
+    let mut command = Command::new(binary());
+    command.args(words.split_whitespace());
+    command
+}
+
+#[track_caller]
+pub(crate) fn number(value: &Value) -> u64 {
+    value.as_u64().unwrap_or_else(|| panic!("{value} is not a whole number"))
+}
+
+/// Runs a command to its end.
+pub(crate) trait Run {
+    /// Returns the standard output, or everything that is known about the failure.
+    fn try_text(&mut self) -> Result<String, String>;
+
+    #[track_caller]
+    fn text(&mut self) -> String {
+        match self.try_text() {
+            Ok(text) => text,
+            Err(failure) => panic!("{failure}"),
+        }
+    }
+
+    /// The last line of the standard output.
+    #[track_caller]
+    fn json(&mut self) -> Value {
+        last_json(&self.text())
+    }
+}
+
+impl Run for Command {
+    fn try_text(&mut self) -> Result<String, String> {
+        let output = self.output().unwrap_or_else(|error| panic!("{self:?}: {error}"));
+        result_of(self, &output)
+    }
+}
+
+fn result_of(command: &Command, output: &Output) -> Result<String, String> {
+    let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    if output.status.success() {
+        return Ok(out.into_owned());
+    }
+    Err(format!("{command:?} ended with {}\n{out}{err}", output.status))
+}
+
+fn last_json(text: &str) -> Value {
+    text.lines().last().map_or(Value::Null, |line| serde_json::from_str(line).expect(line))
+}
+
+/// One node or several nodes, to which the command can talk.
+pub(crate) trait Cli {
+    /// The command with these arguments, set up so that it finds the nodes.
+    fn command(&self, words: &str) -> Command;
+
+    fn try_run(&self, words: &str) -> Result<Value, String> {
+        Ok(last_json(&self.command(&format!("-o json {words}")).try_text()?))
+    }
+
+    #[track_caller]
+    fn run(&self, words: &str) -> Value {
+        self.command(&format!("-o json {words}")).json()
+    }
+
+    fn try_list(&self, words: &str) -> Result<Vec<Value>, String> {
+        let text = self.command(&format!("-o jsonl {words}")).try_text()?;
+        Ok(text.lines().map(last_json).collect())
+    }
+
+    #[track_caller]
+    fn list(&self, words: &str) -> Vec<Value> {
+        self.try_list(words).unwrap()
+    }
+
+    /// All events of a topic.
+    #[track_caller]
+    fn events(&self, topic: &str) -> Vec<Value> {
+        self.list(&format!("tail {topic} --from start --no-follow"))
+    }
+
+    /// Publishes one event to the topic `t`.
+    fn publish(&self, data: impl Into<Value>) -> Result<Value, String> {
+        self.try_run(&format!("publish t {} --type a.v1", data.into()))
+    }
+
+    /// Publishes events with one command, which reads them as they come.
+    fn publish_all(
+        &self,
+        topic: &str,
+        events: impl IntoIterator<Item: Display>,
+    ) -> Result<(), String> {
+        let mut command = self.command(&format!("publish {topic} --file - -o none"));
+        let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut input = child.stdin.take().unwrap();
+        let mut lines = events.into_iter().map(|event| format!("{event}\n"));
+        let written = lines.try_for_each(|line| input.write_all(line.as_bytes()));
+        drop(input);
+        result_of(&command, &child.wait_with_output().unwrap())?;
+        written.map_err(|error| error.to_string())
+    }
+
+    /// Publishes events of one megabyte each to the topic `t`.
+    fn publish_megabytes(&self, n: usize) -> Result<(), String> {
+        let event = format!(r#"{{"type":"a.v1","data":"{}"}}"#, "a".repeat(1_000_000));
+        self.publish_all("t", std::iter::repeat_n(&event, n))
+    }
+
+    /// The output of `tidings status`, also if the node is not healthy. It is null without an answer.
+    fn status(&self) -> Value {
+        let output = self.command("-o json status").output().unwrap();
+        last_json(&String::from_utf8_lossy(&output.stdout))
+    }
+
+    /// Whether `tidings status` reports that a node is down.
+    fn shows_a_node_down(&self) -> bool {
+        self.status()["problems"].as_array().unwrap().iter().any(|it| it["kind"] == "node_down")
+    }
+}
+
+/// The URLs of nodes, in the order in which they are asked.
+pub(crate) struct Servers(pub(crate) Vec<String>);
+
+impl Cli for Servers {
+    fn command(&self, words: &str) -> Command {
+        tidings(&format!("--server {} {words}", self.0.join(",")))
+    }
+}

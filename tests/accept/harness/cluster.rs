@@ -1,0 +1,121 @@
+//! A cluster that `tidings up` runs in a folder of its own.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::harness::{Cli, Folder, Servers, eventually, node, number, secs, tidings};
+
+pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
+/// Three nodes and their load share the cores of one machine, so most tests relax the timeouts.
+pub(crate) const RELAXED: (&str, &str) = ("TIDINGS_REPLICA__TIMEOUTS", "relaxed");
+
+/// Commands run in the cluster's folder, where they find the nodes without further flags.
+pub(crate) struct Cluster {
+    variables: Vec<(&'static str, &'static str)>,
+    pub(crate) folder: Folder,
+}
+
+impl Cluster {
+    /// A cluster that has no nodes yet. All its commands get these variables.
+    pub(crate) fn new(variables: &[(&'static str, &'static str)]) -> Self {
+        Self { variables: variables.to_vec(), folder: Folder::new() }
+    }
+
+    /// Three running nodes with the topic `t`.
+    #[track_caller]
+    pub(crate) fn started(variables: &[(&'static str, &'static str)]) -> Self {
+        let cluster = Self::new(variables);
+        cluster.run("up -n 3 --port 0");
+        cluster.run("topic create t");
+        cluster
+    }
+
+    /// A file in the directory of a node, such as `node.toml`, `log.txt` or `data`.
+    pub(crate) fn file(&self, node: &str, name: &str) -> PathBuf {
+        self.folder.join(".tidings/cluster").join(node).join(name)
+    }
+
+    /// The command that runs a node without `tidings up`.
+    pub(crate) fn serve(&self, node: &str) -> Command {
+        let mut command = self.command("serve --quiet");
+        command.env("TIDINGS_CONFIG", self.file(node, "node.toml"));
+        command
+    }
+
+    /// Talks only to these nodes, and asks them in this order.
+    pub(crate) fn at(&self, nodes: &[&str]) -> Servers {
+        Servers(nodes.iter().map(|node| text(&self.process_of(node)["url"])).collect())
+    }
+
+    #[track_caller]
+    pub(crate) fn pid(&self, node: &str) -> u64 {
+        number(&self.process_of(node)["pid"])
+    }
+
+    pub(crate) fn is_ready(&self, node: &str) -> bool {
+        let url = text(&self.process_of(node)["url"]);
+        node::is_ready(url.rsplit(':').next().unwrap().parse().unwrap())
+    }
+
+    pub(crate) fn n_running(&self) -> usize {
+        self.list("ps").iter().filter(|node| node["pid"].is_number()).count()
+    }
+
+    /// The members of the cluster.
+    #[track_caller]
+    pub(crate) fn members(&self) -> Vec<Value> {
+        self.run("node ls").as_array().unwrap().clone()
+    }
+
+    #[track_caller]
+    pub(crate) fn n_voters(&self) -> usize {
+        let is_voter = |node: &&Value| node["role"] == "leader" || node["role"] == "follower";
+        self.members().iter().filter(is_voter).count()
+    }
+
+    /// The first node with this role. There is no leader for a moment while leadership moves.
+    #[track_caller]
+    pub(crate) fn with_role(&self, role: &str) -> String {
+        eventually(secs(10), || {
+            let members = self.try_run("node ls")?;
+            let node = members.as_array().unwrap().iter().find(|node| node["role"] == role);
+            node.map(|node| text(&node["name"])).ok_or(format!("no {role} in {members}"))
+        })
+    }
+
+    pub(crate) fn leader(&self) -> String {
+        self.with_role("leader")
+    }
+
+    /// Prepares a further node without starting it, and returns its name.
+    pub(crate) fn add_node(&self) -> String {
+        text(&self.run("node add")["node"])
+    }
+
+    fn process_of(&self, node: &str) -> Value {
+        self.list("ps").into_iter().find(|process| process["node"] == node).unwrap()
+    }
+}
+
+impl Cli for Cluster {
+    fn command(&self, words: &str) -> Command {
+        let mut command = tidings(words);
+        command.current_dir(self.folder.path()).envs(self.variables.iter().copied());
+        command
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        // After a failure, the last lines of the logs must not be the lines of a shutdown.
+        for node in self.try_list("ps").unwrap_or_default() {
+            let _ = self.try_run(&format!("kill {}", text(&node["node"])));
+        }
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap().to_owned()
+}

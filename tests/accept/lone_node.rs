@@ -1,0 +1,109 @@
+//! One node: the way of a sign-up, SIGKILLs under load, bad input, and the time that a start takes.
+
+use std::thread::sleep;
+use std::time::Instant;
+
+use serde_json::json;
+
+use crate::harness::*;
+
+#[test]
+fn a_sign_up_is_mailed_and_counted_in_time_and_has_a_delivery_history() {
+    let mut node = Node::started(demo());
+    let began = Instant::now();
+    assert_eq!(node.sign_up("ada@example.org"), 201);
+    wait_until(secs(5), || !node.mails().is_empty() && node.n_counted() == 1);
+    assert!(began.elapsed() < by_profile(secs(2), millis(50)), "{:?}", began.elapsed());
+    assert_eq!(node.sign_up("ada"), 422);
+
+    let [mail] = node.mails().try_into().unwrap();
+    assert_eq!(mail["to"], "ada@example.org");
+    node.wait_until_settled();
+    let history = node.command("event").arg(mail["event_id"].as_str().unwrap()).text();
+    assert_contains(&history, "notifications");
+    assert_contains(&history, "analytics");
+    node.stop();
+}
+
+#[test]
+fn no_acknowledged_sign_up_is_lost_when_the_node_is_killed() {
+    let (n_kills, rate) = sized((3, 300), (10, 2_000));
+    let mut node = Node::started(demo());
+    let load = SignUps::start(&node, rate);
+    for _ in 0..n_kills {
+        sleep(millis(1_500));
+        node.kill();
+        println!("ready again after {:?}", node.start(demo()));
+    }
+    sleep(millis(1_500));
+    node.assert_handled(&load.stop());
+    node.stop();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn each_kind_of_bad_input_has_its_own_status_and_stores_nothing() {
+    let mut node = Node::started(tidings("serve"));
+    node.run("topic create t");
+    let post = |topic, content_type, body: &[u8]| {
+        node.post(&format!("/v1/topics/{topic}/events"), content_type, body).unwrap()
+    };
+    let (json, good) = ("application/json", r#"{"type":"a.v1","data":{}}"#);
+    let large = json!({ "type": "a.v1", "data": "x".repeat(1_100_000) }).to_string();
+    assert_eq!(post("none", json, good.as_bytes()).status, 404);
+    assert_eq!(post("t", json, large.as_bytes()).status, 413);
+    assert_eq!(post("t", json, br#"{"type":"a.v1","key":"a\u0007","data":{}}"#).status, 422);
+    assert_eq!(post("t", json, b"{\"type\":\"a.v1\",\"data\":\"\xff\"}").status, 400);
+    let mut lines = [good; 10];
+    lines[6] = r#"{"type":"a.v1","data":"#;
+    let response = post("t", "application/x-ndjson", (lines.join("\n") + "\n").as_bytes());
+    assert_eq!(response.status, 400);
+    assert_contains(&String::from_utf8_lossy(&response.body), "line 7");
+    assert_eq!(post("t", "text/csv", good.as_bytes()).status, 415);
+    assert_eq!(post("t", json, good.as_bytes()).status, 201);
+
+    let mut second = tidings(&format!("serve --port {} --data", free_port()));
+    second.arg(&node.data);
+    let mut second = Process::start(second, node.folder.join("second.log"));
+    assert_eq!(second.wait(secs(20)).code(), EXIT_REFUSED);
+    assert_eq!(node.json("/v1/topics/t")["end"], 1);
+    node.stop();
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn a_node_is_ready_soon_whatever_the_size_of_its_log() {
+        let mut node = Node::new();
+        let empty = node.start(demo());
+        node.run("topic create filling");
+        let event = json!({ "type": "filling.v1", "data": "x".repeat(16 << 10) }).to_string();
+        let n_requests = sized(0, 2 << 30) / (60 * (16_u64 << 10));
+        for _ in 0..n_requests {
+            node.post_events("filling", [&event; 60]).unwrap();
+        }
+        node.kill();
+        let filled = node.start(demo());
+        assert_eq!(node.json("/v1/topics/filling")["end"], n_requests * 60);
+        println!("ready after {empty:?}, and after a SIGKILL with its log after {filled:?}");
+        assert!(empty < by_profile(millis(500), millis(150)) && filled < millis(1_500));
+    }
+
+    /// Speed is not judged here.
+    #[test]
+    #[ignore = "acceptance"]
+    fn each_benchmark_runs_and_reports() {
+        for benchmark in [
+            "disk --for 1s",
+            "publish --events 20000",
+            "e2e --events 10000 --groups 2",
+            "latency --rate 500 --for 2s",
+        ] {
+            let (folder, words) = (Folder::new(), format!("bench {benchmark} -o json --data"));
+            let report = tidings(&words).arg(folder.join("data")).json();
+            assert!(report["durable"].is_string(), "{report}");
+        }
+    }
+}

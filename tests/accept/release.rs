@@ -1,0 +1,174 @@
+//! The checks that a release must pass at full length, with the default timeouts.
+//!
+//! They need a release build, and take 30 minutes on a machine that does nothing else.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::Instant;
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::harness::*;
+use crate::verify::{assert_demo_settles, verify};
+
+#[test]
+#[ignore = "release"]
+fn three_nodes_start_within_seconds() {
+    let cluster = Cluster::new(&[]);
+    // The second start finds existing data.
+    for limit in [secs(5), secs(3)] {
+        let began = Instant::now();
+        cluster.run("up -n 3 --port 0");
+        println!("ready after {:?}", began.elapsed());
+        assert!(began.elapsed() < limit);
+        cluster.run("down");
+    }
+}
+
+#[test]
+#[ignore = "release"]
+fn an_idle_node_uses_less_than_one_percent_of_a_core() {
+    let cluster = Cluster::new(&[]);
+    cluster.run("up -n 3 --port 0");
+    let pids = NODES.map(|node| cluster.pid(node));
+    let ticks_per_second = number(&Command::new("getconf").arg("CLK_TCK").json());
+    let cpu_time = |pid| {
+        let stat = text_of(format!("/proc/{pid}/stat"));
+        let ticks = stat.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<u64>().unwrap());
+        millis(ticks.sum::<u64>() * 1_000 / ticks_per_second)
+    };
+    sleep(secs(30));
+    let before = pids.map(cpu_time);
+    sleep(secs(60));
+    let used = [0, 1, 2].map(|idx| cpu_time(pids[idx]) - before[idx]);
+    println!("CPU time in 60 s: {used:?}");
+    assert!(used.iter().all(|used| *used < millis(600)));
+}
+
+#[test]
+#[ignore = "release"]
+fn a_service_on_three_nodes_handles_an_event_once() {
+    const USER: &str = "7d444840-9dc0-11d1-b245-5ffdce74fad2";
+    let cluster = Cluster::new(&[]);
+    cluster.command("up -n 3 --port 0 --").arg(program_beside_binary("welcome")).text();
+    let user = json!({ "user_id": USER, "email": "ada@example.org" });
+    cluster.run(&format!("publish users {user} --type user.signed_up.v1 --key {USER}"));
+    let logs = || NODES.map(|node| text_of(cluster.file(node, "log.txt"))).concat();
+    becomes(secs(10), 1, || logs().matches("welcome ada@example.org").count());
+}
+
+#[test]
+#[ignore = "release"]
+fn the_demo_settles_on_three_nodes_that_are_killed() {
+    assert_demo_settles(&mut tidings("demo --nodes 3 --port 0 --for 60s --kill-every 10s"));
+}
+
+#[test]
+#[ignore = "release"]
+fn the_crash_of_a_leader_causes_a_short_outage() {
+    let report =
+        verify("--nodes 3 --rate 1000 --keys 200 --for 300s --kill-every 15s --kill leader");
+    let outage = |field: &str| report["outages"][field].as_f64().unwrap().floor();
+    assert!(outage("publish_p50_ms") <= 1_200.0 && outage("publish_max_ms") <= 2_000.0);
+    assert!(outage("delivery_p50_ms") <= 2_000.0 && outage("delivery_max_ms") <= 3_000.0);
+}
+
+#[test]
+#[ignore = "release"]
+fn guarantees_hold_when_leaders_crash_often() {
+    verify("--nodes 3 --rate 1000 --for 120s --kill-every 2s --kill leader");
+}
+
+/// Only the requests that the follower was serving have no answer.
+#[test]
+#[ignore = "release"]
+fn the_crash_of_a_follower_refuses_no_publish() {
+    let report = verify("--nodes 3 --rate 1000 --for 60s --kill-every 5s --kill follower");
+    assert_eq!(report["refused"], 0);
+    assert!(report["outages"]["publish_max_ms"].as_f64().unwrap().floor() <= 500.0);
+}
+
+#[test]
+#[ignore = "release"]
+fn guarantees_hold_when_nodes_are_suspended() {
+    verify("--nodes 3 --rate 1000 --for 120s --pause-every 7s --kill-every 0s");
+}
+
+#[test]
+#[ignore = "release"]
+fn guarantees_hold_when_all_nodes_are_killed_at_once() {
+    verify("--nodes 3 --rate 500 --for 130s --kill-all-every 6s --kill-every 0s");
+}
+
+#[test]
+#[ignore = "release"]
+fn growth_repeats_no_event() {
+    assert_eq!(verify("--nodes 1 --grow-to 3 --rate 1000 --for 120s")["duplicates"], 0);
+}
+
+#[test]
+#[ignore = "release"]
+fn rolling_restarts_repeat_no_event() {
+    assert_eq!(verify("--nodes 3 --rate 1000 --for 120s --restart-rolling 10s")["duplicates"], 0);
+}
+
+#[test]
+#[ignore = "release"]
+fn guarantees_hold_while_nodes_are_replaced() {
+    verify("--nodes 3 --rate 5000 --for 120s --replace-every 30s");
+}
+
+#[test]
+#[ignore = "release"]
+fn guarantees_hold_while_nodes_are_replaced_and_suspended() {
+    verify("--nodes 3 --rate 300 --for 100s --replace-every 20s --pause-every 9s");
+}
+
+#[test]
+#[ignore = "release"]
+fn a_leader_that_was_suspended_does_not_answer_as_if_it_still_led() {
+    let cluster = Cluster::started(&[]);
+    let (mut numbers, mut acknowledged) = (0_u64.., BTreeSet::new());
+    let mut publish =
+        || acknowledged.extend(numbers.next().filter(|n| cluster.publish(*n).is_ok()));
+    for duration in [millis(300), secs(2), secs(30)] {
+        let (pid, began) = (cluster.pid(&cluster.leader()), Instant::now());
+        signal(pid, Signal::STOP);
+        while began.elapsed() < duration {
+            publish();
+        }
+        signal(pid, Signal::CONT);
+        (0..20).for_each(|_| publish());
+    }
+    assert!(!acknowledged.is_empty());
+    for node in NODES {
+        let events = cluster.at(&[node]).events("t");
+        let stored: Vec<_> = events.iter().map(|event| number(&event["data"])).collect();
+        assert!(stored.is_sorted_by(|a, b| a < b), "out of order or twice on {node}: {stored:?}");
+        assert!(acknowledged.is_subset(&stored.into_iter().collect()), "{node} misses events");
+    }
+}
+
+/// 2 GiB were published, 1 GiB is retained, and 5,000 events a second are added while the node joins.
+#[test]
+#[ignore = "release"]
+fn a_node_joins_a_large_log_under_load() {
+    let cluster = Cluster::started(&[("TIDINGS_RETENTION__BYTES", "1GiB")]);
+    cluster.publish_megabytes(2_200).unwrap();
+    let (new, servers) = (cluster.add_node(), cluster.at(&NODES));
+    let publish = |(), goes_on: &dyn Fn() -> bool| {
+        while goes_on() {
+            sleep(secs(1));
+            // A publish may fail while the voters change.
+            let _ = servers.publish_all("t", [r#"{"type":"a.v1","data":{}}"#; 5_000]);
+        }
+    };
+    meanwhile([()], publish, || {
+        let began = Instant::now();
+        cluster.run(&format!("revive {new}"));
+        servers.run(&format!("node replace n3 --with {new} --timeout 60s"));
+        println!("the new node is a voter after {:?}", began.elapsed());
+    });
+}

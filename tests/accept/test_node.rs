@@ -1,0 +1,213 @@
+//! A node whose services misbehave on purpose, for the tests in `handlers.rs`.
+//!
+//! Usage: `test-node SERVICES FOLDER [RETENTION_BYTES]`. The handlers append lines to journals in
+//! the folder. Unlike the setting, the limit of the log may be smaller than four segments.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::hint::black_box;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use tidings::config::load::{Options, load};
+use tidings::prelude::*;
+
+#[tokio::main(worker_threads = 2)]
+async fn main() -> tidings::Result<()> {
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    let [services, folder, retention_bytes @ ..] = arguments.as_slice() else {
+        panic!("usage: test-node SERVICES FOLDER [RETENTION_BYTES]");
+    };
+    let [handled, starts] = ["handled", "starts"].map(|name| Journal::open(folder.as_ref(), name));
+    let mut config = load(Options::default())?.config;
+    if let [bytes] = retention_bytes {
+        config.retention.bytes = bytes.parse().expect("the limit is a number");
+    }
+    let node = Node::with(config);
+    let node = match services.as_str() {
+        "payment" => {
+            node.service(move || Payment { handled: handled.clone(), starts: starts.clone() })
+        }
+        "drinkers" => node.service(move || Drinker { handled: handled.clone(), is_fixed: false }),
+        "fixed-drinkers" => {
+            node.service(move || Drinker { handled: handled.clone(), is_fixed: true })
+        }
+        "reminders" => node.service(move || Reminders(handled.clone())),
+        "archive" => node.service(move || Archive(handled.clone())),
+        "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),
+        other => panic!("there are no services {other}"),
+    };
+    node.run().await
+}
+
+#[derive(Clone)]
+struct Journal(Arc<File>);
+
+impl Journal {
+    fn open(folder: &Path, name: &str) -> Self {
+        let file = File::options().create(true).append(true).open(folder.join(name));
+        Self(Arc::new(file.expect("the test has created the folder")))
+    }
+
+    /// Uses one write, so that the lines of several workers and processes do not mix.
+    fn add(&self, line: impl Display) -> io::Result<()> {
+        (&*self.0).write_all(format!("{line}\n").as_bytes())
+    }
+}
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "orders", type = "order.placed.v1", key = number)]
+struct OrderPlaced {
+    number: u64,
+    harm: Harm,
+}
+
+/// The behaviour of the handler of an order.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[serde(rename_all = "snake_case")]
+enum Harm {
+    None,
+    /// The handler ends the process.
+    Abort,
+    /// The handler overflows its stack.
+    Overflow,
+    /// The handler never returns, and never yields its thread.
+    Loop,
+}
+
+struct Payment {
+    handled: Journal,
+    /// The number of a harmful order, each time that such an order starts.
+    starts: Journal,
+}
+
+impl Service for Payment {
+    const GROUP: &'static str = "payment";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(4).on(Self::order_placed)
+    }
+}
+
+impl Payment {
+    async fn order_placed(&mut self, order: OrderPlaced, _: &mut Cx) -> Handled {
+        if order.harm != Harm::None {
+            self.starts.add(order.number)?;
+        }
+        match order.harm {
+            Harm::None => {}
+            Harm::Abort => std::process::abort(),
+            Harm::Overflow => drop(black_box(overflow(0))),
+            Harm::Loop => loop {
+                std::hint::spin_loop();
+            },
+        }
+        Ok(self.handled.add(order.number)?)
+    }
+}
+
+/// Recurses until the stack is full.
+fn overflow(depth: u64) -> u64 {
+    let local = black_box([depth; 64]);
+    if depth == u64::MAX { 0 } else { overflow(depth + 1) + local[0] }
+}
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "doses", type = "dose.given.v1", key = key)]
+struct DoseGiven {
+    key: String,
+    number: u64,
+    is_poison: bool,
+}
+
+/// Panics on poison until it is fixed.
+struct Drinker {
+    handled: Journal,
+    is_fixed: bool,
+}
+
+impl Service for Drinker {
+    const GROUP: &'static str = "drinkers";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let retry = Retry::exponential(10.millis()..=50.millis()).attempts(3);
+        plan.workers(4).on(Self::dose_given).retry(retry)
+    }
+}
+
+impl Drinker {
+    async fn dose_given(&mut self, dose: DoseGiven, _: &mut Cx) -> Handled {
+        assert!(self.is_fixed || !dose.is_poison, "poison {}", dose.number);
+        Ok(self.handled.add(dose.number)?)
+    }
+}
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "reminders", type = "reminder.due.v1", key = number)]
+struct ReminderDue {
+    number: u64,
+}
+
+/// Records the number of each reminder, and by how many milliseconds the reminder was late.
+struct Reminders(Journal);
+
+impl Service for Reminders {
+    const GROUP: &'static str = "reminders";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(4).on(Self::reminder_due)
+    }
+}
+
+impl Reminders {
+    async fn reminder_due(&mut self, reminder: ReminderDue, cx: &mut Cx) -> Handled {
+        let late_ms = match cx.now().duration_since(cx.time()) {
+            Ok(late) => late.as_millis().to_string(),
+            Err(early) => format!("-{}", early.duration().as_millis()),
+        };
+        Ok(self.0.add(format!("{} {late_ms}", reminder.number))?)
+    }
+}
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "scans", type = "scan.stored.v1", key = number)]
+struct ScanStored {
+    number: u64,
+    image: String,
+}
+
+/// Handles scans more slowly than they are published.
+struct Archive(Journal);
+
+impl Service for Archive {
+    const GROUP: &'static str = "archive";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(4).on(Self::scan_stored)
+    }
+}
+
+impl Archive {
+    async fn scan_stored(&mut self, scan: ScanStored, _: &mut Cx) -> Handled {
+        tokio::time::sleep(std::time::Duration::from_micros(500)).await;
+        Ok(self.0.add(scan.number)?)
+    }
+}
+
+/// A group that runs once and then never again.
+struct Former;
+
+impl Service for Former {
+    const GROUP: &'static str = "former";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::scan_stored)
+    }
+}
+
+impl Former {
+    async fn scan_stored(&mut self, _: ScanStored, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! Short runs of `tidings demo` and `tidings verify`, which inject faults and judge the result.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::harness::*;
+
+/// Runs `tidings demo`: every user must get one mail and be counted once. Returns its folder.
+pub(crate) fn assert_demo_settles(demo: &mut Command) -> Folder {
+    let folder = Folder::new();
+    let report = demo.args(["-o", "json", "--data"]).arg(folder.join("data")).json();
+    let n_users = number(&report["signed_up"]);
+    assert!(
+        0 < n_users && report["mails"] == n_users && report["analytics"] == n_users,
+        "{report}"
+    );
+    assert_eq!(report["dead_letters"], 0);
+    folder
+}
+
+/// Runs `tidings verify`, which fails unless all guarantees hold. Returns its report.
+#[track_caller]
+pub(crate) fn verify(flags: &str) -> Value {
+    let report = tidings(&format!("verify -o json {flags}")).json();
+    println!("{report}");
+    report
+}
+
+fn relaxed(flags: &str) -> Command {
+    let mut command = tidings(&format!("verify -o json {flags}"));
+    command.envs([RELAXED]);
+    command
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_demo_settles_and_leaves_a_sound_log() {
+    let words = format!("demo --for {} --port {}", sized("5s", "20s"), free_port());
+    let folder = assert_demo_settles(&mut tidings(&words));
+    tidings("log check").arg(folder.join("data")).text();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_demo_settles_on_three_nodes_that_are_killed() {
+    let mut demo = tidings("demo --nodes 3 --port 0 --for 12s --kill-every 4s");
+    assert_demo_settles(demo.envs([RELAXED]));
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_when_a_lone_node_is_killed() {
+    let folder = Folder::new();
+    let data = folder.join("data");
+    verify(&format!("--for 30s --kill-every 3s --rate 500 --seed 1 --data {}", data.display()));
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_when_leaders_are_killed() {
+    relaxed("--nodes 3 --for 15s --rate 300 --kill-every 5s --kill leader").text();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_when_nodes_are_suspended() {
+    relaxed("--nodes 3 --for 10s --rate 300 --kill-every 0s --pause-every 3s").text();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_when_all_nodes_are_killed_at_once() {
+    relaxed("--nodes 3 --for 12s --rate 300 --kill-every 0s --kill-all-every 5s").text();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_for_the_program_of_a_user() {
+    let flags = "--nodes 3 --for 10s --kill-every 4s --publish services/welcome/verify.toml --";
+    relaxed(flags).arg(program_beside_binary("welcome")).text();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_while_one_node_grows_to_three() {
+    relaxed("--nodes 1 --grow-to 3 --for 15s --rate 300 --kill-every 0s").text();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_while_nodes_are_replaced() {
+    relaxed("--nodes 3 --for 25s --rate 300 --kill-every 0s --replace-every 10s").text();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_during_rolling_restarts() {
+    relaxed("--nodes 3 --for 20s --rate 300 --kill-every 0s --restart-rolling 5s").text();
+}
