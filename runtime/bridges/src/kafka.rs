@@ -1,20 +1,25 @@
 //! Kafka and compatible brokers: settings, and the code that readers and writers share.
 
-use std::panic::{self, AssertUnwindSafe};
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
+use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::message::{BorrowedMessage, Headers, Message as _};
 use tidings_config::config::BridgeConfig;
 use tokio::task::spawn_blocking;
 
 use crate::broker::{Bridge, BrokerError};
-use crate::message::{HeaderStyle, Message};
+use crate::message::HeaderStyle;
+
+// In reading order.
+mod reports;
+
+mod member;
+
+mod inbound;
 
 mod buffer;
 
@@ -22,14 +27,10 @@ mod changes;
 
 mod partitions;
 
-mod reader;
-
-mod reports;
-
 mod writer;
 
+pub(crate) use inbound::KafkaReader;
 pub(crate) use partitions::KafkaPartitions;
-pub(crate) use reader::KafkaReader;
 use reports::Reports;
 pub(crate) use writer::KafkaWriter;
 
@@ -169,60 +170,8 @@ async fn create_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
     }
 }
 
-/// Joins the group that these settings name.
-fn subscribe<C: ConsumerContext>(
-    config: &ClientConfig,
-    context: C,
-    topic: &str,
-) -> Result<BaseConsumer<C>, BrokerError> {
-    let consumer: BaseConsumer<C> = config.create_with_context(context).map_err(unreachable)?;
-    consumer.subscribe(&[topic]).map_err(unreachable)?;
-    Ok(consumer)
-}
-
 fn unreachable(error: KafkaError) -> BrokerError {
     BrokerError::Unreachable(error.to_string())
-}
-
-/// A message that a bridge has written may have the header already.
-fn put_if_new(headers: &mut Vec<(String, String)>, name: &str, value: &str) {
-    if !headers.iter().any(|(known, _)| known == name) {
-        headers.push((name.to_owned(), value.to_owned()));
-    }
-}
-
-fn to_message(message: &BorrowedMessage<'_>) -> Message {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let own = || message.headers().into_iter().flat_map(|headers| headers.iter());
-    let read = || own().map(|it| (it.key.to_owned(), text(it.value.unwrap_or_default()))).collect();
-    // The client panics if a name is not UTF-8.
-    let read = panic::catch_unwind(AssertUnwindSafe(read));
-    let error = read.is_err().then(|| "the name of a header is not UTF-8".to_owned());
-    let mut headers: Vec<(String, String)> = read.unwrap_or_default();
-    let key = message.key().unwrap_or_default();
-    // Numbers can be valid text by chance, but with characters that keys cannot have.
-    let as_text =
-        str::from_utf8(key).ok().filter(|key| !key.contains(|it: char| it.is_ascii_control()));
-    let key = as_text.map(ToOwned::to_owned).unwrap_or_else(|| {
-        put_if_new(&mut headers, KEY_ENCODING, HEX);
-        key.iter().map(|byte| format!("{byte:02x}")).collect()
-    });
-    if message.payload().is_none() {
-        put_if_new(&mut headers, TOMBSTONE, "true");
-    }
-    let (topic, partition, offset) = (message.topic(), message.partition(), message.offset());
-    Message {
-        position: format!("kafka:{topic}:{partition}:{offset}"),
-        id: None,
-        key,
-        time_ms: message.timestamp().to_millis().and_then(|ms| ms.try_into().ok()).unwrap_or(0),
-        headers,
-        payload: message.payload().unwrap_or_default().to_vec().into(),
-        // The broker does not know whether the message was delivered before.
-        is_repeated: false,
-        error,
-        is_instruction: false,
-    }
 }
 
 #[cfg(test)]

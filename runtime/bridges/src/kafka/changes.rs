@@ -11,13 +11,13 @@ use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::statistics::Statistics;
 use rdkafka::types::RDKafkaRespErr;
-use tracing::debug;
 
 use super::Reports;
+use super::member::log_refused;
 
 /// Collects the requests of the group coordinator. Called by the thread that polls.
 pub(super) struct Changes {
-    pub(super) reports: Reports,
+    reports: Reports,
     new: Mutex<Vec<Change>>,
     pub(super) is_closing: AtomicBool,
 }
@@ -39,6 +39,12 @@ impl Changes {
 
     pub(super) fn take(&self) -> Vec<Change> {
         mem::take(&mut self.new.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl AsRef<Reports> for Changes {
+    fn as_ref(&self) -> &Reports {
+        &self.reports
     }
 }
 
@@ -79,11 +85,5 @@ impl ConsumerContext for Changes {
             _ => Change::Revoked { partitions, is_lost },
         };
         self.new.lock().unwrap_or_else(PoisonError::into_inner).push(change);
-    }
-}
-
-pub(super) fn log_refused(result: KafkaResult<()>) {
-    if let Err(error) = result {
-        debug!(%error, "consumer request failed");
     }
 }

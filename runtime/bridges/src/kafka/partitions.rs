@@ -1,7 +1,7 @@
-//! Partitions of a topic that Kafka stores. Its consumer groups share them out.
+//! The commit policy of a topic that Kafka stores: an event is committed once it is handled.
 //!
-//! A thread of its own polls the client, because that blocks. When another process should get
-//! partitions, the client waits until this process has released them.
+//! Kafka's consumer groups share out the partitions. When another process should get some of them, the
+//! client waits until this process has released them.
 
 use std::mem;
 use std::sync::Arc;
@@ -9,19 +9,16 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
-use rdkafka::message::Message as _;
+use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::{Offset, TopicPartitionList};
-use tidings_types::offset;
+use tidings_types::offset::EventPosition;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, info};
 
 use super::buffer::{Batch, Buffer};
-use super::changes::{Change, Changes, log_refused};
-use super::{
-    CONSUMER, HEADERS, REQUEST_TIMEOUT, Reports, client_config, create_topic, subscribe,
-    to_message, unreachable,
-};
+use super::changes::{Change, Changes};
+use super::member::{Member, log_refused};
+use super::{HEADERS, REQUEST_TIMEOUT, Reports, create_topic, unreachable};
 use crate::broker::{BrokerError, wall_ms};
 use crate::message::HeaderStyle;
 use crate::topics::feed::{Copier, Feed, HAND_OVER_MAX, PartitionReader};
@@ -56,24 +53,19 @@ impl PartitionReader for KafkaPartitions {
         for topic in [&bridge.config.read, &feed.dead_letters] {
             create_topic(bridge, topic).await?;
         }
-        let mut config = client_config(&bridge.config, &CONSUMER);
-        config.set("group.id", copier.consumer());
-        let changes = Changes::new(Reports::new(bridge));
-        let consumer = subscribe(&config, changes, &bridge.config.read)?;
         let (batches, mut to_store) = mpsc::channel::<Batch>(1);
         let (ending, ended) = oneshot::channel();
         let poll = {
             let feed = Arc::clone(&feed);
-            move || {
-                let mut poller = Poller::new(consumer, &feed, batches);
+            move |member| {
+                let mut poller = Poller::new(member, &feed, batches);
                 let result = poller.run();
                 poller.close();
                 // The receiver is gone if the node stops.
                 let _ = ending.send(result);
             }
         };
-        let thread = thread::Builder::new().name(format!("feed {}", bridge.name)).spawn(poll);
-        thread.map_err(|error| BrokerError::Unreachable(error.to_string()))?;
+        Member::spawn(bridge, &copier.consumer(), Changes::new(Reports::new(bridge)), poll)?;
         while let Some(batch) = to_store.recv().await {
             for (session, messages) in batch {
                 copier.store(session, messages).await?;
@@ -87,7 +79,7 @@ impl PartitionReader for KafkaPartitions {
 
 /// Polls the client of one topic.
 struct Poller<'a> {
-    consumer: BaseConsumer<Changes>,
+    member: Member<Changes>,
     feed: &'a Feed<KafkaPartitions>,
     batches: mpsc::Sender<Batch>,
     /// Messages that were read, and not yet taken by the task that stores them.
@@ -107,13 +99,13 @@ struct Poller<'a> {
 
 impl<'a> Poller<'a> {
     fn new(
-        consumer: BaseConsumer<Changes>,
+        member: Member<Changes>,
         feed: &'a Feed<KafkaPartitions>,
         batches: mpsc::Sender<Batch>,
     ) -> Self {
         let polled = Instant::now();
         Self {
-            consumer,
+            member,
             feed,
             batches,
             buffer: Buffer::default(),
@@ -131,7 +123,7 @@ impl<'a> Poller<'a> {
         // Without its task, another consumer reads the partitions.
         while !self.batches.is_closed() {
             self.extend()?;
-            for change in self.consumer.context().take() {
+            for change in self.member.client.context().take() {
                 self.joining = None;
                 self.change(change)?;
             }
@@ -142,7 +134,7 @@ impl<'a> Poller<'a> {
             }
             if !self.is_ending && !self.feed.is_wanted() {
                 self.is_ending = true;
-                let owned = self.consumer.assignment().map_err(unreachable)?;
+                let owned = self.member.client.assignment().map_err(unreachable)?;
                 self.leave(owned);
             }
             self.release()?;
@@ -183,7 +175,7 @@ impl<'a> Poller<'a> {
             Change::Gained(partitions) => {
                 let has_start = if self.feed.starts_at_end { self.commit_ends() } else { Ok(()) };
                 // Also after an error: a client that waits for an answer cannot be closed.
-                self.consumer.incremental_assign(&partitions).map_err(unreachable)?;
+                self.member.client.incremental_assign(&partitions).map_err(unreachable)?;
                 has_start?;
                 for partition in numbers(&partitions) {
                     let Some(session) = self.feed.gain(partition, self.polled + SUSPENDED_MAX)
@@ -193,8 +185,8 @@ impl<'a> Poller<'a> {
                     self.buffer.start_session(partition, session);
                 }
                 // The client keeps partitions paused when it gets other partitions.
-                let owned = self.consumer.assignment().map_err(unreachable)?;
-                self.consumer.resume(&owned).map_err(unreachable)?;
+                let owned = self.member.client.assignment().map_err(unreachable)?;
+                self.member.client.resume(&owned).map_err(unreachable)?;
                 info!(
                     bridge = self.feed.bridge.name,
                     n_partitions = partitions.count(),
@@ -205,7 +197,7 @@ impl<'a> Poller<'a> {
             Change::Revoked { partitions, is_lost: true } => {
                 numbers(&partitions).for_each(|partition| self.feed.partitions().lose(partition));
                 self.leaving = None;
-                log_refused(self.consumer.incremental_unassign(&partitions));
+                log_refused(self.member.client.incremental_unassign(&partitions));
             }
             // If the consumer leaves the group, it gives back all partitions anyway.
             Change::Revoked { .. } if self.is_ending => {}
@@ -220,25 +212,25 @@ impl<'a> Poller<'a> {
     fn commit_ends(&self) -> Result<(), BrokerError> {
         let topic = &self.feed.bridge.config.read;
         let found =
-            self.consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT).map_err(unreachable)?;
+            self.member.client.fetch_metadata(Some(topic), REQUEST_TIMEOUT).map_err(unreachable)?;
         let partitions = found.topics().iter().flat_map(|topic| topic.partitions());
         let mut ends = TopicPartitionList::new();
         for partition in partitions {
             ends.add_partition(topic, partition.id());
         }
-        let known = self.consumer.committed_offsets(ends.clone(), REQUEST_TIMEOUT);
+        let known = self.member.client.committed_offsets(ends.clone(), REQUEST_TIMEOUT);
         let known = known.map_err(unreachable)?;
         if known.elements().iter().any(|partition| partition.offset() != Offset::Invalid) {
             return Ok(());
         }
         for partition in known.elements() {
             let partition = partition.partition();
-            let bounds = self.consumer.fetch_watermarks(topic, partition, REQUEST_TIMEOUT);
+            let bounds = self.member.client.fetch_watermarks(topic, partition, REQUEST_TIMEOUT);
             let (_, end) = bounds.map_err(unreachable)?;
             ends.set_partition_offset(topic, partition, Offset::Offset(end))
                 .map_err(unreachable)?;
         }
-        self.consumer.commit(&ends, CommitMode::Sync).map_err(unreachable)
+        self.member.client.commit(&ends, CommitMode::Sync).map_err(unreachable)
     }
 
     fn leave(&mut self, partitions: TopicPartitionList) {
@@ -256,9 +248,9 @@ impl<'a> Poller<'a> {
         }
         // Releasing commits the positions that were stored last.
         self.store_positions();
-        let positions = self.positions(numbers(partitions));
+        let positions = self.member.list(self.positions(numbers(partitions)));
         if 0 < positions.count() {
-            let committed = self.consumer.commit(&positions, CommitMode::Sync);
+            let committed = self.member.client.commit(&positions, CommitMode::Sync);
             // The coordinator refuses the commit while members join.
             if let Err(error) = committed
                 && !is_late
@@ -268,7 +260,7 @@ impl<'a> Poller<'a> {
             }
         }
         if !self.is_ending {
-            self.consumer.incremental_unassign(partitions).map_err(unreachable)?;
+            self.member.client.incremental_unassign(partitions).map_err(unreachable)?;
         }
         debug!(bridge = self.feed.bridge.name, after = ?since.elapsed(), "partitions released");
         numbers(partitions).for_each(|partition| self.feed.partitions().lose(partition));
@@ -285,42 +277,25 @@ impl<'a> Poller<'a> {
             owned.into_iter().filter(has_new).collect()
         };
         if !confirmed.is_empty() {
-            log_refused(self.consumer.store_offsets(&self.positions(confirmed.into_iter())));
+            self.member.store_positions(self.positions(confirmed.into_iter()));
         }
     }
 
-    fn positions(&self, partitions: impl Iterator<Item = u32>) -> TopicPartitionList {
-        let mut positions = TopicPartitionList::new();
-        for partition in partitions {
-            let position = self.feed.partitions().position(partition);
-            if let Some(position) = position {
-                let topic = &self.feed.bridge.config.read;
-                let offset = Offset::Offset(position.get().cast_signed());
-                let added = positions.add_partition_offset(topic, partition.cast_signed(), offset);
-                added.expect("it is not negative");
-            }
-        }
-        positions
+    /// The first event of each partition that is not confirmed.
+    fn positions(
+        &self,
+        partitions: impl Iterator<Item = u32>,
+    ) -> impl Iterator<Item = EventPosition> {
+        partitions.filter_map(|partition| {
+            Some(EventPosition { partition, offset: self.feed.partitions().position(partition)? })
+        })
     }
 
     fn poll(&mut self) -> Result<(), BrokerError> {
-        let mut wait = POLL_TIMEOUT;
-        // Polls at least once, because polling also answers the coordinator.
-        loop {
-            match self.consumer.poll(wait) {
-                Some(Ok(message)) => {
-                    let offset = offset::Offset::new(message.offset().unsigned_abs());
-                    let partition = message.partition().unsigned_abs();
-                    self.buffer.push(partition, offset, to_message(&message));
-                }
-                Some(Err(error)) => self.consumer.context().reports.check_interruption(&error)?,
-                None => break,
-            }
-            if self.buffer.is_full() {
-                break;
-            }
-            wait = Duration::ZERO;
-        }
+        self.member.poll(POLL_TIMEOUT, |EventPosition { partition, offset }, message| {
+            self.buffer.push(partition, offset, message);
+            !self.buffer.is_full()
+        })?;
         if !self.buffer.is_empty() {
             self.feed.bridge.status.connected(wall_ms());
         }
@@ -335,7 +310,7 @@ impl<'a> Poller<'a> {
             let partitions = self.feed.partitions();
             let open = partitions.owned().map(|it| partitions.n_open(it));
             let n_open = self.buffer.len() + open.sum::<usize>();
-            self.consumer.context().reports.n_open.store(n_open, Ordering::Relaxed);
+            self.member.reports().n_open.store(n_open, Ordering::Relaxed);
             self.buffer.is_full() || partitions.window_used(percent).is_some()
         };
         self.full_since = is_full.then(|| self.full_since.unwrap_or(self.polled));
@@ -352,10 +327,10 @@ impl<'a> Poller<'a> {
         if is_paused == self.is_paused {
             return Ok(());
         }
-        let owned = self.consumer.assignment().map_err(unreachable)?;
+        let owned = self.member.client.assignment().map_err(unreachable)?;
         let changed = match is_paused {
-            true => self.consumer.pause(&owned),
-            false => self.consumer.resume(&owned),
+            true => self.member.client.pause(&owned),
+            false => self.member.client.resume(&owned),
         };
         self.is_paused = is_paused;
         changed.map_err(unreachable)
@@ -363,18 +338,18 @@ impl<'a> Poller<'a> {
 
     /// The client leaves the group when it is dropped. Before that, it waits until every change is answered.
     fn close(self) {
-        let changes = self.consumer.context();
+        let changes = self.member.client.context();
         changes.is_closing.store(true, Ordering::Relaxed);
         for change in changes.take() {
             log_refused(match change {
-                Change::Gained(partitions) => self.consumer.incremental_assign(&partitions),
+                Change::Gained(partitions) => self.member.client.incremental_assign(&partitions),
                 Change::Revoked { partitions, .. } => {
-                    self.consumer.incremental_unassign(&partitions)
+                    self.member.client.incremental_unassign(&partitions)
                 }
             });
         }
         if let Some((partitions, _)) = &self.leaving {
-            log_refused(self.consumer.incremental_unassign(partitions));
+            log_refused(self.member.client.incremental_unassign(partitions));
         }
     }
 }

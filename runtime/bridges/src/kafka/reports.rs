@@ -108,6 +108,12 @@ fn n_unread(partition: &Partition) -> Option<u64> {
     Some(end.saturating_sub(first_known(&[app_offset, committed_offset, next_offset])?))
 }
 
+impl AsRef<Self> for Reports {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
 impl ClientContext for Reports {
     /// Whether the cluster can be reached, and how far the partitions of this reader are behind.
     fn stats(&self, statistics: Statistics) {
