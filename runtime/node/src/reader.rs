@@ -57,10 +57,14 @@ impl EventReader {
         }
     }
 
-    /// Fails if a broker stores the topic.
+    /// Fails if a broker stores the topic, or the topic is a copy.
     pub fn check_in_log(&self, name: &TopicName) -> Result<(), ReadError> {
-        let Some(url) = self.address_of(name) else { return Ok(()) };
-        Err(ReadError::AtBroker { name: name.to_string(), url: url.to_owned() })
+        let original = match name.source() {
+            TopicSource::Publishers => name.clone(),
+            TopicSource::Copy { of, .. } => of,
+        };
+        let Some(url) = self.address_of(&original) else { return Ok(()) };
+        Err(ReadError::AtBroker { name: original.into(), url: url.to_owned() })
     }
 
     /// The id and the retained offsets of a topic in the log.
