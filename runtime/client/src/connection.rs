@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
-use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::client::conn::http1::{self, SendRequest, handshake};
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, Uri};
 use hyper_util::rt::TokioIo;
@@ -242,8 +242,14 @@ async fn open(url: &str) -> Result<SendRequest<Full<Bytes>>, Failure> {
     let stream = TcpStream::connect(format!("{host}:{}", uri.port_u16().unwrap_or(80))).await?;
     stream.set_nodelay(true)?;
     let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-    Handle::current().spawn(connection);
+    drive(connection);
     Ok(sender)
+}
+
+/// Not part of `open`, which every crate that sends requests compiles again, as it is async.
+#[inline(never)]
+fn drive(connection: http1::Connection<TokioIo<TcpStream>, Full<Bytes>>) {
+    Handle::current().spawn(connection);
 }
 
 /// `connection reset by peer` says more than `connection error`.

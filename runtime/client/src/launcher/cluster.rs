@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
-use tidings::api::shell_quote;
+use tidings_api::shell_quote;
 use tidings_config::config::{ClientConfig, Config};
 use tidings_config::file::file_of;
 use tidings_config::key::variable;

@@ -5,7 +5,7 @@ use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use tidings::api::StatusInfo;
+use tidings_api::StatusInfo;
 
 use crate::launcher::cluster::Cluster;
 use crate::launcher::error::LaunchError;

@@ -8,6 +8,7 @@ use tidings::Node;
 use tidings::plan::WORKERS_DEFAULT;
 use tidings::prelude::{Cx, Failure, Handled, Plan, Retry, Service};
 use tidings_config::quantity::{parse_duration, show_duration};
+use tidings_node::service::ServiceSpec;
 use tidings_types::limits::{
     GROUP_WORKERS_MAX, HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN,
 };
@@ -127,15 +128,15 @@ impl SharedTally {
     }
 }
 
-/// A worker of group number `N`.
-struct Sink<const N: usize> {
+/// A worker of one of the groups.
+struct Sink {
     handlers: Handlers,
     tally: SharedTally,
     /// Not in the tally yet.
     ages: Vec<Duration>,
 }
 
-impl<const N: usize> Sink<N> {
+impl Sink {
     fn new(handlers: Handlers, tally: &SharedTally) -> Self {
         Self { handlers, tally: tally.clone(), ages: Vec::new() }
     }
@@ -162,7 +163,7 @@ impl<const N: usize> Sink<N> {
     }
 }
 
-impl<const N: usize> Drop for Sink<N> {
+impl Drop for Sink {
     fn drop(&mut self) {
         self.record(Duration::ZERO);
     }
@@ -178,72 +179,27 @@ async fn sleep(time: Duration) -> Duration {
     began.elapsed()
 }
 
-fn plan<const N: usize>(plan: Plan<Sink<N>>) -> Plan<Sink<N>> {
-    let handlers = HANDLERS.get().expect("`add` has set it");
-    // Failing keys must fail for the whole run.
-    let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
-    let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
-    let plan = plan.from_now().workers(handlers.workers as usize);
-    plan.on(Sink::sample).retry(retry).timeout(timeout)
+impl Service for Sink {
+    /// [`add`] gives each group a name of its own.
+    const GROUP: &'static str = "bench";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let handlers = HANDLERS.get().expect("`add` has set it");
+        // Failing keys must fail for the whole run.
+        let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
+        let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
+        let plan = plan.from_now().workers(handlers.workers as usize);
+        plan.on(Self::sample).retry(retry).timeout(timeout)
+    }
 }
 
-macro_rules! groups {
-    ($($number:literal $group:literal)*) => {
-        $(
-            impl Service for Sink<$number> {
-                const GROUP: &'static str = $group;
-
-                fn plan(empty: Plan<Self>) -> Plan<Self> {
-                    plan(empty)
-                }
-            }
-        )*
-
-        /// Adds the groups to the one node of this process.
-        pub(super) fn add(mut node: Node, handlers: &Handlers, tally: &SharedTally) -> Node {
-            let handlers = *HANDLERS.get_or_init(|| *handlers);
-            $(
-                if $number < handlers.groups {
-                    let tally = tally.clone();
-                    node = node.service(move || Sink::<$number>::new(handlers, &tally));
-                }
-            )*
-            node
-        }
-    };
-}
-
-groups! {
-    0 "bench-0"
-    1 "bench-1"
-    2 "bench-2"
-    3 "bench-3"
-    4 "bench-4"
-    5 "bench-5"
-    6 "bench-6"
-    7 "bench-7"
-    8 "bench-8"
-    9 "bench-9"
-    10 "bench-10"
-    11 "bench-11"
-    12 "bench-12"
-    13 "bench-13"
-    14 "bench-14"
-    15 "bench-15"
-    16 "bench-16"
-    17 "bench-17"
-    18 "bench-18"
-    19 "bench-19"
-    20 "bench-20"
-    21 "bench-21"
-    22 "bench-22"
-    23 "bench-23"
-    24 "bench-24"
-    25 "bench-25"
-    26 "bench-26"
-    27 "bench-27"
-    28 "bench-28"
-    29 "bench-29"
-    30 "bench-30"
-    31 "bench-31"
+/// Adds the groups to the one node of this process, which has no other service.
+pub(super) fn add(node: Node, handlers: &Handlers, tally: &SharedTally) -> Node {
+    let (handlers, tally) = (*HANDLERS.get_or_init(|| *handlers), tally.clone());
+    node.service(move || Sink::new(handlers, &tally)).extend(move |options| {
+        let sink = options.services.pop().expect("the service was just added");
+        let named = |group| ServiceSpec { group, ..sink.clone() };
+        options.services.extend(handlers.group_names().into_iter().map(named));
+        Ok(())
+    })
 }
