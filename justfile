@@ -3,6 +3,10 @@
 check:
     .ci/run
 
+# The fast tier of tests, for daily work; .cargo/config.toml selects them.
+quick:
+    cargo quick
+
 fix: fmt-dashboard
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
     cargo fmt --all
