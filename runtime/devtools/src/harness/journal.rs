@@ -196,6 +196,7 @@ impl Journal {
     }
 
     /// The process of this node has ended: waits for the rest of its journal.
+    #[expect(clippy::disallowed_methods, reason = "the thread that reads the journal ends at once")]
     pub(super) fn end(&self, node: u32) {
         let deadline = Instant::now() + REST_TIMEOUT;
         while self.lock(|inner| inner.node(node).is_connected) && Instant::now() < deadline {

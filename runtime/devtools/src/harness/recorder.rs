@@ -87,7 +87,6 @@ mod tests {
 
     /// Lines from many threads are written intact and with increasing times.
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "it is about threads")]
     fn lines_of_many_threads_are_in_one_order() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
