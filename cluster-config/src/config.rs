@@ -50,7 +50,8 @@ pub struct NodeConfig {
     pub id: NodeId,
     #[serde(with = "value")]
     pub data_dir: PathBuf,
-    /// How long shutdown waits for running handlers.
+    /// How long shutdown waits for running handlers. With `[broker]`, it also limits each hand-over
+    /// of a partition.
     #[serde(with = "value")]
     pub drain_timeout: Duration,
 }

@@ -29,6 +29,8 @@ mod publisher;
 
 pub(crate) mod partitions;
 
+pub(crate) mod hand_over;
+
 mod copies;
 
 mod dead_letter;
@@ -62,7 +64,7 @@ fn add_store<W: Writer, P: PartitionReader>(
         options.services.push(ServiceSpec { tasks: vec![task], ..outbound::spec::<W>(bridge) });
     }
     for mut service in services {
-        feeds.extend(add_feeds::<W, P>(config, &names, &mut service, &mut options.services)?);
+        feeds.extend(add_feeds::<W, P>(config, &names, &mut service, options)?);
         options.services.push(service);
     }
     options.store = Some(Arc::new(BrokerStore { url: config.url.clone(), publishers, feeds }));
@@ -75,7 +77,7 @@ fn add_feeds<W: Writer, P: PartitionReader>(
     config: &BrokerConfig,
     names: &BTreeMap<TopicName, String>,
     service: &mut ServiceSpec,
-    added: &mut Vec<ServiceSpec>,
+    options: &mut NodeOptions,
 ) -> Result<Vec<Arc<Feed<P>>>> {
     let emitted: Vec<_> = names.keys().map(|it| (bridge_of(it.as_str()), it.clone())).collect();
     let (copies, mut feeds) = (Arc::default(), Vec::new());
@@ -88,13 +90,24 @@ fn add_feeds<W: Writer, P: PartitionReader>(
         let copy = topic.copy_for(&service.group).map_err(|_| too_long(&topic, &service.group))?;
         let dead = dead_letter::topic_of(&copy).ok_or_else(|| too_long(&topic, &service.group))?;
         let dead_there = [there, service.group.as_str(), "dead"].join(&P::SEPARATOR.to_string());
-        added.push(outbound::spec::<W>(Arc::new(writing(config, &dead, dead_there.clone()))));
+        options.services.push(outbound::spec::<W>(Arc::new(writing(
+            config,
+            &dead,
+            dead_there.clone(),
+        ))));
         let mut emitted = emitted.clone();
         emitted.push((bridge_of(dead.as_str()), dead));
         let bridge = reading(config, (&topic, there), &service.group);
         let target = (copy.clone(), Arc::clone(&copies));
-        let feed = Arc::new(Feed::new(bridge, service, target, dead_there, emitted));
-        added.push(feed.spec());
+        let feed = Arc::new(Feed::new(
+            bridge,
+            service,
+            target,
+            dead_there,
+            emitted,
+            options.drain_timeout,
+        ));
+        options.services.push(feed.spec());
         feeds.push(feed);
         service.topics.push(copy);
     }

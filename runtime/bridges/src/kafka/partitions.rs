@@ -21,7 +21,8 @@ use super::member::{Member, log_refused};
 use super::{HEADERS, REQUEST_TIMEOUT, Reports, create_topic, unreachable};
 use crate::broker::{BrokerError, wall_ms};
 use crate::message::HeaderStyle;
-use crate::topics::feed::{Copier, Feed, HAND_OVER_MAX, PartitionReader};
+use crate::topics::feed::{Copier, Feed, PartitionReader};
+use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::OPEN_EVENTS_MAX;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
@@ -87,8 +88,8 @@ struct Poller<'a> {
     /// When the buffer or a partition became full.
     full_since: Option<Instant>,
     is_paused: bool,
-    /// Partitions that another process should get, and since when.
-    leaving: Option<(TopicPartitionList, Instant)>,
+    /// Partitions that another process should get.
+    leaving: Option<(TopicPartitionList, HandOver)>,
     /// The consumer gives all partitions back, and leaves the group.
     is_ending: bool,
     /// When the consumer polled last.
@@ -234,21 +235,23 @@ impl<'a> Poller<'a> {
     }
 
     fn leave(&mut self, partitions: TopicPartitionList) {
-        numbers(&partitions).for_each(|partition| self.feed.partitions().leave(partition));
-        self.leaving = Some((partitions, Instant::now()));
+        let hand_over = self.feed.leave(&numbers(&partitions).collect::<Vec<_>>());
+        self.leaving = Some((partitions, hand_over));
     }
 
     /// Gives partitions to other processes once everything that was started is committed.
     fn release(&mut self) -> Result<(), BrokerError> {
-        let Some((partitions, since)) = &self.leaving else { return Ok(()) };
-        let is_late = HAND_OVER_MAX < since.elapsed();
-        let is_finished = |partition| self.feed.partitions().is_finished(partition);
-        if !is_late && !numbers(partitions).all(is_finished) {
+        let Some((partitions, hand_over)) = &mut self.leaving else { return Ok(()) };
+        let leaving: Vec<_> = numbers(partitions).collect();
+        let n_unfinished = self.feed.n_unfinished(&leaving);
+        let is_late = hand_over.is_overdue(n_unfinished, Instant::now());
+        if !is_late && 0 < n_unfinished {
             return Ok(());
         }
+        let partitions = partitions.clone();
         // Releasing commits the positions that were stored last.
         self.store_positions();
-        let positions = self.member.list(self.positions(numbers(partitions)));
+        let positions = self.member.list(self.positions(leaving.iter().copied()));
         if 0 < positions.count() {
             let committed = self.member.client.commit(&positions, CommitMode::Sync);
             // The coordinator refuses the commit while members join.
@@ -260,10 +263,11 @@ impl<'a> Poller<'a> {
             }
         }
         if !self.is_ending {
-            self.member.client.incremental_unassign(partitions).map_err(unreachable)?;
+            self.member.client.incremental_unassign(&partitions).map_err(unreachable)?;
         }
-        debug!(bridge = self.feed.bridge.name, after = ?since.elapsed(), "partitions released");
-        numbers(partitions).for_each(|partition| self.feed.partitions().lose(partition));
+        self.feed.warn_of_repeats(&leaving);
+        debug!(bridge = self.feed.bridge.name, ?leaving, "partitions released");
+        leaving.iter().for_each(|&partition| self.feed.partitions().lose(partition));
         self.leaving = None;
         Ok(())
     }

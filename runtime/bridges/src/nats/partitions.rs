@@ -19,7 +19,7 @@ use super::connection::{Connection, connect, create_stream, stream_of, subjects_
 use super::{HEADERS, NatsReader, PRIORITY_GROUP, Receipt, Source};
 use crate::broker::{Backoff, BrokerError, Reader, wall_ms};
 use crate::message::HeaderStyle;
-use crate::topics::feed::{Copier, HAND_OVER_MAX, PartitionReader};
+use crate::topics::feed::{Copier, PartitionReader};
 use crate::topics::partitions::OPEN_EVENTS_MAX;
 
 /// Handlers may start events for a while after the server was asked. So this is longer than for bridges.
@@ -208,7 +208,7 @@ async fn copy_unreadable(
     read: Read,
 ) -> Result<(), BrokerError> {
     let (feed, mut finished) = (&copier.feed, Vec::new());
-    let expires = || Instant::now() + HAND_OVER_MAX;
+    let expires = || Instant::now() + PIN_TIMEOUT;
     let Some(session) = feed.gain(partition, expires()) else { return Ok(()) };
     let read = with_offsets(read);
     let n_read = read.iter().map(|(offset, ..)| offset).collect::<BTreeSet<_>>().len();
@@ -266,9 +266,11 @@ async fn give_back(
     partition: u32,
     reader: &mut NatsReader,
 ) -> Result<(), BrokerError> {
-    let (feed, began) = (&copier.feed, Instant::now());
-    feed.partitions().leave(partition);
-    while !feed.partitions().is_finished(partition) && began.elapsed() < HAND_OVER_MAX {
+    let feed = &copier.feed;
+    let mut hand_over = feed.leave(&[partition]);
+    while let n_unfinished @ 1.. = feed.n_unfinished(&[partition])
+        && !hand_over.is_overdue(n_unfinished, Instant::now())
+    {
         // Requests renew the pin. Their messages go to the next owner.
         match timeout(POLL_INTERVAL, reader.read_now()).await {
             Ok(read) => drop(read?),
@@ -279,6 +281,7 @@ async fn give_back(
         }
         acknowledge(copier, partition, reader).await?;
     }
+    feed.warn_of_repeats(&[partition]);
     acknowledge(copier, partition, reader).await?;
     if reader.is_pinned() { reader.unpin().await } else { Ok(()) }
 }

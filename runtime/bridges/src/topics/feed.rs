@@ -20,12 +20,14 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EventPosition, Offset};
 use tokio::sync::watch;
 use tokio::time::sleep;
+use tracing::warn;
 
 use crate::broker::{Backoff, Bridge, BrokerError, wall_ms};
 use crate::inbound::{Failure, first_request, interrupted, refuse};
 use crate::message::{HeaderStyle, Message, Received};
 use crate::topics::copies::Copies;
 use crate::topics::dead_letter;
+use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::Partitions;
 
 /// How often the broker is told which events are handled.
@@ -40,8 +42,6 @@ const BACKLOG_EVENTS: usize = 5_000;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Operators are told once the window has been used up for this time. Fast handlers empty it sooner.
 const WINDOW_WARNING_AFTER: Duration = Duration::from_secs(5);
-/// How long another process waits at most.
-pub(crate) const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 
 /// Reads the partitions of a topic.
 pub(crate) trait PartitionReader: Send + 'static {
@@ -75,6 +75,8 @@ pub(crate) struct Feed<P: PartitionReader + ?Sized> {
     /// Groups and topics through which events that handlers emit reach the broker.
     emitted: Vec<(GroupName, TopicName)>,
     partitions: Mutex<Partitions<P::Receipt>>,
+    /// The setting `node.drain_timeout`, which limits each hand-over.
+    drain_timeout: Duration,
     phase: watch::Sender<Phase>,
     /// The group was left since the copier began. Even if it is joined again, only a new copier can go on.
     must_restart: AtomicBool,
@@ -98,6 +100,7 @@ impl<P: PartitionReader> Feed<P> {
         (copy, copies): (TopicName, Arc<Copies>),
         dead_letters: String,
         emitted: Vec<(GroupName, TopicName)>,
+        drain_timeout: Duration,
     ) -> Self {
         // The id differs from the ids of other feeds, and from the id of this feed in another
         // process.
@@ -113,6 +116,7 @@ impl<P: PartitionReader> Feed<P> {
             copies,
             emitted,
             partitions: Mutex::new(Partitions::new(id)),
+            drain_timeout,
             phase: watch::Sender::new(Phase::Waiting),
             must_restart: AtomicBool::new(false),
         }
@@ -220,6 +224,31 @@ impl<P: PartitionReader> Feed<P> {
         let mut partitions = self.partitions();
         // While a group joins, its copies are skipped: events that are copied then would count as handled.
         self.is_wanted().then(|| partitions.gain(partition, wall_ms(), expires))
+    }
+
+    /// Starts no newer events of these partitions, because another process should get them.
+    pub(crate) fn leave(&self, partitions: &[u32]) -> HandOver {
+        partitions.iter().for_each(|&partition| self.partitions().leave(partition));
+        HandOver::begin(Instant::now(), self.drain_timeout)
+    }
+
+    /// The number of events that these partitions must finish, so that the next owner repeats no event.
+    pub(crate) fn n_unfinished(&self, partitions: &[u32]) -> usize {
+        partitions.iter().map(|&partition| self.partitions().n_unfinished(partition)).sum()
+    }
+
+    /// Logs that the next owner of these partitions will repeat events, if it will.
+    pub(crate) fn warn_of_repeats(&self, partitions: &[u32]) {
+        let n_unfinished = self.n_unfinished(partitions);
+        if 0 < n_unfinished {
+            warn!(
+                group = %self.group,
+                ?partitions,
+                n_unfinished,
+                "partitions are handed over with unfinished events, so their next owner repeats later \
+                 events; a longer node.drain_timeout gives a backlog more time"
+            );
+        }
     }
 
     pub(crate) fn partitions(&self) -> MutexGuard<'_, Partitions<P::Receipt>> {

@@ -288,15 +288,14 @@ impl<R> Partitions<R> {
         self.owned.get(&partition)?.position
     }
 
-    /// Whether everything that was started is confirmed, so that another process would repeat nothing.
-    pub(crate) fn is_finished(&self, partition: u32) -> bool {
-        self.owned.get(&partition).is_none_or(|owned| {
-            let highest = owned.started.unwrap_or_default();
-            let is_settled =
-                owned.started.is_none() || owned.open.range(..=highest).next().is_none();
-            // The position moves when the last event is confirmed.
-            is_settled && owned.position.is_none_or(|position| owned.started < Some(position))
-        })
+    /// The number of events up to the highest started event that are not confirmed. If there are none,
+    /// another process would repeat nothing. Events that wait for their confirmation count as one.
+    pub(crate) fn n_unfinished(&self, partition: u32) -> usize {
+        let Some(owned) = self.owned.get(&partition) else { return 0 };
+        let Some(highest) = owned.started else { return 0 };
+        // The position moves when the last event is confirmed.
+        let is_confirmed = owned.position.is_none_or(|position| highest < position);
+        owned.open.range(..=highest).count() + usize::from(!is_confirmed)
     }
 
     /// Whether the partition has to be read again from its first event that is not committed.

@@ -11,7 +11,7 @@ const N_WORKERS: usize = 1_024;
 pub(super) const WINDOW: usize = 50_000;
 
 /// The key `waits` never succeeds. Keys that begin with `slow` end only when all workers run such a
-/// key.
+/// key. Each event of the key `hot` takes 100 ms.
 #[derive(Clone)]
 struct Crowd {
     all_busy: Arc<Barrier>,
@@ -30,6 +30,9 @@ impl Crowd {
     async fn placed(&mut self, Placed { id }: Placed, _: &mut Cx) -> Handled {
         if id == "waits" {
             return Err(Failure::retryable_in(1.hours(), "not yet"));
+        }
+        if id == "hot" {
+            sleep(100.millis()).await;
         }
         if id.starts_with("slow") {
             self.all_busy.wait().await;
@@ -69,4 +72,26 @@ async fn a_waiting_key_holds_up_no_other_within_the_window() {
     let has_warned = |bridge: &BridgeInfo| bridge.warnings.iter().any(is_window);
     wait_for_bridge(&running, "broker.orders.shop", has_warned).await;
     running.stop().await;
+}
+
+/// Another key has run ahead of a hot key whose backlog takes 8 s. A graceful stop must finish that
+/// backlog, or the next process would repeat the event of the other key.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_graceful_stop_finishes_the_backlog_that_other_keys_have_passed() {
+    let cluster = cluster(1);
+    let brokers = cluster.bootstrap_servers();
+    let dir = TempDir::new().expect("a temporary directory can be created");
+    let mut config = config(&dir, &brokers);
+    config.broker.options.clear();
+    (config.broker.partitions, config.node.drain_timeout) = (1, 30.secs());
+    let (done, mut received) = unbounded_channel();
+    let crowd = Crowd { all_busy: Arc::new(Barrier::new(1)), done };
+    let running = start(Node::with(config).service(move || crowd.clone())).await;
+
+    publish_ids(&running, std::iter::repeat_n("hot".to_owned(), 80)).await;
+    publish_ids(&running, std::iter::once("ahead".to_owned())).await;
+    let mut next = async || timeout(LIMIT, received.recv()).await.expect("events are handled");
+    while next().await.as_deref() != Some("ahead") {}
+    running.stop().await;
+    assert_eq!(position(&brokers).await, Offset::Offset(81));
 }

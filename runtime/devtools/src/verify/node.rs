@@ -7,6 +7,7 @@ use tidings::signals::ShutdownSignal;
 use tidings_bridges::Bridges;
 use tidings_command::error::CliError;
 use tidings_command::process;
+use tidings_config::config::BrokerConfig;
 
 use crate::harness::handler_script::HandlerScript;
 use crate::harness::services::add_to;
@@ -33,13 +34,13 @@ pub fn run(args: Args) -> Result<(), CliError> {
     // The services fail on purpose, which would fill the log with warnings.
     process::start_logging(&loaded, "error")?;
     process::run(async move {
-        let mut node = Node::with(loaded.config);
-        node.take_bridges();
+        let mut config = loaded.config;
+        config.bridges.clear();
         if !args.broker {
-            node.take_broker();
+            config.broker = BrokerConfig::default();
         }
-        let node = node.bridges().map_err(process::not_started)?;
-        let mut signal = ShutdownSignal::listen(Duration::from_secs(10))?;
+        let mut signal = ShutdownSignal::listen(config.node.drain_timeout)?;
+        let node = Node::with(config).bridges().map_err(process::not_started)?;
         let slow_key_time = Duration::from_millis(args.handler_ms);
         let script = HandlerScript::new(args.seed, args.dead_every, slow_key_time);
         let node = add_to(node, script, args.workers);

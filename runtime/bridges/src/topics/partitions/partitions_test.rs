@@ -129,7 +129,7 @@ proptest! {
         world.partitions.leave(0);
         (0..20).for_each(|_| world.deliver(0));
         world.commit();
-        prop_assert!(world.partitions.is_finished(0));
+        prop_assert_eq!(world.partitions.n_unfinished(0), 0);
         world.gain();
         world.read(20 - world.committed.get());
         (0..20).for_each(|_| world.deliver(0));
