@@ -8,7 +8,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tidings::Event;
 use tidings::api::GroupInfo;
-use tidings::handler_journal::now_us;
+use tidings_admin::handler_journal::now_us;
 use tidings_client::launcher::process::{NodeCommand, NodeProcess};
 use tidings_client::launcher::temporary::{self, TemporaryNode};
 use tidings_client::{Connection, JSON, PublishOutcome};

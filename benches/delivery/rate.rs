@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use serde::Deserialize;
-use tidings::handler_journal::now_us;
+use tidings_admin::handler_journal::now_us;
 
 use crate::cluster::Cluster;
 use crate::service::Job;

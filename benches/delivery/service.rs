@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings::handler_journal::now_us;
 use tidings::prelude::*;
+use tidings_admin::handler_journal::now_us;
 
 use crate::Failed;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings::handler_journal::now_us;
+use tidings_admin::handler_journal::now_us;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;

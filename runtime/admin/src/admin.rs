@@ -39,6 +39,16 @@ pub struct Admin {
     pub(crate) metrics: Metrics,
 }
 
+/// Gives the other crates of tidings access to a running node. The crate for service authors implements
+/// this trait and does not export it, so its methods are no part of their API.
+pub trait NodeInternals {
+    /// The queries and commands of operators, without HTTP.
+    fn admin(&self) -> &Arc<Admin>;
+
+    /// The handle of the node's actors.
+    fn handle(&self) -> &NodeHandle;
+}
+
 impl Admin {
     /// Starts the admin of a node. Until the node stops, the admin answers the admins of other nodes,
     /// records the history, and logs problems. Call it once for each node, right after its start: other

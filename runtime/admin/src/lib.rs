@@ -7,6 +7,7 @@
 
 mod admin;
 pub mod error;
+pub mod handler_journal;
 
 // The methods of `Admin`.
 mod bridges;
@@ -30,7 +31,7 @@ mod question;
 mod recorder;
 mod view;
 
-pub use admin::Admin;
+pub use admin::{Admin, NodeInternals};
 pub use dead_letters::{DeadLetterFilter, DeadLetterPage, DeadLetterSelection};
 pub use events::search::{EventFilter, SearchPage};
 pub use groups::retrying::RetrySelection;

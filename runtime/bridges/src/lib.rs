@@ -45,8 +45,11 @@ mod kafka;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 
+use std::mem;
+
 use tidings::{Error, Node, Result};
 use tidings_config::config::{BridgeConfig, BrokerConfig};
+use tidings_node::node::Extensible;
 use tidings_node::service::ServiceSpec;
 
 pub use crate::properties::BrokerProperties;
@@ -56,19 +59,23 @@ pub trait Bridges: Sized {
     /// Runs each `[bridge.NAME]` of the configuration, and connects to its `[broker]`.
     ///
     /// # Errors
-    /// If this program was built without the client of a broker that is needed.
+    /// [`Error::Bridge`] or [`Error::Broker`] if the settings do not suit the broker, or if this program
+    /// was built without the client of a broker that is needed.
     fn bridges(self) -> Result<Self>;
 }
 
 impl Bridges for Node {
     fn bridges(mut self) -> Result<Self> {
-        for (name, bridge) in self.take_bridges() {
-            self = self.spec(spec(name, bridge)?);
-        }
-        match self.take_broker() {
-            Some(broker) => with_broker(self, broker),
-            None => Ok(self),
-        }
+        // The node does not start with settings of bridges or a broker that nobody has taken.
+        let config = self.config_mut();
+        let (bridges, broker) = (mem::take(&mut config.bridges), mem::take(&mut config.broker));
+        let specs = bridges.into_iter().map(|(name, bridge)| spec(name, bridge));
+        let specs = specs.collect::<Result<Vec<_>>>()?;
+        let node = self.extend(move |options| {
+            options.services.extend(specs);
+            Ok(())
+        });
+        if broker.url.is_empty() { Ok(node) } else { with_broker(node, broker) }
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
 use tidings_config::config::{BridgeConfig, BrokerConfig};
-use tidings_node::node::NodeOptions;
+use tidings_node::node::{Extensible, NodeOptions};
 use tidings_node::service::ServiceSpec;
 use tidings_types::name::{GroupName, TopicName};
 

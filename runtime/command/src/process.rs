@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use tidings::node::Running;
 use tidings::{Error, Node};
+use tidings_admin::NodeInternals;
 use tidings_config::config::{Config, LogConfig};
 use tidings_config::error::{ConfigError, ConfigProblem};
 use tidings_config::load::Loaded;

@@ -9,8 +9,8 @@ use tidings_node::service;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 
-use crate::handler_journal::HandlerJournal;
 use crate::publish::Publisher;
+use tidings_admin::handler_journal::HandlerJournal;
 
 /// Subdirectory of the node's data directory for data that services derive from events.
 pub(crate) const SERVICES_DIR: &str = "services";

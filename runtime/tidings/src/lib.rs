@@ -107,9 +107,6 @@ pub mod units;
 
 pub mod publish;
 
-#[doc(hidden)]
-pub mod handler_journal;
-
 pub mod context;
 
 mod headers;

@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
 
-use crate::handler_journal::RunningBatch;
 use crate::plan::{HandlerMatch, Plan};
 use crate::run::BatchFn;
 use crate::worker_context::WorkerContext;
+use tidings_admin::handler_journal::RunningBatch;
 
 /// A started event of a mixed batch.
 struct StartedEvent<'a, S> {

@@ -1,6 +1,5 @@
 //! Builder for a node, and the running node.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
 use std::io::{self, Write};
@@ -9,19 +8,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use tidings_admin::{Admin, Recorder};
-use tidings_config::config::{
-    BridgeConfig, BrokerConfig, Config, LogConfig, RetentionConfig, TimeoutProfile,
-};
+use tidings_admin::{Admin, NodeInternals, Recorder};
+use tidings_config::config::{Config, LogConfig, RetentionConfig, TimeoutProfile};
 use tidings_config::error::ConfigError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::node::{ClusterOptions, NodeOptions, Retention, RunningNode, start};
+use tidings_node::node::{ClusterOptions, Extensible, NodeOptions, Retention, RunningNode, start};
 use tidings_node::service::ServiceSpec;
 
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
 use crate::error::{Error, Result};
 use crate::failure::{Failure, Handled};
-use crate::handler_journal::HandlerJournal;
 #[cfg(feature = "http")]
 use crate::http::{Http, Routes};
 use crate::logging;
@@ -29,6 +25,7 @@ use crate::plan::{Restart, task_spec};
 use crate::publish::Publisher;
 use crate::service::{PlanError, Service, node_task, spec};
 use crate::signals::ShutdownSignal;
+use tidings_admin::handler_journal::HandlerJournal;
 
 /// Builder for a node: one process with its log, HTTP API and services.
 ///
@@ -176,40 +173,6 @@ impl Node {
         self
     }
 
-    /// Adds a service in the form that the node's actors use. For crates that extend tidings.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn spec(mut self, spec: ServiceSpec) -> Self {
-        self.services.push(Ok(spec));
-        self
-    }
-
-    /// Takes the bridges out of the configuration, for the crate that runs them. The node does not
-    /// start with bridges that nobody runs.
-    #[doc(hidden)]
-    pub fn take_bridges(&mut self) -> BTreeMap<String, BridgeConfig> {
-        std::mem::take(&mut self.config.bridges)
-    }
-
-    /// Takes the broker that stores topics out of the configuration, for the crate that connects to it.
-    #[doc(hidden)]
-    pub fn take_broker(&mut self) -> Option<BrokerConfig> {
-        let broker = std::mem::take(&mut self.config.broker);
-        (!broker.url.is_empty()).then_some(broker)
-    }
-
-    /// Changes the options of the node when it starts, and so has all of its services. For crates that
-    /// extend tidings.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn extend(
-        mut self,
-        extension: impl FnOnce(&mut NodeOptions) -> Result<()> + Send + 'static,
-    ) -> Self {
-        self.extensions.push(Box::new(extension));
-        self
-    }
-
     /// Adds HTTP routes to the node's address. `/v1`, `/ui`, `/metrics`, `/livez`, `/readyz`
     /// and `/startupz` are reserved. With the setting `http.routes_listen` another address serves only
     /// these routes, to everybody.
@@ -334,6 +297,23 @@ impl Node {
     }
 }
 
+impl Extensible for Node {
+    type Config = Config;
+    type Error = Error;
+
+    fn config_mut(&mut self) -> &mut Config {
+        &mut self.config
+    }
+
+    fn extend(
+        mut self,
+        extension: impl FnOnce(&mut NodeOptions) -> Result<()> + Send + 'static,
+    ) -> Self {
+        self.extensions.push(Box::new(extension));
+        self
+    }
+}
+
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node")
@@ -365,16 +345,6 @@ impl Running {
         self.http.addr()
     }
 
-    /// The queries and commands of operators, without HTTP.
-    pub const fn admin(&self) -> &Arc<Admin> {
-        &self.admin
-    }
-
-    /// Access to the node without HTTP.
-    pub const fn handle(&self) -> &NodeHandle {
-        &self.node.handle
-    }
-
     /// Returns a publisher.
     pub fn publisher(&self) -> Publisher {
         Publisher::new(self.node.handle.clone(), "program")
@@ -390,5 +360,15 @@ impl Running {
         #[cfg(not(feature = "http"))]
         self.node.finish_handlers().await;
         self.node.stop().await;
+    }
+}
+
+impl NodeInternals for Running {
+    fn admin(&self) -> &Arc<Admin> {
+        &self.admin
+    }
+
+    fn handle(&self) -> &NodeHandle {
+        &self.node.handle
     }
 }

@@ -15,8 +15,8 @@ use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::{Failure, FailureAction, FinalError, Handled};
 use crate::handler::{Handler, HandlerInput, Reaction};
-use crate::handler_journal::RunningBatch;
 use crate::worker_context::WorkerContext;
+use tidings_admin::handler_journal::RunningBatch;
 
 /// A handler whose event type is erased. Its boxed future is the only allocation per run.
 pub enum Runner<S> {

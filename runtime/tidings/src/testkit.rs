@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use tidings_admin::error::FindError;
-use tidings_admin::{Admin, Recorder};
+use tidings_admin::{Admin, NodeInternals, Recorder};
 use tidings_api::{DeadLetterInfo, GroupInfo};
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
@@ -356,16 +356,6 @@ impl TestNode {
         &self.core
     }
 
-    /// The queries and commands of operators, without HTTP.
-    pub const fn admin(&self) -> &Arc<Admin> {
-        &self.admin
-    }
-
-    /// Access to the node, for everything else.
-    pub const fn handle(&self) -> &NodeHandle {
-        &self.core.handle
-    }
-
     /// Data directory of the node.
     pub fn data_dir(&self) -> &Path {
         self.core.data()
@@ -374,5 +364,15 @@ impl TestNode {
     /// Directory for data that services derive from events.
     pub fn services_dir(&self) -> PathBuf {
         self.core.data().join(SERVICES_DIR)
+    }
+}
+
+impl NodeInternals for TestNode {
+    fn admin(&self) -> &Arc<Admin> {
+        &self.admin
+    }
+
+    fn handle(&self) -> &NodeHandle {
+        &self.core.handle
     }
 }

@@ -17,8 +17,8 @@ use crate::codec::DecodeError;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::failure::{Failure, FailureAction, Handled};
-use crate::handler_journal::RunningHandler;
 use crate::hook::{Call, HookFn, Next};
+use tidings_admin::handler_journal::RunningHandler;
 
 /// State that a worker keeps beside the service's value.
 pub struct WorkerContext {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tidings::prelude::*;
 use tidings::testkit::{TestCluster, TestNode};
+use tidings_admin::NodeInternals;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
 #[event(topic = "orders", type = "order.placed.v1", key = customer)]

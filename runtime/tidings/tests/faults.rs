@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 use tidings_node::error::{CommandError, ReadError};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::layout::command::Command;

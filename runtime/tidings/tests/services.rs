@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[event(topic = "jobs", type = "job.asked.v1", key = who)]

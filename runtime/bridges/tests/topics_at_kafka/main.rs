@@ -15,6 +15,7 @@ use tidings::api::BridgeInfo;
 use tidings::config::config::{BridgeConfig, Config, Secret};
 use tidings::node::Running;
 use tidings::prelude::*;
+use tidings_admin::NodeInternals;
 use tidings_bridges::Bridges;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};

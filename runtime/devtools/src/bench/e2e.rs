@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use tidings::node::Running;
+use tidings_admin::NodeInternals;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::{process, progress};

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use tidings::publish::{Publisher, Receipt};
+use tidings_admin::NodeInternals;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::{process, progress};

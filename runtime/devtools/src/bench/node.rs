@@ -7,6 +7,7 @@ use std::time::Duration;
 use tidings::Node;
 use tidings::api::GroupInfo;
 use tidings::node::Running;
+use tidings_admin::NodeInternals;
 use tidings_client::launcher::process::{NodeCommand, NodeProcess};
 use tidings_client::launcher::temporary::{self, TemporaryNode};
 use tidings_command::context::parse_n_nodes;

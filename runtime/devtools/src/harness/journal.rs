@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tidings::handler_journal::{HandlerStep, JournalEntry, JournalLine, now_us, parse};
+use tidings_admin::handler_journal::{HandlerStep, JournalEntry, JournalLine, now_us, parse};
 use tidings_types::name::service_of;
 use tidings_verify::history::{HandlerOutcome, HistoryEvent, Key};
 use tidings_verify::program::{GroupSummary, ProgramSummary};

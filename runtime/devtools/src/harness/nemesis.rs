@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use thiserror::Error;
 use tidings::api::StatusInfo;
-use tidings::handler_journal::now_us;
+use tidings_admin::handler_journal::now_us;
 use tidings_client::Connection;
 use tidings_client::launcher::process::{NodeCommand, NodeProcess};
 use tidings_verify::history::{HistoryEvent, Installed};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use tidings::handler_journal::now_us;
+use tidings_admin::handler_journal::now_us;
 use tidings_client::PublishOutcome;
 use tidings_types::seam::{Rng, SplitMix};
 use tidings_verify::history::HistoryEvent;

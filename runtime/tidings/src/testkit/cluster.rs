@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tidings_admin::NodeInternals;
 use tidings_node::testkit::TestNetwork;
 use tidings_types::id::NodeId;
 use tokio::time::sleep;

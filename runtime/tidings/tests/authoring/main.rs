@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 use tokio::time::{Instant, sleep};
 
 #[derive(Event, Serialize, Deserialize)]

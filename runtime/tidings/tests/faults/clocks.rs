@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use tidings::prelude::*;
 use tidings::testkit::{TestCluster, TestNode, TestNodeBuilder};
+use tidings_admin::NodeInternals;
 use tidings_admin::SeekTo;
 use tidings_types::name::{GroupName, TopicName};
 use tokio::time::{Instant, sleep};

@@ -2,6 +2,7 @@
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 use tidings_admin::error::{EditError, FindError};
 use tidings_admin::{DeadLetterFilter, DeadLetterSelection};
 use tidings_types::event::BadEvent;

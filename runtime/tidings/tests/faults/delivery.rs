@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tidings::prelude::*;
 use tidings::testkit::{TestNode, TestNodeBuilder};
+use tidings_admin::NodeInternals;
 use tokio::time::{Instant, sleep};
 
 use super::LOCK;

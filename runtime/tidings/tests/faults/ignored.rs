@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidings::api::{GroupInfo, SettledAs};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
 #[event(topic = "parcels", type = "parcel.booked.v1", unordered)]

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 use tidings_admin::error::SeekError;
 use tidings_admin::{DeadLetterSelection, RetrySelection, SeekTo};
 use tidings_types::name::{GroupName, TopicName};

@@ -8,6 +8,7 @@ use tidings::prelude::*;
 use tidings::projection::Error;
 use tidings::redb::{ReadableTable, TableDefinition};
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 use tidings_types::name::GroupName;
 use tokio::time::sleep;
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 use tidings_node::error::CommandError;
 use tidings_types::effect::Refused;
 use tidings_types::layout::command::Command;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tidings::api::{ChildInfo, ServiceInfo};
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 

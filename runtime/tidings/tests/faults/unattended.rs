@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
+use tidings_admin::NodeInternals;
 use tidings_admin::error::FindError;
 use tidings_node::error::CommandError;
 use tidings_types::effect::{OutcomeRefused, Refused};

@@ -1,4 +1,4 @@
-//! Tells another process when each handler starts and ends, for tests that judge what was handled.
+//! Tells another process when each handler starts and ends, for tests that check the handled events.
 //!
 //! The setting `log.handlers` names a Unix socket. A line is written before the handler starts, and
 //! one before its event can be acknowledged. So the reader knows of everything that was handled, even
@@ -49,7 +49,7 @@ pub enum JournalLine {
     Entry(JournalEntry),
 }
 
-/// What a worker did with an event.
+/// One step of a worker with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalEntry {
     /// By the clock of [`now_us`].
@@ -75,7 +75,7 @@ pub enum HandlerStep {
         id: String,
         /// Number of the attempt.
         attempt: u32,
-        /// Fencing token, as [`Cx::fence`](crate::cx::Cx::fence).
+        /// Fencing token, as the handler gets it.
         fence: u64,
     },
     /// It has succeeded.
@@ -158,34 +158,34 @@ pub fn now_us() -> u64 {
 
 /// The writing end.
 #[derive(Debug)]
-pub(crate) struct HandlerJournal {
+pub struct HandlerJournal {
     stream: Mutex<UnixStream>,
     n_workers: AtomicU64,
 }
 
 impl HandlerJournal {
-    pub(crate) fn connect(socket: &Path) -> std::io::Result<Self> {
+    pub fn connect(socket: &Path) -> std::io::Result<Self> {
         let stream = Mutex::new(UnixStream::connect(socket)?);
         Ok(Self { stream, n_workers: AtomicU64::new(0) })
     }
 
     /// The number of a new worker.
-    pub(crate) fn add_worker(&self) -> u64 {
+    pub fn add_worker(&self) -> u64 {
         self.n_workers.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Tells that this service reads its topics from the beginning at each start.
-    pub(crate) fn add_replay(&self, group: &str) {
+    pub fn add_replay(&self, group: &str) {
         self.write(format_args!("replay {group}"));
     }
 
     /// Tells that the program has this handler.
-    pub(crate) fn add_handler(&self, group: &str, topic: &str, kind: &str) {
+    pub fn add_handler(&self, group: &str, topic: &str, kind: &str) {
         self.write(format_args!("handler {group} {topic} {kind}"));
     }
 
     /// Tells that a worker has no handler for this event.
-    pub(crate) fn ignore(&self, place: Place<'_>, delivery: &Delivery) {
+    pub fn ignore(&self, place: Place<'_>, delivery: &Delivery) {
         self.write(entry(place, delivery, HandlerStep::Ignored { id: id_word(delivery) }));
     }
 
@@ -199,7 +199,7 @@ impl HandlerJournal {
 }
 
 /// Group, number of the worker, and topic.
-pub(crate) type Place<'a> = (&'a str, u64, &'a str);
+pub type Place<'a> = (&'a str, u64, &'a str);
 
 fn entry(
     (group, worker, topic): Place<'_>,
@@ -223,18 +223,14 @@ fn id_word(delivery: &Delivery) -> String {
 
 /// A running handler. If it panics or exceeds its timeout, it ends when this is dropped.
 #[derive(Debug)]
-pub(crate) struct RunningHandler {
+pub struct RunningHandler {
     journal: Arc<HandlerJournal>,
     /// Written at the end.
     entry: JournalEntry,
 }
 
 impl RunningHandler {
-    pub(crate) fn start(
-        journal: &Arc<HandlerJournal>,
-        place: Place<'_>,
-        delivery: &Delivery,
-    ) -> Self {
+    pub fn start(journal: &Arc<HandlerJournal>, place: Place<'_>, delivery: &Delivery) -> Self {
         let (id, attempt, fence) = (id_word(delivery), delivery.attempt, delivery.fence());
         let entry = entry(place, delivery, HandlerStep::Start { id, attempt, fence });
         journal.write(&entry);
@@ -242,7 +238,7 @@ impl RunningHandler {
         Self { journal: Arc::clone(journal), entry }
     }
 
-    pub(crate) fn end(mut self, result: &DeliveryResult) {
+    pub fn end(mut self, result: &DeliveryResult) {
         self.entry.step = match result {
             DeliveryResult::Retry { .. } => HandlerStep::Again,
             DeliveryResult::NotStarted => HandlerStep::Void,
@@ -262,7 +258,6 @@ impl Drop for RunningHandler {
 /// The running handlers of a mixed batch. Their events are finished together, so a result is certain
 /// only at the end of the whole batch.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct RunningBatch {
     /// By the topic and position of each event. Empty without a journal.
     handlers: BTreeMap<(TopicId, u64), RunningHandler>,
@@ -270,11 +265,11 @@ pub struct RunningBatch {
 }
 
 impl RunningBatch {
-    pub(crate) const fn new(n_events: usize) -> Self {
+    pub const fn new(n_events: usize) -> Self {
         Self { handlers: BTreeMap::new(), has_several: 1 < n_events }
     }
 
-    pub(crate) fn add(&mut self, delivery: &Delivery, mut handler: RunningHandler) {
+    pub fn add(&mut self, delivery: &Delivery, mut handler: RunningHandler) {
         if self.has_several {
             // After a panic or a timeout, only the first event of each key loses an attempt.
             handler.entry.step = HandlerStep::Void;
@@ -283,10 +278,7 @@ impl RunningBatch {
     }
 
     /// Ends the handlers. `results` has all events of the batch, in the order of delivery.
-    pub(crate) fn end<'a>(
-        mut self,
-        results: impl Iterator<Item = (&'a Delivery, &'a DeliveryResult)>,
-    ) {
+    pub fn end<'a>(mut self, results: impl Iterator<Item = (&'a Delivery, &'a DeliveryResult)>) {
         if self.handlers.is_empty() {
             return;
         }
