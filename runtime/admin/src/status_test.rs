@@ -19,6 +19,7 @@ use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
 
 use crate::Admin;
+use crate::error::FindError;
 use crate::node_test::TestNode;
 
 const SEGMENT: &str = "log/0000000000000000.seg";
@@ -395,4 +396,27 @@ async fn a_round_trip_that_is_too_long_is_a_problem() {
     assert!(problem.detail.contains("relaxed"), "{problem:?}");
     cluster.network.set_delay(Duration::ZERO);
     cluster.until_no_problem(leader).await;
+}
+
+/// The admin of one node must reach the admins of the other nodes: for their incidents, and to drain
+/// one of them. A node without a link cannot be drained.
+#[tokio::test(start_paused = true)]
+async fn an_admin_reaches_the_other_nodes() {
+    let mut cluster = Cluster::start().await;
+    let [leader, drained, other] = cluster.roles().await;
+    let incidents = cluster.admin(other).incidents().await;
+    assert_eq!(incidents.iter().filter(|it| it.kind == "node_started").count(), 3);
+
+    cluster.admin(other).drain_node(NodeId::new(drained)).await.unwrap();
+    let drained_nodes = async || {
+        let nodes = cluster.admin(leader).nodes().await.unwrap().into_iter();
+        let nodes = nodes.filter(|it| it.drain.as_deref() == Some("drained"));
+        Some(nodes.map(|it| it.name).collect::<Vec<_>>()).filter(|names| !names.is_empty())
+    };
+    assert_eq!(until("a drained node", drained_nodes).await, [format!("n{drained}")]);
+
+    cluster.crash(drained).await;
+    cluster.problem(other, "node_down", drained).await;
+    let refused = cluster.admin(other).drain_node(NodeId::new(drained)).await;
+    assert!(matches!(refused, Err(FindError::NotFound { .. })), "{refused:?}");
 }
