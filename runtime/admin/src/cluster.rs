@@ -146,9 +146,9 @@ impl Admin {
             (ReplicaReport::of(replica), replica.members(), replica.removed().collect::<Vec<_>>())
         };
         let (replica, members, removed) = self.reports.replica(query).await?;
-        let leader = replica.status.leader;
-        let own = (self.node.id(), self.describe_node(replica).await?);
-        let NodeReport { links, halted, .. } = self.reports.node();
+        let (leader, report) = (replica.status.leader, self.reports.node());
+        let (links, halted) = (report.links.clone(), report.halted.clone());
+        let own = (self.node.id(), self.describe_node(replica, report).await?);
         let answers = self.control.ask_admins::<LocalView>(&Question::View, VIEW_TIMEOUT).await;
         let now = self.node.now();
         let ago = |time| Some(time_text(self.node.wall_ms().saturating_sub(millis(time))));
@@ -203,10 +203,15 @@ impl Admin {
 
     /// The state of this node, as it describes itself to all nodes.
     pub(crate) async fn local_view(&self) -> Result<LocalView, CallError> {
-        self.describe_node(self.reports.replica(ReplicaReport::of).await?).await
+        let replica = self.reports.replica(ReplicaReport::of).await?;
+        self.describe_node(replica, self.reports.node()).await
     }
 
-    async fn describe_node(&self, replica: ReplicaReport) -> Result<LocalView, CallError> {
+    async fn describe_node(
+        &self,
+        replica: ReplicaReport,
+        report: NodeReport,
+    ) -> Result<LocalView, CallError> {
         let ReplicaReport { status, members, findings } = replica;
         let (mut backlogs, mut busy) = (BTreeMap::new(), BTreeMap::new());
         for (group, backlog) in self.reports.backlogs().await? {
@@ -215,7 +220,7 @@ impl Admin {
             busy.insert(group.clone(), by_node.collect());
             backlogs.insert(group, backlog_info(backlog, &self.reader));
         }
-        let (report, wall_ms) = (self.reports.node(), self.node.wall_ms());
+        let wall_ms = self.node.wall_ms();
         let fsync_p99 = lock(&self.recorder.syncs).percentile(99);
         // A copy, so that the PubSub actor does not wait while percentiles are computed.
         let deliveries = lock(&self.recorder.deliveries).clone();

@@ -112,7 +112,7 @@ impl Admin {
         let (nodes, groups) = (view.nodes(), self.group_infos(groups, &view).await?);
         let bridges = merge_bridges(view.bridges(), &groups);
         let problems = problems(&nodes, &groups, &bridges);
-        lock(&self.problem_log).update(self.reports.node().uptime, &problems, &self.metrics);
+        lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
         Ok(OverviewInfo { time_ms: self.node.wall_ms(), problems, nodes, topics, groups, bridges })
     }
 
