@@ -178,14 +178,18 @@ fn settle_on_three_nodes(
     let n_poison = numbers.end as usize / 1_000;
     let expected = (numbers.end as usize - n_poison, n_poison, 3);
     let orders = numbers.map(|n| order(n, if n % 1_000 == 499 { "abort" } else { "none" }));
+    // A crash during the publish would leave its outcome unknown.
+    cluster.run("group pause payment");
     cluster.publish_all("orders", orders).unwrap();
+    // The node can crash before it answers.
+    let _ = cluster.try_run("group resume payment");
     let mut n_running_min = 3;
     loop {
-        let n_running = cluster.n_running();
-        n_running_min = n_running_min.min(n_running);
-        if n_running < 3 {
+        let stopped = cluster.stopped();
+        n_running_min = n_running_min.min(3 - stopped.len());
+        if !stopped.is_empty() {
             // The next crash can come before the revived node is ready.
-            let _ = cluster.try_run("revive n1 n2 n3");
+            let _ = cluster.try_run(&format!("revive {}", stopped.join(" ")));
         }
         let dead_letters = cluster.try_list("dead ls payment").unwrap_or_default();
         let n_dead = dead_letters.iter().filter(|it| it["reason"] == "process_crashed").count();

@@ -63,6 +63,12 @@ impl Cluster {
         self.list("ps").iter().filter(|node| node["pid"].is_number()).count()
     }
 
+    /// The nodes that have no process.
+    pub(crate) fn stopped(&self) -> Vec<String> {
+        let stopped = self.list("ps").into_iter().filter(|node| node["pid"].is_null());
+        stopped.map(|node| text(&node["node"])).collect()
+    }
+
     /// The members of the cluster.
     #[track_caller]
     pub(crate) fn members(&self) -> Vec<Value> {
