@@ -191,7 +191,7 @@ impl WorkerContext {
                     group = self.context.group(),
                     event_id = delivery.event.id(),
                     kind = delivery.event.kind(),
-                    partition = (position.partition != 0).then_some(position.partition),
+                    partition = delivery.event.origin().map(|_| position.partition),
                     offset = position.offset.get(),
                     attempt = delivery.attempt,
                     error = shown.unwrap_or(error),

@@ -74,7 +74,7 @@ impl PartitionReader for KafkaPartitions {
         }
         ended
             .await
-            .unwrap_or_else(|_| Err(BrokerError::Unreachable("the thread has died".to_owned())))
+            .unwrap_or_else(|_| Err(BrokerError::Unreachable("the thread has panicked".to_owned())))
     }
 }
 
@@ -236,6 +236,9 @@ impl<'a> Poller<'a> {
 
     fn leave(&mut self, partitions: TopicPartitionList) {
         let hand_over = self.feed.leave(&numbers(&partitions).collect::<Vec<_>>());
+        // A shutdown during a rebalance must not extend the time for which the coordinator waits.
+        let hand_over =
+            self.leaving.take().map_or(hand_over, |(_, earlier)| earlier.include_more());
         self.leaving = Some((partitions, hand_over));
     }
 

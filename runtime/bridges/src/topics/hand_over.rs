@@ -28,6 +28,12 @@ impl HandOver {
         Self { deadline, n_unfinished: usize::MAX, progressed: now }
     }
 
+    /// Further partitions are handed over, by the same deadline.
+    #[cfg(feature = "kafka")]
+    pub(crate) const fn include_more(self) -> Self {
+        Self { n_unfinished: usize::MAX, ..self }
+    }
+
     /// Whether the partitions must be released although this many events are unfinished.
     pub(crate) fn is_overdue(&mut self, n_unfinished: usize, now: Instant) -> bool {
         if n_unfinished < self.n_unfinished {
