@@ -223,13 +223,14 @@ impl GroupDispatcher {
         let may_deliver = is_served && !self.is_paused && !self.is_suspended;
         self.scheduler.set_workers(self.members.workers().sum());
         let poison_wait_ms = self.poison_events_wait_until_ms(step);
+        self.scheduler.hold_poison_events(poison_wait_ms.is_some());
         // Delivering makes room for new events, and new events give more to deliver.
         loop {
             let has_scanned = is_served && self.scan_events(may_deliver, step);
             if is_served {
                 self.scheduler.open_gates();
             }
-            self.give_poison_events_their_turn(may_deliver && poison_wait_ms.is_none(), step);
+            self.give_poison_events_their_turn(may_deliver, step);
             let has_delivered = may_deliver && self.deliver(step);
             // A key that was found at a closed gate may have given up a turn that another key
             // needs.

@@ -193,6 +193,31 @@ fn poison_event_waits_until_the_crashed_member_is_back() {
     world.finish();
 }
 
+/// A possible poison event has got its turn, and waits for a worker when a node crashes. It must not
+/// start on another node either.
+#[test]
+fn poison_event_loses_its_turn_when_a_member_crashes() {
+    let (mut world, group, topic, busy) = one_event_at_one_of_two();
+    world.publish_keyed(topic, &["second", "poison"]);
+    let poison_event = PoisonEvent { group, topic, offset: Offset::new(2), n_crashes: 0 };
+    world.command(Command::ReportCrash { events: vec![poison_event] });
+    world.transfer_all();
+    assert_eq!(world.holder(group, topic, Offset::new(2)), None, "both workers are busy");
+    world.kill(busy);
+    world.leave(group, busy);
+    let other = world.holder(group, topic, Offset::new(1)).unwrap();
+    for _ in 0..10 {
+        world.work_at(other, group, WorkerId::new(0));
+        world.take_report_at(other, group, WorkerId::new(0));
+        world.transfer_all();
+        world.apply_proposals(1_000);
+    }
+    let is_acked = |at| world.state.event_state(group, topic, Offset::new(at)) == EventState::Acked;
+    assert_eq!([0, 1, 2].map(is_acked), [true, true, false]);
+    world.heal();
+    world.finish();
+}
+
 /// A node that never comes back must not block the key of a possible poison event for ever.
 #[test]
 fn poison_event_does_not_wait_for_a_member_that_is_gone() {

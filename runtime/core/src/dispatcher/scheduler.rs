@@ -58,6 +58,8 @@ pub(super) struct Scheduler {
     /// Possible poison events that have their turn, each with the time until which other such
     /// events wait for it.
     poison_events: BTreeMap<TrackedId, u64>,
+    /// Possible poison events wait for a node to restart.
+    holds_poison_events: bool,
     /// Events that members have reported as running and that are not read yet. Their tenants are
     /// not known.
     n_unread_in_flight: usize,

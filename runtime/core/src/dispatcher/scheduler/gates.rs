@@ -36,7 +36,8 @@ impl Scheduler {
             self.evict_if_crowded(key);
             match (queue, self.table.key(key).first()) {
                 (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
-                (Queue::PoisonEvent, _) | (_, None) => {}
+                (Queue::PoisonEvent, _) if !self.holds_poison_events => {}
+                (_, None) => {}
                 // The event may wait for days, and must not keep other events from their turn.
                 (_, Some(first)) => self.end_turns(first),
             }
@@ -244,6 +245,25 @@ impl Scheduler {
         self.types.is_accepted(event_type) && n_keys < n_keys_max
     }
 
+    /// While possible poison events are held, none of them starts. So they give up the turns that they have
+    /// taken, because other events may need a turn as a probe or as a dead letter.
+    pub(in crate::dispatcher) fn hold_poison_events(&mut self, is_held: bool) {
+        if std::mem::replace(&mut self.holds_poison_events, is_held) || !is_held {
+            return;
+        }
+        let queued = self.table.queues().keys(Queue::PoisonEvent);
+        let queued = queued.filter_map(|key| self.table.key(key).first());
+        let is_waiting = |id: &TrackedId| self.get(*id).stage() == Stage::Waiting;
+        let held: Vec<_> =
+            queued.chain(self.poison_events.keys().copied().filter(is_waiting)).collect();
+        for id in held {
+            let key = self.get(id).key;
+            self.end_turns(id);
+            self.table.move_to(key, None);
+            self.place(key);
+        }
+    }
+
     /// Gives possible poison events their turn, if `may_start`. An event that has run for too long
     /// loses its turn.
     ///
@@ -263,6 +283,7 @@ impl Scheduler {
             self.place(self.get(id).key);
         }
         while may_start
+            && !self.holds_poison_events
             && let Some((_, key)) = self.table.queues().first(Queue::PoisonEvent)
             && let Some(id) = self.table.key(key).first()
         {
