@@ -169,7 +169,7 @@ impl Supervision {
         now: Duration,
         actions: &mut Vec<SupervisorAction>,
     ) {
-        let child = self.children.get_mut(idx).expect("the number is that of a child");
+        let child = self.children.get_mut(idx).expect("each index belongs to a child");
         self.n_stopping -= usize::from(child.phase == ChildPhase::Stopping);
         if self.has_given_up {
             child.phase = ChildPhase::Stopped;
@@ -292,7 +292,7 @@ impl Supervision {
     fn start(&mut self, idx: usize, after: Duration, actions: &mut Vec<SupervisorAction>) {
         self.n_tickets += 1;
         let ticket = self.n_tickets;
-        let child = self.children.get_mut(idx).expect("the number is that of a child");
+        let child = self.children.get_mut(idx).expect("each index belongs to a child");
         child.phase = ChildPhase::Starting(ticket);
         actions.push(SupervisorAction::Start { idx, after, ticket });
     }

@@ -87,7 +87,7 @@ async fn some_that_would_arrive_as_none_is_refused() {
     assert_eq!(sent(Patch { name: Some(None) }).await, Ok(Patch { name: Some(None) }));
 }
 
-/// The limit is that of the decoder, to the level, for each way in which serde opens a level.
+/// The limit equals the limit of the decoder, to the level, for each way in which serde opens a level.
 #[tokio::test(start_paused = true)]
 async fn nesting_is_refused_exactly_where_decoding_ends() {
     #[derive(Serialize, Deserialize, Clone, Debug)]
