@@ -90,6 +90,8 @@ pub struct Dispatcher {
     batch_ids: BatchIds,
     /// The group whose possible poison events have their turn.
     poison_turn: Option<GroupId>,
+    /// The nodes that were removed from the cluster, and so will never restart.
+    removed_nodes: Vec<NodeId>,
     /// The memory that all groups share, and how much of it they use.
     pools: Budget,
     used: Budget,
@@ -140,6 +142,7 @@ impl Dispatcher {
             proposals: PendingProposals::new(first),
             batch_ids: BatchIds::new(first),
             poison_turn: None,
+            removed_nodes: Vec::new(),
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
             now: Clocks::default(),
@@ -263,6 +266,16 @@ impl Dispatcher {
     /// Does everything that is due. An early call is harmless.
     pub(crate) fn wake(&mut self, now: Clocks) {
         self.step(now, |_| {});
+    }
+
+    /// Sets the nodes that were removed from the cluster. From the next step on, no possible poison event
+    /// waits for them.
+    pub(crate) fn set_removed_nodes(&mut self, nodes: impl Iterator<Item = NodeId>) {
+        let nodes: Vec<_> = nodes.collect();
+        if nodes != self.removed_nodes {
+            self.removed_nodes = nodes;
+            self.wake_poison_events();
+        }
     }
 
     /// The state of a group's events; `None` if the group is unknown.
@@ -403,7 +416,9 @@ impl Dispatcher {
         change: impl FnOnce(&mut GroupDispatcher, &mut StepContext<'_>) -> T,
     ) -> T {
         self.mark_dirty(group);
-        let Self { groups, proposals, batch_ids, sessions, poison_turn, outbox, .. } = self;
+        let Self {
+            groups, proposals, batch_ids, sessions, poison_turn, removed_nodes, outbox, ..
+        } = self;
         let Clocks { cluster_ms: now_ms, mono_ms, wall_ms } = self.now;
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
@@ -418,6 +433,7 @@ impl Dispatcher {
             sessions,
             budget,
             poison_turn,
+            removed_nodes,
             out: outbox,
         };
         let result = change(found, &mut step);

@@ -267,7 +267,7 @@ impl GroupDispatcher {
     /// Possible poison events wait while a node is absent that may be restarting: such an event may
     /// have crashed that node, and the crash of a second node could cost the cluster its majority.
     fn poison_events_wait_until_ms(&mut self, step: &StepContext<'_>) -> Option<u64> {
-        let since_ms = self.members.note_absences(step.sessions, step.now_ms)?;
+        let since_ms = self.members.note_absences(step)?;
         Some(since_ms + millis(POISON_EVENT_RESTART_WAIT))
             .filter(|&until_ms| step.now_ms < until_ms)
     }

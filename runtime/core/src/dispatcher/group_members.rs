@@ -16,7 +16,7 @@ use crate::session::{MemberService, ToMember};
 /// The members of one group.
 #[derive(Debug, Default)]
 pub(super) struct GroupMembers {
-    /// One entry for each member, and for each node that runs the service without being a member. A
+    /// One entry for each member, and for each node that was a member or runs the service. A
     /// [`MemberIdx`] is an index into this list, so entries are never removed.
     members: Vec<GroupMember>,
     /// How often each process was removed.
@@ -64,6 +64,10 @@ impl GroupMembers {
         removals.clone_into(&mut self.removals);
         self.not_resumed.retain(|&node, &mut incarnation| members.contains(&(node, incarnation)));
         for &(node, _) in members {
+            self.find_or_add(node);
+        }
+        // A node that has left under an earlier leader is still absent.
+        for &(node, ..) in removals {
             self.find_or_add(node);
         }
         let mut removed = Vec::new();
@@ -118,11 +122,14 @@ impl GroupMembers {
             && self.members.iter().any(|member| member.can_deliver(sessions))
     }
 
-    /// Notes which nodes are absent from the group. Returns when the latest of them went away.
-    pub(super) fn note_absences(&mut self, sessions: &Sessions, now_ms: u64) -> Option<u64> {
+    /// Notes which nodes are absent from the group. Returns when the latest of them went away. A node that
+    /// was removed from the cluster does not count.
+    pub(super) fn note_absences(&mut self, step: &StepContext<'_>) -> Option<u64> {
         let note = |member: &mut GroupMember| {
-            let since_ms = member.absent_since_ms.unwrap_or(now_ms);
-            member.absent_since_ms = (!member.is_member(sessions)).then_some(since_ms);
+            let since_ms = member.absent_since_ms.unwrap_or(step.now_ms);
+            let is_absent =
+                !member.is_member(step.sessions) && !step.removed_nodes.contains(&member.node);
+            member.absent_since_ms = is_absent.then_some(since_ms);
             member.absent_since_ms
         };
         self.members.iter_mut().filter_map(note).max()

@@ -160,7 +160,7 @@ fn poison_events_are_delivered_alone() {
 }
 
 /// The member that handles a possible poison event crashes, and is not restarted yet.
-fn poison_event_at_a_crashed_member() -> (World, GroupId, TopicId) {
+fn poison_event_at_a_crashed_member() -> (World, GroupId, TopicId, NodeId) {
     let mut world = World::with_nodes(7, 1, 3);
     world.fail_percent = 0;
     world.lead();
@@ -176,14 +176,14 @@ fn poison_event_at_a_crashed_member() -> (World, GroupId, TopicId) {
     world.kill(crashed);
     world.leave(group, crashed);
     world.transfer_all();
-    (world, group, topic)
+    (world, group, topic, crashed)
 }
 
 /// An event that has probably crashed one node must not crash a second node meanwhile, because the
 /// cluster would lose its majority. Other keys must go on.
 #[test]
 fn poison_event_waits_until_the_crashed_member_is_back() {
-    let (mut world, group, topic) = poison_event_at_a_crashed_member();
+    let (mut world, group, topic, _) = poison_event_at_a_crashed_member();
     world.publish_keyed(topic, &["healthy"]);
     world.transfer_all();
     let is_delivered = |world: &World, at| world.holder(group, topic, Offset::new(at)).is_some();
@@ -218,10 +218,26 @@ fn poison_event_loses_its_turn_when_a_member_crashes() {
     world.finish();
 }
 
+/// The wait must outlast a change of leader, and end when an operator removes the node from the cluster.
+#[test]
+fn poison_event_waits_under_a_new_leader_until_the_node_is_removed() {
+    let (mut world, group, topic, crashed) = poison_event_at_a_crashed_member();
+    world.follow();
+    world.lead();
+    for _ in 0..10 {
+        world.transfer_all();
+        world.reply_to_read(false);
+    }
+    assert_eq!(world.holder(group, topic, Offset::ZERO), None);
+    world.dispatcher.set_removed_nodes([crashed].into_iter());
+    world.wake_early();
+    assert!(world.holder(group, topic, Offset::ZERO).is_some());
+}
+
 /// A node that never comes back must not block the key of a possible poison event for ever.
 #[test]
 fn poison_event_does_not_wait_for_a_member_that_is_gone() {
-    let (mut world, group, topic) = poison_event_at_a_crashed_member();
+    let (mut world, group, topic, _) = poison_event_at_a_crashed_member();
     world.pass(POISON_EVENT_RESTART_WAIT.as_millis() as u64 - 1);
     assert_eq!(world.holder(group, topic, Offset::ZERO), None);
     world.pass(1);

@@ -78,6 +78,8 @@ pub(super) struct StepContext<'a> {
     pub(super) budget: Budget,
     /// The group whose possible poison events have their turn.
     pub(super) poison_turn: &'a mut Option<GroupId>,
+    /// The nodes that were removed from the cluster.
+    pub(super) removed_nodes: &'a [NodeId],
     pub(super) out: &'a mut Outbox,
 }
 

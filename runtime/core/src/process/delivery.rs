@@ -53,6 +53,8 @@ impl<R> Process<R> {
                 self.join_again(group, n_removals, out);
             }
             Work::Wake => {
+                let removed = self.replica.iter().flat_map(|replica| replica.removed());
+                self.dispatcher.set_removed_nodes(removed);
                 self.dispatch(now, Dispatcher::wake);
                 self.remove_silent_members(now);
                 self.member.wake(now.mono, out);
