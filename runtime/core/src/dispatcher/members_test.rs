@@ -224,6 +224,9 @@ fn poison_event_waits_under_a_new_leader_until_the_node_is_removed() {
     let (mut world, group, topic, crashed) = poison_event_at_a_crashed_member();
     world.follow();
     world.lead();
+    for node in (1..=3).map(NodeId::new).filter(|node| *node != crashed) {
+        world.link(node);
+    }
     for _ in 0..10 {
         world.transfer_all();
         world.reply_to_read(false);
