@@ -152,8 +152,8 @@ impl WorkerContext {
 
     /// Result for an event whose type has a handler only for another version.
     pub(crate) fn unknown_version(&self, delivery: &Delivery, known: &str) -> DeliveryResult {
-        let kind = delivery.event.kind();
-        let result = undecodable(format!("version {kind} is unknown; {known} is handled"));
+        let event_type = delivery.event.kind();
+        let result = undecodable(format!("version {event_type} is unknown; {known} is handled"));
         self.log(delivery, &result, None);
         result
     }
@@ -161,7 +161,7 @@ impl WorkerContext {
     fn log(&self, delivery: &Delivery, result: &DeliveryResult, shown: Option<&str>) {
         if let DeliveryResult::Skipped { reason } = result {
             let (group, event_id) = (self.context.group(), delivery.event.id());
-            info!(group, event_id, kind = delivery.event.kind(), reason, "event skipped");
+            info!(group, event_id, event_type = delivery.event.kind(), reason, "event skipped");
         }
         // The leader does not count a failure while the circuit breaker is open.
         let unless = match result {
@@ -190,7 +190,8 @@ impl WorkerContext {
                 $level!(
                     group = self.context.group(),
                     event_id = delivery.event.id(),
-                    kind = delivery.event.kind(),
+                    event_type = delivery.event.kind(),
+                    key = %String::from_utf8_lossy(delivery.event.key()),
                     partition = delivery.event.origin().map(|_| position.partition),
                     offset = position.offset.get(),
                     attempt = delivery.attempt,
