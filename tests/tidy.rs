@@ -187,6 +187,14 @@ fn architecture_names_what_exists() {
     tell(&format!("architecture: {} paths", paths.len()), &wrong);
 }
 
+/// The service in the README must be the program that is compiled and tested.
+#[test]
+fn readme_shows_the_welcome_service() {
+    let program = read("services/welcome/src/main.rs");
+    let (_, code) = program.split_once("\n\n").expect("the file begins with a comment");
+    assert!(read("README.md").contains(code), "README.md differs from services/welcome");
+}
+
 /// Some words mark code that must not be shipped or must not stand in this place.
 #[test]
 fn banned_words_stay_out() {
