@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use serde::de::{IgnoredAny, Visitor};
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::error::Category;
 use serde_json::value::RawValue;
@@ -118,7 +119,7 @@ struct EventBody<'a> {
     #[serde(borrow, default)]
     deliver_at: Option<Text<'a>>,
     #[serde(borrow, default)]
-    headers: Option<Vec<(Text<'a>, Text<'a>)>>,
+    headers: Option<HeaderPairs<'a>>,
     #[serde(borrow, default, deserialize_with = "present")]
     data: Option<&'a RawValue>,
     #[serde(borrow, default)]
@@ -131,6 +132,28 @@ struct EventBody<'a> {
     _offset: IgnoredAny,
     #[serde(default, rename = "partition")]
     _partition: IgnoredAny,
+}
+
+/// Names and values. A list, because a name can repeat and the order is kept.
+#[derive(Default)]
+struct HeaderPairs<'a>(Vec<(Text<'a>, Text<'a>)>);
+
+impl<'de: 'a, 'a> Deserialize<'de> for HeaderPairs<'a> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Self::default())
+    }
+}
+
+impl<'de: 'a, 'a> Visitor<'de> for HeaderPairs<'a> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(r#"headers as a list of pairs, such as [["tenant","acme"]]"#)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, pairs: A) -> Result<Self, A::Error> {
+        Vec::deserialize(SeqAccessDeserializer::new(pairs)).map(Self)
+    }
 }
 
 fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
@@ -148,7 +171,8 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
     }
     let data_base64 = body.data_base64.as_ref().map(|text| &*text.0);
     let payload = payload(body.data, data_base64).map_err(at_line)?;
-    let pairs = body.headers.iter().flatten().map(|(name, value)| (&*name.0, &*value.0));
+    let pairs = body.headers.iter().flat_map(|pairs| &pairs.0);
+    let pairs = pairs.map(|(name, value)| (&*name.0, &*value.0));
     Ok(EventRequest {
         line,
         id: body.id,
@@ -280,6 +304,8 @@ mod tests {
         ] {
             assert_eq!(code(read_one(wrong_shape.as_bytes())), "T0203", "{wrong_shape}");
         }
+        let refused = read_one(br#"{"type":"a","data":1,"headers":{"a":"b"}}"#).unwrap_err();
+        assert!(refused.detail().contains("headers as a list of pairs"), "{}", refused.detail());
         for time in ["yesterday", "2026-01-02", "1969-12-31T23:59:59Z", ""] {
             let body = json!({"type": "a", "data": 1, "time": time}).to_string();
             assert_eq!(code(read_one(body.as_bytes())), "T0120", "{time}");
