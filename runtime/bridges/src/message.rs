@@ -216,7 +216,7 @@ fn headers_of(
         attributes.map(|(name, value)| (style.name(name), style.encode(&value))).collect();
     // An event can have a header with the name that an attribute gets here.
     let is_taken = |name: &str| style.attribute(name).is_some_and(|it| !is_attribute(&it));
-    let own = own.into_iter().filter(|(name, _)| *name != headers::SOURCE && !is_taken(name));
+    let own = own.iter().filter(|(name, _)| *name != headers::SOURCE && !is_taken(name));
     for (name, value) in own {
         let name = if is_attribute(name) { style.name(name) } else { style.encode(name) };
         headers.push((name, style.encode(value)));
