@@ -18,7 +18,7 @@
 //!   each of them can be requested again.
 //! - A possibly stored batch is given up before the log forgets its producer. After that, sequence
 //!   number 0 would count as a first batch and be stored twice.
-//! - Replies can be lost, late or repeated. Only a [refusal](Producer::proposal_refused) refers to
+//! - Replies can be lost, late or repeated. Only a refusal of a proposal refers to
 //!   one proposal for certain.
 
 mod open_batches;

@@ -11,7 +11,7 @@
 //! never overlap.
 //!
 //! A crash with an event to blame costs that event an attempt, and no restart. Any other crash
-//! counts against the child's own [`RestartBudget`]. When that is used up, the whole service stops.
+//! counts against the child's own restart budget. When that is used up, the whole service stops.
 
 mod restart;
 
