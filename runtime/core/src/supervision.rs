@@ -74,7 +74,7 @@ pub enum SupervisorAction {
 ///
 /// ```
 /// use std::time::Duration;
-/// use crate::supervision::{
+/// use tidings_core::supervision::{
 ///     ExitReason, Restart, Strategy, Supervision, SupervisorAction,
 /// };
 /// let (mut actions, children) = (Vec::new(), [Restart::Permanent; 3]);
