@@ -30,12 +30,15 @@ fn any_one_node_can_fail() {
 #[ignore = "acceptance"]
 fn a_publish_without_a_majority_is_refused_and_not_stored() {
     let cluster = Cluster::started(&[RELAXED]);
-    let servers = cluster.at(&["n3", "n2", "n1"]);
-    cluster.run("kill n1 n2");
-    // The error must be the answer of n3, which is asked first, and not that the others are down.
+    // A leader would append the event before it misses the others, and the outcome would be unknown.
+    let survivor = cluster.with_role("follower");
+    let killed: Vec<_> = NODES.into_iter().filter(|node| *node != survivor).collect();
+    let servers = cluster.at(&[&[survivor.as_str()], killed.as_slice()].concat());
+    cluster.run(&format!("kill {}", killed.join(" ")));
+    // The error must be the answer of the survivor, which is asked first, and not that the others are down.
     let error = servers.try_run("publish t 4 --type a.v1 --timeout 10s").unwrap_err();
     assert!(!error.contains("cannot reach"), "{error}");
-    cluster.run("revive n1 n2");
+    cluster.run(&format!("revive {}", killed.join(" ")));
     eventually(secs(10), || servers.publish(5));
     assert!(servers.events("t").iter().all(|event| event["data"] == 5));
 }
