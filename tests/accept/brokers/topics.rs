@@ -95,7 +95,11 @@ mod alone {
     #[ignore = "broker"]
     fn processes_that_start_and_stop_gracefully_repeat_no_event() {
         let Some(broker) = broker() else { return };
-        let report = verify_at(&broker, sized("--join-every 6s", "--join-every 10s"));
+        // At the rate of the other tests, a debug build uses up two cores. The backlog of the hot key then
+        // grows beyond the time that a hand-over may take.
+        let load =
+            sized("--for 20s --rate 100 --join-every 6s", "--for 3m --rate 2000 --join-every 10s");
+        let report = verify(&format!("--broker {} {load}", broker.url));
         assert_eq!(report["duplicates"], 0);
     }
 }
