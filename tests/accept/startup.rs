@@ -1,4 +1,4 @@
-//! Nodes that are started wrongly or have another version: each must say what is wrong.
+//! Nodes that are started wrongly or have another version: each must name its problem.
 //!
 //! Until 0.1.0, files and messages change without migrations. So a node must refuse an older data
 //! directory, and link only to peers that have a version in common with it.

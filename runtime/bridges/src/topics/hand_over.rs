@@ -1,4 +1,4 @@
-//! How long a process goes on with a partition that another process waits for. No I/O.
+//! Limits the time for which a process keeps a partition that another process waits for. No I/O.
 //!
 //! Keys run ahead of each other, but the next owner starts at one position. So the events below the
 //! highest started event must be finished, or the next owner repeats the events after them. Meanwhile no
@@ -16,7 +16,7 @@ const DURATION_MAX: Duration = Duration::from_secs(25);
 pub(crate) struct HandOver {
     deadline: Instant,
     n_unfinished: usize,
-    /// When the number of unfinished events has fallen last.
+    /// The last time at which the number of unfinished events fell.
     progressed: Instant,
 }
 

@@ -16,7 +16,7 @@ use crate::session::{MemberService, ToMember};
 /// The members of one group.
 #[derive(Debug, Default)]
 pub(super) struct GroupMembers {
-    /// One entry for each member, and for each node that was a member or runs the service. A
+    /// One entry for each node that is a member, was a member, or runs the service. A
     /// [`MemberIdx`] is an index into this list, so entries are never removed.
     members: Vec<GroupMember>,
     /// How often each process was removed.
