@@ -26,6 +26,9 @@ use crate::topics::partitions::OPEN_EVENTS_MAX;
 const PIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// After giving a partition back: long enough for another process to be pinned.
 const REST: Duration = Duration::from_secs(2);
+/// Every reader that waits resets a consumer which has no pinned reader, and such a reset can arrive after
+/// another reader has got the pin. Later resets come from operators, who want events to be handled again.
+const LATE_RESET_WITHIN: Duration = PIN_TIMEOUT;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long, the server forgets a process that read all events by itself.
 const INACTIVE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -161,25 +164,39 @@ async fn copy(
     reader: &mut NatsReader,
 ) -> Result<(), BrokerError> {
     let (feed, mut session) = (&copier.feed, 0);
+    // The pin of the session, and its start.
+    let mut began: Option<(Option<String>, Instant)> = None;
     while feed.is_wanted() && !has_more_than_its_share(copier, reader, n_partitions) {
         let read = reader.read_now().await?;
         let until = reader.pinned_until.unwrap_or_else(Instant::now);
         match read.first() {
             Some((_, Receipt::Sequence(_))) => {
                 copy_unreadable(copier, partition, reader, read).await?;
+                began = None;
                 continue;
             }
+            // No other process has had the partition meanwhile, so the session goes on.
+            Some(_)
+                if began.as_ref().is_some_and(|(pin, at)| {
+                    *pin == reader.pin && at.elapsed() < LATE_RESET_WITHIN
+                }) => {}
             // After a reset, everything that is not acknowledged comes again.
             Some((_, Receipt::Read { consumer_sequence: 1, .. })) => {
                 let Some(gained) = feed.gain(partition, until) else { break };
-                session = gained;
+                (session, began) = (gained, Some((reader.pin.clone(), Instant::now())));
             }
             _ => {}
         }
         feed.partitions().extend(partition, until);
         if !read.is_empty() {
             feed.bridge.status.connected(wall_ms());
-            copier.store((partition, session), with_offsets(read)).await?;
+            let new = with_offsets(read).into_iter().filter_map(|(offset, message, receipt)| {
+                let receipt =
+                    feed.partitions().take_repeat((partition, session), offset, receipt)?;
+                Some((offset, message, receipt))
+            });
+            let new = new.collect();
+            copier.store((partition, session), new).await?;
         }
         acknowledge(copier, partition, reader).await?;
         if feed.partitions().is_interrupted(partition) {

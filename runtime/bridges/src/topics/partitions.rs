@@ -39,7 +39,7 @@ pub(crate) struct Partitions<R> {
     open_events_max: usize,
     /// No further event is read while the copies have this size.
     copy_bytes_max: usize,
-    /// Events that could not be copied, and are settled because of that.
+    /// Events that are settled without a copy: they could not be copied, or were repeated.
     refused: Vec<(Origin, R)>,
 }
 
@@ -174,6 +174,34 @@ impl<R> Partitions<R> {
             owned.end = offset.next();
         }
         Some(owned.since_ms)
+    }
+
+    /// The broker has sent an event of this session again, because it has forgotten that it had sent it.
+    /// Takes the new receipt, so that the event is acknowledged and not handled twice. Returns the receipt if the
+    /// event is new to the session.
+    #[cfg_attr(
+        not(feature = "nats"),
+        allow(dead_code, reason = "only NATS repeats events within a session")
+    )]
+    pub(crate) fn take_repeat(
+        &mut self,
+        (partition, session): (u32, u64),
+        offset: Offset,
+        receipt: R,
+    ) -> Option<R> {
+        let owned =
+            self.owned.get_mut(&partition).filter(|it| it.session == session && offset < it.end);
+        let Some(owned) = owned else { return Some(receipt) };
+        match owned.open.get_mut(&offset) {
+            Some(earlier) => *earlier = receipt,
+            None => {
+                // It is settled, but the events that its handler emitted may not be at the broker yet.
+                owned.position = owned.position.min(Some(offset));
+                let position = EventPosition { partition, offset };
+                self.refused.push((Origin { session, position, fence: owned.since_ms }, receipt));
+            }
+        }
+        None
     }
 
     /// Notes where in the log a copy is.

@@ -232,3 +232,30 @@ fn the_window_is_used_by_unsettled_events_only() {
     assert_eq!(settle_all_but(2, 4), (4, Some("4 MiB of unsettled events".to_owned())));
     assert_eq!(settle_all_but(3, 1), (1, None));
 }
+
+/// A waiting process resets the consumer after this process has got the partition and started events.
+#[test]
+fn events_that_the_broker_repeats_are_acknowledged_and_not_copied_again() {
+    let mut world = World::new();
+    world.read(2);
+    let (partitions, session) = (&mut world.partitions, (0, world.session));
+    assert!(world.log.iter().all(|(copy, _)| partitions.try_start(*copy, world.now)));
+    let unsettled = vec![AckRange { start: Offset::ZERO, len: 1 }];
+    let settled = partitions.settle(&Progress { end: Offset::new(2), unsettled });
+    partitions.confirm(settled);
+    assert_eq!(partitions.take_confirmed(0), [Offset::new(1)]);
+
+    let receipts = [100, 101, 102].map(Offset::new);
+    let new =
+        [0, 1, 2].map(|n| partitions.take_repeat(session, Offset::new(n), receipts[n as usize]));
+    assert_eq!(new, [None, None, Some(receipts[2])]);
+    let settled = partitions.settle(&Progress { end: Offset::new(2), unsettled: Vec::new() });
+    partitions.confirm(settled);
+    assert_eq!(partitions.n_unfinished(0), 1, "the broker has forgotten the first acknowledgement");
+    let repeated = partitions.take_refused();
+    partitions.confirm(repeated);
+    assert_eq!(
+        (partitions.take_confirmed(0), partitions.n_unfinished(0)),
+        (receipts[..2].to_vec(), 0)
+    );
+}
