@@ -1,5 +1,7 @@
 //! Log lines of the node and its services, on standard error.
 
+mod fields;
+
 use std::io::{self, IsTerminal};
 
 use tidings_config::config::LogFormat;
@@ -25,7 +27,7 @@ pub fn start(directives: &str, format: LogFormat) -> Result<(), String> {
         if io::stderr().is_terminal() { subscriber } else { subscriber.with_ansi(false) };
     // Fails only if the program has set up its own logging meanwhile.
     let _ = match format {
-        LogFormat::Text => subscriber.try_init(),
+        LogFormat::Text => subscriber.fmt_fields(fields::Fields).try_init(),
         LogFormat::Json => subscriber.json().try_init(),
     };
     Ok(())
