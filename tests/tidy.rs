@@ -595,13 +595,19 @@ fn config_fields() -> BTreeSet<String> {
             _ => {}
         }
         let field = line.strip_prefix("    pub ").and_then(|rest| rest.split_once(':'));
-        if let (Some(table), Some((field, _))) = (&table, field)
-            && !table.is_empty()
-        {
-            fields.insert(format!("{table}.{}", field.trim_start_matches("r#")));
+        match (table.as_deref(), field) {
+            (Some(""), Some((_, of_type))) if of_type.contains("Config") => {}
+            (Some(table), Some((field, _))) => {
+                fields.insert(full_key(table, field.trim_start_matches("r#")));
+            }
+            _ => {}
         }
     }
     fields
+}
+
+fn full_key(table: &str, key: &str) -> String {
+    if table.is_empty() { key.to_owned() } else { format!("{table}.{key}") }
 }
 
 fn toml_keys(text: &str) -> BTreeSet<String> {
@@ -618,7 +624,7 @@ fn toml_keys(text: &str) -> BTreeSet<String> {
             let name = parts.nth(usize::from(table == "bridge"));
             keys.extend(name.map(|key| format!("{table}.{key}")));
         } else if let Some((key, _)) = line.split_once(" = ").filter(|(key, _)| is_key(key)) {
-            keys.insert(format!("{table}.{key}"));
+            keys.insert(full_key(table, key));
         }
     }
     keys

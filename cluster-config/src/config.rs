@@ -16,6 +16,9 @@ use crate::value::{self, SettingValue};
 /// Default HTTP port of a node.
 pub const HTTP_PORT_DEFAULT: u16 = 7270;
 
+/// The usual port of `instances.listen`.
+pub const INSTANCES_PORT_DEFAULT: u16 = 7272;
+
 /// Default HTTP port of a node with this port for other nodes: the port before it.
 pub const fn http_port(cluster_port: u16) -> u16 {
     // 0 would mean any free port, which no client could know.
@@ -27,8 +30,20 @@ pub const fn http_port(cluster_port: u16) -> u16 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
+    /// Where the nodes listen for instances: `host:port`, with commas. If it is set, this process is a service
+    /// instance and no node.
+    pub connect: String,
+    /// The secret of an instance.
+    pub credential: Secret,
+    /// A file with that secret, instead of `credential`.
+    #[serde(with = "value")]
+    pub credential_file: PathBuf,
+    /// The version of its program that an instance shows to operators; empty: a hash of the executable's size
+    /// and time.
+    pub program_version: String,
     pub node: NodeConfig,
     pub cluster: ClusterConfig,
+    pub instances: InstancesConfig,
     pub http: HttpConfig,
     pub replica: ReplicaConfig,
     pub delivery: DeliveryConfig,
@@ -48,6 +63,7 @@ pub struct NodeConfig {
     /// Id in the cluster; the name of node 1 is `n1`.
     #[serde(with = "value")]
     pub id: NodeId,
+    /// For an instance it is empty, unless a source sets it: then its services get a temporary directory.
     #[serde(with = "value")]
     pub data_dir: PathBuf,
     /// How long shutdown waits for running handlers. With `[broker]`, it also limits each hand-over
@@ -78,6 +94,15 @@ impl ClusterConfig {
         let named = self.nodes.get(&node).unwrap_or(&self.address);
         Some(named.as_str()).filter(|address| !address.is_empty())
     }
+}
+
+/// The port on which a node admits service instances.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct InstancesConfig {
+    /// `None`: the node admits no instances. All nodes of a cluster must listen, or none.
+    #[serde(with = "value")]
+    pub listen: Option<SocketAddr>,
 }
 
 /// The HTTP API of a node.
@@ -275,6 +300,16 @@ impl BridgeConfig {
 }
 
 impl Config {
+    /// Whether this process is a service instance.
+    pub const fn is_instance(&self) -> bool {
+        !self.connect.is_empty()
+    }
+
+    /// The entries of `connect`.
+    pub fn connect_addresses(&self) -> Vec<String> {
+        self.connect.split(',').map(|address| address.trim().to_owned()).collect()
+    }
+
     /// Socket address of the HTTP API.
     pub fn http_address(&self) -> SocketAddr {
         SocketAddr::new(self.http.address, self.http.port)

@@ -81,7 +81,7 @@ pub(crate) fn is_table(name: &str) -> bool {
 
 /// Whether the value is a [`Secret`].
 pub(crate) fn is_secret(key: &str) -> bool {
-    key.ends_with(".token") || key.ends_with(".password") || is_option(key)
+    key == "credential" || key.ends_with(".token") || key.ends_with(".password") || is_option(key)
 }
 
 fn is_option(key: &str) -> bool {

@@ -11,7 +11,7 @@ use crate::key::{default_of, is_secret, is_setting};
 use crate::nodes::split_address;
 use crate::origin::Origin;
 use crate::source::{FILE_VARIABLE, Setting, from_file, from_variables};
-use crate::validate::{validate, validate_bridges, validate_node};
+use crate::validate::{validate, validate_bridges, validate_instance, validate_node};
 
 /// Stands for the node's name in paths.
 const NODE_PLACEHOLDER: &str = "{node}";
@@ -117,6 +117,7 @@ pub fn load_from(
     if !options.is_client {
         let is_id_set = loaded.origin("node.id") != Origin::Default;
         wrong.extend(validate_node(&loaded.config, is_id_set));
+        wrong.extend(validate_instance(&loaded.config));
     }
     let wrong = wrong.into_iter().map(|(key, reason)| (key.to_owned(), reason));
     let problem = |(key, reason): (String, _)| ConfigProblem::BadValue {
@@ -151,6 +152,13 @@ fn resolve(loaded: &mut Loaded) {
         if let Some(text) = path.to_str().filter(|text| text.contains(NODE_PLACEHOLDER)) {
             *path = text.replace(NODE_PLACEHOLDER, &name).into();
         }
+    }
+    // An instance needs no disk, and several instances can run on one machine.
+    if config.is_instance() && !loaded.origins.contains_key("node.data_dir") {
+        config.node.data_dir = PathBuf::new();
+    }
+    if config.is_instance() && !loaded.origins.contains_key("http.port") {
+        config.http.port = 0;
     }
     let own = config.cluster.own_address(config.node.id).and_then(split_address);
     if let Some((_, cluster_port)) = own
@@ -205,9 +213,10 @@ mod tests {
         assert_eq!(loaded.origin("log.level").to_string(), line);
         assert_eq!(loaded.origin("node.data_dir"), Origin::Default);
         let rows = loaded.rows();
-        let Row { key, value, default, origin } = &rows[0];
+        let Row { key, value, default, origin } =
+            rows.iter().find(|row| row.key == "node.id").unwrap();
         assert_eq!([key, value, default, &origin.to_string()], ["node.id", "7", "1", set[1].0]);
-        assert_eq!(rows.len(), 28);
+        assert_eq!(rows.len(), 33);
     }
 
     /// Tokens must not reach a terminal: nothing that is printed contains one.

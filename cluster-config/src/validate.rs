@@ -37,7 +37,11 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         |time, min| format!("{} is less than {}", show_duration(time), show_duration(min));
     let too_small = |size, min| format!("{} is less than {}", show_size(size), show_size(min));
     let NodeConfig { data_dir, drain_timeout, .. } = &config.node;
-    check("node.data_dir", !data_dir.as_os_str().is_empty(), "a path is needed".to_owned());
+    check(
+        "node.data_dir",
+        config.is_instance() || !data_dir.as_os_str().is_empty(),
+        "a path is needed".to_owned(),
+    );
     check(
         "node.drain_timeout",
         *drain_timeout <= DRAIN_TIMEOUT_MAX,
@@ -46,7 +50,8 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     let http = &config.http;
     check(
         "http.address",
-        http.address.is_loopback() || !http.token.is_empty(),
+        // An instance has no API that a token would protect.
+        http.address.is_loopback() || !http.token.is_empty() || config.is_instance(),
         format!("{} is reachable from other machines, so http.token must be set", http.address),
     );
     for (key, token) in [("http.token", &http.token), ("client.token", &config.client.token)] {
@@ -88,6 +93,57 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     );
     validate_broker(&config.broker, &mut check);
     wrong
+}
+
+/// The rules for a process that is an instance, or has the settings of one.
+pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> {
+    let (has_value, has_file) =
+        (!config.credential.is_empty(), !config.credential_file.as_os_str().is_empty());
+    if !config.is_instance() {
+        // Otherwise a deployment that has lost one variable would silently start a bus of its own.
+        let reason = "is needed with a credential; without both, this process would be a node";
+        return (has_value || has_file)
+            .then(|| ("connect", reason.to_owned()))
+            .into_iter()
+            .collect();
+    }
+    let addresses = config.connect_addresses();
+    let invalid = addresses.iter().find(|address| split_address(address).is_none());
+    let only_for_nodes =
+        || "is only for nodes, and `connect` makes this process an instance".to_owned();
+    let rules = [
+        (
+            invalid.is_some(),
+            "connect",
+            format!(
+                "{:?} is not host:port, such as tidings:7272",
+                invalid.map_or("", String::as_str)
+            ),
+        ),
+        (
+            !has_value && !has_file,
+            "credential",
+            "is needed with `connect`; `tidings credential create` makes one".to_owned(),
+        ),
+        (
+            has_value && has_file,
+            "credential_file",
+            "cannot be set together with `credential`".to_owned(),
+        ),
+        (!config.cluster.nodes.is_empty(), "cluster.nodes", only_for_nodes()),
+        (config.instances.listen.is_some(), "instances.listen", only_for_nodes()),
+        (!config.broker.url.is_empty(), "broker.url", only_for_nodes()),
+        (
+            !config.bridges.is_empty(),
+            "connect",
+            "makes this process an instance, and bridges run only on nodes".to_owned(),
+        ),
+    ];
+    rules
+        .into_iter()
+        .filter(|(is_broken, ..)| *is_broken)
+        .map(|(_, key, reason)| (key, reason))
+        .collect()
 }
 
 fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, bool, String)) {

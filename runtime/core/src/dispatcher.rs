@@ -63,6 +63,7 @@ use std::mem;
 
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, NodeId, Token, TopicId};
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 
 use crate::backlog::Backlog;
@@ -113,6 +114,10 @@ struct MemberSession {
     parts: Vec<Resume>,
     /// Number of parts, services and batches, to limit their size.
     n_items: usize,
+    /// Size of the parts.
+    n_bytes: usize,
+    /// See [`Session::batch_base`](step::Session::batch_base). It outlives a session, but not a process.
+    batch_base: u64,
 }
 
 /// Number of a group's events in each state.
@@ -295,6 +300,19 @@ impl Dispatcher {
         self.groups.get(&group).map(GroupDispatcher::backlog)
     }
 
+    /// The events of a group that a member has got and not reported.
+    pub(crate) fn unreported_events(&self, group: GroupId, member: NodeId) -> Vec<PoisonEvent> {
+        let Some(found) = self.groups.get(&group) else { return Vec::new() };
+        let member_idx = found.members.find(member);
+        let ids = member_idx.into_iter().flat_map(|idx| found.scheduler.batches().unreported(idx));
+        let describe = |id| {
+            let tracked = found.scheduler.get(id);
+            let (topic, offset, n_crashes) = (tracked.topic, tracked.offset, tracked.n_crashes());
+            PoisonEvent { group, topic, offset, n_crashes }
+        };
+        ids.map(describe).collect()
+    }
+
     /// Number of groups that subscribe to a topic.
     pub(crate) fn n_subscribers(&self, topic: TopicId) -> usize {
         self.subscribers.get(&topic).map_or(0, Vec::len)
@@ -317,23 +335,25 @@ impl Dispatcher {
         self.with_group(snapshot.group, |group, step| group.apply_snapshot(snapshot, step));
     }
 
-    /// A seek has moved the group. All its state is dropped, and members report the events that
-    /// they hold, as to a new leader.
+    /// A seek has moved the group. All its state is dropped, and the processes that run its service report
+    /// the events that they hold, as to a new leader.
     fn restart_group(&mut self, snapshot: &GroupSnapshot) {
+        let (mut sessions, before) = (self.sessions.clone(), self.groups.get(&snapshot.group));
+        sessions.retain(|&node, _| before.is_none_or(|it| it.members.find(node).is_some()));
         self.remove_group(snapshot.group);
-        self.proposals.remove_group(snapshot.group);
         self.apply_snapshot(snapshot);
         let first_batch = self.batch_ids.next();
         let group = self.mark_dirty(snapshot.group);
-        group.first_batch = first_batch;
+        group.first_batch = Some(first_batch);
         group.members.await_resumes();
-        for (member, session) in self.sessions.clone() {
+        for (member, session) in sessions {
             self.disconnect(member, session.id);
             self.outbox.send(member, SessionId::default(), ToMember::RequestResume);
         }
     }
 
     fn remove_group(&mut self, group: GroupId) {
+        self.proposals.remove_group(group);
         if let Some(removed) = self.groups.remove(&group) {
             self.used = self.used - removed.scheduler.usage();
         }
@@ -380,7 +400,10 @@ impl Dispatcher {
             | Effect::RetryNow { group, .. }
             | Effect::Discarded { group }
             | Effect::Paused { group, .. } => {
-                self.with_group(*group, |group, step| group.apply_effect(effect, step));
+                // An outcome can reach the log after its group was removed.
+                if self.groups.contains_key(group) {
+                    self.with_group(*group, |group, step| group.apply_effect(effect, step));
+                }
             }
             Effect::BatchReply(_)
             | Effect::TopicCreated { .. }

@@ -68,6 +68,9 @@ pub enum Input<R> {
     },
     /// The link to another process is closed.
     LinkDown(NodeId),
+    /// As [`Input::LinkDown`], but the other side has ended the connection without a goodbye, as the
+    /// operating system does for a process that has died.
+    LinkBroken(NodeId),
     /// A message from another process.
     Message {
         /// The sender, as authenticated by the link.

@@ -34,6 +34,8 @@ pub mod session;
 
 pub mod message;
 
+mod authorization;
+
 pub mod task;
 
 mod output;

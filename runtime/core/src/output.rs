@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tidings_log::WriteJob;
 use tidings_replica::Damage;
+use tidings_types::credential::Forbidden;
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::offset::Offset;
@@ -90,6 +91,8 @@ pub enum Note {
     RemovedFromGroup(GroupId),
     /// A group that this process serves no longer exists.
     GroupDeleted(GroupId),
+    /// This instance may not join a group again, because its permissions have changed. It keeps trying.
+    RejoinForbidden(Forbidden),
 }
 
 /// Information for logs, metrics and the delivery history.

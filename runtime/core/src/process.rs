@@ -25,6 +25,10 @@ mod delivery;
 
 mod drain;
 
+mod instance_monitor;
+
+mod instances;
+
 mod leader;
 
 mod memberships;
@@ -50,7 +54,7 @@ use tidings_replica::{
 };
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, Incarnation, NodeId, Token};
-use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::TICK;
 use tidings_types::seam::{Rng, SplitMix};
@@ -64,6 +68,7 @@ use crate::member::{self, Member};
 use crate::message::{CommandFailure, Message, NotProposed};
 use crate::output::{Note, Output};
 use crate::process::connected_peers::ConnectedPeers;
+use crate::process::instance_monitor::InstanceMonitor;
 use crate::process::leader::LeaderSearch;
 use crate::process::memberships::GroupMemberships;
 use crate::process::requests::{Requester, Requests};
@@ -91,7 +96,7 @@ pub struct Parts {
     pub node: NodeId,
     /// How often the node has started, including this start.
     pub incarnation: Incarnation,
-    /// The replica, and the outputs of opening it. A process without a replica only runs services.
+    /// The replica, and the outputs of opening it. A service instance has no replica.
     pub replica: Option<(Box<Replica>, Vec<ReplicaOutput>)>,
     /// Scales the leases between processes: 1, or more for longer timeouts. `None` if there are no
     /// other processes, so that leases are not needed.
@@ -124,6 +129,7 @@ pub struct Process<R> {
     connected_peers: ConnectedPeers,
     /// Connected nodes that have asked to be added to the cluster.
     joining: BTreeSet<NodeId>,
+    instances: InstanceMonitor,
     memberships: GroupMemberships<R>,
     drain: Drain,
     /// Until the log has them, no group is joined: a possible poison event must not be delivered
@@ -229,6 +235,7 @@ impl<R> Process<R> {
             search,
             connected_peers: ConnectedPeers::default(),
             joining: BTreeSet::new(),
+            instances: InstanceMonitor::default(),
             memberships: GroupMemberships::new(),
             drain: Drain::No,
             poison_events,
@@ -332,10 +339,12 @@ impl<R> Process<R> {
             Input::SuspendDelivery { group, is_suspended } => {
                 self.work.push_back(Work::SuspendDelivery { group, is_suspended });
             }
+            Input::LinkUp { peer, .. } if peer.is_instance() => self.instance_link_up(peer, out),
             Input::LinkUp { peer, version } => self.search.link_up(peer, version),
-            Input::LinkDown(peer) => {
-                self.search.link_down(peer);
-                self.disconnected(now, peer, out);
+            Input::LinkDown(peer) => self.link_down(now, peer, false, out),
+            Input::LinkBroken(peer) => self.link_down(now, peer, true, out),
+            Input::Message { from, message } if from.is_instance() => {
+                self.instance_message(now, from, message, out);
             }
             Input::Message { from, message } => self.message(now, from, message, out),
             Input::Stop => {
@@ -355,6 +364,7 @@ impl<R> Process<R> {
             self.find_leader(now, out);
             self.join_due_groups(now, out);
             self.leave_former_groups(now);
+            self.check_instances(now);
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.refuse_expired(now, out);
@@ -414,6 +424,12 @@ impl<R> Process<R> {
 
     fn propose(&mut self, token: Token, kind: SectionKind, body: bytes::Bytes) {
         self.proposals.push(Proposal { token, kind, body, may_wait: false });
+    }
+
+    /// Proposes a command of the leader whose reply is not needed.
+    fn propose_command(&mut self, command: Command) {
+        let token = self.requests.issue();
+        self.propose(token, SectionKind::Command, command.encode().into());
     }
 }
 
@@ -559,6 +575,7 @@ impl<R> Process<R> {
         // The member has no session yet, so requests to it may be lost.
         self.exchange_delivery_messages(now, out);
         self.leader_found(now, Leader::This, out);
+        self.invite_instances(out);
     }
 
     /// This process can reach the leader.

@@ -252,11 +252,14 @@ impl<R: Rng> Producer<R> {
             return;
         }
         self.is_known = true;
-        // It is unknown whether the log counts the number of a malformed section.
-        self.is_renewing |= result == Err(Refused::Malformed);
+        // The leader refuses such batches of an instance itself, and then the log does not count their
+        // numbers. An earlier proposal of the batch may have passed.
+        let may_have_missed_log = matches!(result, Err(Refused::Malformed | Refused::Forbidden(_)));
+        self.is_renewing |= may_have_missed_log;
         let mut batch = self.in_flight.remove(idx).expect("just found");
         let result = result.map_err(|refused| match refused {
             Refused::ResultExpired { .. } => PublishError::Unknown,
+            _ if may_have_missed_log && batch.is_possibly_stored => PublishError::Unknown,
             refused => PublishError::Refused(refused),
         });
         self.published.extend(batch.finish(result));

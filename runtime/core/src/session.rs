@@ -23,7 +23,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::id::{GroupId, Incarnation, TopicId, WorkerId};
 use tidings_types::limits::{
-    DELIVERY_EVENTS_MAX, GROUP_WORKERS_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
+    DELIVERY_EVENTS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX,
+    INSTANCE_RESUME_BYTES_MAX, MESSAGE_BYTES_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
 
@@ -176,6 +177,21 @@ pub enum BadMessage {
     ResumeTooLarge,
     #[error("batch id exceeds the limit of {BATCHES_MAX}")]
     BatchIdTooLarge,
+    #[error("resume of an instance exceeds {INSTANCE_RESUME_BYTES_MAX} bytes")]
+    ResumeTooManyBytes,
+    #[error("a batch must be a records section of the sender's producer")]
+    InvalidSection,
+    #[error(
+        "a service can declare {GROUP_TYPES_MAX} event types of {ID_BYTES_MAX} bytes, and a batch can wait \
+         for a day"
+    )]
+    InvalidDeclaration,
+    #[error("the instance has never joined {group}")]
+    ForeignGroup { group: GroupId },
+    #[error("an instance may only publish, run its own commands and serve its own groups")]
+    NotForInstances,
+    #[error("the instance is closed, or its credential is revoked")]
+    NotOpen,
 }
 
 /// Limit of batch ids. No dispatcher comes near it.
@@ -201,6 +217,33 @@ pub(crate) const fn check_declaration(declaration: &Declaration) -> Result<(), B
 impl MemberService {
     pub(crate) fn check(&self) -> Result<(), BadMessage> {
         check_workers(self.n_workers).and(check_declaration(&self.declaration))
+    }
+}
+
+impl Resume {
+    /// The memory that this part takes, approximately.
+    pub(crate) fn n_bytes(&self) -> usize {
+        let of_service = |service: &MemberService| {
+            let Declaration { handled, ignored, batched, .. } = &service.declaration;
+            let types = handled.iter().chain([ignored, batched]).flatten();
+            size_of::<MemberService>()
+                + types.map(|it| size_of::<String>() + it.len()).sum::<usize>()
+        };
+        let of_result = |result: &DeliveryResult| match result {
+            DeliveryResult::DoneEmitting(emitted) | DeliveryResult::Reacted(emitted) => {
+                emitted.iter().map(|section| section.len()).sum()
+            }
+            DeliveryResult::Done => 0,
+            _ => MESSAGE_BYTES_MAX,
+        };
+        let of_event = |event: &ResumeEvent| {
+            size_of::<ResumeEvent>() + event.result.as_ref().map_or(0, of_result)
+        };
+        let of_batch = |batch: &ResumeBatch| {
+            size_of::<ResumeBatch>() + batch.events.iter().map(of_event).sum::<usize>()
+        };
+        let items = self.services.iter().map(of_service).chain(self.batches.iter().map(of_batch));
+        size_of::<Self>() + items.sum::<usize>()
     }
 }
 

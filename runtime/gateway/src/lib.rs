@@ -40,6 +40,8 @@ mod access;
 
 mod user_routes;
 
+mod instance;
+
 mod request_handler;
 
 mod connections;

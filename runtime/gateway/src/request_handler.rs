@@ -16,11 +16,13 @@ use hyper::body::Incoming;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tidings_admin::Admin;
+use tidings_node::handle::NodeHandle;
 
 use crate::access::AccessControl;
 use crate::api::Api;
 use crate::error_codes;
 use crate::forward;
+use crate::instance;
 use crate::live::Live;
 use crate::problem::Problem;
 use crate::routes::{RouteLabels, is_reserved, router};
@@ -45,10 +47,17 @@ pub(crate) enum Audience {
 /// Handles every request of the gateway.
 #[derive(Debug)]
 pub(crate) struct RequestHandler {
-    access: AccessControl,
+    /// `None` in an instance, whose probes and routes are open to everybody who reaches the port.
+    api: Option<NodeApi>,
     ours: TowerToHyperService<Router>,
     users: UserRoutes,
     labels: RouteLabels,
+}
+
+/// The parts that only the gateway of a node has.
+#[derive(Debug)]
+struct NodeApi {
+    access: AccessControl,
     live: Live,
     admin: Arc<Admin>,
 }
@@ -56,14 +65,17 @@ pub(crate) struct RequestHandler {
 impl RequestHandler {
     pub(crate) fn new(access: AccessControl, admin: Arc<Admin>, users: Router) -> Self {
         let api = Api::new(Arc::clone(&admin));
-        Self {
-            access,
-            live: api.live().clone(),
-            ours: TowerToHyperService::new(router(api)),
-            users: UserRoutes::new(users, admin.node().services_runtime().clone()),
-            labels: RouteLabels::new(),
-            admin,
-        }
+        let (live, node) = (api.live().clone(), admin.node().clone());
+        Self { api: Some(NodeApi { access, live, admin }), ..Self::with(router(api), &node, users) }
+    }
+
+    pub(crate) fn of_instance(instance: &NodeHandle, users: Router) -> Self {
+        Self::with(instance::router(instance.clone()), instance, users)
+    }
+
+    fn with(ours: Router, process: &NodeHandle, users: Router) -> Self {
+        let users = UserRoutes::new(users, process.services_runtime().clone());
+        Self { api: None, ours: TowerToHyperService::new(ours), users, labels: RouteLabels::new() }
     }
 
     /// Answers a request that another node has sent to this node as its leader.
@@ -73,7 +85,7 @@ impl RequestHandler {
 
     /// Ends responses that would never end by themselves.
     pub(crate) fn close_streams(&self) {
-        self.live.close();
+        self.api.iter().for_each(|api| api.live.close());
     }
 
     /// Always gives a response. On a connection without a permit, only monitoring is served.
@@ -87,13 +99,10 @@ impl RequestHandler {
         let path = request.uri().path();
         let is_ours = audience == Audience::Operators && is_reserved(path);
         let label = if is_ours { self.labels.of(path) } else { USERS };
-        let access = match audience {
-            Audience::Operators => self.access.check(path, request.headers()),
-            Audience::Everybody => Ok(()),
-        };
-        let is_start_page = audience == Audience::Operators
-            && path == "/"
-            && matches!(*request.method(), Method::GET | Method::HEAD);
+        let api = self.api.as_ref().filter(|_| audience == Audience::Operators);
+        let access = api.map_or(Ok(()), |api| api.access.check(path, request.headers()));
+        let is_start_page =
+            api.is_some() && path == "/" && matches!(*request.method(), Method::GET | Method::HEAD);
         let is_refused = access.is_err();
         let mut response = match access {
             Err(problem) => problem.into_response(),
@@ -109,7 +118,7 @@ impl RequestHandler {
         if is_start_page && (is_refused || response.status() == StatusCode::NOT_FOUND) {
             response = ui::redirect().await;
         }
-        self.admin.count_request(label, response.status().as_u16());
+        self.api.iter().for_each(|api| api.admin.count_request(label, response.status().as_u16()));
         response
     }
 }

@@ -26,6 +26,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use thiserror::Error;
 use tidings_admin::Admin;
+use tidings_node::handle::NodeHandle;
 use tidings_resources::descriptors::{HTTP, is_exhausted};
 use tidings_types::backoff::Backoff;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -142,12 +143,6 @@ pub fn serve(
 ) -> Result<RunningGateway, BindError> {
     let access = AccessControl::new(checked_token(&options)?);
     let handle = admin.node().clone();
-    let core = handle.core().clone();
-    let entered = core.enter();
-    let (node, local_addr) = listen(options.listen)?;
-    let (routes, routes_addr) = options.routes_listen.map(listen).transpose()?.unzip();
-    drop(entered);
-    let listeners = Listeners { node, routes };
     let handler = Arc::new(RequestHandler::new(access, admin, user_routes));
     // Weak, because the handler holds the node.
     let weak = Arc::downgrade(&handler);
@@ -160,7 +155,34 @@ pub fn serve(
             }
         })
     }));
-    let task = core.spawn(run(listeners, handler, options.drain_timeout, shutdown));
+    start(&options, &handle, handler, shutdown)
+}
+
+/// Serves the probes, the metrics and the users' routes of a service instance until `shutdown`. They need no
+/// token.
+///
+/// # Errors
+/// If the address cannot be listened on.
+pub fn serve_instance(
+    options: &GatewayOptions,
+    instance: &NodeHandle,
+    user_routes: Router,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<RunningGateway, BindError> {
+    start(options, instance, Arc::new(RequestHandler::of_instance(instance, user_routes)), shutdown)
+}
+
+fn start(
+    options: &GatewayOptions,
+    process: &NodeHandle,
+    handler: Arc<RequestHandler>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<RunningGateway, BindError> {
+    let _entered = process.core().enter();
+    let (node, local_addr) = listen(options.listen)?;
+    let (routes, routes_addr) = options.routes_listen.map(listen).transpose()?.unzip();
+    let listeners = Listeners { node, routes };
+    let task = process.core().spawn(run(listeners, handler, options.drain_timeout, shutdown));
     Ok(RunningGateway { local_addr, routes_addr, task })
 }
 

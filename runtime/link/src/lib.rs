@@ -1,4 +1,4 @@
-//! Connections between the nodes of a cluster.
+//! Connections between the nodes of a cluster, and from [`instances`] to the nodes.
 //!
 //! A node sees the other nodes only through a [`Carrier`]. [`Links`] is the real carrier:
 //! ractor_cluster over TLS connections of our own. There is no mode without certificates; [`certs`]
@@ -38,7 +38,7 @@ mod credentials;
 
 mod problem;
 
-mod log_limit;
+pub mod log_limit;
 
 mod peer;
 
@@ -57,6 +57,8 @@ mod keeper;
 mod accept;
 
 mod links;
+
+pub mod instances;
 
 pub use carrier::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
 pub use links::Links;

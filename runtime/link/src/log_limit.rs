@@ -10,17 +10,18 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 const LINES_MAX: usize = 32;
 
 /// Remembers which lines were logged lately.
-pub(crate) struct LogLimit<K> {
+#[derive(Debug)]
+pub struct LogLimit<K> {
     logged: Mutex<BTreeMap<K, Instant>>,
 }
 
 impl<K: Ord> LogLimit<K> {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self { logged: Mutex::new(BTreeMap::new()) }
     }
 
     /// Whether this line should be logged now.
-    pub(crate) fn is_due(&self, line: K) -> bool {
+    pub fn is_due(&self, line: K) -> bool {
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
         logged.retain(|_, at| at.elapsed() < REPEAT_AFTER);
         let is_due = logged.len() < LINES_MAX && !logged.contains_key(&line);
@@ -41,5 +42,11 @@ mod tests {
         assert!(limit.is_due(0));
         assert!(!limit.is_due(0));
         assert_eq!((0..1_000).filter(|line| limit.is_due(*line)).count(), LINES_MAX - 1);
+    }
+}
+
+impl<K: Ord> Default for LogLimit<K> {
+    fn default() -> Self {
+        Self::new()
     }
 }

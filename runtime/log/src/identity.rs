@@ -28,7 +28,7 @@ use crate::small_file;
 
 pub(crate) const FILE: &str = "IDENTITY";
 /// Format version of all files in the directory. Other versions are refused.
-pub(crate) const FORMAT: u32 = 5;
+pub(crate) const FORMAT: u32 = 6;
 const MAGIC: u32 = 0x4E44_4954; // "TIDN"
 
 /// Owner of a data directory.
@@ -171,7 +171,7 @@ mod tests {
         identity_file.write(&disk).unwrap();
         assert_eq!(IdentityFile::read(&disk).unwrap(), Some(identity_file));
         let bytes = disk.bytes(FILE).unwrap();
-        let mut golden = b"\x05\0\0\0\x03\0\0\0".to_vec();
+        let mut golden = b"\x06\0\0\0\x03\0\0\0".to_vec();
         golden.extend([7; 16]);
         [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));

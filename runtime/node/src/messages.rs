@@ -17,6 +17,7 @@ use tidings_types::id::{GroupId, NodeId, WorkerId};
 use tidings_types::offset::LogIndex;
 
 use crate::error::CommandError;
+use crate::instance_links::{InstanceEvent, InstanceLink};
 use crate::peer_message::PeerRequest;
 use crate::peers::PeerResult;
 use crate::worker_inbox::WorkerInbox;
@@ -33,6 +34,8 @@ pub(crate) enum ToPubSub {
     Frame(Bytes),
     /// A link to another node is up or down.
     Link(LinkEvent),
+    /// From the link of an instance to this node.
+    Instance(Arc<InstanceLink>, InstanceEvent),
     /// Asks the leader, which can be this node.
     AskLeader(PeerRequest, RpcReplyPort<PeerResult>),
     /// Asks one other node.

@@ -14,6 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+use tidings_types::id::NodeId;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct TopicLabel {
@@ -23,6 +24,14 @@ pub(crate) struct TopicLabel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct GroupLabel {
     pub(crate) group: String,
+}
+
+/// Labels of the attempts that the workers of an instance have made.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct AttemptLabel {
+    pub(crate) group: String,
+    /// `success` or `failure`.
+    pub(crate) result: &'static str,
 }
 
 /// Label of a stage between publish and commit that holds bytes.
@@ -60,6 +69,10 @@ pub(crate) struct Metrics {
     shard_leader: Family<ShardLabel, Gauge>,
     /// The only gauge of `shard_leader`, because there is one shard.
     pub(crate) is_leader: Gauge,
+    /// Only in an instance: the number of nodes to which it has a link.
+    pub(crate) links: Gauge,
+    pub(crate) has_leader: Gauge,
+    pub(crate) attempts: Family<AttemptLabel, Counter>,
 }
 
 /// A histogram of durations in seconds. Its bucket bounds are 50 µs, doubling, up to about 100 s.
@@ -68,7 +81,7 @@ pub fn duration_histogram() -> Histogram {
 }
 
 impl Metrics {
-    pub(crate) fn new(node: &str) -> Self {
+    pub(crate) fn new(node: NodeId) -> Self {
         let in_flight = Family::<StageLabel, Gauge>::default();
         let shard_leader = Family::<ShardLabel, Gauge>::default();
         let mut metrics = Self {
@@ -91,35 +104,33 @@ impl Metrics {
             elections_won: Counter::default(),
             is_leader: shard_leader.get_or_create_owned(&ShardLabel { shard: 0 }),
             shard_leader,
+            attempts: Family::default(),
+            links: Gauge::default(),
+            has_leader: Gauge::default(),
         };
         metrics.register(node);
+        if node.is_instance() {
+            metrics.register_for_instance()
+        } else {
+            metrics.register_for_node()
+        }
         metrics
     }
 
-    fn register(&mut self, node: &str) {
+    fn register(&mut self, node: NodeId) {
         let build = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
         let r = &mut self.registry;
         r.register("build", "Version of tidings", Info::new(build));
-        r.register("node", "Name of the node", Info::new(vec![("name", node.to_owned())]));
+        r.register("node", "Name of the node", Info::new(vec![("name", node.to_string())]));
         r.register("events_published", "Events stored durably", self.published.clone());
         let text = "From sending a batch to its result";
         r.register("publish_duration_seconds", text, self.publish_seconds.clone());
-        let text = "From handing entries to the log to their being durable";
-        r.register("commit_duration_seconds", text, self.commit_seconds.clone());
-        let text = "One write of the log and its fdatasync";
-        r.register("fsync_duration_seconds", text, self.fsync_seconds.clone());
         let text =
             "Delay of the core's timers, heartbeats among them: above 0.1 s the node is overloaded";
         r.register("timer_delay_seconds", text, self.timer_delay_seconds.clone());
-        r.register("log_bytes", "Bytes of the log on disk", self.log_bytes.clone());
-        let text = "Events that are appended to their topic later";
-        r.register("scheduled_events", text, self.scheduled_events.clone());
         let text =
             "Bytes in flight by stage: publish (not committed yet) or write (not on disk yet)";
         r.register("in_flight_bytes", text, self.in_flight.clone());
-        r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());
-        let help = "Events that retention deleted before the group handled them";
-        r.register("lost_events", help, self.lost_events.clone());
         let text = "Workers and tasks restarted";
         r.register("child_restarts", text, self.child_restarts.clone());
         let text = "Times that a handler blocked its thread for 3 s";
@@ -127,9 +138,38 @@ impl Metrics {
         let text =
             "How far the clock of this machine is ahead of the time on which the nodes agree";
         r.register("clock_offset_seconds", text, self.clock_offset_seconds.clone());
+    }
+
+    fn register_for_node(&mut self) {
+        let r = &mut self.registry;
+        let text = "From handing entries to the log to their being durable";
+        r.register("commit_duration_seconds", text, self.commit_seconds.clone());
+        let text = "One write of the log and its fdatasync";
+        r.register("fsync_duration_seconds", text, self.fsync_seconds.clone());
+        r.register("log_bytes", "Bytes of the log on disk", self.log_bytes.clone());
+        let text = "Events that are appended to their topic later";
+        r.register("scheduled_events", text, self.scheduled_events.clone());
+        r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());
+        let help = "Events that retention deleted before the group handled them";
+        r.register("lost_events", help, self.lost_events.clone());
         r.register("elections_won", "Elections that this node has won", self.elections_won.clone());
         let text = "1 while this node leads the shard";
         r.register("shard_leader", text, self.shard_leader.clone());
+    }
+
+    fn register_for_instance(&mut self) {
+        let r = &mut self.registry;
+        r.register("instance_links", "Nodes to which this instance has a link", self.links.clone());
+        r.register(
+            "instance_has_leader",
+            "1 while this instance is connected to the leader",
+            self.has_leader.clone(),
+        );
+        r.register(
+            "instance_attempts",
+            "Attempts of the handlers in this instance",
+            self.attempts.clone(),
+        );
     }
 
     /// Creates the counters of a group, because Prometheus does not see the first increase of a

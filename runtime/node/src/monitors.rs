@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use ractor::ActorStatus;
 use tidings_core::Input;
-use tidings_state::GroupView;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::records::Event;
@@ -14,8 +13,9 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::blocked_services::GracePeriod;
-use crate::error::CallError;
+use crate::error::CommandError;
 use crate::handle::NodeHandle;
+use crate::instance_question::Question;
 use crate::peer_message::PeerRequest;
 
 /// How often the process decides whether to leave or join groups.
@@ -27,13 +27,13 @@ const POISON_EVENTS_LOGGED_MAX: usize = 100;
 /// How often reads that have failed are repeated.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Takes this process out of the groups whose handlers are blocked while other nodes can serve them,
-/// and joins them again. Ends with the node. A lone node has no other node to leave the groups to.
+/// Takes this process out of the groups whose handlers are blocked while other processes can serve them,
+/// and joins them again. Ends with the node. A lone node without instances has nobody to leave the groups to.
 pub(crate) async fn leave_while_blocked(node: NodeHandle) {
     let NodeHandle { shared, commands, .. } = &node;
     let mut graces = BTreeMap::<GroupName, GracePeriod>::new();
     let mut left = BTreeMap::<GroupName, GroupId>::new();
-    while shared.carrier.is_some() && commands.pubsub.get_status() < ActorStatus::Stopping {
+    while shared.timeout_factor.is_some() && commands.pubsub.get_status() < ActorStatus::Stopping {
         sleep(BLOCKED_CHECK_INTERVAL).await;
         let (blockage, now) = (shared.lock_blockage().clone(), shared.clock.now());
         let running;
@@ -48,7 +48,7 @@ pub(crate) async fn leave_while_blocked(node: NodeHandle) {
             grace.is_over(blockage.blocked_for(name), now) && !left.contains_key(name)
         });
         // A node that does not answer in time is asked again at the next check.
-        for GroupView { id, name, .. } in served_elsewhere(&node, due).await.unwrap_or_default() {
+        for (id, name) in served_elsewhere(&node, due).await.unwrap_or_default() {
             warn!(group = %name, "handlers are blocked; leaving the group to other nodes");
             commands.tell(Input::HandlersBlocked(id));
             graces.entry(name.clone()).or_default().left();
@@ -62,9 +62,12 @@ pub(crate) async fn leave_while_blocked(node: NodeHandle) {
 async fn served_elsewhere(
     node: &NodeHandle,
     names: BTreeSet<GroupName>,
-) -> Result<Vec<GroupView>, CallError> {
+) -> Result<Vec<(GroupId, GroupName)>, CommandError> {
     if names.is_empty() {
         return Ok(Vec::new());
+    }
+    if node.shared.is_instance() {
+        return node.ask(&Question::ServedElsewhere(names)).await;
     }
     let mut groups: Vec<_> = node
         .read_state(move |state| names.iter().filter_map(|name| state.group(name)).collect())
@@ -73,9 +76,11 @@ async fn served_elsewhere(
         node.control().ask_peers(&PeerRequest::ServedGroups, SERVED_TIMEOUT).await;
     groups.retain(|group| {
         let mut of_members = group.members.iter().filter_map(|(member, _)| served.get(member));
+        // An instance whose handlers block too stays in the group, because this node has left.
         of_members.any(|names| names.contains(&group.name))
+            || group.members.iter().any(|(member, _)| member.is_instance())
     });
-    Ok(groups)
+    Ok(groups.into_iter().map(|group| (group.id, group.name)).collect())
 }
 
 /// Logs the events that ran when the last process crashed, once the log has them. By then, the
@@ -107,7 +112,7 @@ pub(crate) async fn log_poison_events(node: NodeHandle, poison_events: Vec<Poiso
 pub(crate) async fn recheck_damage(NodeHandle { shared, commands, .. }: NodeHandle) {
     let mut has_failed = false;
     while commands.pubsub.get_status() < ActorStatus::Draining {
-        let reader = shared.reader.clone();
+        let reader = shared.storage().reader.clone();
         let recheck = move || reader.recheck_damage();
         let result = match shared.reads_inline {
             true => recheck(),

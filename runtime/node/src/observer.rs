@@ -37,6 +37,7 @@ pub enum IncidentKind {
     LeaderElected,
     NodeUnreachable,
     NodeReachable,
+    InstanceLost,
 }
 
 impl IncidentKind {
@@ -53,6 +54,7 @@ impl IncidentKind {
             Self::LeaderElected => "leader_elected",
             Self::NodeUnreachable => "node_unreachable",
             Self::NodeReachable => "node_reachable",
+            Self::InstanceLost => "instance_lost",
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Messages between the PubSub actors of two nodes.
+//! Messages between the PubSub actors of two nodes. An instance may send only a few of them.
 
 use std::time::Duration;
 
@@ -50,6 +50,8 @@ pub(crate) enum PeerRequest {
     Admin(Bytes),
     /// The groups of which the node could take more events. The reply is a list of names in JSON.
     ServedGroups,
+    /// A [question](crate::instance_question) of an instance for the leader.
+    Instance(Bytes),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

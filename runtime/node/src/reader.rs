@@ -143,7 +143,7 @@ impl EventReader {
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<Block>, ReadError> {
-        match self.shared.reader.read_tail(topic, from, max_bytes) {
+        match self.shared.storage().reader.read_tail(topic, from, max_bytes) {
             TailRead::Hit(blocks) => return Ok(blocks),
             TailRead::End => return Ok(Vec::new()),
             TailRead::Miss => {}
@@ -157,7 +157,7 @@ impl EventReader {
         topic: TopicId,
         read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
-        let reader = self.shared.reader.clone();
+        let reader = self.shared.storage().reader.clone();
         let failed = |error| read_error(self.topic_text(topic), error);
         if self.shared.reads_inline {
             return read(&reader).map_err(failed);

@@ -80,6 +80,8 @@ pub(crate) struct ServiceStatus {
     /// Time of the last change of state, by the node's clock.
     pub(crate) since: Duration,
     pub(crate) reason: Option<String>,
+    /// A broadcast service of an instance has not handled the events from before its start yet.
+    pub(crate) is_catching_up: bool,
     pub(crate) n_workers: u32,
     pub(crate) n_restarts: u64,
     pub(crate) strategy: Strategy,
@@ -99,6 +101,7 @@ impl ServiceStatus {
             state,
             since,
             reason,
+            is_catching_up: false,
             n_workers,
             n_restarts: 0,
             strategy,
@@ -161,7 +164,7 @@ impl ServiceRegistry {
 
     /// The group of a service. A broadcast service is also found without the node's name.
     pub(crate) fn find(&self, name: &GroupName, node: NodeId) -> Option<GroupName> {
-        let mut names = [name.clone()].into_iter().chain(name.on_node(node));
+        let mut names = [name.clone()].into_iter().chain(name.owned_by(node));
         self.read(|services| names.find(|name| services.contains_key(name)))
     }
 

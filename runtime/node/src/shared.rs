@@ -15,7 +15,7 @@ use tidings_log::{Disk, Identity, Reader};
 use tidings_state::Retention;
 use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};
-use tidings_types::name::GroupName;
+use tidings_types::name::{GroupName, GroupOwner};
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -27,6 +27,8 @@ use crate::clock_agreement::ClockStatus;
 use crate::cluster_time::ClusterTime;
 use crate::decode_failures::DecodeFailures;
 use crate::group_table::GroupTable;
+use crate::instance_links::InstanceLinks;
+use crate::instance_question::LastError;
 use crate::metrics::Metrics;
 use crate::observer::Observer;
 use crate::peer_message::PeerMessage;
@@ -35,18 +37,21 @@ use crate::service_registry::{ServiceRegistry, ServiceState};
 use crate::shortages::Shortages;
 use crate::topic_store::TopicStore;
 use crate::topics::TopicTable;
+use crate::uplink::Uplink;
 use crate::worker_lease::WorkerLease;
 
 pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) name: String,
+    /// Its name ends the names of the groups of broadcast services.
+    pub(crate) owner: GroupOwner,
     pub(crate) data: PathBuf,
     /// This clock's wall time is the time on which the nodes agree.
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) clock_status: Mutex<ClockStatus>,
     pub(crate) started: Duration,
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) reader: Reader,
+    /// `None` in an instance.
+    pub(crate) storage: Option<Storage>,
     /// Runtime for HTTP, reads and everything else but the PubSub actor and services.
     pub(crate) core: Handle,
     /// Runtime of the user's threads, for supervisors, workers and routes.
@@ -78,6 +83,14 @@ pub(crate) struct Shared {
     pub(crate) lease: Arc<WorkerLease>,
     /// The links to other nodes; `None` on a lone node.
     pub(crate) carrier: Option<Arc<dyn Carrier>>,
+    /// The carrier of an instance; `None` in a node.
+    pub(crate) uplink: Option<Arc<Uplink>>,
+    /// The instances that are linked to this node.
+    pub(crate) instances: InstanceLinks,
+    /// Scales the leases between processes; `None` if no other process can run a group.
+    pub(crate) timeout_factor: Option<u32>,
+    /// The latest error of an instance, for its report.
+    pub(crate) last_error: Mutex<Option<LastError>>,
     /// Which node leads.
     pub(crate) leader: Mutex<Leader>,
     /// Answers HTTP requests that other nodes send to the leader.
@@ -94,11 +107,43 @@ pub(crate) struct Shared {
     pub(crate) blockage: Mutex<Blockage>,
 }
 
+/// The log of a node.
+pub(crate) struct Storage {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) reader: Reader,
+}
+
 /// Takes a request of another node and gives the response. An empty response declines the request.
 pub(crate) type RequestHandler =
     Box<dyn Fn(Bytes) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync>;
 
 impl Shared {
+    pub(crate) const fn is_instance(&self) -> bool {
+        self.identity.node.is_instance()
+    }
+
+    /// # Panics
+    /// In an instance. The crate for authors gives its services no way to read or administer a log.
+    pub(crate) const fn storage(&self) -> &Storage {
+        self.storage.as_ref().expect("only a node has a log")
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn last_error(&self) -> Option<LastError> {
+        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns whether the message differs from the last one.
+    pub(crate) fn note_error(&self, message: String) -> bool {
+        let mut last = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new = last.as_ref().is_none_or(|last| last.message != message);
+        *last = Some(LastError { at_ms: self.clock.wall_ms(), message });
+        is_new
+    }
+
     pub(crate) fn leader(&self) -> Leader {
         *self.leader.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -109,7 +154,7 @@ impl Shared {
 
     /// The groups of which this process could take more events.
     pub(crate) fn served_groups(&self) -> Vec<GroupName> {
-        if self.is_draining.load(Ordering::Relaxed) {
+        if self.is_draining() {
             return Vec::new();
         }
         let blockage = self.lock_blockage().clone();
@@ -127,9 +172,11 @@ impl Shared {
         self.halted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a message to another node, if there is a link.
+    /// Sends a message to another process, if there is a link.
     pub(crate) fn send(&self, to: NodeId, message: &PeerMessage) {
-        if let Some(carrier) = &self.carrier {
+        if to.is_instance() {
+            self.instances.send(to, encode(message).into());
+        } else if let Some(carrier) = &self.carrier {
             carrier.send(to, encode(message).into());
         }
     }

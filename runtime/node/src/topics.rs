@@ -8,6 +8,8 @@ use std::sync::{PoisonError, RwLock};
 use tidings_types::id::TopicId;
 use tidings_types::name::TopicName;
 
+use crate::instance_question::VisibleTopic;
+
 /// Topic names and ids that this node knows.
 #[derive(Debug, Default)]
 pub(crate) struct TopicTable {
@@ -20,6 +22,9 @@ pub(crate) struct TopicTable {
 struct Inner {
     ids: BTreeMap<TopicName, TopicId>,
     names: BTreeMap<TopicId, TopicName>,
+    /// The topics that this instance may only read. Publishers do not find them, so they ask the leader and
+    /// get its refusal.
+    read_only: BTreeMap<TopicId, TopicName>,
 }
 
 impl TopicTable {
@@ -32,7 +37,26 @@ impl TopicTable {
     }
 
     pub(crate) fn name(&self, id: TopicId) -> Option<TopicName> {
-        self.read(|inner| inner.names.get(&id).cloned())
+        self.read(|inner| inner.names.get(&id).or_else(|| inner.read_only.get(&id)).cloned())
+    }
+
+    pub(crate) fn names(&self) -> Vec<TopicName> {
+        self.read(|inner| inner.names.values().chain(inner.read_only.values()).cloned().collect())
+    }
+
+    /// Takes the leader's answer to an instance that has asked for these topics.
+    pub(crate) fn renew(&self, asked: &BTreeSet<TopicName>, visible: Vec<VisibleTopic>) {
+        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        inner.ids.retain(|name, _| !asked.contains(name));
+        inner.names.retain(|_, name| !asked.contains(name));
+        for VisibleTopic { name, id, may_publish } in visible {
+            if may_publish {
+                inner.names.insert(id, name.clone());
+                inner.ids.insert(name, id);
+            } else {
+                inner.read_only.insert(id, name);
+            }
+        }
     }
 
     pub(crate) fn insert(&self, name: TopicName, id: TopicId) {

@@ -5,6 +5,8 @@
 
 mod command;
 
+mod instances;
+
 mod purge;
 
 use std::sync::Arc;

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use thiserror::Error;
 use tidings_types::codec;
 use tidings_types::limits::{
-    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, DEAD_LETTER_BYTES_MAX, GROUPS_MAX,
-    ID_BYTES_MAX, NAME_BYTES_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX,
-    PURGE_POINTS_MAX, SCHEDULED_EVENTS_MAX, TOPICS_MAX,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX,
+    DEAD_LETTER_BYTES_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX,
+    PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
+    SCHEDULED_EVENTS_MAX, TOPICS_MAX,
 };
 use tidings_types::retry::RetryClass;
 use xxhash_rust::xxh3::xxh3_64;
@@ -33,6 +34,10 @@ const UNSETTLED_EVENT_BYTES: usize = 8 + 40;
 /// Such events that a checkpoint has room for while everything else is at its limit too. The leader
 /// reads 2,000,000 for all groups and 10,000 more for each, so this covers 300 blocked groups.
 const UNSETTLED_EVENTS_BUDGETED: usize = 5_000_000;
+/// A member of a group, and the count of its removals.
+const MEMBER_BYTES: usize = 28;
+/// The groups of an average instance that a checkpoint has room for.
+const INSTANCE_GROUPS_BUDGETED: usize = PERMISSIONS_MAX;
 
 const _: () = assert!(
     DEAD_LETTER_BYTES_MAX
@@ -45,8 +50,11 @@ const _: () = assert!(
         + POISON_EVENTS_MAX * FIELDS_BYTES
         + HANDLERS_FACTOR * SCHEDULED_EVENTS_MAX * (FIELDS_BYTES + ID_BYTES_MAX)
         + TOPICS_MAX * (FIELDS_BYTES + NAME_BYTES_MAX + PURGE_POINTS_MAX * END_BYTES)
+        + CREDENTIALS_MAX
+            * (4 * FIELDS_BYTES + (1 + PERMISSIONS_MAX) * (2 * LENGTH_BYTES + NAME_BYTES_MAX))
+        + INSTANCES_MAX * (FIELDS_BYTES + NAME_BYTES_MAX + INSTANCE_GROUPS_BUDGETED * MEMBER_BYTES)
         < CHECKPOINT_BYTES_MAX,
-    "a checkpoint must have room for all producers, groups, failures, topics and dead letters"
+    "a checkpoint must have room for all producers, groups, failures, topics, dead letters and instances"
 );
 
 /// Why a checkpoint's state could not be decoded.
@@ -151,8 +159,8 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 88]);
-        assert_eq!(sample().digest(), 0x0f59fd04bf81c99d);
+        assert_eq!(StateMachine::new().encode(), [0; 104]);
+        assert_eq!(sample().digest(), 0x7bb6fa3457668198);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.

@@ -34,6 +34,8 @@ mod schedule;
 
 mod group;
 
+mod instances;
+
 mod state;
 
 mod retention;
@@ -61,6 +63,7 @@ mod faults_test;
 
 pub use checkpoint::DecodeError;
 pub use dead_letters::DeadLetterView;
+pub use instances::Instance;
 pub use retention::Retention;
 pub use schedule::ScheduledEvent;
 pub use state::StateMachine;

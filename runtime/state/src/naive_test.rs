@@ -362,6 +362,11 @@ impl Model {
 
     fn apply_command(&mut self, at: u32, body: &[u8]) -> Result<CommandReply, Refused> {
         match Command::parse(body).map_err(|_| Refused::Malformed)? {
+            Command::ChangeCredential { .. }
+            | Command::OpenInstance { .. }
+            | Command::CloseInstance { .. } => {
+                unreachable!("the model has no instances; `instances_test.rs` covers them")
+            }
             Command::CreateTopic { name } => {
                 let is_new = self.topic(&name).is_none();
                 Ok(CommandReply::Topic { topic: self.ensure_topic(name), is_new })

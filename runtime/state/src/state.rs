@@ -10,6 +10,7 @@ use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::group::{Group, Groups};
+use crate::instances::{Credentials, Instance};
 use crate::producers::Producers;
 use crate::purge_points::{PurgePoints, offset_of};
 use crate::quota::Quota;
@@ -36,6 +37,8 @@ pub struct StateMachine {
     pub(crate) log_bytes: u64,
     /// Shared between clones until it changes.
     pub(crate) schedule: Arc<Schedule>,
+    pub(crate) credentials: Arc<Credentials>,
+    pub(crate) instances: Arc<BTreeMap<NodeId, Instance>>,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,
     #[serde(skip)]

@@ -39,6 +39,10 @@ impl Topics {
         self.by_id.get(&topic)
     }
 
+    pub(crate) fn was_removed(&self, topic: TopicId) -> bool {
+        topic != TopicId::SCHEDULED && topic <= self.last && !self.by_id.contains_key(&topic)
+    }
+
     /// The next offset of the topic; 0 if it does not exist.
     pub(crate) fn end(&self, topic: TopicId) -> Offset {
         self.by_id.get(&topic).map_or(Offset::ZERO, |topic| topic.end)

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
-use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
+use tidings_types::credential::Credential;
+use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::limits::SECTION_BYTES_MAX;
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
 
 use crate::dead_letters::DeadLetterView;
 use crate::group::Group;
+use crate::instances::Instance;
 use crate::state::StateMachine;
 use crate::subscription::Subscription;
 use crate::topics::Topic;
@@ -141,6 +143,74 @@ impl StateMachine {
     pub fn group(&self, name: &GroupName) -> Option<GroupView> {
         let &id = self.group_ids.get(name)?;
         self.groups.get(&id).map(|group| self.view(id, group, self.dead_letter_holder()))
+    }
+
+    /// The name of a group, and the topics that it reads. It costs less than [`StateMachine::group`].
+    pub fn group_topics(
+        &self,
+        group: GroupId,
+    ) -> Option<(&GroupName, impl Iterator<Item = TopicId>)> {
+        self.groups.get(&group).map(|it| (&it.name, it.subscriptions.keys().copied()))
+    }
+
+    /// Whether a process is a member of a group, or was removed from it. `None` if there is no such group.
+    pub fn has_joined(&self, group: GroupId, process: NodeId) -> Option<bool> {
+        let group = self.groups.get(&group)?;
+        Some(group.members.contains_key(&process) || group.removals.contains_key(&process))
+    }
+
+    /// The members of all groups.
+    pub fn memberships(&self) -> impl Iterator<Item = (GroupId, NodeId, Incarnation)> {
+        self.groups.iter().flat_map(|(&id, group)| {
+            group.members.iter().map(move |(&member, &incarnation)| (id, member, incarnation))
+        })
+    }
+
+    pub fn topic_name(&self, topic: TopicId) -> Option<&TopicName> {
+        self.topics.get(topic).map(|found| &found.name)
+    }
+
+    /// Whether a topic had this id. No other topic will get it.
+    pub fn was_topic_removed(&self, topic: TopicId) -> bool {
+        self.topics.was_removed(topic)
+    }
+
+    /// All credentials, by name.
+    pub fn credentials(&self) -> impl Iterator<Item = (&CredentialName, &Credential)> {
+        self.credentials.iter().map(|(name, credential)| (name, &**credential))
+    }
+
+    pub fn credential(&self, name: &CredentialName) -> Option<&Credential> {
+        self.credentials.get(name).map(AsRef::as_ref)
+    }
+
+    /// The open instances, by id.
+    pub fn instances(&self) -> impl Iterator<Item = (NodeId, &Instance)> {
+        self.instances.iter().map(|(&id, instance)| (id, instance))
+    }
+
+    pub fn instance(&self, id: NodeId) -> Option<&Instance> {
+        self.instances.get(&id)
+    }
+
+    /// The open instance that has this credential and this nonce.
+    pub fn find_instance(
+        &self,
+        credential: &CredentialName,
+        nonce: InstanceNonce,
+    ) -> Option<(NodeId, Incarnation)> {
+        let is_it = |(_, it): &(_, &Instance)| it.nonce == nonce && it.credential == *credential;
+        self.instances().find(is_it).map(|(id, instance)| (id, instance.incarnation))
+    }
+
+    /// Whether this incarnation of an instance is open.
+    pub fn is_open(&self, (id, incarnation): (NodeId, Incarnation)) -> bool {
+        self.instance(id).is_some_and(|instance| instance.incarnation == incarnation)
+    }
+
+    /// The names of all groups, in order.
+    pub fn group_names(&self) -> impl Iterator<Item = &GroupName> {
+        self.group_ids.keys()
     }
 
     /// The dead letters of a group, by topic and offset; none if the group does not exist.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 use tidings_config::error::ConfigError;
+use tidings_node::instance::{BadSecret, Refusal};
 use tidings_types::retry::RetryClass;
 
 use crate::service::PlanError;
@@ -26,6 +27,13 @@ pub enum Error {
     /// The node could not start.
     #[error(transparent)]
     Start(#[from] tidings_node::node::StartError),
+    /// The setting `credential` is invalid.
+    #[error("TIDINGS_CREDENTIAL: {0}")]
+    Credential(#[source] BadSecret),
+    /// The cluster no longer accepts this instance: its credential is revoked, or it was out of reach for a
+    /// minute. Its unfinished events go to other instances.
+    #[error(transparent)]
+    Refused(Refusal),
     /// The HTTP address cannot be used.
     #[cfg(feature = "http")]
     #[error(transparent)]
@@ -67,6 +75,7 @@ impl Error {
         match self {
             Self::Config(_)
             | Self::Plan(_)
+            | Self::Credential(_)
             | Self::LogLevel(_)
             | Self::Bridge { .. }
             | Self::Broker { .. } => RetryClass::Never,

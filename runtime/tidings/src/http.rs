@@ -10,7 +10,7 @@ use tidings_admin::Admin;
 use tidings_config::config::Config;
 use tidings_gateway::error_codes;
 use tidings_gateway::problem::Problem;
-use tidings_gateway::serve::{GatewayOptions, RunningGateway, serve};
+use tidings_gateway::serve::{GatewayOptions, RunningGateway, serve, serve_instance};
 use tidings_node::handle::NodeHandle;
 use tokio::sync::oneshot;
 
@@ -58,7 +58,13 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    pub(crate) fn start(config: &Config, admin: &Arc<Admin>, routes: Routes) -> Result<Self> {
+    /// An instance has no admin.
+    pub(crate) fn start(
+        config: &Config,
+        process: &NodeHandle,
+        admin: Option<&Arc<Admin>>,
+        routes: Routes,
+    ) -> Result<Self> {
         let token = &config.http.token;
         let token = (!token.is_empty()).then(|| token.expose().to_owned());
         let options = GatewayOptions {
@@ -67,11 +73,14 @@ impl Http {
             routes_listen: config.http.routes_listen,
             drain_timeout: config.node.drain_timeout,
         };
-        let routes = routes.make(admin.node());
+        let routes = routes.make(process);
         let (stop, stopped) = oneshot::channel();
         // Dropping the sender also stops the gateway.
         let shutdown = async move { drop(stopped.await) };
-        let gateway = serve(options, Arc::clone(admin), routes, shutdown)?;
+        let gateway = match admin {
+            Some(admin) => serve(options, Arc::clone(admin), routes, shutdown)?,
+            None => serve_instance(&options, process, routes, shutdown)?,
+        };
         Ok(Self { gateway, stop })
     }
 

@@ -144,6 +144,8 @@ pub mod signals;
 #[cfg(feature = "http")]
 pub mod http;
 
+mod instance;
+
 pub mod node;
 
 #[cfg(feature = "projection")]

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::future::ready;
 use std::io::{self, Write};
-#[cfg(feature = "http")]
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use tidings_admin::{Admin, NodeInternals, Recorder};
 use tidings_config::config::{Config, LogConfig, RetentionConfig, TimeoutProfile};
 use tidings_config::error::ConfigError;
 use tidings_node::handle::NodeHandle;
+use tidings_node::instance::DataDir;
 use tidings_node::node::{ClusterOptions, Extensible, NodeOptions, Retention, RunningNode, start};
 use tidings_node::service::ServiceSpec;
 
@@ -20,14 +20,17 @@ use crate::error::{Error, Result};
 use crate::failure::{Failure, Handled};
 #[cfg(feature = "http")]
 use crate::http::{Http, Routes};
-use crate::logging;
 use crate::plan::{Restart, task_spec};
 use crate::publish::Publisher;
 use crate::service::{PlanError, Service, node_task, spec};
 use crate::signals::ShutdownSignal;
+use crate::{instance, logging};
 use tidings_admin::handler_journal::HandlerJournal;
 
 /// Builder for a node: one process with its log, HTTP API and services.
+///
+/// With the settings `TIDINGS_CONNECT` and `TIDINGS_CREDENTIAL`, the same program is a *service instance*: it
+/// runs its services for the nodes of a cluster, and has no log, no vote and no id of its own.
 ///
 /// ```no_run
 /// # use tidings::prelude::*;
@@ -49,6 +52,7 @@ use tidings_admin::handler_journal::HandlerJournal;
 /// ```
 pub struct Node {
     config: Config,
+    data: DataDir,
     services: Vec<Result<ServiceSpec, PlanError>>,
     probes: Result<Probes>,
     extensions: Vec<Extension>,
@@ -80,8 +84,13 @@ impl Node {
             Err(source) => Err(Error::Handlers { socket: socket.clone(), source }),
         };
         let probes = if socket.as_os_str().is_empty() { Ok(Probes::default()) } else { journal() };
+        let data = match config.is_instance() && config.node.data_dir.as_os_str().is_empty() {
+            true => DataDir::temporary(),
+            false => DataDir::Durable(config.node.data_dir.clone()),
+        };
         Self {
             config,
+            data,
             services: Vec::new(),
             probes,
             extensions: Vec::new(),
@@ -90,15 +99,16 @@ impl Node {
         }
     }
 
-    /// Data directory of the node. It might not exist until the node starts.
+    /// Data directory of the node. It might not exist until the node starts. An instance without the setting
+    /// `node.data_dir` has a temporary directory, which is deleted when it stops.
     pub fn data_dir(&self) -> PathBuf {
-        self.config.node.data_dir.clone()
+        self.data.path().to_owned()
     }
 
     /// Directory for data that services derive from events, as in
     /// [`Cx::data_dir`](crate::cx::Cx::data_dir).
     pub fn services_dir(&self) -> PathBuf {
-        self.config.node.data_dir.join(SERVICES_DIR)
+        self.data.path().join(SERVICES_DIR)
     }
 
     /// Adds a service. The closure creates a new value for each worker and after each restart.
@@ -204,7 +214,8 @@ impl Node {
     /// no `[cluster]` settings.
     ///
     /// # Errors
-    /// The errors of [`start`](Self::start), [`Error::LogLevel`] and [`Error::Signals`].
+    /// The errors of [`start`](Self::start), [`Error::LogLevel`] and [`Error::Signals`]. An instance also ends
+    /// with [`Error::Refused`], within a second after its credential is revoked.
     pub async fn run(self) -> Result<()> {
         // Listens first, so that a signal during the start is not lost.
         let drain_timeout = self.config.node.drain_timeout;
@@ -213,8 +224,13 @@ impl Node {
             let LogConfig { level, format, .. } = &self.config.log;
             logging::start(level, *format).map_err(Error::LogLevel)?;
         }
-        let data = self.data_dir();
-        let running = self.start().await.inspect_err(|error| {
+        let (data, is_instance) = (self.data_dir(), self.config.is_instance());
+        let started = tokio::select! {
+            started = self.start() => started,
+            // An instance can wait long for a node, and has nothing to finish yet.
+            () = signal.wait(), if is_instance => return Ok(()),
+        };
+        let running = started.inspect_err(|error| {
             if matches!(error, Error::Start(error) if error.contradicts_cluster()) {
                 // The exit code says the same, if nothing can be written.
                 let _ = writeln!(io::stderr(), "Error: {error}");
@@ -230,17 +246,25 @@ impl Node {
         #[cfg(not(feature = "http"))]
         let started = "started";
         // A node works without a log, for example on a full disk.
-        let _ = writeln!(io::stderr(), "{started}   data: {}", data.display());
-        signal.wait().await;
+        let _ = match is_instance {
+            true => writeln!(io::stderr(), "{started}   instance: {}", running.node.handle.id()),
+            false => writeln!(io::stderr(), "{started}   data: {}", data.display()),
+        };
+        let ended = tokio::select! {
+            () = signal.wait() => Ok(()),
+            error = running.refused() => Err(error),
+        };
         running.stop().await;
-        Ok(())
+        ended
     }
 
     /// Starts the node. Its services run on the caller's runtime.
     ///
     /// # Errors
     /// - [`Error::Plan`] if the plan of a service is invalid.
-    /// - [`Error::Start`] if the data directory or the settings of the cluster cannot be used.
+    /// - [`Error::Start`] if the data directory or the settings of the cluster cannot be used. For an instance,
+    ///   also if its credential is refused, or if no node admits it within 30 s.
+    /// - [`Error::Credential`] if the credential of an instance is malformed.
     /// - `Error::Http` if the HTTP address cannot be used.
     /// - [`Error::Bridge`] or [`Error::Broker`] if the configuration names a broker that this program
     ///   cannot use.
@@ -255,33 +279,15 @@ impl Node {
             return Err(Error::Broker { reason: reason.to_owned() });
         }
         let services = self.services.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let RetentionConfig { age, bytes, idle_group } = self.config.retention;
-        let node = self.config.node.id;
-        let cluster = &self.config.cluster;
-        let cluster = cluster.own_address(node).map(|address| ClusterOptions {
-            nodes: cluster.nodes.clone(),
-            address: address.to_owned(),
-            certs: cluster.certs.clone(),
-        });
-        let recorder = Arc::<Recorder>::default();
-        let mut options = NodeOptions {
-            node,
-            cluster,
-            services,
-            relaxed: self.config.replica.timeouts == TimeoutProfile::Relaxed,
-            drain_timeout: self.config.node.drain_timeout,
-            payload_bytes: usize::try_from(self.config.delivery.bytes).unwrap_or(usize::MAX),
-            retention: Retention { age, bytes, idle_group },
-            observer: Arc::<Recorder>::clone(&recorder),
-            ..NodeOptions::new(&self.config.node.data_dir)
+        let (node, admin) = if self.config.is_instance() {
+            let options = instance::options(&self.config, self.data, services)?;
+            (tidings_node::instance::start(options).await?, None)
+        } else {
+            let (node, admin) = start_node(&self.config, services, self.extensions).await?;
+            (node, Some(admin))
         };
-        for extension in self.extensions {
-            extension(&mut options)?;
-        }
-        let node = start(options).await?;
-        let admin = Admin::start(&node.handle, recorder);
         #[cfg(feature = "http")]
-        let http = match Http::start(&self.config, &admin, self.routes) {
+        let http = match Http::start(&self.config, &node.handle, admin.as_ref(), self.routes) {
             Ok(http) => http,
             Err(error) => {
                 node.stop().await;
@@ -295,6 +301,40 @@ impl Node {
             http,
         })
     }
+}
+
+async fn start_node(
+    config: &Config,
+    services: Vec<ServiceSpec>,
+    extensions: Vec<Extension>,
+) -> Result<(RunningNode, Arc<Admin>)> {
+    let RetentionConfig { age, bytes, idle_group } = config.retention;
+    let node = config.node.id;
+    let cluster = &config.cluster;
+    let cluster = cluster.own_address(node).map(|address| ClusterOptions {
+        nodes: cluster.nodes.clone(),
+        address: address.to_owned(),
+        certs: cluster.certs.clone(),
+    });
+    let recorder = Arc::<Recorder>::default();
+    let mut options = NodeOptions {
+        node,
+        cluster,
+        instances: config.instances.listen,
+        services,
+        relaxed: config.replica.timeouts == TimeoutProfile::Relaxed,
+        drain_timeout: config.node.drain_timeout,
+        payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
+        retention: Retention { age, bytes, idle_group },
+        observer: Arc::<Recorder>::clone(&recorder),
+        ..NodeOptions::new(&config.node.data_dir)
+    };
+    for extension in extensions {
+        extension(&mut options)?;
+    }
+    let node = start(options).await?;
+    let admin = Admin::start(&node.handle, recorder);
+    Ok((node, admin))
 }
 
 impl Extensible for Node {
@@ -323,11 +363,12 @@ impl fmt::Debug for Node {
     }
 }
 
-/// A running node.
+/// A running node or instance.
 #[derive(Debug)]
 pub struct Running {
     node: RunningNode,
-    admin: Arc<Admin>,
+    /// `None` in an instance.
+    admin: Option<Arc<Admin>>,
     #[cfg(feature = "http")]
     http: Http,
 }
@@ -343,6 +384,17 @@ impl Running {
     #[cfg(feature = "http")]
     pub const fn addr(&self) -> SocketAddr {
         self.http.addr()
+    }
+
+    /// Address on which this node admits instances, if `instances.listen` is set.
+    pub fn instances_addr(&self) -> Option<SocketAddr> {
+        self.node.instances_addr()
+    }
+
+    /// Waits until the cluster refuses this instance for good, and returns [`Error::Refused`]. The program should
+    /// then [stop](Self::stop) it. On a node it never ends.
+    pub async fn refused(&self) -> Error {
+        Error::Refused(self.node.refusal().await)
     }
 
     /// Returns a publisher.
@@ -365,7 +417,7 @@ impl Running {
 
 impl NodeInternals for Running {
     fn admin(&self) -> &Arc<Admin> {
-        &self.admin
+        self.admin.as_ref().expect("the tools of tidings start nodes, not instances")
     }
 
     fn handle(&self) -> &NodeHandle {

@@ -6,6 +6,8 @@
 
 mod cluster;
 
+mod instance;
+
 use std::fmt;
 use std::future::ready;
 use std::path::{Path, PathBuf};
@@ -36,6 +38,7 @@ use crate::publish::{Published, Publisher};
 use crate::service::{Service, node_task, spec};
 
 pub use cluster::TestCluster;
+pub use instance::{TestCredential, TestInstance};
 
 /// How long [`TestNode::wait_until_settled`] waits, in virtual time. By default, an event becomes a
 /// dead letter much earlier.

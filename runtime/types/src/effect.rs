@@ -219,4 +219,6 @@ pub enum CommandReply {
     Discarded(u32),
     /// The command was applied.
     Done,
+    /// The instance is open.
+    Instance { instance: NodeId, incarnation: Incarnation },
 }

@@ -1,6 +1,6 @@
 //! Typed ids of nodes, shards, topics, groups and producers.
 //!
-//! Ids are persisted, so none is ever reused. The state machine counts topics and groups up, a
+//! Ids are persisted, so only the id of an instance is ever reused. The state machine counts topics and groups up, a
 //! replaced node gets a new id, and producer ids are random.
 
 use std::fmt;
@@ -10,6 +10,15 @@ use serde::{Deserialize, Serialize};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $show:literal) => {
+        number!($(#[$doc])* $name($inner));
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, $show, self.0)
+            }
+        }
+    };
+    ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
         #[derive(
             Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize,
@@ -26,18 +35,13 @@ macro_rules! number {
                 self.0
             }
         }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, $show, self.0)
-            }
-        }
     };
 }
 
 number!(
-    /// A node of the cluster; never 0, never reused for another node.
-    NodeId(u32), "n{}"
+    /// A process of the cluster: a node such as `n2`, or a service instance such as `i7`. It is never 0.
+    /// The id of a node is never reused; the id of an instance is, with another [`Incarnation`].
+    NodeId(u32)
 );
 number!(
     /// A Raft group. There is only one so far: shard 0.
@@ -52,7 +56,8 @@ number!(
     GroupId(u32), "group {}"
 );
 number!(
-    /// Counts the starts of a node on one data directory.
+    /// Counts the starts of a node on one data directory. An instance has the index of the log entry
+    /// that opened it.
     Incarnation(u64), "incarnation {}"
 );
 number!(
@@ -68,14 +73,42 @@ number!(
     WorkerId(u32), "worker {}"
 );
 
-/// `n2`, or only `2`.
+/// The ids above this number belong to instances.
+const INSTANCES_FROM: u32 = 1 << 31;
+
+impl NodeId {
+    /// The instance with this number, from 1.
+    pub const fn instance(number: u32) -> Self {
+        Self(INSTANCES_FROM | number)
+    }
+
+    /// Whether the process is a service instance, which has no replica and is not trusted.
+    pub const fn is_instance(self) -> bool {
+        INSTANCES_FROM <= self.0
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.checked_sub(INSTANCES_FROM) {
+            Some(number) => write!(f, "i{number}"),
+            None => write!(f, "n{}", self.0),
+        }
+    }
+}
+
+/// A node: `n2`, or only `2`.
 impl FromStr for NodeId {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
         let number = name.strip_prefix('n').unwrap_or(name);
         let id = number.parse().map_err(|_| format!("{name:?} is not a node such as n1"))?;
-        if id == 0 { Err("node ids start at 1".to_owned()) } else { Ok(Self(id)) }
+        match id {
+            0 => Err("node ids start at 1".to_owned()),
+            INSTANCES_FROM.. => Err(format!("node ids end at {}", INSTANCES_FROM - 1)),
+            _ => Ok(Self(id)),
+        }
     }
 }
 
@@ -134,6 +167,11 @@ random!(
 random!(
     /// One cluster: 128 random bits, generated with the first data directory.
     ClusterId
+);
+
+random!(
+    /// One start of a service instance: 128 random bits, which only the instance and the nodes know.
+    InstanceNonce
 );
 
 impl ProducerId {

@@ -353,6 +353,25 @@ const _: () = assert!(
     "a link without delays must not reach its limit between two pings"
 );
 
+// Service instances and their credentials.
+
+/// Open instances of a cluster.
+pub const INSTANCES_MAX: usize = 1_000;
+/// Open instances of one credential, so that one crash loop cannot use up [`INSTANCES_MAX`].
+pub const CREDENTIAL_INSTANCES_MAX: usize = 250;
+/// Credentials of a cluster.
+pub const CREDENTIALS_MAX: usize = 1_000;
+/// Groups and topic patterns in the permissions of one credential.
+pub const PERMISSIONS_MAX: usize = 100;
+/// An instance that the leader has not heard from for this time is closed.
+pub const INSTANCE_SILENT_MAX: Duration = Duration::from_secs(60);
+/// How long a starting instance tries to reach a node that admits it.
+pub const INSTANCE_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes of the messages of one instance that wait for the PubSub actor of a node.
+pub const INSTANCE_INBOUND_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
+/// Bytes of the events and results in the resume of one instance.
+pub const INSTANCE_RESUME_BYTES_MAX: usize = 128 * MIB;
+
 // Timeouts and restarts: every wait ends.
 
 /// How long a call waits for an actor's reply.

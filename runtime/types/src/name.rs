@@ -1,7 +1,8 @@
-//! Validated names of topics and groups.
+//! Validated names of topics, groups and credentials.
 //!
 //! Names are never used as paths: files on disk are named by number.
 
+use std::borrow::Borrow;
 use std::fmt;
 
 use serde::de::Error as _;
@@ -44,13 +45,51 @@ fn check(name: &str) -> Result<(), BadName> {
     Ok(())
 }
 
-/// The service of a group, and its node for a broadcast service: `users.n2` is `users` on
-/// `n2`. Other groups have the name of their service.
+/// The service of a group, and the name of its [`GroupOwner`] for a broadcast service: `users.n2` is
+/// `users` on `n2`. Other groups have the name of their service.
 pub fn service_of(group: &str) -> (&str, Option<&str>) {
-    let is_node = |name: &str| name.starts_with('n') && name.parse::<NodeId>().is_ok();
     match group.rsplit_once('.') {
-        Some((service, node)) if is_node(node) => (service, Some(node)),
+        Some((service, owner)) if GroupOwner::parse(owner).is_some() => (service, Some(owner)),
         _ => (group, None),
+    }
+}
+
+/// The owner of one group of a broadcast service. Its name ends the name of the group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupOwner {
+    /// A node, `n2`, or an instance without a data directory, `i7`. The groups of an instance are deleted
+    /// when it closes.
+    Process(NodeId),
+    /// The data directory of an instance, with its random id: `d` and 16 hexadecimal digits. Its groups
+    /// outlive the instance, as its read models do.
+    Directory(u64),
+}
+
+impl GroupOwner {
+    /// The reverse of `to_string`.
+    pub fn parse(name: &str) -> Option<Self> {
+        let owner = match name.split_at_checked(1)? {
+            ("n", _) => Self::Process(name.parse().ok()?),
+            ("i", number) => Self::Process(NodeId::instance(number.parse().ok()?)),
+            ("d", id) => Self::Directory(u64::from_str_radix(id, 16).ok()?),
+            _ => return None,
+        };
+        (owner.to_string() == name).then_some(owner)
+    }
+}
+
+impl From<NodeId> for GroupOwner {
+    fn from(process: NodeId) -> Self {
+        Self::Process(process)
+    }
+}
+
+impl fmt::Display for GroupOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Process(process) => process.fmt(f),
+            Self::Directory(id) => write!(f, "d{id:016x}"),
+        }
     }
 }
 
@@ -97,6 +136,12 @@ macro_rules! name {
             }
         }
 
+        impl Borrow<str> for $name {
+            fn borrow(&self) -> &str {
+                &self.0
+            }
+        }
+
         impl AsRef<str> for $name {
             fn as_ref(&self) -> &str {
                 &self.0
@@ -118,14 +163,26 @@ name!(
     GroupName
 );
 
+name!(
+    /// Name of a credential, which is usually the name of the program that uses it.
+    #[derive(Deserialize)]
+    #[serde(try_from = "String")]
+    CredentialName
+);
+
 impl GroupName {
-    /// The group that a broadcast service with this name has on a node, such as `users.n2`.
+    /// The group that a broadcast service with this name has for an owner, such as `users.n2`.
     /// [`service_of`] is the reverse.
     ///
     /// # Errors
-    /// [`BadName::Length`] if the name leaves no room for the name of the node.
-    pub fn on_node(&self, node: NodeId) -> Result<Self, BadName> {
-        Self::new(format!("{self}.{node}"))
+    /// [`BadName::Length`] if the name leaves no room for the name of the owner.
+    pub fn owned_by(&self, owner: impl Into<GroupOwner>) -> Result<Self, BadName> {
+        Self::new(format!("{self}.{}", owner.into()))
+    }
+
+    /// The owner, if this is a group of a broadcast service.
+    pub fn owner(&self) -> Option<GroupOwner> {
+        GroupOwner::parse(self.0.rsplit_once('.')?.1)
     }
 }
 
@@ -187,7 +244,7 @@ mod tests {
 
     #[test]
     fn groups_of_nodes_belong_to_one_service() {
-        let group = GroupName::new("users").unwrap().on_node(NodeId::new(12)).unwrap();
+        let group = GroupName::new("users").unwrap().owned_by(NodeId::new(12)).unwrap();
         assert_eq!(service_of(group.as_str()), ("users", Some("n12")));
         for group in ["users", "users.eu", "users.north", "n2", "users.n"] {
             assert_eq!(service_of(group), (group, None));

@@ -351,7 +351,7 @@ async fn find_progress(
 /// The group of a service on this node.
 fn group_on(group: &GroupName, is_broadcast: bool, node: NodeId) -> GroupName {
     match is_broadcast {
-        true => group.on_node(node).expect("checked when the node starts"),
+        true => group.owned_by(node).expect("checked when the node starts"),
         false => group.clone(),
     }
 }

@@ -1,5 +1,6 @@
 //! `tidings serve`: runs a node without services until SIGTERM or Ctrl-C.
 
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use serde::Serialize;
@@ -9,7 +10,9 @@ use tidings_bridges::Bridges;
 use tidings_command::context::{Context, NodeFlags};
 use tidings_command::error::CliError;
 use tidings_command::process;
-use tidings_config::load;
+use tidings_config::config::{Config, INSTANCES_PORT_DEFAULT};
+use tidings_config::load::{Loaded, load};
+use tidings_config::origin::Origin;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -29,7 +32,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let loaded = load(context.node_options(&args.flags))?;
     process::start_logging(&loaded, "info")?;
     process::run(async {
-        let config = loaded.config;
+        let config = with_port_for_instances(loaded);
         let (node, data_dir) = (config.node_name(), config.node.data_dir.display().to_string());
         let mut signal = ShutdownSignal::listen(config.node.drain_timeout)?;
         let began = Instant::now();
@@ -51,6 +54,9 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
              {url}/metrics\nready in {ready_ms} ms.",
             env!("CARGO_PKG_VERSION"),
         ));
+        if let Some(address) = running.instances_addr() {
+            output.hint(&format!("services connect with TIDINGS_CONNECT={address}"));
+        }
         if context.own_cluster().is_some() {
             output
                 .hint("it is not part of the cluster in this directory, which `tidings ps` shows");
@@ -66,4 +72,16 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         running.stop().await;
         Ok(())
     })
+}
+
+/// A node without services exists for instances. If it has the usual HTTP port, it takes the usual port for them.
+fn with_port_for_instances(loaded: Loaded) -> Config {
+    let is_default = |key| loaded.origin(key) == Origin::Default;
+    let has_usual_ports = is_default("http.port") && is_default("instances.listen");
+    let mut config = loaded.config;
+    if has_usual_ports {
+        config.instances.listen =
+            Some(SocketAddr::new(config.http.address, INSTANCES_PORT_DEFAULT));
+    }
+    config
 }

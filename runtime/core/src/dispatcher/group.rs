@@ -62,7 +62,7 @@ pub(super) struct GroupDispatcher {
     pub(super) outcome_queue: OutcomeQueue,
     /// Batches before this one were delivered before the last seek of this term. Only the successes
     /// of these batches still count.
-    pub(super) first_batch: BatchId,
+    pub(super) first_batch: Option<BatchId>,
     /// The event types that any version of the service has declared.
     types: BTreeSet<String>,
     /// Paused by an operator.
@@ -381,7 +381,8 @@ impl GroupDispatcher {
         let deliveries: Vec<_> = deliveries.collect();
         let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
         let redriven = (0..).zip(ids).filter_map(redrive).collect();
-        let (group, batch) = (step.group, step.batch_ids.next());
+        let session = step.sessions.get(&members.get(member).node).expect("it can take events");
+        let (group, batch) = (step.group, session.batch_id(step.batch_ids.next()));
         let events = ids.iter().copied().map(Some).collect();
         scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported: 0 });
         members.send(member, ToMember::Deliver { group, batch, deliveries, redriven }, step);

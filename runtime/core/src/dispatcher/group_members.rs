@@ -17,7 +17,8 @@ use crate::session::{MemberService, ToMember};
 #[derive(Debug, Default)]
 pub(super) struct GroupMembers {
     /// One entry for each node that is a member, was a member, or runs the service. A
-    /// [`MemberIdx`] is an index into this list, so entries are never removed.
+    /// [`MemberIdx`] is an index into this list, so entries are never removed. Instances reuse their ids, so the
+    /// list stays short.
     members: Vec<GroupMember>,
     /// How often each process was removed.
     removals: Vec<(NodeId, Incarnation, u32)>,
@@ -123,12 +124,13 @@ impl GroupMembers {
     }
 
     /// Notes which nodes are absent from the group. Returns when the latest of them went away. A node that
-    /// was removed from the cluster does not count.
+    /// was removed from the cluster does not count, and neither does an instance: it has no vote.
     pub(super) fn note_absences(&mut self, step: &StepContext<'_>) -> Option<u64> {
         let note = |member: &mut GroupMember| {
             let since_ms = member.absent_since_ms.unwrap_or(step.now_ms);
-            let is_absent =
-                !member.is_member(step.sessions) && !step.removed_nodes.contains(&member.node);
+            let is_absent = !member.node.is_instance()
+                && !member.is_member(step.sessions)
+                && !step.removed_nodes.contains(&member.node);
             member.absent_since_ms = is_absent.then_some(since_ms);
             member.absent_since_ms
         };

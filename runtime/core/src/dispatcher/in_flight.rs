@@ -88,6 +88,15 @@ impl InFlightBatches {
         self.running.get(&member).copied().unwrap_or_default()
     }
 
+    /// The events at a member that have no outcome yet.
+    pub(super) fn unreported(&self, member: MemberIdx) -> impl Iterator<Item = TrackedId> {
+        let of_member = self.batches.iter().filter(move |(_, batch)| batch.sent.member == member);
+        of_member
+            .flat_map(|(_, batch)| batch.sent.events.iter().skip(batch.sent.n_reported))
+            .flatten()
+            .copied()
+    }
+
     /// Batches of all members that occupy a worker, or wait for a worker.
     pub(super) fn n_running(&self) -> usize {
         self.reporting.len()

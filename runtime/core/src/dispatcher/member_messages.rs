@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, NodeId};
-use tidings_types::limits::RESUME_BATCHES_MAX;
+use tidings_types::limits::{INSTANCE_RESUME_BYTES_MAX, RESUME_BATCHES_MAX};
 
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
@@ -18,6 +18,7 @@ use crate::session::{
     BATCHES_MAX, BadMessage, Resume, ResumeBatch, SessionId, ToLeader, ToMember, check_declaration,
     check_workers,
 };
+use crate::worker_batches::BatchId;
 
 impl Dispatcher {
     /// Takes a message from a member. The messages of a session must arrive complete and in order.
@@ -131,38 +132,37 @@ impl Dispatcher {
         if (self.groups.len() + 1) * RESUME_BATCHES_MAX < member_session.n_items {
             return Err(BadMessage::ResumeTooLarge);
         }
+        member_session.n_bytes += part.n_bytes();
+        if member.is_instance() && INSTANCE_RESUME_BYTES_MAX < member_session.n_bytes {
+            return Err(BadMessage::ResumeTooManyBytes);
+        }
         let is_last = part.is_last;
         member_session.parts.push(part);
         if !is_last {
             return Ok(());
         }
         let parts = std::mem::take(&mut member_session.parts);
+        let batch_base =
+            self.batch_ids.base_after(member_session.batch_base, newest_batch(&parts)?);
+        member_session.batch_base = batch_base;
         let resumes = self.split_by_group(parts)?;
-        self.sessions.insert(member, Session { id: session, unreceived_bytes: 0 });
+        self.sessions.insert(member, Session { id: session, unreceived_bytes: 0, batch_base });
         self.resume_groups(member, resumes);
         Ok(())
     }
 
     /// Checks a complete resume, and splits it by group.
     fn split_by_group(
-        &mut self,
+        &self,
         parts: Vec<Resume>,
     ) -> Result<BTreeMap<GroupId, GroupResume>, BadMessage> {
         let mut resumes: BTreeMap<GroupId, GroupResume> = BTreeMap::new();
         for part in parts {
-            if BATCHES_MAX <= part.newest_batch.get() {
-                return Err(BadMessage::BatchIdTooLarge);
-            }
-            self.batch_ids.skip_to(part.newest_batch);
             for service in part.services {
                 let group = service.group;
                 resumes.entry(group).or_default().service = Some(service);
             }
             for batch in part.batches {
-                if BATCHES_MAX <= batch.batch.get() {
-                    return Err(BadMessage::BatchIdTooLarge);
-                }
-                self.batch_ids.skip_to(batch.batch);
                 add_batch(&mut resumes.entry(batch.group).or_default().batches, batch);
             }
         }
@@ -193,9 +193,20 @@ impl Dispatcher {
 
     /// Ends the member's session. It can resume in this session or in a later session.
     pub(super) fn disconnect(&mut self, member: NodeId, session: SessionId) {
-        self.member_sessions.insert(member, MemberSession { session, ..MemberSession::default() });
+        let before = self.member_sessions.get(&member);
+        let same_process = before.filter(|it| it.session.incarnation == session.incarnation);
+        let batch_base = same_process.map_or(0, |it| it.batch_base);
+        self.member_sessions
+            .insert(member, MemberSession { session, batch_base, ..MemberSession::default() });
         self.sessions.remove(&member);
     }
+}
+
+/// The highest batch id in a resume.
+fn newest_batch(parts: &[Resume]) -> Result<BatchId, BadMessage> {
+    let held = parts.iter().flat_map(|part| &part.batches).map(|batch| batch.batch);
+    let newest = parts.iter().map(|part| part.newest_batch).chain(held).max().unwrap_or_default();
+    if newest.get() < BATCHES_MAX { Ok(newest) } else { Err(BadMessage::BatchIdTooLarge) }
 }
 
 /// Adds a batch, or the next piece of the last batch.

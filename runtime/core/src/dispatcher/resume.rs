@@ -141,7 +141,8 @@ impl GroupDispatcher {
             let batches = vec![(batch, stale)];
             self.members.send(member, ToMember::Confirmed { group, batches }, step);
         }
-        let is_before_seek = batch < self.first_batch;
+        let session = step.sessions.get(&self.members.get(member).node).expect("it has resumed");
+        let is_before_seek = self.first_batch.is_some_and(|first| batch < session.batch_id(first));
         let apply = |(id, mut outcome): (TrackedId, Outcome)| {
             if is_before_seek && !outcome.result.is_success() {
                 outcome.result = DeliveryResult::NotStarted;

@@ -55,9 +55,17 @@ pub(super) struct Session {
     pub(super) id: SessionId,
     /// Bytes of delivered events whose arrival the member has not reported.
     pub(super) unreceived_bytes: usize,
+    /// Is added to the ids of the member's batches, so that they exceed the ids that it has got from other
+    /// leaders. Each member has its own base, so a forged id in a resume harms no other member.
+    pub(super) batch_base: u64,
 }
 
 impl Session {
+    /// The id under which the member knows a batch.
+    pub(super) const fn batch_id(&self, batch: BatchId) -> BatchId {
+        BatchId::new(self.batch_base + batch.get())
+    }
+
     /// Whether the link can take another batch.
     pub(super) const fn has_room(&self) -> bool {
         self.unreceived_bytes < MEMBER_UNRECEIVED_BYTES_MAX
@@ -115,9 +123,9 @@ impl BatchIds {
         Self { next: first.get() }
     }
 
-    /// Skips all ids up to `newest`.
-    pub(super) fn skip_to(&mut self, newest: BatchId) {
-        self.next = self.next.max(newest.get() + 1);
+    /// The base of a member that had this base, and has got batches up to `newest`.
+    pub(super) const fn base_after(&self, base: u64, newest: BatchId) -> u64 {
+        if newest.get() < base + self.next { base } else { newest.get() + 1 }
     }
 
     pub(super) const fn next(&mut self) -> BatchId {

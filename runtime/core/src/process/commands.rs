@@ -3,7 +3,7 @@
 use std::mem;
 
 use tidings_replica::{Input as ReplicaInput, MembershipChange, StepTime};
-use tidings_types::id::{GroupId, Incarnation, NodeId, Token};
+use tidings_types::id::{GroupId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 
@@ -172,7 +172,8 @@ impl<R> Process<R> {
         }
     }
 
-    /// Removes the last process of this node from the groups that this process has not joined.
+    /// Removes the last process of this node from the groups that this process has not joined. It also
+    /// removes instances, which cannot reach a node without a failure detector.
     pub(super) fn leave_former_groups(&mut self, now: StepTime) {
         let is_due = self.leave_former_at.is_some_and(|at| at <= now.mono);
         let Some(replica) = self.replica.as_ref().filter(|_| is_due) else { return };
@@ -181,15 +182,11 @@ impl<R> Process<R> {
         }
         self.leave_former_at = None;
         let (node, current) = (self.node, self.incarnation);
-        let former = replica.state().groups().filter_map(|group| {
-            let is_former =
-                |member: &&(NodeId, Incarnation)| member.0 == node && member.1 < current;
-            group.members.iter().find(is_former).map(|&(_, incarnation)| (group.id, incarnation))
+        let former = replica.state().memberships().filter(|&(_, member, incarnation)| {
+            member.is_instance() || (member == node && incarnation < current)
         });
-        for (group, incarnation) in former.collect::<Vec<_>>() {
-            let command = Command::LeaveGroup { group, node, incarnation };
-            let token = self.requests.issue();
-            self.propose(token, SectionKind::Command, command.encode().into());
+        for (group, node, incarnation) in former.collect::<Vec<_>>() {
+            self.propose_command(Command::LeaveGroup { group, node, incarnation });
         }
     }
 
@@ -244,6 +241,9 @@ impl<R> Process<R> {
             }
             JoinOutcome::Refused(reply) => out.push(Output::Reply { reply, result }),
             JoinOutcome::Deleted => out.push(Output::Note(Note::GroupDeleted(group))),
+            JoinOutcome::Forbidden(forbidden) => {
+                out.push(Output::Note(Note::RejoinForbidden(forbidden)))
+            }
             JoinOutcome::Nothing => {}
         }
     }

@@ -7,7 +7,7 @@ use tidings_log::TailRead;
 use tidings_replica::StepTime;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId};
-use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::command::Command;
 use tidings_types::seam::millis;
 
 use crate::dispatcher::{Clocks, Dispatcher};
@@ -245,8 +245,10 @@ impl<R> Process<R> {
         let Some(detector) = &mut self.detector else { return };
         let Some(next_check) = detector.next_check(now.mono) else { return };
         for command in detector.check_members(now.mono) {
-            let token = self.requests.issue();
-            self.propose(token, SectionKind::Command, command.encode().into());
+            if let Command::LeaveGroup { group, node, .. } = command {
+                self.report_crash_of(node, group);
+            }
+            self.propose_command(command);
         }
         self.wake_before(next_check);
     }

@@ -47,12 +47,14 @@ impl<R> Process<R> {
             Drain::HandingOver(until) if until <= now.mono => self.drain = Drain::Done,
             Drain::HandingOver(_) if self.memberships.leaving().next().is_none() => {
                 let successor = self.replica().and_then(|replica| replica.successor(&[]));
+                let is_only_node = self.replica().is_some_and(|it| it.members().len() == 1);
                 match (self.leader(), successor) {
                     (Leader::This, Some(to)) => {
                         let transfer = tidings_replica::Input::TransferLeadership { to };
                         self.step_replica(now, transfer, out);
                     }
                     (Leader::Peer(_), _) => self.drain = Drain::Done,
+                    (Leader::This, None) if is_only_node => self.drain = Drain::Done,
                     (Leader::This | Leader::Unknown, _) => {}
                 }
             }

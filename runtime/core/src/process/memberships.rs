@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, Token};
 
@@ -68,6 +69,8 @@ pub(crate) enum JoinOutcome<R> {
     Refused(R),
     /// The group was deleted after the process had joined it.
     Deleted,
+    /// The credential no longer allows the group. An operator may allow it again.
+    Forbidden(Forbidden),
 }
 
 impl<R> GroupMemberships<R> {
@@ -249,6 +252,9 @@ impl<R> GroupMemberships<R> {
             Err(CommandFailure::Refused(Refused::NoSuchGroup { .. })) => {
                 self.0.remove(&group);
                 JoinOutcome::Deleted
+            }
+            Err(CommandFailure::Refused(Refused::Forbidden(forbidden))) => {
+                JoinOutcome::Forbidden((**forbidden).clone())
             }
             Err(_) => JoinOutcome::Nothing,
         }

@@ -61,7 +61,12 @@ impl<R> Process<R> {
         Message::FindLeader(self.replica().map(Replica::commit_mark).unwrap_or_default())
     }
 
-    fn asked_for_leader(&mut self, from: NodeId, mark: CommitMark, out: &mut Vec<Output<R>>) {
+    pub(super) fn asked_for_leader(
+        &mut self,
+        from: NodeId,
+        mark: CommitMark,
+        out: &mut Vec<Output<R>>,
+    ) {
         let message = match self.leader() {
             // The other process would publish into a history that is not its own.
             Leader::This if !self.replica().is_some_and(|replica| replica.contains(mark)) => {
@@ -75,6 +80,20 @@ impl<R> Process<R> {
             Leader::Unknown => Message::NotLeader { leader: self.raft_leader() },
         };
         out.push(Output::Send { to: from, message });
+    }
+
+    pub(super) fn link_down(
+        &mut self,
+        now: StepTime,
+        peer: NodeId,
+        is_broken: bool,
+        out: &mut Vec<Output<R>>,
+    ) {
+        if peer.is_instance() {
+            self.instances.link_down(peer, is_broken);
+        }
+        self.search.link_down(peer);
+        self.disconnected(now, peer, out);
     }
 
     /// The connection to another process has ended, whichever of the two was the leader.
@@ -111,7 +130,7 @@ impl<R> Process<R> {
         }
     }
 
-    fn client_message(&mut self, from: NodeId, message: Message) {
+    pub(super) fn client_message(&mut self, from: NodeId, message: Message) {
         match message {
             Message::Propose { id, producer, section } => {
                 self.connected_peers.set_producer(from, producer);

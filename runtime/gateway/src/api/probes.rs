@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use tidings_api::CheckInfo;
 
@@ -36,7 +36,10 @@ pub(crate) async fn ready(
     State(api): State<Api>,
     QueryParams(how): QueryParams<ReadyQuery>,
 ) -> ApiResult {
-    let checks = api.admin().checks();
+    readiness(api.admin().checks(), &how)
+}
+
+pub(crate) fn readiness(checks: Vec<CheckInfo>, how: &ReadyQuery) -> ApiResult {
     let ready = checks.iter().all(|check| check.ok);
     if how.verbose.is_some() {
         let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -56,8 +59,11 @@ fn failing(checks: &[CheckInfo]) -> String {
 
 pub(crate) async fn metrics(State(api): State<Api>) -> ApiResult {
     api.admin().refresh_gauges(SCRAPE_TIMEOUT).await;
-    let content_type = HeaderValue::from_static(OPEN_METRICS);
-    Ok(([(header::CONTENT_TYPE, content_type)], api.admin().metrics()).into_response())
+    Ok(metrics_response(api.admin().metrics()))
+}
+
+pub(crate) fn metrics_response(text: String) -> Response {
+    ([(header::CONTENT_TYPE, HeaderValue::from_static(OPEN_METRICS))], text).into_response()
 }
 
 pub(crate) async fn status(State(api): State<Api>) -> ApiResult {

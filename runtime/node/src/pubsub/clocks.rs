@@ -54,7 +54,8 @@ impl PubSubActor {
             replica.is_voter() && replica.members().values().filter(|&&votes| votes).count() == 1
         });
         let agreement = &mut state.clocks;
-        let newest_stored_ms = self.shared.reader.newest_stored_ms();
+        let newest_stored_ms =
+            self.shared.storage.as_ref().map(|it| it.reader.newest_stored_ms()).unwrap_or_default();
         let system = self.clock.system_time();
         agreement.update(system, is_only_voter, newest_stored_ms);
         self.clock.set_origin(agreement.origin());

@@ -45,7 +45,9 @@ impl PubSubActor {
                 self.shared.lock_halted().remove(&peer);
                 let message = format!("{peer} is reachable");
                 self.shared.note_incident(IncidentKind::NodeReachable, None, message);
-                if let Some(is_drained) = state.peers.is_drained {
+                if let Some(is_drained) =
+                    state.peers.is_drained.filter(|_| !self.shared.is_instance())
+                {
                     self.shared.send(peer, &PeerMessage::ShuttingDown { is_drained });
                 }
                 self.step(myself, Input::LinkUp { peer, version }, state);
@@ -163,7 +165,7 @@ impl PubSubActor {
             "{node} was removed from its cluster; start a new node with an id that was never used"
         );
         error!(%from, "{why}");
-        if let Err(error) = mark(&*self.shared.disk, &why) {
+        if let Err(error) = mark(&*self.shared.storage().disk, &why) {
             error!(%error, "could not mark the directory");
         }
         std::process::exit(EXIT_REPLACE);
@@ -181,6 +183,9 @@ impl PubSubActor {
             }
             PeerRequest::Admin(question) => {
                 self.pass_on(from, id, question, self.shared.admin.get())
+            }
+            PeerRequest::Instance(_) => {
+                self.shared.send(from, &PeerMessage::Reply { id, reply: None })
             }
             PeerRequest::ServedGroups => {
                 let groups = serde_json::to_vec(&self.shared.served_groups());
@@ -216,6 +221,9 @@ impl PubSubActor {
     /// Tells the other nodes whether this node still needs them for its shutdown.
     pub(super) fn leave(&self, is_drained: bool, state: &mut State) {
         state.peers.is_drained = Some(is_drained);
+        if self.shared.is_instance() {
+            return;
+        }
         for &peer in state.peers.linked.keys() {
             self.shared.send(peer, &PeerMessage::ShuttingDown { is_drained });
         }
@@ -223,14 +231,16 @@ impl PubSubActor {
 
     pub(super) fn close_link(&self, peer: NodeId, reason: &str) {
         warn!(%peer, reason, "closing the link");
-        if let Some(carrier) = &self.shared.carrier {
+        if let Some(link) = self.shared.instances.get(peer) {
+            link.sender.close(reason);
+        } else if let Some(carrier) = &self.shared.carrier {
             carrier.close(peer, reason);
         }
     }
 }
 
 /// Splits a reply, because it can be larger than a message.
-fn send_parts(shared: &Shared, to: NodeId, id: u64, reply: Bytes) {
+pub(super) fn send_parts(shared: &Shared, to: NodeId, id: u64, reply: Bytes) {
     let n_parts = reply.len().div_ceil(PART_BYTES).max(1);
     for part_no in 1..=n_parts {
         let start = (part_no - 1) * PART_BYTES;

@@ -13,7 +13,7 @@ use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::HANDLER_TIMEOUT_DEFAULT;
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::{GroupName, GroupOwner, TopicName};
 
 use crate::bridge_status::BridgeStatus;
 use crate::handle::NodeHandle;
@@ -141,11 +141,11 @@ impl ServiceSpec {
     ///
     /// # Panics
     /// If the name is too long with the node's name appended. The node checks this when it starts.
-    pub(crate) fn group_on(&self, node: NodeId) -> GroupName {
+    pub(crate) fn group_on(&self, owner: GroupOwner) -> GroupName {
         if !self.is_broadcast {
             return self.group.clone();
         }
-        self.group.on_node(node).expect("checked when the node starts")
+        self.group.owned_by(owner).expect("checked when the node starts")
     }
 }
 

@@ -12,6 +12,7 @@ use tracing::warn;
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
+use crate::heartbeat;
 use crate::messages::ToPubSub;
 use crate::report_sender::ReportSender;
 use crate::service::child::Child;
@@ -68,20 +69,28 @@ pub(crate) async fn join_group(
     let ServiceSpec { topics, start, is_broadcast, declaration, source, .. } = spec;
     let kinds: Vec<_> = declaration.handled.iter().flatten().cloned().collect();
     // If no other process can run the group, no other version of the service can handle an event.
-    let is_only_member = is_broadcast || node.shared.carrier.is_none();
-    if is_only_member {
+    let is_only_member = is_broadcast || node.shared.timeout_factor.is_none();
+    if is_only_member && !node.shared.is_instance() {
         warn_of_forgotten_types(node, &name, &kinds).await?;
     }
     let types =
         if is_only_member { DeclaredTypes::Replace(kinds) } else { DeclaredTypes::Add(kinds) };
-    let create = Command::CreateGroup { name, topics, start, types };
+    let create = Command::CreateGroup { name: name.clone(), topics: topics.clone(), start, types };
     let CommandReply::Group(group) = node.commands.run(create).await? else {
         return Err(CommandError::Unknown);
     };
+    if node.shared.is_instance() {
+        // An instance has no log from which it would learn these names.
+        node.shared.groups.insert(group, &name);
+        node.refresh_view(&topics).await?;
+    }
     if let Some(source) = source {
         source.start(node, group).await?;
     }
     node.commands.join_group(group, declaration).await?;
+    if node.shared.is_instance() && is_broadcast {
+        node.core().spawn(heartbeat::await_catch_up(node.clone(), name));
+    }
     Ok(Some(group))
 }
 

@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::ActorRef;
 use tidings_link::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use tidings_types::id::NodeId;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 
 use crate::clock::RuntimeClock;
+use crate::handle::NodeHandle;
 use crate::messages::ToPubSub;
 
 /// Connects the nodes of a test. Messages take no time, unless the test sets a delay.
@@ -29,7 +29,7 @@ pub struct TestNetwork {
 struct State {
     /// All nodes that were ever started.
     known: BTreeSet<NodeId>,
-    running: BTreeMap<NodeId, ActorRef<ToPubSub>>,
+    running: BTreeMap<NodeId, NodeHandle>,
     isolated: BTreeSet<NodeId>,
     /// Pairs of nodes without a link, in both orders.
     cut: BTreeSet<(NodeId, NodeId)>,
@@ -58,10 +58,23 @@ impl TestNetwork {
         Arc::new(TestCarrier { own, network: self.clone() })
     }
 
-    pub(crate) fn join(&self, node: NodeId, pubsub: ActorRef<ToPubSub>) {
-        let mut state = self.lock();
+    /// All nodes that were ever started.
+    pub(crate) fn known(&self) -> BTreeSet<NodeId> {
+        self.lock().known.clone()
+    }
+
+    pub(crate) fn handle(&self, node: NodeId) -> Option<NodeHandle> {
+        self.lock().running.get(&node).cloned()
+    }
+
+    pub(crate) fn is_isolated(&self, node: NodeId) -> bool {
+        self.lock().isolated.contains(&node)
+    }
+
+    pub(crate) fn join(&self, handle: NodeHandle) {
+        let (mut state, node) = (self.lock(), handle.id());
         state.known.insert(node);
-        state.running.insert(node, pubsub);
+        state.running.insert(node, handle);
         state.report(node, LinkEvent::Up);
     }
 
@@ -131,9 +144,9 @@ impl State {
     }
 
     fn cast(&self, to: NodeId, message: ToPubSub) {
-        if let Some(actor) = self.running.get(&to) {
+        if let Some(node) = self.running.get(&to) {
             // This fails only if the node is stopping.
-            let _ = actor.cast(message);
+            let _ = node.commands.pubsub.cast(message);
         }
     }
 }

@@ -12,7 +12,7 @@ use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
     ID_BYTES_MAX,
 };
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
 
 use super::{apply_dead_letter, apply_reaction, check_records, purge, schedule_records};
@@ -90,6 +90,12 @@ pub(super) fn apply(
             schedule_records(state, last_sections(at, body, &[records]), effects)
         }
         Command::CancelScheduled { ids } => Ok(cancel_scheduled(state, &ids)),
+        Command::ChangeCredential { name, change } => state.change_credential(name, change),
+        Command::OpenInstance { credential, nonce } => state.open_instance(credential, nonce),
+        Command::CloseInstance { instance, incarnation } => {
+            state.close_instance((instance, incarnation), effects);
+            Ok(CommandReply::Done)
+        }
         Command::SetDrops { topic, drops } => match state.topics.set_drops(topic, drops) {
             true => Ok(CommandReply::Done),
             false => Err(Refused::NoSuchTopic { topic }),
@@ -123,6 +129,16 @@ fn create_group(
 ) -> Result<GroupId, Refused> {
     let known = state.group_ids.get(&name).copied();
     check_group(state, known, &topics)?;
+    if start == GroupStart::Beginning {
+        check_history(state, known, &topics)?;
+    }
+    // Nothing would delete the group of a closed instance.
+    if let Some(GroupOwner::Process(owner)) = name.owner()
+        && owner.is_instance()
+        && state.instance(owner).is_none()
+    {
+        return Err(Refused::InstanceClosed);
+    }
     let types = types_after(state, known, types)?;
     let group = known.unwrap_or_else(|| {
         let group = GroupId::new(state.last_group.get() + 1);
@@ -142,7 +158,7 @@ fn create_group(
             topic
         });
         let floor = state.topics.get(topic).map_or(Offset::ZERO, |topic| match start {
-            GroupStart::Earliest | GroupStart::Replay => topic.start,
+            GroupStart::Earliest | GroupStart::Replay | GroupStart::Beginning => topic.start,
             GroupStart::Now => topic.end,
         });
         let found = group_mut(&mut state.groups, group).expect("known or just made");
@@ -194,6 +210,22 @@ fn check_group(
     Ok(())
 }
 
+/// Checks that the topics which the group does not read yet still have their first event.
+fn check_history(
+    state: &StateMachine,
+    known: Option<GroupId>,
+    topics: &[TopicName],
+) -> Result<(), Refused> {
+    let group = known.and_then(|group| state.groups.get(&group));
+    for topic in topics.iter().filter_map(|name| state.topic(state.topics.id(name)?)) {
+        let is_read = group.is_some_and(|group| group.subscriptions.contains_key(&topic.id));
+        if !is_read && topic.start != Offset::ZERO {
+            return Err(Refused::HistoryPurged { topic: topic.name, start: topic.start });
+        }
+    }
+    Ok(())
+}
+
 /// The event types that a group remembers after a declaration, if no limit forbids them.
 fn types_after(
     state: &StateMachine,
@@ -231,19 +263,24 @@ fn forget_type(
 }
 
 /// A node's newest incarnation is remembered for all groups, because commands of older incarnations
-/// may arrive late.
+/// may arrive late. An instance must be open.
 fn join(
     state: &mut StateMachine,
     group: GroupId,
     (node, incarnation, n_removals): (NodeId, Incarnation, u32),
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    let found = group_mut(&mut state.groups, group)?;
-    let newest = state.nodes.entry(node).or_insert(incarnation);
-    if incarnation < *newest {
-        return Err(Refused::StaleIncarnation);
+    if node.is_instance() && !state.is_open((node, incarnation)) {
+        return Err(Refused::InstanceClosed);
     }
-    *newest = incarnation;
+    let found = group_mut(&mut state.groups, group)?;
+    if !node.is_instance() {
+        let newest = state.nodes.entry(node).or_insert(incarnation);
+        if incarnation < *newest {
+            return Err(Refused::StaleIncarnation);
+        }
+        *newest = incarnation;
+    }
     let n_actual = found.n_removals(node, incarnation);
     if n_removals != n_actual {
         return Err(Refused::OutdatedJoin { n_removals: n_actual });

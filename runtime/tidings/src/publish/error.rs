@@ -30,8 +30,9 @@ pub enum PublishError {
         /// Why it is invalid.
         source: BadName,
     },
-    /// The topic did not exist and could not be created. The event is not stored.
-    #[error("topic {topic} cannot be created: {source}")]
+    /// The topic did not exist and could not be created, or the credential of this instance does not allow
+    /// it. The event is not stored.
+    #[error("topic {topic} cannot be used: {source}")]
     Topic {
         /// Name of the topic.
         topic: String,
@@ -49,9 +50,10 @@ impl PublishError {
     pub fn retry(&self) -> RetryClass {
         match self {
             Self::Encode { .. } | Self::TopicName { .. } => RetryClass::Never,
-            Self::Topic { source: CommandError::Refused(Refused::TooManyTopics), .. } => {
-                RetryClass::Never
-            }
+            Self::Topic {
+                source: CommandError::Refused(Refused::TooManyTopics | Refused::Forbidden(_)),
+                ..
+            } => RetryClass::Never,
             // The topic may exist now, but the event is not stored, and creating a topic is
             // idempotent.
             Self::Topic { .. } => RetryClass::SameRequest,

@@ -3,12 +3,18 @@
 use std::collections::BTreeMap;
 
 use tidings_admin::NodeInternals;
+use tidings_node::instance::Secret;
 use tidings_node::testkit::TestNetwork;
+use tidings_types::credential::Credential;
 use tidings_types::id::NodeId;
+use tidings_types::layout::command::{Command, CredentialChange};
+use tidings_types::name::CredentialName;
 use tokio::time::sleep;
 
+use crate::error::Result;
 use crate::event::Event;
 use crate::publish::Published;
+use crate::testkit::instance::{TestCredential, TestInstance, permissions};
 use crate::testkit::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 
 /// A cluster in a test. All nodes run the same services, until [`TestCluster::deploy`] changes them.
@@ -184,6 +190,102 @@ impl TestCluster {
         let node = u16::try_from(self.nodes.len()).expect("there are few nodes");
         self.restart(node).await;
         node
+    }
+
+    /// Creates a credential. `consume` has entries such as `billing=orders,payments`, and `publish` has topics
+    /// or patterns such as `invoices.*`, as in `tidings credential create`.
+    ///
+    /// # Panics
+    /// If a name is invalid, or the credential exists.
+    pub async fn create_credential(
+        &self,
+        name: &str,
+        consume: &[&str],
+        publish: &[&str],
+    ) -> TestCredential {
+        let name = CredentialName::new(name).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let (secret, issued_ms) = (Secret::generate(name), self.any().handle().wall_ms());
+        let (permissions, verifier) = (permissions(consume, publish), secret.verifier());
+        let credential = TestCredential::new(secret);
+        let create = CredentialChange::Create(Credential {
+            permissions,
+            verifier,
+            issued_ms,
+            previous: None,
+        });
+        self.change_credential(&credential, create).await;
+        credential
+    }
+
+    /// Replaces the permissions of a credential, also for its running instances.
+    ///
+    /// # Panics
+    /// If a name is invalid, or the credential is revoked.
+    pub async fn set_permissions(
+        &self,
+        credential: &TestCredential,
+        consume: &[&str],
+        publish: &[&str],
+    ) {
+        self.change_credential(
+            credential,
+            CredentialChange::SetPermissions(permissions(consume, publish)),
+        )
+        .await;
+    }
+
+    /// Revokes a credential, so that its instances are refused.
+    ///
+    /// # Panics
+    /// If it is revoked already.
+    pub async fn revoke(&self, credential: &TestCredential) {
+        self.change_credential(credential, CredentialChange::Revoke).await;
+    }
+
+    async fn change_credential(&self, credential: &TestCredential, change: CredentialChange) {
+        let name = credential.secret.name();
+        let changed =
+            self.any().handle().run(Command::ChangeCredential { name: name.clone(), change }).await;
+        changed.unwrap_or_else(|error| panic!("credential {name}: {error}"));
+    }
+
+    /// Starts a service instance. `services` comes from [`TestNode::builder`]. They join their groups in the
+    /// background.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # use tidings::testkit::TestNode;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
+    /// # struct UserSignedUp { user_id: Uuid }
+    /// # struct Welcome;
+    /// # impl Service for Welcome {
+    /// #     const GROUP: &'static str = "welcome";
+    /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan.on(Self::user_signed_up) }
+    /// # }
+    /// # impl Welcome {
+    /// #     async fn user_signed_up(&mut self, _: UserSignedUp, _: &mut Cx) -> Handled { Ok(()) }
+    /// # }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> tidings::Result<()> {
+    /// let cluster = TestNode::builder().start_cluster(3).await; // nodes without services
+    /// let credential = cluster.create_credential("welcome", &["welcome=users"], &[]).await;
+    /// let instance = cluster.start_instance(&credential, TestNode::builder().service(|| Welcome)).await?;
+    /// cluster.publish(UserSignedUp { user_id: Uuid::nil() }).await;
+    /// cluster.wait_until_settled("welcome").await;
+    /// instance.stop().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Start`](crate::Error::Start) if the credential is refused, or no node admits the instance.
+    pub async fn start_instance(
+        &self,
+        credential: &TestCredential,
+        services: TestNodeBuilder,
+    ) -> Result<TestInstance> {
+        TestInstance::start(&self.network, credential, services.services).await
     }
 
     /// Cuts the network of a node, until [`TestCluster::reconnect`].

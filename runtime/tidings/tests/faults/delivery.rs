@@ -19,6 +19,9 @@ mod deploys;
 #[path = "delivery/failures.rs"]
 mod failures;
 
+#[path = "delivery/instances.rs"]
+mod instances;
+
 #[path = "delivery/limits.rs"]
 mod limits;
 

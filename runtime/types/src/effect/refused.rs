@@ -2,12 +2,15 @@
 
 use thiserror::Error;
 
+use crate::credential::Forbidden;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
-    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX,
-    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, SCHEDULED_BYTES_MAX,
-    SCHEDULED_EVENTS_MAX, TOPICS_MAX,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX,
+    DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX,
+    GROUPS_MAX, INSTANCES_MAX, PERMISSIONS_MAX, SCHEDULED_BYTES_MAX, SCHEDULED_EVENTS_MAX,
+    TOPICS_MAX,
 };
+use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
 use crate::retry::RetryClass;
 
@@ -126,6 +129,44 @@ pub enum Refused {
     TooManyTypes,
     #[error("group does not remember the event type {event_type:?}")]
     NoSuchType { event_type: String },
+    #[error("credential {name} does not exist")]
+    NoSuchCredential { name: CredentialName },
+    #[error("credential {name} exists already")]
+    CredentialExists { name: CredentialName },
+    #[error("limit of {CREDENTIALS_MAX} credentials reached")]
+    TooManyCredentials,
+    #[error(
+        "a credential can name {PERMISSIONS_MAX} groups and topics; a pattern such as `orders.*` covers \
+         many topics"
+    )]
+    TooManyPermissions,
+    #[error(
+        "instance limit reached: {CREDENTIAL_INSTANCES_MAX} per credential, {INSTANCES_MAX} in all; an \
+         instance that has crashed counts for a minute"
+    )]
+    TooManyInstances,
+    #[error(
+        "a broadcast service can have {CREDENTIAL_INSTANCES_MAX} groups; `tidings group rm` removes the \
+         groups of data directories that no longer exist"
+    )]
+    TooManyBroadcastGroups,
+    #[error("the instance is closed")]
+    InstanceClosed,
+    /// The leader refuses it before it reaches the log.
+    #[error(transparent)]
+    Forbidden(Box<Forbidden>),
+    #[error(
+        "the topic {topic} was purged up to offset {start}, so a new read model would be incomplete; \
+         start the instance on the data directory that it had before, or accept the gap with \
+         `replay_on_start()` or `from_now()` in the plan"
+    )]
+    HistoryPurged { topic: TopicName, start: Offset },
+}
+
+impl From<Forbidden> for Refused {
+    fn from(forbidden: Forbidden) -> Self {
+        Self::Forbidden(Box::new(forbidden))
+    }
 }
 
 impl Refused {
@@ -137,6 +178,7 @@ impl Refused {
             | Self::PurgePinned { .. }
             | Self::PurgesScheduled
             | Self::TooManyScheduled
+            | Self::TooManyInstances
             | Self::DeadLettersFull
             | Self::Outcome(OutcomeRefused::DeadLettersFull) => RetryClass::SameRequest,
             Self::NoSuchTopic { .. }
@@ -145,6 +187,7 @@ impl Refused {
             | Self::NoSuchDeadLetter { .. }
             | Self::NoSuchOffset { .. }
             | Self::NoSuchType { .. }
+            | Self::NoSuchCredential { .. }
             | Self::Outcome(_)
             | Self::OutdatedJoin { .. } => RetryClass::AfterRefresh,
             Self::TooManyTopics
@@ -152,6 +195,13 @@ impl Refused {
             | Self::TooManySubscriptions
             | Self::TooManyTypes
             | Self::StaleIncarnation
+            | Self::CredentialExists { .. }
+            | Self::TooManyCredentials
+            | Self::TooManyBroadcastGroups
+            | Self::TooManyPermissions
+            | Self::InstanceClosed
+            | Self::Forbidden(_)
+            | Self::HistoryPurged { .. }
             | Self::NotOnlyPayload
             | Self::GroupInUse { .. }
             | Self::TopicInUse { .. }

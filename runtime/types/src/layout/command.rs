@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::byte_reader::Malformed;
 use crate::codec;
-use crate::id::{GroupId, Incarnation, NodeId, TopicId};
-use crate::name::{GroupName, TopicName};
+use crate::credential::{Credential, Permissions, Verifier};
+use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
+use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
 
 /// A command with the version of its encoding.
@@ -148,6 +149,35 @@ pub enum Command {
     /// Removes an event type from the types that a group remembers. Its events then no longer wait
     /// for a member that handles them.
     ForgetType { group: GroupId, event_type: String },
+    /// Creates, changes or revokes a credential.
+    ChangeCredential { name: CredentialName, change: CredentialChange },
+    /// Gives a service instance its id. The node that proposes it has checked the instance's secret.
+    OpenInstance {
+        credential: CredentialName,
+        /// A repeat with the same nonce gets the same id.
+        nonce: InstanceNonce,
+    },
+    /// Deletes all records of an instance. It must not start events any more: it has stopped, or its
+    /// lease has expired.
+    CloseInstance { instance: NodeId, incarnation: Incarnation },
+}
+
+/// A change to one credential. The order is persisted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CredentialChange {
+    /// It is refused if the credential exists.
+    Create(Credential),
+    /// Replaces the permissions, also for running instances.
+    SetPermissions(Permissions),
+    /// Replaces the secret. A secret that an earlier rotation has kept becomes invalid.
+    Rotate {
+        verifier: Verifier,
+        /// Wall time of its proposer, in milliseconds since 1970.
+        wall_ms: u64,
+        /// How long the replaced secret stays valid.
+        keep_old_ms: u64,
+    },
+    Revoke,
 }
 
 /// How a service changes the event types that its group remembers. Each type has its version, as in
@@ -188,6 +218,8 @@ pub enum GroupStart {
     Now,
     /// The earliest retained event, also on topics that the group subscribes to already.
     Replay,
+    /// The first event that the topic has ever had. A new subscription is refused if that was purged.
+    Beginning,
 }
 
 /// Why an event became a dead letter. The order is persisted.

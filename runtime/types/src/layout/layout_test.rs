@@ -13,8 +13,12 @@ use super::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use super::headers;
 use super::records::{Records, RecordsBuilder};
 use super::transaction::Transaction;
+use crate::credential::Verifier;
 use crate::event::NewEvent;
+use crate::id::InstanceNonce;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
+use crate::layout::command::CredentialChange;
+use crate::name::CredentialName;
 use crate::name::{GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
 
@@ -222,8 +226,29 @@ fn command() -> impl Strategy<Value = Command> {
             .boxed(),
         purges().boxed(),
         publishing().boxed(),
+        instances().boxed(),
         Just(Command::Checkpoint).boxed(),
     ])
+}
+
+fn instances() -> impl Strategy<Value = Command> {
+    let name = || CredentialName::new("billing").unwrap();
+    let rotate = |(keys, wall_ms, keep_old_ms): ([[u8; 32]; 2], u64, u64)| {
+        let verifier = Verifier { stored_key: keys[0], server_key: keys[1] };
+        CredentialChange::Rotate { verifier, wall_ms, keep_old_ms }
+    };
+    prop_oneof![
+        any::<([[u8; 32]; 2], u64, u64)>()
+            .prop_map(move |it| Command::ChangeCredential { name: name(), change: rotate(it) }),
+        any::<[u8; 16]>().prop_map(move |it| Command::OpenInstance {
+            credential: name(),
+            nonce: InstanceNonce::new(it)
+        }),
+        any::<(u32, u64)>().prop_map(|(number, start)| Command::CloseInstance {
+            instance: NodeId::instance(number),
+            incarnation: Incarnation::new(start),
+        }),
+    ]
 }
 
 /// The persisted variant number.
@@ -252,6 +277,9 @@ fn kind_of(command: &Command) -> u8 {
         Command::AddDeadLetterEmitting { .. } => 20,
         Command::CancelScheduled { .. } => 21,
         Command::ForgetType { .. } => 22,
+        Command::ChangeCredential { .. } => 23,
+        Command::OpenInstance { .. } => 24,
+        Command::CloseInstance { .. } => 25,
     }
 }
 

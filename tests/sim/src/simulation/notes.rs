@@ -39,6 +39,9 @@ impl Simulation {
             Note::RemovedFromGroup(group) => {
                 self.trace.line(self.now_us, || format!("{id} was removed from {group}"));
             }
+            Note::RejoinForbidden(forbidden) => {
+                self.trace.line(self.now_us, || format!("{id} cannot join again: {forbidden}"));
+            }
             Note::GroupDeleted(group) => {
                 self.trace.line(self.now_us, || format!("{id} serves {group}, which was deleted"));
             }

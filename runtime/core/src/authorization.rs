@@ -1,0 +1,279 @@
+//! Authorization: the leader checks each message of a service instance before it acts on it.
+//!
+//! Nodes trust each other, but no node trusts an instance. The sender is known from its link, and its
+//! permissions from the replicated state, so a change of a credential applies to the next message.
+//!
+//! | message | result if it is not allowed |
+//! |---|---|
+//! | a batch or a command | a final refusal that names the credential and the topic or group |
+//! | emitted events | a failed attempt, so that nothing is lost until the permission is granted |
+//! | anything that no instance of ours sends, such as Raft messages | the link is closed |
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_state::StateMachine;
+use tidings_types::credential::{Forbidden, Permissions};
+use tidings_types::effect::{BatchReply, Refused};
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId};
+use tidings_types::layout::acks::{FailureClass, cut_message};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::headers;
+use tidings_types::layout::records::Records;
+use tidings_types::limits::{
+    CREDENTIAL_INSTANCES_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX,
+};
+use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
+
+use crate::declaration::Declaration;
+use crate::message::{CommandFailure, Message};
+use crate::session::{BadMessage, ToLeader};
+use crate::worker_batches::DeliveryResult;
+
+/// Longer durations in reports are cut, so that sums of them cannot overflow.
+const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
+
+/// The fate of a valid message.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The leader acts on the message. Emitted events that are not allowed were taken out.
+    Allow(Message),
+    /// The leader only sends this refusal.
+    Refuse(Message),
+}
+
+/// An open instance with a valid credential, at one moment of the replicated state.
+pub(crate) struct Principal<'a> {
+    state: &'a StateMachine,
+    process: (NodeId, Incarnation),
+    credential: &'a CredentialName,
+    permissions: &'a Permissions,
+}
+
+impl<'a> Principal<'a> {
+    /// `None` if the instance is closed, or its credential is revoked.
+    pub(crate) fn of(state: &'a StateMachine, id: NodeId) -> Option<Self> {
+        let instance = state.instance(id)?;
+        let (process, credential) = ((id, instance.incarnation), &instance.credential);
+        Some(Self {
+            state,
+            process,
+            credential,
+            permissions: &state.credential(credential)?.permissions,
+        })
+    }
+
+    /// # Errors
+    /// If no instance of ours sends such a message. The link must be closed.
+    pub(crate) fn authorize(&self, mut message: Message) -> Result<Verdict, BadMessage> {
+        let refusal = match &mut message {
+            Message::Propose { producer, section, .. } => {
+                let records = Records::parse(section.clone()).ok();
+                let is_own =
+                    |it: &Records| it.producer == *producer && *producer != ProducerId::NONE;
+                let Some(records) = records.filter(|it| is_own(it) && !it.is_scheduled()) else {
+                    return Err(BadMessage::InvalidSection);
+                };
+                let (producer, sequence) = (records.producer, records.sequence);
+                let refusal = |refused| BatchReply { producer, sequence, result: Err(refused) };
+                self.check_section(section).err().map(refusal).map(Message::BatchReply)
+            }
+            Message::Command { id, command } => self.check_command(command).err().map(|refused| {
+                Message::CommandReply { id: *id, result: Err(CommandFailure::Refused(refused)) }
+            }),
+            Message::ToLeader { session, message } if session.incarnation == self.process.1 => {
+                self.check_member_message(message)?;
+                None
+            }
+            _ => return Err(BadMessage::NotForInstances),
+        };
+        Ok(refusal.map_or(Verdict::Allow(message), Verdict::Refuse))
+    }
+
+    /// Checks that the instance may be a member of a group, with all topics that the group reads now.
+    pub(crate) fn check_membership(&self, group: GroupId) -> Result<(), Refused> {
+        let (name, topics) =
+            self.state.group_topics(group).ok_or(Refused::NoSuchGroup { group })?;
+        self.check_group(name, topics.filter_map(|topic| self.state.topic_name(topic)))
+    }
+
+    fn check_group<'t>(
+        &self,
+        group: &GroupName,
+        mut topics: impl Iterator<Item = &'t TopicName>,
+    ) -> Result<(), Refused> {
+        if let Some(topic) = topics.find(|topic| !self.permissions.may_consume(group, topic)) {
+            let (credential, topic) = (self.credential.clone(), topic.clone());
+            let group = service_of(group.as_str()).0.to_owned();
+            return Err(Forbidden::Consume { credential, group, topic }.into());
+        }
+        let is_foreign =
+            matches!(group.owner(), Some(GroupOwner::Process(owner)) if owner != self.process.0);
+        if is_foreign || !self.permissions.may_join(group) {
+            return Err(Forbidden::Group {
+                credential: self.credential.clone(),
+                group: group.clone(),
+            }
+            .into());
+        }
+        Ok(())
+    }
+
+    fn check_command(&self, command: &Command) -> Result<(), Refused> {
+        let check_own = |process| match process == self.process {
+            true => Ok(()),
+            false => Err(Refused::from(Forbidden::Command)),
+        };
+        match command {
+            Command::CreateTopic { name } => self.check_publish(name),
+            Command::Schedule { records } => self.check_section(&Bytes::copy_from_slice(records)),
+            Command::CreateGroup { name, topics, start, types } => {
+                self.check_group(name, topics.iter())?;
+                let is_for_one_member =
+                    *start == GroupStart::Replay || matches!(types, DeclaredTypes::Replace(_));
+                match name.owner() {
+                    Some(_) => self.check_room_for(name),
+                    None if is_for_one_member => Err(Forbidden::Command.into()),
+                    None => Ok(()),
+                }
+            }
+            &Command::JoinGroup { group, node, incarnation }
+            | &Command::RejoinGroup { group, node, incarnation, .. } => {
+                check_own((node, incarnation)).and_then(|()| self.check_membership(group))
+            }
+            &Command::LeaveGroup { node, incarnation, .. }
+            | &Command::CloseInstance { instance: node, incarnation } => {
+                check_own((node, incarnation))
+            }
+            _ => Err(Forbidden::Command.into()),
+        }
+    }
+
+    /// Instances choose the ids of their data directories, so one broadcast service could otherwise use up
+    /// the groups of the cluster.
+    fn check_room_for(&self, group: &GroupName) -> Result<(), Refused> {
+        let service = service_of(group.as_str()).0;
+        let is_sibling =
+            |name: &&GroupName| *name != group && service_of(name.as_str()).0 == service;
+        let n_siblings = self.state.group_names().filter(is_sibling).count();
+        if n_siblings < CREDENTIAL_INSTANCES_MAX {
+            Ok(())
+        } else {
+            Err(Refused::TooManyBroadcastGroups)
+        }
+    }
+
+    fn check_publish(&self, topic: &TopicName) -> Result<(), Refused> {
+        if self.permissions.may_publish(topic) {
+            return Ok(());
+        }
+        Err(Forbidden::Publish { credential: self.credential.clone(), topic: topic.clone() }.into())
+    }
+
+    /// The log checks only the header of a section, and one malformed event would stop every reader of its
+    /// topic.
+    fn check_section(&self, section: &Bytes) -> Result<(), Refused> {
+        let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
+        // The log refuses a topic that was removed. It must not get a topic that is being created.
+        match self.state.topic_name(records.topic) {
+            Some(name) => self.check_publish(name)?,
+            None if self.state.was_topic_removed(records.topic) => {}
+            None => return Err(Refused::Malformed),
+        }
+        let is_valid = section.len() <= SECTION_BYTES_MAX
+            && records.check().is_ok()
+            && records.events().flatten().all(|event| {
+                event.as_new().check().is_ok()
+                    && event.origin().is_none()
+                    && (event.headers().is_empty() || headers::parse(event.headers()).is_ok())
+            });
+        if is_valid { Ok(()) } else { Err(Refused::Malformed) }
+    }
+
+    fn check_member_message(&self, message: &mut ToLeader) -> Result<(), BadMessage> {
+        match message {
+            ToLeader::Resume(resume) => {
+                for service in &resume.services {
+                    self.check_involved(service.group)?;
+                    check_declaration(&service.declaration)?;
+                }
+                for batch in &mut resume.batches {
+                    self.check_involved(batch.group)?;
+                    for event in &mut batch.events {
+                        let attempt = event.attempt;
+                        event.result.iter_mut().for_each(|result| self.censor(result, attempt));
+                    }
+                }
+                Ok(())
+            }
+            ToLeader::ServiceUp { group, declaration } => {
+                self.check_involved(*group).and(check_declaration(declaration))
+            }
+            ToLeader::ServiceDraining { group } | ToLeader::Workers { group, .. } => {
+                self.check_involved(*group)
+            }
+            ToLeader::Report { group, report, .. } => {
+                report.duration = report.duration.min(DURATION_MAX);
+                for outcome in &mut report.outcomes {
+                    outcome.duration = outcome.duration.min(DURATION_MAX);
+                    self.censor(&mut outcome.result, outcome.attempt);
+                }
+                self.check_involved(*group)
+            }
+            ToLeader::Received { .. } | ToLeader::Ping { .. } => Ok(()),
+        }
+    }
+
+    /// Only members get events, so the gate is the command to join. An instance that has lost its permission
+    /// may still speak of the group, and so may an instance whose group was deleted.
+    fn check_involved(&self, group: GroupId) -> Result<(), BadMessage> {
+        match self.state.has_joined(group, self.process.0) {
+            Some(false) => Err(BadMessage::ForeignGroup { group }),
+            Some(true) | None => Ok(()),
+        }
+    }
+
+    /// Replaces a result that emits events which may not be stored, and cuts its text.
+    fn censor(&self, result: &mut DeliveryResult, attempt: u32) {
+        match result {
+            DeliveryResult::DoneEmitting(emitted) => {
+                if let Err(refused) = self.check_emitted(emitted) {
+                    let message = format!("the emitted events were refused: {refused}");
+                    let after = RETRY_DELAY_MAX.min(Duration::from_secs(attempt.into()));
+                    *result = DeliveryResult::Retry { after, class: FailureClass::Error, message };
+                }
+            }
+            // As after a reaction that has failed, the dead letter is stored without its events.
+            DeliveryResult::Reacted(emitted) if self.check_emitted(emitted).is_err() => {
+                emitted.clear()
+            }
+            DeliveryResult::Skipped { reason: text }
+            | DeliveryResult::Retry { message: text, .. }
+            | DeliveryResult::DeadLetter { message: text, .. }
+            | DeliveryResult::GiveUp { message: text, .. } => *text = cut_message(text).to_owned(),
+            _ => {}
+        }
+    }
+
+    fn check_emitted(&self, sections: &[Bytes]) -> Result<(), Refused> {
+        // Each section has a length before it.
+        let n_bytes: usize = sections.iter().map(|section| size_of::<u64>() + section.len()).sum();
+        if SECTION_BYTES_MAX < n_bytes {
+            return Err(Refused::Malformed);
+        }
+        sections.iter().try_for_each(|section| {
+            self.check_section(section)?;
+            // The next attempt creates a removed topic again.
+            let topic = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?.topic;
+            self.state.topic_name(topic).map(drop).ok_or(Refused::NoSuchTopic { topic })
+        })
+    }
+}
+
+fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
+    let Declaration { handled, ignored, batched, batching, .. } = declaration;
+    let fits = handled.iter().chain([ignored, batched]).all(|types| {
+        types.len() <= GROUP_TYPES_MAX && types.iter().all(|name| name.len() <= ID_BYTES_MAX)
+    });
+    if fits && batching.wait <= DURATION_MAX { Ok(()) } else { Err(BadMessage::InvalidDeclaration) }
+}

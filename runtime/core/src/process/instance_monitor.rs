@@ -1,0 +1,83 @@
+//! Watches the links of instances, and finds the instances and memberships that must end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tidings_state::StateMachine;
+use tidings_types::id::{GroupId, Incarnation, NodeId};
+use tidings_types::layout::command::Command;
+use tidings_types::limits::INSTANCE_SILENT_MAX;
+
+use crate::authorization::Principal;
+
+/// How often the leader looks for silent instances and for withdrawn permissions.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The instances, as one node sees them.
+#[derive(Debug, Default)]
+pub(super) struct InstanceMonitor {
+    linked: BTreeSet<NodeId>,
+    /// The instances whose last link has ended as it does when their process dies.
+    broken: BTreeSet<NodeId>,
+    /// For how many checks in a row each open instance has had no link to this leader. Checks are counted
+    /// instead of time, so that a leader which was suspended closes no instance.
+    n_silent_checks: BTreeMap<(NodeId, Incarnation), u32>,
+    check_at: Duration,
+}
+
+impl InstanceMonitor {
+    pub(super) fn link_up(&mut self, instance: NodeId) {
+        self.linked.insert(instance);
+        self.broken.remove(&instance);
+    }
+
+    pub(super) fn linked(&self) -> Vec<NodeId> {
+        self.linked.iter().copied().collect()
+    }
+
+    pub(super) fn is_broken(&self, instance: NodeId) -> bool {
+        self.broken.contains(&instance)
+    }
+
+    /// Silence under an earlier leadership of this node does not count.
+    pub(super) fn start_leading(&mut self) {
+        self.n_silent_checks.clear();
+    }
+
+    pub(super) fn link_down(&mut self, instance: NodeId, is_broken: bool) {
+        self.linked.remove(&instance);
+        if is_broken {
+            self.broken.insert(instance);
+        }
+    }
+
+    /// The commands that close silent instances, and that end the memberships which a credential no longer
+    /// allows. They are repeated until they are applied.
+    pub(super) fn check(&mut self, now: Duration, state: &StateMachine) -> Vec<Command> {
+        if now < self.check_at {
+            return Vec::new();
+        }
+        self.check_at = now + CHECK_INTERVAL;
+        let count = |process: (NodeId, Incarnation)| {
+            let before = self.n_silent_checks.get(&process).copied().unwrap_or_default();
+            (process, if self.linked.contains(&process.0) { 0 } else { before + 1 })
+        };
+        let open = state.instances().map(|(id, instance)| (id, instance.incarnation));
+        self.n_silent_checks = open.map(count).collect();
+        let silent = self.n_silent_checks.iter();
+        let silent =
+            silent.filter(|&(_, &n_checks)| INSTANCE_SILENT_MAX < n_checks * CHECK_INTERVAL);
+        let closes = silent
+            .map(|(&(instance, incarnation), _)| Command::CloseInstance { instance, incarnation });
+        let is_forbidden = |&(group, node, _): &(GroupId, NodeId, Incarnation)| {
+            Principal::of(state, node).is_some_and(|it| it.check_membership(group).is_err())
+        };
+        let leaves = state.memberships().filter(is_forbidden);
+        let leaves = leaves.map(|(group, node, incarnation)| Command::LeaveGroup {
+            group,
+            node,
+            incarnation,
+        });
+        closes.chain(leaves).collect()
+    }
+}

@@ -1,0 +1,99 @@
+//! The leader's side of service instances: their messages, their crashes, and their end.
+//!
+//! An instance is a group member and a producer like any node, with three differences:
+//!
+//! - Its messages are [authorized](crate::authorization).
+//! - It has no disk on which to note its running events. If its link breaks without a goodbye and it does
+//!   not come back, the leader reports the crash for it. Silence alone blames no event, because a partition
+//!   must not create dead letters.
+//! - It never restarts under its id. After a minute without a link, the leader closes it.
+
+use tidings_replica::StepTime;
+use tidings_types::id::{GroupId, NodeId};
+use tidings_types::layout::command::Command;
+
+use crate::authorization::{Principal, Verdict};
+use crate::message::Message;
+use crate::output::Output;
+use crate::process::Process;
+use crate::process::leader::Leader;
+use crate::session::{BadMessage, ToLeader};
+
+impl<R> Process<R> {
+    pub(super) fn instance_link_up(&mut self, instance: NodeId, out: &mut Vec<Output<R>>) {
+        self.instances.link_up(instance);
+        self.invite(instance, out);
+    }
+
+    /// This process has become the leader. Instances have no replica that would tell them, and a search
+    /// could take longer than their leases last.
+    pub(super) fn invite_instances(&mut self, out: &mut Vec<Output<R>>) {
+        self.instances.start_leading();
+        for instance in self.instances.linked() {
+            self.invite(instance, out);
+        }
+    }
+
+    fn invite(&mut self, instance: NodeId, out: &mut Vec<Output<R>>) {
+        if self.leader() == Leader::This {
+            self.connected_peers.connect(instance);
+            out.push(Output::Send { to: instance, message: Message::IsLeader });
+        }
+    }
+
+    /// The only way for a message of an instance into this process.
+    pub(super) fn instance_message(
+        &mut self,
+        now: StepTime,
+        from: NodeId,
+        message: Message,
+        out: &mut Vec<Output<R>>,
+    ) {
+        let verdict = match message {
+            Message::FindLeader(_) => return self.asked_for_leader(from, Default::default(), out),
+            Message::Disconnect => return self.disconnected(now, from, out),
+            // An invitation and a `Disconnect` have crossed, or this process no longer leads.
+            Message::ToLeader { message: ToLeader::Ping { .. }, .. }
+                if !self.connected_peers.is_connected(from) =>
+            {
+                Ok(Verdict::Refuse(Message::Disconnect))
+            }
+            // A late message of a connection that has ended.
+            Message::Propose { .. } | Message::Command { .. } | Message::ToLeader { .. }
+                if !self.connected_peers.is_connected(from) =>
+            {
+                return;
+            }
+            message => {
+                let principal = self.replica().and_then(|it| Principal::of(it.state(), from));
+                principal.ok_or(BadMessage::NotOpen).and_then(|it| it.authorize(message))
+            }
+        };
+        match verdict {
+            Ok(Verdict::Allow(message)) => self.client_message(from, message),
+            Ok(Verdict::Refuse(message)) => out.push(Output::Send { to: from, message }),
+            Err(reason) => out.push(Output::CloseLink { peer: from, reason }),
+        }
+    }
+
+    /// A silent member is about to be removed from a group. If it has crashed, one of the events that it has
+    /// not reported may be the cause. The last report can have died with it, so all of them count.
+    pub(super) fn report_crash_of(&mut self, member: NodeId, group: GroupId) {
+        if self.instances.is_broken(member) {
+            let events = self.dispatcher.unreported_events(group, member);
+            if !events.is_empty() {
+                self.propose_command(Command::ReportCrash { events });
+            }
+        }
+    }
+
+    pub(super) fn check_instances(&mut self, now: StepTime) {
+        let Some(replica) = self.replica.as_ref().filter(|_| self.search.leader() == Leader::This)
+        else {
+            return;
+        };
+        for command in self.instances.check(now.mono, replica.state()) {
+            self.propose_command(command);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The own routes of a service instance: probes and metrics. It has no `/v1` and no dashboard.
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::Response;
+use axum::routing::get;
+use tidings_node::handle::NodeHandle;
+
+use crate::api::ApiResult;
+use crate::api::probes::{ReadyQuery, live, metrics_response, readiness};
+use crate::error_codes;
+use crate::params::QueryParams;
+use crate::problem::Problem;
+
+pub(crate) fn router(instance: NodeHandle) -> Router {
+    let not_found = async || {
+        let detail =
+            "this process is a service instance; the API and the dashboard are on the nodes";
+        Problem::new(error_codes::NOT_FOUND, detail)
+    };
+    Router::new()
+        .route("/livez", get(live))
+        .route("/startupz", get(live))
+        .route("/readyz", get(ready))
+        .route("/metrics", get(metrics))
+        .fallback(not_found)
+        .with_state(instance)
+}
+
+async fn ready(
+    State(instance): State<NodeHandle>,
+    QueryParams(how): QueryParams<ReadyQuery>,
+) -> ApiResult {
+    readiness(instance.instance_checks(), &how)
+}
+
+async fn metrics(State(instance): State<NodeHandle>) -> Response {
+    metrics_response(instance.reports().metrics() + "# EOF\n")
+}

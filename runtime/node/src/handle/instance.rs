@@ -1,0 +1,101 @@
+//! The handle of an instance: its questions to the leader, and its readiness.
+
+use serde::de::DeserializeOwned;
+use tidings_api::CheckInfo;
+use tidings_core::Leader;
+use tidings_types::limits::{LEADER_WAIT_MAX, SERVICES_SILENT_MAX};
+use tidings_types::name::TopicName;
+use tokio::time::{Instant, sleep};
+
+use crate::error::CommandError;
+use crate::handle::{NodeHandle, RETRY_INTERVAL};
+use crate::instance_question::{ClusterView, QUESTION_BYTES_MAX, Question};
+use crate::peer_message::{PeerReply, PeerRequest};
+use crate::service_registry::ServiceState;
+
+impl NodeHandle {
+    /// Renews the ids of the topics that the instance knows, and learns the ids of these further topics.
+    pub(crate) async fn refresh_view(&self, more: &[TopicName]) -> Result<(), CommandError> {
+        let shared = &self.shared;
+        let topics = shared.topics.names().into_iter().chain(more.iter().cloned()).collect();
+        let view: ClusterView = self.ask(&Question::View { topics: Clone::clone(&topics) }).await?;
+        shared.topics.renew(&topics, view.topics);
+        shared.metrics.scheduled_events.set(i64::try_from(view.n_scheduled).unwrap_or(i64::MAX));
+        shared.uplink.iter().for_each(|uplink| uplink.set_nodes(view.nodes.clone()));
+        Ok(())
+    }
+
+    /// Asks the leader.
+    ///
+    /// # Errors
+    /// [`CommandError::NotProposed`] if there is no leader for [`LEADER_WAIT_MAX`], or the question is too large.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &self,
+        question: &Question,
+    ) -> Result<T, CommandError> {
+        let question = serde_json::to_vec(question).expect("questions are plain data");
+        if QUESTION_BYTES_MAX < question.len() {
+            return Err(CommandError::NotProposed);
+        }
+        let (request, deadline) =
+            (PeerRequest::Instance(question.into()), Instant::now() + LEADER_WAIT_MAX);
+        loop {
+            match self.ask_leader(request.clone()).await {
+                Ok(PeerReply::Part { part, .. }) => {
+                    return serde_json::from_slice(&part).map_err(|_| CommandError::Unknown);
+                }
+                Err(error @ CommandError::Call(_)) => return Err(error),
+                _ if deadline <= Instant::now() => return Err(CommandError::NotProposed),
+                _ => sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    /// The checks of `/readyz`; none on a node, whose admin has its own. It only reads memory.
+    ///
+    /// Losing the leader only degrades an instance. Otherwise one election would take all instances of all
+    /// services out of their load balancers at once.
+    pub fn instance_checks(&self) -> Vec<CheckInfo> {
+        let shared = &self.shared;
+        let Some(uplink) = &shared.uplink else { return Vec::new() };
+        let check = |name: &str, problem: Option<String>, fine: &str| CheckInfo {
+            check: name.to_owned(),
+            ok: problem.is_none(),
+            is_degraded: false,
+            detail: problem.unwrap_or_else(|| fine.to_owned()),
+        };
+        let leader = match shared.leader() {
+            Leader::Peer(leader) => check("leader", None, &format!("{leader} leads")),
+            Leader::This | Leader::Unknown => {
+                let problem = Some(format!("no leader is reachable. {}", uplink.problems()));
+                let ok = uplink.has_had_leader() && !uplink.is_refused();
+                CheckInfo { ok, is_degraded: ok, ..check("leader", problem, "") }
+            }
+        };
+        let starting = shared.registry.read(|services| {
+            let (group, service) = services
+                .iter()
+                .find(|(_, it)| it.state == ServiceState::Starting || it.is_catching_up)?;
+            Some(match &service.reason {
+                Some(reason) => format!("{group} cannot start: {reason}"),
+                None if service.state == ServiceState::Starting => format!("{group} is starting"),
+                None => format!("{group} is building its read model"),
+            })
+        });
+        let stopped = shared.registry.read(|services| {
+            let (group, service) =
+                services.iter().find(|(_, it)| it.state == ServiceState::Stopped)?;
+            Some(format!("{group} has stopped: {}", service.reason.as_deref().unwrap_or_default()))
+        });
+        let blockage = shared.lock_blockage().clone();
+        let blocked = (SERVICES_SILENT_MAX <= blockage.silent)
+            .then(|| format!("handlers block all threads: {}", blockage.culprits()));
+        let draining = shared.is_draining().then(|| "the instance is stopping".to_owned());
+        vec![
+            leader,
+            check("services", stopped.or(starting), "all services run"),
+            check("threads", blocked, "the threads of the services run"),
+            check("intake", draining, "the instance takes work"),
+        ]
+    }
+}

@@ -1,0 +1,122 @@
+//! The instances that are linked to this node: which of their messages get in, and when their links end.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ractor::ActorRef;
+use tidings_core::{Input, Leader};
+use tidings_types::id::NodeId;
+use tracing::debug;
+
+use crate::instance_answers::answer;
+use crate::instance_links::{InstanceEvent, InstanceLink};
+use crate::instance_question::QUESTION_BYTES_MAX;
+use crate::messages::ToPubSub;
+use crate::observer::IncidentKind;
+use crate::peer_message::{PeerMessage, PeerRequest};
+use crate::pubsub::peers::send_parts;
+use crate::pubsub::{PubSubActor, State};
+
+/// How often the links are compared with the credentials. Each message is checked too.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+impl PubSubActor {
+    pub(super) fn instance_event(
+        &self,
+        myself: &ActorRef<ToPubSub>,
+        (link, event): (Arc<InstanceLink>, InstanceEvent),
+        state: &mut State,
+    ) {
+        let (instance, links) = (link.instance, &self.shared.instances);
+        match event {
+            InstanceEvent::Up => {
+                if let Err(reason) = self.check_link(&link, state) {
+                    return link.sender.close(reason);
+                }
+                if let Some(replaced) = links.insert(&link) {
+                    replaced.sender.close("the instance has connected again");
+                    self.step(myself, Input::LinkDown(instance), state);
+                }
+                debug!(%instance, address = link.address, "instance connected");
+                self.step(myself, Input::LinkUp { peer: instance, version: 0 }, state);
+            }
+            _ if !links.is_up(&link) => {}
+            InstanceEvent::Message(message, _permit) => match self.check_link(&link, state) {
+                Ok(()) => self.instance_message(myself, instance, message, state),
+                Err(reason) => link.sender.close(reason),
+            },
+            InstanceEvent::Down(end) => {
+                links.set_down(instance);
+                debug!(%instance, reason = end.reason, "instance disconnected");
+                if end.is_broken && state.process.leader() == Leader::This {
+                    let message = format!(
+                        "instance {instance} at {} has crashed or lost its connection",
+                        link.address
+                    );
+                    self.shared.note_incident(IncidentKind::InstanceLost, None, message);
+                }
+                let input = if end.is_broken {
+                    Input::LinkBroken(instance)
+                } else {
+                    Input::LinkDown(instance)
+                };
+                self.step(myself, input, state);
+            }
+        }
+    }
+
+    /// An instance can send only these messages. The process authorizes the first kind.
+    fn instance_message(
+        &self,
+        myself: &ActorRef<ToPubSub>,
+        from: NodeId,
+        message: PeerMessage,
+        state: &mut State,
+    ) {
+        match message {
+            PeerMessage::Process(message) => {
+                self.step(myself, Input::Message { from, message }, state)
+            }
+            PeerMessage::AskTime { asked } => self.tell_time(from, asked, state),
+            PeerMessage::Request { id, request: PeerRequest::Instance(question) } => {
+                self.answer_instance((from, id), &question, state);
+            }
+            _ => self.close_link(from, "only nodes may send this message"),
+        }
+    }
+
+    fn answer_instance(&self, (from, id): (NodeId, u64), question: &[u8], state: &State) {
+        let parsed =
+            (question.len() <= QUESTION_BYTES_MAX).then(|| serde_json::from_slice(question).ok());
+        let Some(question) = parsed.flatten() else {
+            let reason =
+                format!("a question must be valid and have at most {QUESTION_BYTES_MAX} bytes");
+            return self.close_link(from, &reason);
+        };
+        let replica = state.process.replica().filter(|_| state.process.leader() == Leader::This);
+        match replica.and_then(|replica| answer(&self.shared, replica, from, question)) {
+            Some(answer) => send_parts(&self.shared, from, id, Bytes::from(answer.to_string())),
+            None => self.shared.send(from, &PeerMessage::Reply { id, reply: None }),
+        }
+    }
+
+    /// Closes the links of instances that are closed, or whose secret is no longer valid.
+    pub(super) fn check_instance_links(&self, now: Duration, state: &mut State) {
+        let Some(replica) = state.process.replica().filter(|_| state.check_instances_at <= now)
+        else {
+            return;
+        };
+        state.check_instances_at = now + CHECK_INTERVAL;
+        for link in self.shared.instances.sweep(replica.state()) {
+            if let Err(reason) = self.check_link(&link, state) {
+                link.sender.close(reason);
+            }
+        }
+    }
+
+    fn check_link(&self, link: &InstanceLink, state: &State) -> Result<(), &'static str> {
+        let replica = state.process.replica().expect("only nodes admit instances");
+        link.check(replica.state(), self.shared.clock.wall_ms())
+    }
+}

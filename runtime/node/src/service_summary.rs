@@ -1,0 +1,28 @@
+//! The state of one service, as nodes and instances report it.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use tidings_api::{BlockedHandlerInfo, UndecodableInfo};
+
+/// The service of a group in one process.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceSummary {
+    /// `starting`, `running`, `blocked`, `draining` or `stopped`.
+    pub state: String,
+    /// Why it stopped.
+    pub reason: Option<String>,
+    /// Wall time since which it is in this state.
+    pub since_ms: u64,
+    pub workers: u32,
+    pub running: u32,
+    pub restarts: u64,
+    /// The event types that it has a handler for; `None` if it takes all.
+    pub kinds: Option<Vec<String>>,
+    /// The event types that it acknowledges without a handler, on purpose.
+    pub ignored: BTreeSet<String>,
+    /// As in [`NodeWorkersInfo`](tidings_api::NodeWorkersInfo).
+    pub blocked_by: Option<BlockedHandlerInfo>,
+    pub undecodable: Vec<UndecodableInfo>,
+}

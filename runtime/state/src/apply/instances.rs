@@ -1,0 +1,116 @@
+//! Changes credentials, and opens and closes service instances.
+//!
+//! An instance is a process without a replica. It gets the lowest free id, and the index of its entry
+//! as incarnation. So the pair is never reused, and lists by id stay short. Closing an instance deletes
+//! every record of it.
+
+use std::sync::Arc;
+
+use tidings_types::credential::{Credential, PreviousSecret};
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::id::{Incarnation, InstanceNonce, NodeId};
+use tidings_types::layout::command::CredentialChange;
+use tidings_types::limits::{
+    CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, INSTANCES_MAX, PERMISSIONS_MAX,
+};
+use tidings_types::name::{CredentialName, GroupOwner};
+
+use super::purge::remove_group;
+use crate::instances::Instance;
+use crate::state::StateMachine;
+
+impl StateMachine {
+    /// The instances of a revoked credential stay open until they are silent: their leases must expire
+    /// before other members get their events.
+    pub(super) fn change_credential(
+        &mut self,
+        name: CredentialName,
+        change: CredentialChange,
+    ) -> Result<CommandReply, Refused> {
+        let changed = match (change, self.credential(&name).cloned()) {
+            (CredentialChange::Create(_), Some(_)) => {
+                return Err(Refused::CredentialExists { name });
+            }
+            (CredentialChange::Create(_), None) if CREDENTIALS_MAX <= self.credentials.len() => {
+                return Err(Refused::TooManyCredentials);
+            }
+            (CredentialChange::Create(credential), None) => credential,
+            (_, None) => return Err(Refused::NoSuchCredential { name }),
+            (CredentialChange::Revoke, Some(_)) => {
+                Arc::make_mut(&mut self.credentials).remove(&name);
+                return Ok(CommandReply::Done);
+            }
+            (CredentialChange::SetPermissions(permissions), Some(old)) => {
+                Credential { permissions, ..old }
+            }
+            (CredentialChange::Rotate { verifier, wall_ms, keep_old_ms }, Some(old)) => {
+                let expires_ms = wall_ms.saturating_add(keep_old_ms);
+                let previous = PreviousSecret { verifier: old.verifier, expires_ms };
+                let previous = (0 < keep_old_ms).then_some(previous);
+                Credential { verifier, issued_ms: wall_ms, previous, ..old }
+            }
+        };
+        if PERMISSIONS_MAX < changed.permissions.n_names() {
+            return Err(Refused::TooManyPermissions);
+        }
+        Arc::make_mut(&mut self.credentials).insert(name, Arc::new(changed));
+        Ok(CommandReply::Done)
+    }
+
+    /// A repeat gets the same reply.
+    pub(super) fn open_instance(
+        &mut self,
+        credential: CredentialName,
+        nonce: InstanceNonce,
+    ) -> Result<CommandReply, Refused> {
+        if self.credential(&credential).is_none() {
+            return Err(Refused::NoSuchCredential { name: credential });
+        }
+        if let Some((instance, incarnation)) = self.find_instance(&credential, nonce) {
+            return Ok(CommandReply::Instance { instance, incarnation });
+        }
+        let n_same = self.instances.values().filter(|it| it.credential == credential).count();
+        let mut ids = (1..=INSTANCES_MAX as u32).map(NodeId::instance);
+        let free = ids.find(|id| !self.instances.contains_key(id));
+        let instance =
+            free.filter(|_| n_same < CREDENTIAL_INSTANCES_MAX).ok_or(Refused::TooManyInstances)?;
+        // One entry can close an instance and open the next, but it cannot close an instance that it has
+        // opened: nobody knows that incarnation yet.
+        let incarnation = Incarnation::new(self.applied.get());
+        Arc::make_mut(&mut self.instances)
+            .insert(instance, Instance { incarnation, credential, nonce });
+        Ok(CommandReply::Instance { instance, incarnation })
+    }
+
+    /// Takes the instance out of all groups, and deletes the groups of its broadcast services. A repeat
+    /// changes nothing.
+    pub(super) fn close_instance(
+        &mut self,
+        (instance, incarnation): (NodeId, Incarnation),
+        effects: &mut Vec<Effect>,
+    ) {
+        if !self.is_open((instance, incarnation)) {
+            return;
+        }
+        Arc::make_mut(&mut self.instances).remove(&instance);
+        let mut own_groups = Vec::new();
+        for (&id, group) in &mut self.groups {
+            if group.members.contains_key(&instance) || group.removals.contains_key(&instance) {
+                let group = Arc::make_mut(group);
+                group.leave(instance, self.ts_ms);
+                group.removals.remove(&instance);
+                effects.push(group.members_changed(id));
+            }
+            if group.name.owner() == Some(GroupOwner::Process(instance)) {
+                own_groups.push(id);
+            }
+        }
+        for group in own_groups {
+            // Only a node can have joined it too, and then the group is the node's.
+            let _ = remove_group(self, group, effects);
+        }
+    }
+}
+
+#[cfg(test)]
+mod instances_test;

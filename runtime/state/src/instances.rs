@@ -1,0 +1,21 @@
+//! The records of credentials, and of the service instances that have opened with them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::credential::Credential;
+use tidings_types::id::{Incarnation, InstanceNonce};
+use tidings_types::name::CredentialName;
+
+/// All credentials. Each is shared between clones until it changes.
+pub(crate) type Credentials = BTreeMap<CredentialName, Arc<Credential>>;
+
+/// An instance that is open.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Instance {
+    pub incarnation: Incarnation,
+    pub credential: CredentialName,
+    /// Proves that a connection comes from this instance. It must not be shown.
+    pub nonce: InstanceNonce,
+}

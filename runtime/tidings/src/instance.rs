@@ -1,0 +1,40 @@
+//! The options with which a program runs as a service instance.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::{env, fs, process};
+
+use tidings_config::config::Config;
+use tidings_node::instance::{DataDir, InstanceOptions, Program, SecretSource};
+use tidings_node::service::ServiceSpec;
+
+use crate::error::{Error, Result};
+
+pub(crate) fn options(
+    config: &Config,
+    data: DataDir,
+    services: Vec<ServiceSpec>,
+) -> Result<InstanceOptions> {
+    let secret = match config.credential_file.as_os_str().is_empty() {
+        true => SecretSource::Value(config.credential.expose().parse().map_err(Error::Credential)?),
+        false => SecretSource::File(config.credential_file.clone()),
+    };
+    let (connect, drain_timeout) = (config.connect_addresses(), config.node.drain_timeout);
+    Ok(InstanceOptions { connect, secret, data, program: program(config), services, drain_timeout })
+}
+
+/// The parts that the system does not tell stay empty.
+fn program(config: &Config) -> Program {
+    let executable = env::current_exe().unwrap_or_default();
+    let build = || {
+        let (metadata, mut hasher) = (fs::metadata(&executable).ok()?, DefaultHasher::new());
+        (metadata.len(), metadata.modified().ok()).hash(&mut hasher);
+        Some(format!("{:07x}", hasher.finish() >> 36))
+    };
+    let version = Some(config.program_version.clone()).filter(|it| !it.is_empty()).or_else(build);
+    Program {
+        name: executable.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+        version: version.unwrap_or_default(),
+        host: fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
+        pid: process::id(),
+    }
+}

@@ -1,0 +1,119 @@
+//! A service instance in a test.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use tidings_node::instance::{DataDir, InstanceOptions, Secret, SecretSource};
+use tidings_node::service::ServiceSpec;
+use tidings_node::testkit::{TestInstanceCore, TestNetwork};
+use tidings_types::credential::{Permissions, TopicPattern};
+use tidings_types::name::GroupName;
+
+use crate::error::{Error, Result};
+use crate::publish::Publisher;
+
+/// A credential of a [`TestCluster`](super::TestCluster), from
+/// [`create_credential`](super::TestCluster::create_credential).
+#[derive(Clone, Debug)]
+pub struct TestCredential {
+    pub(super) secret: Secret,
+    data_dir: Option<PathBuf>,
+}
+
+impl TestCredential {
+    pub(super) const fn new(secret: Secret) -> Self {
+        Self { secret, data_dir: None }
+    }
+
+    /// Gives the instances that start with the result a data directory, as the setting `node.data_dir` does.
+    #[must_use]
+    pub fn with_data_dir(&self, data_dir: impl Into<PathBuf>) -> Self {
+        Self { data_dir: Some(data_dir.into()), ..self.clone() }
+    }
+}
+
+/// Parses permissions as `tidings credential create` takes them.
+pub(super) fn permissions(consume: &[&str], publish: &[&str]) -> Permissions {
+    let pattern =
+        |text: &str| text.parse::<TopicPattern>().unwrap_or_else(|error| panic!("{text}: {error}"));
+    let group = |text: &&str| {
+        let (group, topics) =
+            text.split_once('=').unwrap_or_else(|| panic!("{text} is not GROUP=TOPIC,TOPIC"));
+        let group = GroupName::new(group).unwrap_or_else(|error| panic!("{group}: {error}"));
+        (group, topics.split(',').map(pattern).collect::<BTreeSet<_>>())
+    };
+    Permissions {
+        consume: consume.iter().map(group).collect(),
+        publish: publish.iter().copied().map(pattern).collect(),
+    }
+}
+
+/// A process without a log that runs services for a [`TestCluster`](super::TestCluster), from
+/// [`start_instance`](super::TestCluster::start_instance).
+#[derive(Debug)]
+pub struct TestInstance {
+    core: TestInstanceCore,
+    publisher: Publisher,
+}
+
+impl TestInstance {
+    pub(super) async fn start(
+        network: &TestNetwork,
+        credential: &TestCredential,
+        services: Vec<ServiceSpec>,
+    ) -> Result<Self> {
+        let data = credential.data_dir.clone().map_or_else(DataDir::temporary, DataDir::Durable);
+        let options = InstanceOptions::new(
+            vec!["nodes".to_owned()],
+            SecretSource::Value(credential.secret.clone()),
+        );
+        let core =
+            TestInstanceCore::start(network, InstanceOptions { services, data, ..options }).await?;
+        Ok(Self { publisher: Publisher::new(core.handle.clone(), "test"), core })
+    }
+
+    /// Its name, such as `i1`.
+    pub fn name(&self) -> String {
+        self.core.handle.id().to_string()
+    }
+
+    /// Publishes with the permissions of the instance.
+    pub const fn publisher(&self) -> &Publisher {
+        &self.publisher
+    }
+
+    /// Why `/readyz` fails; `None` if the instance is ready.
+    pub fn not_ready(&self) -> Option<String> {
+        self.core
+            .handle
+            .instance_checks()
+            .into_iter()
+            .find(|check| !check.ok)
+            .map(|check| check.detail)
+    }
+
+    /// Cuts the network of the instance, until [`TestInstance::reconnect`].
+    pub fn isolate(&self) {
+        self.core.set_isolated(true);
+    }
+
+    /// Restores the network of an isolated instance.
+    pub fn reconnect(&self) {
+        self.core.set_isolated(false);
+    }
+
+    /// As [`Running::refused`](crate::node::Running::refused).
+    pub async fn refused(&self) -> Error {
+        Error::Refused(self.core.refusal().await)
+    }
+
+    /// Stops the instance like SIGTERM: its handlers finish, and other members take over its work.
+    pub async fn stop(self) {
+        self.core.drain().await;
+    }
+
+    /// Stops the instance like SIGKILL.
+    pub async fn crash(self) {
+        self.core.crash().await;
+    }
+}

@@ -1,0 +1,187 @@
+//! Credentials: the groups and topics that a service may use, and the keys that recognise its secret.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::name::{BadName, CredentialName, GroupName, TopicName, service_of};
+
+/// A credential, as the replicated state keeps it. It does not contain the secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Credential {
+    pub permissions: Permissions,
+    /// Recognises the newest secret.
+    pub verifier: Verifier,
+    /// When the newest secret was made, as wall time in milliseconds since 1970.
+    pub issued_ms: u64,
+    /// The secret that the last rotation has replaced.
+    pub previous: Option<PreviousSecret>,
+}
+
+/// A secret that stays valid for some time after a rotation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviousSecret {
+    pub verifier: Verifier,
+    /// The wall time from which on it is refused, in milliseconds since 1970.
+    pub expires_ms: u64,
+}
+
+/// The two keys that a server keeps of a secret, as in section 3 of RFC 5802 (SCRAM). They do not suffice
+/// to connect as a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verifier {
+    /// Checks the proof of a client.
+    pub stored_key: [u8; 32],
+    /// Proves to a client that the server knows its credential.
+    pub server_key: [u8; 32],
+}
+
+impl Credential {
+    /// The verifiers of the secrets that are valid at this wall time.
+    pub fn verifiers(&self, wall_ms: u64) -> impl Iterator<Item = Verifier> {
+        let previous = self.previous.filter(|previous| wall_ms < previous.expires_ms);
+        [self.verifier].into_iter().chain(previous.map(|previous| previous.verifier))
+    }
+}
+
+/// The groups and topics that a credential may use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Permissions {
+    /// The groups that it may join, each with the topics that the group may read. The name of a broadcast
+    /// service covers the groups of all its processes.
+    pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
+    /// The topics to which it may publish, also by `emit`. It may create them.
+    pub publish: BTreeSet<TopicPattern>,
+}
+
+impl Permissions {
+    pub fn may_publish(&self, topic: &TopicName) -> bool {
+        self.publish.iter().any(|pattern| pattern.matches(topic))
+    }
+
+    /// Whether it names the group, or the broadcast service to which the group belongs.
+    pub fn may_join(&self, group: &GroupName) -> bool {
+        self.topics_of(group).is_some()
+    }
+
+    pub fn may_consume(&self, group: &GroupName, topic: &TopicName) -> bool {
+        self.topics_of(group).into_iter().flatten().any(|pattern| pattern.matches(topic))
+    }
+
+    /// Whether it may publish to the topic, or read the topic in one of its groups.
+    pub fn may_use(&self, topic: &TopicName) -> bool {
+        self.publish.iter().chain(self.consume.values().flatten()).any(|it| it.matches(topic))
+    }
+
+    /// The number of groups and patterns, which [`PERMISSIONS_MAX`](crate::limits::PERMISSIONS_MAX) limits.
+    pub fn n_names(&self) -> usize {
+        self.publish.len() + self.consume.values().map(|topics| 1 + topics.len()).sum::<usize>()
+    }
+
+    fn topics_of(&self, group: &GroupName) -> Option<&BTreeSet<TopicPattern>> {
+        self.consume.get(service_of(group.as_str()).0)
+    }
+}
+
+/// The name of a topic, or a prefix that ends in `*`: `orders`, `orders.*`, or `*` for all topics.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct TopicPattern(String);
+
+impl TopicPattern {
+    /// No pattern matches the copy of a topic that a broker stores.
+    pub fn matches(&self, topic: &TopicName) -> bool {
+        let name = topic.as_str();
+        match self.0.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix) && name == topic.shown(),
+            None => self.0 == name,
+        }
+    }
+}
+
+impl TryFrom<String> for TopicPattern {
+    type Error = BadName;
+
+    fn try_from(pattern: String) -> Result<Self, BadName> {
+        // The pattern is valid if it matches a valid name.
+        let example = pattern.strip_suffix('*').map(|prefix| format!("{prefix}x"));
+        TopicName::new(example.unwrap_or_else(|| pattern.clone())).map(|_| Self(pattern))
+    }
+}
+
+impl FromStr for TopicPattern {
+    type Err = BadName;
+
+    fn from_str(pattern: &str) -> Result<Self, BadName> {
+        pattern.to_owned().try_into()
+    }
+}
+
+impl From<TopicPattern> for String {
+    fn from(pattern: TopicPattern) -> Self {
+        pattern.0
+    }
+}
+
+impl fmt::Display for TopicPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// An action that a credential does not allow.
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
+pub enum Forbidden {
+    #[error(
+        "credential {credential} may not publish to the topic {topic}; an operator can allow it with \
+         `tidings credential allow {credential} --publish {topic}`"
+    )]
+    Publish { credential: CredentialName, topic: TopicName },
+    #[error(
+        "credential {credential} may not read the topic {topic} in the group {group}; an operator can \
+         allow it with `tidings credential allow {credential} --consume {group}={topic}`"
+    )]
+    Consume { credential: CredentialName, group: String, topic: TopicName },
+    #[error("credential {credential} may not join the group {group}")]
+    Group { credential: CredentialName, group: GroupName },
+    /// Administration, or an action in the name of another process.
+    #[error("an instance may not run this command")]
+    Command,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn topic(name: &str) -> TopicName {
+        TopicName::new(name).unwrap()
+    }
+
+    #[test]
+    fn a_pattern_is_a_name_or_a_prefix() {
+        let matches = |pattern: &str, name| pattern.parse::<TopicPattern>().unwrap().matches(&name);
+        assert!(matches("orders", topic("orders")) && !matches("orders", topic("orders.eu")));
+        assert!(matches("orders.*", topic("orders.eu")) && !matches("orders.*", topic("orders")));
+        let copy = topic("orders").copy_for(&GroupName::new("billing").unwrap()).unwrap();
+        assert!(matches("*", topic("orders")) && !matches("*", copy));
+        for invalid in ["", "a*b", "**", "Orders", ".*", "a/b"] {
+            assert!(invalid.parse::<TopicPattern>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn a_topic_may_be_read_only_in_the_group_that_names_it() {
+        let group = |name| GroupName::new(name).unwrap();
+        let reads = |name, topic: &str| (group(name), BTreeSet::from([topic.parse().unwrap()]));
+        let consume = [reads("billing", "orders"), reads("audit", "users")].into();
+        let permissions = Permissions { consume, publish: BTreeSet::new() };
+        assert!(permissions.may_consume(&group("billing"), &topic("orders")));
+        assert!(permissions.may_consume(&group("billing.i3"), &topic("orders")));
+        assert!(!permissions.may_consume(&group("billing"), &topic("users")));
+        assert!(!permissions.may_join(&group("billing.eu")));
+        assert!(!permissions.may_publish(&topic("orders")));
+    }
+}
