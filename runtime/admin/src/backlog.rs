@@ -1,8 +1,8 @@
 //! Converts the dispatcher's backlog of a group into the types of the API.
 
 use tidings_api::{
-    BacklogInfo, CircuitBreakerInfo, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo,
-    WaitingTenantInfo, time_text,
+    BacklogInfo, CircuitBreakerInfo, GroupInfo, WaitInfo, WaitReason, WaitingCountInfo,
+    WaitingKeyInfo, WaitingTenantInfo, time_text,
 };
 use tidings_core::backlog;
 use tidings_core::backlog::Backlog;
@@ -35,6 +35,8 @@ pub(crate) fn backlog_info(backlog: Backlog, reader: &EventReader) -> BacklogInf
         since: time_text(breaker.since_ms),
     });
     BacklogInfo {
+        // It also depends on the replicated state of the group.
+        runnable: 0,
         events: backlog.n_events,
         events_max: backlog.n_events_max,
         is_full: (1..=backlog.n_events).contains(&backlog.n_events_max),
@@ -48,6 +50,25 @@ pub(crate) fn backlog_info(backlog: Backlog, reader: &EventReader) -> BacklogInf
         tenants: tenants.collect(),
         circuit_breakers: breakers.collect(),
     }
+}
+
+/// The value of [`BacklogInfo::runnable`].
+pub(crate) fn runnable(group: &GroupInfo, backlog: &BacklogInfo) -> u64 {
+    let n_unsettled = group.lag + group.redriven;
+    if group.paused_by.is_some() || n_unsettled == 0 {
+        return 0;
+    }
+    let n_held = |count: &WaitingCountInfo| match count.waits_for.reason {
+        // The first event of each key could start.
+        WaitReason::FreeWorker | WaitReason::Read => count.events.saturating_sub(count.keys),
+        _ => count.events,
+    };
+    // At the reading limit, more workers do not reach the unread events.
+    let n_out_of_reach = if backlog.is_full { backlog.unread } else { 0 };
+    let n_held = backlog.reasons.iter().map(n_held).sum::<u64>() + n_out_of_reach;
+    // Never 0, because some worker must run the next attempt. Also, the leader reads nothing for a group without
+    // members, so all these events would look runnable again.
+    n_unsettled.saturating_sub(n_held).max(1)
 }
 
 pub(crate) fn wait_info(reason: &backlog::WaitReason) -> WaitInfo {
@@ -67,4 +88,35 @@ pub(crate) fn wait_info(reason: &backlog::WaitReason) -> WaitInfo {
         Found::Read => (WaitReason::Read, None),
     };
     WaitInfo::new(reason, kind.map(String::as_str))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An autoscaler must start workers from zero, and must not add workers that would be idle.
+    #[test]
+    fn only_events_that_a_worker_could_start_are_runnable() {
+        let group = GroupInfo { lag: 1_000, ..GroupInfo::default() };
+        let waiting = |reason, keys, events| {
+            let count = WaitingCountInfo { waits_for: WaitInfo::new(reason, None), keys, events };
+            BacklogInfo { reasons: vec![count], ..BacklogInfo::default() }
+        };
+        let full = BacklogInfo { is_full: true, unread: 400, ..waiting(WaitReason::Retry, 2, 595) };
+        for (backlog, expected) in [
+            (BacklogInfo { unread: 1_000, ..BacklogInfo::default() }, 1_000),
+            (waiting(WaitReason::FreeWorker, 992, 992), 1_000),
+            (waiting(WaitReason::FreeWorker, 30, 992), 38),
+            (waiting(WaitReason::EarlierEvent, 2, 998), 2),
+            (waiting(WaitReason::GroupLimit, 996, 996), 4),
+            (waiting(WaitReason::CircuitBreaker, 1_000, 1_000), 1),
+            (full, 5),
+        ] {
+            assert_eq!(runnable(&group, &backlog), expected, "{backlog:?}");
+        }
+        let paused = GroupInfo { paused_by: Some("operator".to_owned()), ..group };
+        for idle in [paused, GroupInfo::default()] {
+            assert_eq!(runnable(&idle, &BacklogInfo::default()), 0);
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings_api::{NodeInfo, time_text};
+use tidings_api::{InstanceInfo, NodeInfo, time_text};
 use tidings_link::LinkInfo;
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::reports::NodeReport;
@@ -18,6 +18,7 @@ use crate::error::{FindError, MembershipError};
 use crate::lock::lock;
 use crate::problems::node::{HistoryFindings, node_problems};
 use crate::question::Question;
+use crate::view::instance::{InstanceView, OpenInstance};
 use crate::view::leader::judge;
 use crate::view::{ClusterView, LocalView, PeerView, VIEW_TIMEOUT, role_text, space_text};
 
@@ -53,6 +54,14 @@ impl Admin {
     /// If the node has stopped or does not answer.
     pub async fn nodes(&self) -> Result<Vec<NodeInfo>, CallError> {
         Ok(self.cluster_view().await?.nodes())
+    }
+
+    /// The open service instances, as the leader sees them. Without a leader they lack their reports.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn instances(&self) -> Result<Vec<InstanceInfo>, CallError> {
+        Ok(self.cluster_view().await?.instances())
     }
 
     /// Lets a node finish its events and hand over its groups and leadership. It stays a replica until
@@ -142,6 +151,25 @@ impl Admin {
     /// The state of all nodes as they report it, and the last known state of the nodes that do not
     /// answer.
     pub(crate) async fn cluster_view(&self) -> Result<ClusterView, CallError> {
+        let mut nodes = self.node_views().await?;
+        let instances = match nodes
+            .iter_mut()
+            .find(|view| view.leads())
+            .and_then(|leader| leader.instances.take())
+        {
+            Some(instances) => instances,
+            None => self.instance_views().await?,
+        };
+        Ok(ClusterView { nodes, instances })
+    }
+
+    async fn instance_views(&self) -> Result<Vec<InstanceView>, CallError> {
+        let reports = self.reports.clone();
+        let open = self.node.read_state(move |state| OpenInstance::all(state, reports.instances()));
+        Ok(open.await?.into_iter().map(OpenInstance::view).collect())
+    }
+
+    async fn node_views(&self) -> Result<Vec<LocalView>, CallError> {
         let query = |replica: &Replica| {
             (ReplicaReport::of(replica), replica.members(), replica.removed().collect::<Vec<_>>())
         };
@@ -198,7 +226,7 @@ impl Admin {
             }
         }
         judge(&mut views);
-        Ok(ClusterView(views.into_values().collect()))
+        Ok(views.into_values().collect())
     }
 
     /// The state of this node, as it describes itself to all nodes.
@@ -220,6 +248,10 @@ impl Admin {
             busy.insert(group.clone(), by_node.collect());
             backlogs.insert(group, backlog_info(backlog, &self.reader));
         }
+        let instances = match status.role {
+            Role::Leader => Some(self.instance_views().await?),
+            _ => None,
+        };
         let wall_ms = self.node.wall_ms();
         let fsync_p99 = lock(&self.recorder.syncs).percentile(99);
         // A copy, so that the PubSub actor does not wait while percentiles are computed.
@@ -235,6 +267,7 @@ impl Admin {
                 problems: node_problems(&report, &findings, wall_ms),
                 drain: drain_text(&report).map(str::to_owned),
                 address: report.address.unwrap_or_default(),
+                instances_address: report.instances_address.map(|address| address.to_string()),
                 term: status.term.get(),
                 elections_won: report.elections_won,
                 version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -251,6 +284,7 @@ impl Admin {
             deliveries: deliveries.summaries(self.node.now()).into_iter().map(with_name).collect(),
             backlogs,
             busy,
+            instances,
             bridges: report.bridges.into_values().collect(),
             members,
             linked: report.links.iter().filter(|link| link.is_up).map(|link| link.peer).collect(),

@@ -1,13 +1,14 @@
 //! Consumer groups: list, show, pause, resume and remove.
 //!
-//! Positions come from the log, workers from all nodes, and the state of delivery from the leader.
+//! Positions come from the log, workers from all nodes and instances, and the state of delivery from the leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_api::{
-    ForgetInfo, GroupInfo, HandlerMsInfo, SubscriptionInfo, WaitReason, printable, time_text,
+    BacklogInfo, ForgetInfo, GroupInfo, HandlerMsInfo, SubscriptionInfo, WaitReason, printable,
+    time_text,
 };
 use tidings_node::error::{CallError, CommandError};
 use tidings_state::{DeadLetterLimit, GroupView, StateMachine, SubscriptionView};
@@ -20,6 +21,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::admin::Admin;
+use crate::backlog::runnable;
 use crate::error::{FindError, ForgetError};
 use crate::recorder::deliveries::{DeliverySummary, operator_pause};
 use crate::view::ClusterView;
@@ -220,11 +222,12 @@ impl Admin {
                 .iter()
                 .map(|kind| view.event_type(group.name.as_str(), kind))
                 .collect(),
-            backlog: view.backlog(group.name.as_str()),
             ..GroupInfo::default()
         };
         view.add_workers(&mut info);
         self.add_delivery(&mut info, group, view.delivery(group.name.as_str()));
+        let backlog = view.backlog(group.name.as_str());
+        info.backlog = backlog.map(|it| BacklogInfo { runnable: runnable(&info, &it), ..it });
         if info.reason.is_none() {
             let from = self.loses_events_at_ms(group).map(time_text);
             info.reason = from.map(|from| {

@@ -12,6 +12,7 @@ pub mod handler_journal;
 // The methods of `Admin`.
 mod bridges;
 mod cluster;
+mod credentials;
 mod dead_letters;
 mod events;
 mod gauges;

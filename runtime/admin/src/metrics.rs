@@ -163,7 +163,7 @@ type Sample = (Vec<(&'static str, String)>, u64);
 /// Name, help text, and the samples of one group.
 type BacklogGauge = (&'static str, &'static str, fn(&BacklogInfo) -> Vec<Sample>);
 
-const BACKLOG_GAUGES: [BacklogGauge; 12] = [
+const BACKLOG_GAUGES: [BacklogGauge; 13] = [
     ("group_waiting_events", "Events that wait, by the reason why their key waits", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.events)).collect()
     }),
@@ -182,6 +182,9 @@ const BACKLOG_GAUGES: [BacklogGauge; 12] = [
     }),
     ("circuit_breaker_open", "1 while retries of the event type are held back", |backlog| {
         backlog.circuit_breakers.iter().map(|it| (vec![("type", it.kind.clone())], 1)).collect()
+    }),
+    ("group_runnable_events", "Events that workers could start, for autoscalers", |it| {
+        plain(it.runnable)
     }),
     ("group_backlog_events", "Events that are read and not settled", |it| plain(it.events)),
     ("group_backlog_limit_events", "Backlog at which reading stops", |it| plain(it.events_max)),

@@ -2,19 +2,23 @@
 //!
 //! One cause is one problem: events that wait for a node that is down belong to that node's
 //! problem. The problems that a node finds in itself come from [`node`], and the
-//! reasons why the events of a group wait come from [`group`].
+//! reasons why the events of a group wait come from [`group`]. Service instances have theirs in [`instance`].
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use tidings_api::{BacklogInfo, BridgeInfo, GroupInfo, NodeInfo, ProblemInfo};
+use tidings_api::{
+    BacklogInfo, BridgeInfo, GroupInfo, InstanceInfo, InstanceState, NodeInfo, ProblemInfo,
+};
 use tidings_node::bridge_status::bridge_group;
 
 use crate::problems::group::GroupProblems;
+use crate::problems::instance::of_instances;
 use crate::problems::text::{count, problem};
 
 mod group;
+mod instance;
 pub(crate) mod log;
 pub(crate) mod node;
 pub(crate) mod text;
@@ -22,15 +26,20 @@ pub(crate) mod text;
 /// All problems, the most severe first.
 pub(crate) fn problems(
     nodes: &[NodeInfo],
+    instances: &[InstanceInfo],
     groups: &[GroupInfo],
     bridges: &[BridgeInfo],
 ) -> Vec<ProblemInfo> {
     let mut problems = of_nodes(nodes);
+    problems.extend(of_instances(instances, nodes, groups));
     let mut services = BTreeMap::<&str, Vec<&GroupInfo>>::new();
     for group in groups {
         services.entry(&group.service).or_default().push(group);
     }
-    let is_down = |name: &str| nodes.iter().any(|node| node.name == name && node.state != "up");
+    let is_down = |name: &str| {
+        nodes.iter().any(|node| node.name == name && node.state != "up")
+            || instances.iter().any(|it| it.id == name && it.state == InstanceState::Lost)
+    };
     for (service, groups) in services {
         let is_here = |group: &&&GroupInfo| !group.node.as_deref().is_some_and(is_down);
         let groups: Vec<_> = groups.iter().filter(is_here).copied().collect();

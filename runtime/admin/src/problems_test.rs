@@ -30,7 +30,7 @@ fn group(name: &str) -> GroupInfo {
 }
 
 fn titles(nodes: &[NodeInfo], groups: &[GroupInfo]) -> Vec<(u8, String)> {
-    let found = problems(nodes, groups, &[]);
+    let found = problems(nodes, &[], groups, &[]);
     for problem in &found {
         assert!(
             problem.command.starts_with("tidings "),
@@ -145,7 +145,7 @@ fn each_state_of_a_group_has_its_problem() {
             [(severity, title.to_owned())]
         );
         let names_error = severity == 4;
-        let problem = problems(&nodes(ALL_UP), &[group], &[]).swap_remove(0);
+        let problem = problems(&nodes(ALL_UP), &[], &[group], &[]).swap_remove(0);
         assert!(!names_error || problem.error == error(), "{problem:?}");
     }
     let almost = GroupInfo { consecutive_failures: 4, lag: 20, ..group("mail") };
@@ -174,7 +174,7 @@ fn lag_is_explained_by_its_bottleneck() {
         let (backlog, oldest_unsettled_ms) = (Some(backlog), 60_000);
         let mail = GroupInfo { lag: 600, oldest_unsettled_ms, backlog, ..group("mail") };
         let mail = GroupInfo { dead_letter_quota_held_by: Some("audit".to_owned()), ..mail };
-        let found = problems(&nodes(ALL_UP), &[mail], &[]);
+        let found = problems(&nodes(ALL_UP), &[], &[mail], &[]);
         let text = |it: &ProblemInfo| format!("{} {} {}", it.title, it.detail, it.command);
         assert!(found.iter().any(|it| it.kind == kind && text(it).contains(words)), "{found:#?}");
         let all: String = found.iter().map(text).collect();
@@ -195,7 +195,7 @@ fn one_cause_is_one_problem() {
     let groups = [group("users.n1"), waits];
     let down = nodes(["up", "up", "unreachable"]);
     assert_eq!(titles(&down, &groups), [(3, "n3 is down".to_owned())]);
-    assert_eq!(problems(&down, &groups, &[])[0].command, "tidings revive n3");
+    assert_eq!(problems(&down, &[], &groups, &[])[0].command, "tidings revive n3");
 }
 
 /// A broker that is away stops no service, but someone should know.
@@ -213,8 +213,8 @@ fn an_unreachable_broker_is_a_problem() {
     let name = "bridge.orders".to_owned();
     let group = GroupInfo { service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
     let bridges = [bridge("running"), bridge("failing")];
-    assert_eq!(problems(&nodes(ALL_UP), std::slice::from_ref(&group), &[])[0].kind, "behind");
-    let found = problems(&nodes(ALL_UP), std::slice::from_ref(&group), &bridges);
+    assert_eq!(problems(&nodes(ALL_UP), &[], std::slice::from_ref(&group), &[])[0].kind, "behind");
+    let found = problems(&nodes(ALL_UP), &[], std::slice::from_ref(&group), &bridges);
     let [problem] = found.as_slice() else { panic!("{found:?}") };
     assert_eq!(problem.title, "bridge.orders is failing");
     assert!(problem.detail.ends_with("1 event is pending."), "{}", problem.detail);
@@ -222,7 +222,7 @@ fn an_unreachable_broker_is_a_problem() {
     assert_eq!(problem.severity, 3);
 
     let tripped = GroupInfo { backlog: Some(open_breaker()), ..group };
-    let found = problems(&nodes(ALL_UP), &[tripped], &bridges);
+    let found = problems(&nodes(ALL_UP), &[], &[tripped], &bridges);
     assert_eq!(found.iter().map(|it| it.severity).collect::<Vec<_>>(), [4]);
 }
 

@@ -71,7 +71,7 @@ impl Admin {
     /// If the node has stopped or does not answer.
     pub async fn status(&self) -> Result<StatusInfo, CallError> {
         let checks = self.checks();
-        let OverviewInfo { problems, nodes, .. } = self.overview().await?;
+        let OverviewInfo { problems, nodes, instances, .. } = self.overview().await?;
         let NodeReport { identity, data_dir, uptime, log, .. } = self.reports.node();
         let query = move |replica: &Replica| {
             let (status, state) = (replica.status(), replica.state());
@@ -85,6 +85,7 @@ impl Admin {
                 role: role_text(status.role).to_owned(),
                 leader: status.leader.map(|leader| leader.to_string()),
                 nodes,
+                instances,
                 next_node: replica.next_node().to_string(),
                 term: status.term.get(),
                 commit_index: status.commit.get(),
@@ -100,7 +101,7 @@ impl Admin {
         self.reports.replica(query).await
     }
 
-    /// All topics, groups and nodes, and the problems that need attention. Also updates the metric
+    /// All topics, groups, nodes and instances, and the problems that need attention. Also updates the metric
     /// and the log lines of problems, so that they agree with the result.
     ///
     /// # Errors
@@ -111,9 +112,18 @@ impl Admin {
         let topics = self.topic_infos(topics, &groups, &view);
         let (nodes, groups) = (view.nodes(), self.group_infos(groups, &view).await?);
         let bridges = merge_bridges(view.bridges(), &groups);
-        let problems = problems(&nodes, &groups, &bridges);
+        let instances = view.instances();
+        let problems = problems(&nodes, &instances, &groups, &bridges);
         lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
-        Ok(OverviewInfo { time_ms: self.node.wall_ms(), problems, nodes, topics, groups, bridges })
+        Ok(OverviewInfo {
+            time_ms: self.node.wall_ms(),
+            problems,
+            nodes,
+            topics,
+            groups,
+            bridges,
+            instances,
+        })
     }
 
     /// The last hour, since this node was started.

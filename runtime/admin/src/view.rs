@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_api::{
-    BacklogInfo, BridgeInfo, EventTypeInfo, GroupInfo, NodeInfo, NodeWorkersInfo, time_text,
+    BacklogInfo, BridgeInfo, EventTypeInfo, GroupInfo, InstanceInfo, InstanceState, NodeInfo,
+    NodeWorkersInfo, time_text,
 };
 use tidings_log::DiskSpace;
 use tidings_node::reports::ServiceSummary;
@@ -15,7 +16,9 @@ use tidings_replica::{MemberStatus, Role};
 use tidings_types::id::NodeId;
 
 use crate::recorder::deliveries::DeliverySummary;
+use crate::view::instance::InstanceView;
 
+pub(crate) mod instance;
 pub(crate) mod leader;
 
 /// A node that needs longer is shown with its last known state.
@@ -36,6 +39,8 @@ pub(crate) struct LocalView {
     pub(crate) backlogs: BTreeMap<String, BacklogInfo>,
     /// The workers that have an event, by group and node. Empty unless the node leads.
     pub(crate) busy: BTreeMap<String, BTreeMap<String, u32>>,
+    /// The open instances. `None` unless the node leads.
+    pub(crate) instances: Option<Vec<InstanceView>>,
     pub(crate) bridges: Vec<BridgeInfo>,
     /// How each member of the cluster is doing. Only the leader knows that.
     pub(crate) members: Vec<MemberStatus>,
@@ -51,8 +56,23 @@ pub(crate) struct PeerView {
     pub(crate) since: Duration,
 }
 
-/// The views of all nodes, by node.
-pub(crate) struct ClusterView(pub(crate) Vec<LocalView>);
+/// The views of all nodes and instances, in the order of their ids.
+pub(crate) struct ClusterView {
+    pub(crate) nodes: Vec<LocalView>,
+    pub(crate) instances: Vec<InstanceView>,
+}
+
+/// The service of a group on one node or instance.
+struct Place<'a> {
+    /// Such as `n2` or `i7`.
+    name: &'a str,
+    /// The state of the process if it is not up. Then `service` is only its last known state.
+    absence: Option<&'a str>,
+    is_draining: bool,
+    /// The version of the program of an instance.
+    version: Option<&'a str>,
+    service: &'a ServiceSummary,
+}
 
 impl LocalView {
     pub(crate) fn leads(&self) -> bool {
@@ -62,17 +82,47 @@ impl LocalView {
 
 impl ClusterView {
     pub(crate) fn nodes(&self) -> Vec<NodeInfo> {
-        self.0.iter().map(|view| view.node.clone()).collect()
+        self.nodes.iter().map(|view| view.node.clone()).collect()
+    }
+
+    pub(crate) fn instances(&self) -> Vec<InstanceInfo> {
+        self.instances.iter().map(|view| view.info.clone()).collect()
+    }
+
+    /// The nodes and instances that have the service of a group.
+    fn places<'a>(&'a self, group: &'a str) -> impl Iterator<Item = Place<'a>> {
+        let nodes = self.nodes.iter().filter_map(move |LocalView { node, services, .. }| {
+            Some(Place {
+                name: &node.name,
+                absence: Some(node.state.as_str()).filter(|state| *state != "up"),
+                is_draining: node.drain.is_some(),
+                version: None,
+                service: services.get(group)?,
+            })
+        });
+        let instances =
+            self.instances.iter().filter_map(move |InstanceView { info, services, .. }| {
+                Some(Place {
+                    name: &info.id,
+                    absence: (info.state == InstanceState::Lost).then_some(info.state.as_str()),
+                    is_draining: info.state == InstanceState::Draining,
+                    version: Some(&info.version),
+                    service: services.get(group)?,
+                })
+            });
+        nodes.chain(instances)
     }
 
     pub(crate) fn publishers(&self, topic: &str) -> Vec<String> {
-        let publishers = self.0.iter().filter_map(|view| view.publishers.get(topic)).flatten();
+        let of_nodes = self.nodes.iter().map(|view| &view.publishers);
+        let all = of_nodes.chain(self.instances.iter().map(|view| &view.publishers));
+        let publishers = all.filter_map(|by_topic| by_topic.get(topic)).flatten();
         publishers.cloned().collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// The bridges, as each node that is up reports them.
     pub(crate) fn bridges(&self) -> impl Iterator<Item = BridgeInfo> {
-        let views = self.0.iter().filter(|view| view.node.state == "up");
+        let views = self.nodes.iter().filter(|view| view.node.state == "up");
         views.flat_map(|view| {
             view.bridges.iter().map(|bridge| {
                 let has_copied = bridge.last_copied_at.is_some();
@@ -83,7 +133,7 @@ impl ClusterView {
     }
 
     fn leader(&self) -> Option<&LocalView> {
-        self.0.iter().find(|view| view.leads())
+        self.nodes.iter().find(|view| view.leads())
     }
 
     /// Which events of a group wait, as the leader says.
@@ -91,62 +141,62 @@ impl ClusterView {
         self.leader()?.backlogs.get(group).cloned()
     }
 
+    /// The workers of one member of a group that have an event, as the leader says.
+    pub(crate) fn busy(&self, group: &str, member: &str) -> u32 {
+        let busy = self.leader().and_then(|leader| leader.busy.get(group)?.get(member));
+        busy.copied().unwrap_or_default()
+    }
+
     /// How delivery to a group is going, as the leader says.
     pub(crate) fn delivery(&self, group: &str) -> DeliverySummary {
         self.leader().and_then(|view| view.deliveries.get(group)).cloned().unwrap_or_default()
     }
 
-    /// Whether nodes run the group, and none of them has a handler for this event type.
+    /// Whether processes run the group, and none of them has a handler for this event type.
     pub(crate) fn ignores(&self, group: &str, kind: &str) -> bool {
-        let mut services = self.0.iter().filter_map(|view| view.services.get(group)).peekable();
+        let mut services = self.places(group).map(|place| place.service).peekable();
         let lacks_handler = |service: &ServiceSummary| {
             service.kinds.as_ref().is_some_and(|kinds| kinds.iter().all(|known| known != kind))
         };
         services.peek().is_some() && services.all(lacks_handler)
     }
 
-    /// Which running nodes handle an event type of a group, and which ignore it.
+    /// Which running nodes and instances handle an event type of a group, and which ignore it.
     pub(crate) fn event_type(&self, group: &str, kind: &str) -> EventTypeInfo {
         let mut info = EventTypeInfo { kind: kind.to_owned(), ..EventTypeInfo::default() };
-        let is_running = |view: &&LocalView| view.node.state == "up" && view.node.drain.is_none();
-        for view in self.0.iter().filter(is_running) {
-            let Some(service) = view.services.get(group) else { continue };
+        let running = self.places(group).filter(|it| it.absence.is_none() && !it.is_draining);
+        for Place { name, service, .. } in running {
             if service.kinds.as_ref().is_none_or(|kinds| kinds.iter().any(|known| known == kind)) {
-                info.handled_by.push(view.node.name.clone());
+                info.handled_by.push(name.to_owned());
             } else if service.ignored.contains(kind) {
-                info.ignored_by.push(view.node.name.clone());
+                info.ignored_by.push(name.to_owned());
             }
         }
         info
     }
 
-    /// Adds the workers of a group on all nodes, and the state that follows from them.
-    pub(crate) fn add_workers<'a>(&'a self, info: &mut GroupInfo) {
-        let of_node = |view: &'a LocalView| Some((view, view.services.get(&info.name)?));
-        let places: Vec<(&LocalView, &ServiceSummary)> =
-            self.0.iter().filter_map(of_node).collect();
-        let is_up = |place: &&(&LocalView, _)| place.0.node.state == "up";
+    /// Adds the workers of a group on all nodes and instances, and the state that follows from them.
+    pub(crate) fn add_workers(&self, info: &mut GroupInfo) {
+        let places: Vec<_> = self.places(&info.name).collect();
+        let up = || places.iter().filter(|place| place.absence.is_none()).map(|it| it.service);
         let states = ["running", "blocked", "starting", "draining", "stopped"];
-        let best = states.iter().find_map(|state| {
-            places.iter().filter(is_up).find(|(_, service)| service.state == *state)
-        });
-        let up = || places.iter().filter(is_up).map(|(_, service)| service);
+        let best = states.iter().find_map(|state| up().find(|service| service.state == *state));
         info.workers = up().map(|service| service.workers).sum();
         info.restarts = up().map(|service| service.restarts).sum();
-        info.state = best.map_or("not_running", |(_, service)| &service.state).to_owned();
-        if let Some((_, service)) = best.filter(|(_, service)| service.state == "stopped") {
+        info.state = best.map_or("not_running", |service| &service.state).to_owned();
+        if let Some(service) = best.filter(|service| service.state == "stopped") {
             info.reason.clone_from(&service.reason);
             info.state_since = Some(time_text(service.since_ms));
         }
-        let busy = self.leader().and_then(|leader| leader.busy.get(&info.name));
-        let workers = places.iter().map(|(view, service)| {
-            let is_up = view.node.state == "up";
+        let workers = places.iter().map(|&Place { name, absence, version, service, .. }| {
+            let is_up = absence.is_none();
             NodeWorkersInfo {
-                node: view.node.name.clone(),
-                state: if is_up { service.state.clone() } else { view.node.state.clone() },
+                node: name.to_owned(),
+                version: version.map(str::to_owned),
+                state: absence.unwrap_or(&service.state).to_owned(),
                 workers: service.workers,
                 running: if is_up { service.running } else { 0 },
-                busy: busy.and_then(|busy| busy.get(&view.node.name)).copied().unwrap_or_default(),
+                busy: self.busy(&info.name, name),
                 blocked_by: service.blocked_by.clone().filter(|_| is_up),
                 undecodable: if is_up { service.undecodable.clone() } else { Vec::new() },
             }

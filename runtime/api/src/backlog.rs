@@ -8,6 +8,9 @@ use crate::text::printable;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BacklogInfo {
+    /// The number for autoscalers: the group's lag, read or not, without the events that more workers cannot
+    /// start. It is 0 while the group is paused, and at least 1 while some event needs a worker later.
+    pub runnable: u64,
     /// Number of these events.
     pub events: u64,
     /// The reading limit: the leader reads no further event while this many are unsettled.

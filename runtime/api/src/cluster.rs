@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bridges::BridgeInfo;
 use crate::groups::GroupInfo;
+use crate::instances::InstanceInfo;
 use crate::topics::TopicInfo;
 
 /// Everything that changes while a cluster works, as one node sees it.
@@ -20,6 +21,8 @@ pub struct OverviewInfo {
     pub groups: Vec<GroupInfo>,
     #[serde(default)]
     pub bridges: Vec<BridgeInfo>,
+    #[serde(default)]
+    pub instances: Vec<InstanceInfo>,
 }
 
 /// A node of the cluster, as it described itself last.
@@ -34,6 +37,8 @@ pub struct NodeInfo {
     pub role: String,
     /// Where it listens for other nodes: `host:port`. Empty for a lone node.
     pub address: String,
+    /// Where it listens for service instances: `host:port`. `None` if it admits none.
+    pub instances_address: Option<String>,
     /// `voter`, `learner` (it receives the log and does not vote) or `joining`.
     pub member: String,
     /// `draining` or `drained`, if it hands over its work.
@@ -103,7 +108,7 @@ pub struct IncidentInfo {
     /// RFC 3339.
     pub time: String,
     /// `node_started`, `crash`, `service_stopped`, `service_restarted`, `delivery_paused`,
-    /// `delivery_resumed`, `leader_elected`, `node_unreachable` or `node_reachable`.
+    /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable` or `instance_lost`.
     pub kind: String,
     /// The node that noticed it.
     pub node: String,
@@ -157,6 +162,9 @@ pub struct StatusInfo {
     /// All nodes of the cluster, including this node.
     #[serde(default)]
     pub nodes: Vec<NodeInfo>,
+    /// The open service instances.
+    #[serde(default)]
+    pub instances: Vec<InstanceInfo>,
     /// A name for a new node. The names of removed nodes are never used again.
     #[serde(default)]
     pub next_node: String,

@@ -11,7 +11,8 @@ pub struct GroupInfo {
     pub name: String,
     /// The service without its node: `users` for the group `users.n1`.
     pub service: String,
-    /// The node of a broadcast service.
+    /// The owner of a broadcast service's group: a node (`n1`), an instance (`i7`), or the data directory of
+    /// an instance (`d` and 16 digits).
     pub node: Option<String>,
     /// `starting`, `running`, `paused`, `draining`, `stopped` or `not_running`.
     pub state: String,
@@ -25,9 +26,9 @@ pub struct GroupInfo {
     pub consecutive_failures: u32,
     /// Error text of an event that is retrying.
     pub last_error: Option<String>,
-    /// Nodes that run its workers.
+    /// Nodes and instances that run its workers.
     pub members: Vec<String>,
-    /// Workers on all nodes.
+    /// Workers on all nodes and instances.
     pub workers: u32,
     pub workers_by_node: Vec<NodeWorkersInfo>,
     /// Restarts of its workers and tasks since their nodes started.
@@ -89,12 +90,16 @@ pub struct ForgetInfo {
     pub dry_run: bool,
 }
 
-/// The workers of a group on one node.
+/// The workers of a group on one node or instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeWorkersInfo {
+    /// Such as `n2` or `i7`.
     pub node: String,
+    /// The version of the program of an instance; `None` for a node.
+    #[serde(default)]
+    pub version: Option<String>,
     /// State of the service there: `starting`, `running`, `blocked`, `draining` or `stopped`. If the
-    /// node is not up, the state of the node.
+    /// node is not up, the state of the node; `lost` for a lost instance.
     pub state: String,
     pub workers: u32,
     /// The number of `workers` that are not stopped or about to restart.

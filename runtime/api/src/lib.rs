@@ -6,8 +6,10 @@
 mod backlog;
 mod bridges;
 mod cluster;
+mod credentials;
 mod events;
 mod groups;
+mod instances;
 pub mod json;
 mod services;
 mod text;
@@ -22,6 +24,7 @@ pub use cluster::{
     CheckInfo, HistoryInfo, HistoryTotals, IncidentInfo, NodeInfo, OverviewInfo, ProblemInfo,
     StatusInfo,
 };
+pub use credentials::{CredentialInfo, IssuedCredential};
 pub use events::{
     AttemptInfo, CancelInfo, DeadLetterInfo, DeliveryHistoryInfo, DiscardInfo, EventInfo,
     GroupDeliveryInfo, RedriveInfo, RelatedEventInfo, RetryInfo, RetryingEventInfo,
@@ -31,6 +34,7 @@ pub use groups::{
     BlockedHandlerInfo, EventTypeInfo, ForgetInfo, GroupInfo, HandlerMsInfo, NodeWorkersInfo,
     SeekInfo, SubscriptionInfo, UndecodableInfo,
 };
+pub use instances::{InstanceInfo, InstanceServiceInfo, InstanceState};
 pub use services::{ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
 pub use text::{printable, shell_quote, time_text};
 pub use topics::TopicInfo;

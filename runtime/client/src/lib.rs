@@ -14,6 +14,8 @@ mod publish;
 
 mod node_client;
 
+mod credentials;
+
 pub mod launcher;
 
 pub use connection::{Connection, JSON, NDJSON, Response};

@@ -21,6 +21,8 @@ pub(crate) mod bridges;
 
 pub(crate) mod cluster;
 
+pub(crate) mod credentials;
+
 pub(crate) mod events;
 
 pub(crate) mod groups;

@@ -6,7 +6,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
-use tidings_types::name::{BadName, GroupName, TopicName};
+use tidings_types::name::{BadName, CredentialName, GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
 use crate::error_codes;
@@ -57,6 +57,10 @@ pub(crate) fn topic(name: String) -> Result<TopicName, Problem> {
 
 pub(crate) fn group(name: String) -> Result<GroupName, Problem> {
     GroupName::new(name).map_err(|error| bad_name("group", &error))
+}
+
+pub(crate) fn credential(name: String) -> Result<CredentialName, Problem> {
+    CredentialName::new(name).map_err(|error| bad_name("credential", &error))
 }
 
 fn bad_name(what: &str, error: &BadName) -> Problem {

@@ -5,8 +5,8 @@ use axum::http::Uri;
 use axum::routing::{MethodRouter, delete, get, post, put};
 
 use crate::api::{
-    Api, bridges, cluster, dead_letters, events, groups, probes, publish, scheduled, services,
-    topics,
+    Api, bridges, cluster, credentials, dead_letters, events, groups, probes, publish, scheduled,
+    services, topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
@@ -60,6 +60,15 @@ fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
         ("/v1/nodes/remove", Leader, post(cluster::remove)),
         ("/v1/nodes/continue-without", AnyNode, post(cluster::continue_without)),
         ("/v1/nodes/{node}/drain", AnyNode, post(cluster::drain)),
+        ("/v1/instances", AnyNode, get(cluster::instances)),
+        ("/v1/credentials", UpToDateNode, get(credentials::list).post(credentials::create)),
+        (
+            "/v1/credentials/{name}",
+            UpToDateNode,
+            get(credentials::show).delete(credentials::revoke),
+        ),
+        ("/v1/credentials/{name}/permissions", UpToDateNode, put(credentials::set_permissions)),
+        ("/v1/credentials/{name}/rotate", UpToDateNode, post(credentials::rotate)),
         ("/v1/history", AnyNode, get(cluster::history)),
         ("/v1/incidents", AnyNode, get(cluster::incidents)),
         ("/v1/bridges", AnyNode, get(bridges::list)),

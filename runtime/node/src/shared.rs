@@ -1,6 +1,7 @@
 //! State shared by the actors and handles of a node: identity, clock, disk, tables and metrics.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -87,6 +88,8 @@ pub(crate) struct Shared {
     pub(crate) uplink: Option<Arc<Uplink>>,
     /// The instances that are linked to this node.
     pub(crate) instances: InstanceLinks,
+    /// Set once this node listens for instances.
+    pub(crate) instances_address: OnceLock<SocketAddr>,
     /// Scales the leases between processes; `None` if no other process can run a group.
     pub(crate) timeout_factor: Option<u32>,
     /// The latest error of an instance, for its report.

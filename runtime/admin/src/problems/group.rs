@@ -70,6 +70,10 @@ impl GroupProblems<'_> {
         let (pending, since) = (self.pending(), self.group.state_since.clone());
         let paused = format!("{service} is paused");
         let (problem, command) = match (state.as_str(), paused_by.as_deref()) {
+            // The problem of the instances says more.
+            ("stopped", _) if !self.group.workers_by_node.iter().any(has_stopped_on_node) => {
+                return None;
+            }
             ("stopped", _) => {
                 let detail = format!(
                     "{pending} Fix the cause, then restart the service: it resumes where it stopped."
@@ -119,7 +123,7 @@ impl GroupProblems<'_> {
     /// The problem of one node while other nodes handle the events.
     fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
         let (GroupInfo { name, service, state, members, .. }, node) = (self.group, &place.node);
-        if place.state == "stopped" && state != "stopped" {
+        if has_stopped_on_node(place) && state != "stopped" {
             let title = format!("{service} has stopped on {node}");
             let problem =
                 self.problem(3, "stopped", title, "Other nodes handle its events.".into());
@@ -365,6 +369,11 @@ impl GroupProblems<'_> {
         });
         sentences.collect()
     }
+}
+
+fn has_stopped_on_node(place: &NodeWorkersInfo) -> bool {
+    let is_instance = place.version.is_some();
+    place.state == "stopped" && !is_instance
 }
 
 fn dead_letter_command(group: &str, event: &str) -> String {

@@ -93,6 +93,10 @@ impl TryFrom<String> for NodeName {
     }
 }
 
+pub(crate) async fn instances(State(api): State<Api>) -> ApiResult {
+    ok(&api.admin().instances().await?)
+}
+
 pub(crate) async fn history(State(api): State<Api>) -> ApiResult {
     ok(&api.admin().history())
 }

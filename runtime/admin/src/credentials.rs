@@ -1,0 +1,128 @@
+//! Credentials: list, show, create, change, rotate and revoke.
+
+use std::time::Duration;
+
+use tidings_api::{CredentialInfo, IssuedCredential, time_text};
+use tidings_node::error::{CallError, CommandError};
+use tidings_node::instance::Secret;
+use tidings_state::StateMachine;
+use tidings_types::credential::{Credential, Permissions};
+use tidings_types::layout::command::{Command, CredentialChange};
+use tidings_types::name::CredentialName;
+use tidings_types::seam::millis;
+use tracing::info;
+
+use crate::admin::Admin;
+use crate::error::FindError;
+
+impl Admin {
+    /// All credentials, by name.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn credentials(&self) -> Result<Vec<CredentialInfo>, CallError> {
+        let wall_ms = self.node.wall_ms();
+        let query = move |state: &StateMachine| {
+            state.credentials().filter_map(|(name, _)| describe(state, name, wall_ms)).collect()
+        };
+        self.node.read_state(query).await
+    }
+
+    /// One credential.
+    ///
+    /// # Errors
+    /// If the credential does not exist, or the node does not reply.
+    pub async fn credential(&self, name: &CredentialName) -> Result<CredentialInfo, FindError> {
+        let (wanted, wall_ms) = (name.clone(), self.node.wall_ms());
+        let found = self.node.read_state(move |state| describe(state, &wanted, wall_ms)).await?;
+        found.ok_or_else(|| FindError::NotFound { what: format!("credential {name}") })
+    }
+
+    /// Creates a credential with a new secret.
+    ///
+    /// # Errors
+    /// If the credential exists, a limit is reached, or the command fails.
+    pub async fn create_credential(
+        &self,
+        name: &CredentialName,
+        permissions: Permissions,
+    ) -> Result<IssuedCredential, FindError> {
+        let secret = Secret::generate(name.clone());
+        let (verifier, issued_ms) = (secret.verifier(), self.node.wall_ms());
+        let credential = Credential { permissions, verifier, issued_ms, previous: None };
+        self.change_credential(name, CredentialChange::Create(credential)).await?;
+        Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })
+    }
+
+    /// Replaces the permissions of a credential, also for its running instances.
+    ///
+    /// # Errors
+    /// If the credential does not exist, the permissions have too many names, or the command fails.
+    pub async fn set_permissions(
+        &self,
+        name: &CredentialName,
+        permissions: Permissions,
+    ) -> Result<CredentialInfo, FindError> {
+        self.change_credential(name, CredentialChange::SetPermissions(permissions)).await?;
+        self.credential(name).await
+    }
+
+    /// Gives a credential a new secret. The replaced secret stays valid for `keep_old`, and all earlier secrets
+    /// become invalid at once.
+    ///
+    /// # Errors
+    /// If the credential does not exist, or the command fails.
+    pub async fn rotate_credential(
+        &self,
+        name: &CredentialName,
+        keep_old: Duration,
+    ) -> Result<IssuedCredential, FindError> {
+        let secret = Secret::generate(name.clone());
+        let (verifier, wall_ms) = (secret.verifier(), self.node.wall_ms());
+        let rotate = CredentialChange::Rotate { verifier, wall_ms, keep_old_ms: millis(keep_old) };
+        self.change_credential(name, rotate).await?;
+        Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })
+    }
+
+    /// Deletes a credential, so that its instances exit. Returns its last description.
+    ///
+    /// # Errors
+    /// If the credential does not exist, or the command fails.
+    pub async fn revoke_credential(
+        &self,
+        name: &CredentialName,
+    ) -> Result<CredentialInfo, FindError> {
+        let info = self.credential(name).await?;
+        self.change_credential(name, CredentialChange::Revoke).await?;
+        Ok(info)
+    }
+
+    /// Every change leaves a line in the node's log, for audits.
+    async fn change_credential(
+        &self,
+        name: &CredentialName,
+        change: CredentialChange,
+    ) -> Result<(), CommandError> {
+        let action = match change {
+            CredentialChange::Create(_) => "create",
+            CredentialChange::SetPermissions(_) => "set_permissions",
+            CredentialChange::Rotate { .. } => "rotate",
+            CredentialChange::Revoke => "revoke",
+        };
+        self.node.run(Command::ChangeCredential { name: name.clone(), change }).await?;
+        info!(credential = name.as_str(), action, "credential changed");
+        Ok(())
+    }
+}
+
+fn describe(state: &StateMachine, name: &CredentialName, wall_ms: u64) -> Option<CredentialInfo> {
+    let Credential { permissions, issued_ms, previous, .. } = state.credential(name)?;
+    let old_expires_ms = previous.map(|old| old.expires_ms).filter(|&at_ms| wall_ms < at_ms);
+    Some(CredentialInfo {
+        name: name.to_string(),
+        permissions: permissions.clone(),
+        issued_at: time_text(*issued_ms),
+        old_secret_expires_at: old_expires_ms.map(time_text),
+        instances: state.instances().filter(|(_, it)| it.credential == *name).count() as u64,
+    })
+}

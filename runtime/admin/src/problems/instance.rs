@@ -1,0 +1,109 @@
+//! The problems of service instances. Instances with the same cause share one problem.
+
+use std::collections::BTreeMap;
+
+use tidings_api::{GroupInfo, InstanceInfo, InstanceState, NodeInfo, ProblemInfo};
+use tidings_types::limits::INSTANCE_SILENT_MAX;
+use tidings_types::name::service_of;
+
+use crate::problems::text::{count, problem};
+
+const COMMAND: &str = "tidings instance ls";
+/// Instances that a problem names.
+const NAMES_MAX: usize = 5;
+
+pub(super) fn of_instances(
+    instances: &[InstanceInfo],
+    nodes: &[NodeInfo],
+    groups: &[GroupInfo],
+) -> Vec<ProblemInfo> {
+    // An operator who revokes a credential expects its instances to go.
+    let wanted = instances.iter().filter(|instance| !instance.is_revoked);
+    let (lost, linked): (Vec<_>, Vec<_>) = wanted.partition(|it| it.state == InstanceState::Lost);
+    let mut problems = idle_services(&linked, groups);
+    problems.extend(lost_instances(&lost));
+    problems.extend(closed_ports(nodes).filter(|_| !instances.is_empty()));
+    problems
+}
+
+/// One problem for each credential.
+fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
+    let mut by_credential = BTreeMap::<&str, Vec<&str>>::new();
+    for instance in lost {
+        by_credential.entry(&instance.credential).or_default().push(&instance.id);
+    }
+    let describe = |(credential, ids): (&str, Vec<&str>)| {
+        let n_lost = count(ids.len() as u64, "instance", "instances");
+        ProblemInfo {
+            detail: format!(
+                "The leader has no link to {}, after a crash or a fault of the network. No event is lost. \
+                 An instance that stays away for {} s is closed.",
+                names(&ids),
+                INSTANCE_SILENT_MAX.as_secs()
+            ),
+            service: Some(credential.to_owned()),
+            command: COMMAND.to_owned(),
+            ..problem(2, "instance_lost", format!("{credential} has lost {n_lost}"))
+        }
+    };
+    by_credential.into_iter().map(describe).collect()
+}
+
+/// One problem for each service that has stopped, and one for each service that cannot start.
+fn idle_services(instances: &[&InstanceInfo], groups: &[GroupInfo]) -> Vec<ProblemInfo> {
+    let mut found = BTreeMap::<(&str, bool), (&String, Vec<&str>)>::new();
+    for instance in instances.iter().filter(|it| it.state != InstanceState::Draining) {
+        for service in
+            instance.services.iter().filter(|it| matches!(&*it.state, "starting" | "stopped"))
+        {
+            let Some(reason) = &service.reason else { continue };
+            let cause = (service_of(&service.group).0, service.state == "stopped");
+            found.entry(cause).or_insert((reason, Vec::new())).1.push(&instance.id);
+        }
+    }
+    let describe =
+        |((service, has_stopped), (reason, ids)): ((&str, bool), (&String, Vec<&str>))| {
+            let (kind, verb, advice) = match has_stopped {
+                true => {
+                    ("instance_stopped", "has stopped", "Fix the cause, then restart the process.")
+                }
+                false => {
+                    ("instance_cannot_start", "cannot start", "It starts once the cause is fixed.")
+                }
+            };
+            let is_running = groups.iter().any(|it| it.service == service && it.state == "running");
+            let (severity, consequence) = match is_running {
+                true => (3, "The service still runs elsewhere."),
+                false => (4, "Its events wait, and none is lost."),
+            };
+            ProblemInfo {
+                detail: format!("{consequence} {advice}"),
+                error: Some(reason.clone()),
+                service: Some(service.to_owned()),
+                command: COMMAND.to_owned(),
+                ..problem(severity, kind, format!("{service} {verb} on {}", names(&ids)))
+            }
+        };
+    found.into_iter().map(describe).collect()
+}
+
+/// Instances work only while they have a link to the leader, and any node can become the leader.
+fn closed_ports(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
+    let up = nodes.iter().filter(|node| node.state == "up");
+    let (open, closed): (Vec<_>, Vec<_>) = up.partition(|node| node.instances_address.is_some());
+    let closed: Vec<_> = closed.iter().map(|node| node.name.as_str()).collect();
+    (!open.is_empty() && !closed.is_empty()).then(|| ProblemInfo {
+        detail: "While such a node leads, no instance can publish or handle events. Set instances.listen \
+                 on all nodes, and restart the nodes that lacked it."
+            .to_owned(),
+        command: "tidings node ls".to_owned(),
+        ..problem(3, "instances_not_admitted", format!("Instances cannot connect to {}", names(&closed)))
+    })
+}
+
+fn names(all: &[&str]) -> String {
+    match all.split_at_checked(NAMES_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => all.join(", "),
+    }
+}

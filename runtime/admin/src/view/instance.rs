@@ -1,0 +1,236 @@
+//! The view of one instance: the facts that the cluster has, and the instance's own report.
+//!
+//! An instance is not trusted. Its texts are cut and made printable here, and its report counts only for the
+//! groups and topics that its credential allows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use tidings_api::{
+    BlockedHandlerInfo, InstanceInfo, InstanceServiceInfo, InstanceState, UndecodableInfo,
+    printable, time_text,
+};
+use tidings_node::instance::{InstanceReport, LinkedInstance};
+use tidings_node::reports::ServiceSummary;
+use tidings_state::StateMachine;
+use tidings_types::credential::Permissions;
+use tidings_types::id::NodeId;
+use tidings_types::limits::{GROUP_TYPES_MAX, ID_BYTES_MAX, PERMISSIONS_MAX};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
+
+/// Characters of a name, such as a version or an event type. No valid event type is cut.
+const NAME_CHARS_MAX: usize = ID_BYTES_MAX;
+/// Characters of an error.
+const MESSAGE_CHARS_MAX: usize = 1_000;
+/// Services of one instance, and publishers of one topic in it.
+const SERVICES_MAX: usize = PERMISSIONS_MAX;
+/// Workers or restarts of one service. Sums over all instances cannot overflow.
+const COUNT_MAX: u32 = 1_000_000;
+
+/// An instance, as one node describes it. Only the leader gets reports.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct InstanceView {
+    pub(crate) info: InstanceInfo,
+    /// The services that its credential allows, by group.
+    pub(crate) services: BTreeMap<String, ServiceSummary>,
+    /// The publishers, by topic.
+    pub(crate) publishers: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// An open instance in the replicated state.
+pub(crate) struct OpenInstance {
+    id: NodeId,
+    credential: CredentialName,
+    /// `None` if the credential is revoked.
+    permissions: Option<Permissions>,
+    groups: Vec<String>,
+    link: Option<LinkedInstance>,
+}
+
+impl OpenInstance {
+    /// All open instances, each with its link among `links`. It only copies, because the node waits meanwhile.
+    pub(crate) fn all(
+        state: &StateMachine,
+        mut links: BTreeMap<NodeId, LinkedInstance>,
+    ) -> Vec<Self> {
+        let mut groups = BTreeMap::<NodeId, Vec<String>>::new();
+        for (group, member, _) in state.memberships().filter(|(_, member, _)| member.is_instance())
+        {
+            let name = state.group_topics(group).map(|(name, _)| name.to_string());
+            groups.entry(member).or_default().extend(name);
+        }
+        let open = state.instances().map(|(id, instance)| Self {
+            id,
+            credential: instance.credential.clone(),
+            permissions: state.credential(&instance.credential).map(|it| it.permissions.clone()),
+            groups: groups.remove(&id).unwrap_or_default(),
+            link: links.remove(&id).filter(|link| link.incarnation == instance.incarnation),
+        });
+        open.collect()
+    }
+
+    pub(crate) fn view(self) -> InstanceView {
+        let Self { id, credential, permissions, groups, link } = self;
+        let no_report = InstanceReport::default();
+        let report = link.as_ref().and_then(|link| link.report.as_deref()).unwrap_or(&no_report);
+        let InstanceReport { program, last_error, .. } = report;
+        let services = report.services.iter().take(SERVICES_MAX);
+        let services: Vec<_> = services
+            .filter_map(|(group, it)| Some((GroupName::new(group).ok()?, checked_service(it))))
+            .collect();
+        let info = InstanceInfo {
+            id: id.to_string(),
+            credential: credential.to_string(),
+            is_revoked: permissions.is_none(),
+            program: name(&program.name),
+            version: name(&program.version),
+            host: name(&program.host),
+            pid: program.pid,
+            address: link.as_ref().map(|link| link.address.clone()).unwrap_or_default(),
+            state: state(link.as_ref().is_some_and(|link| link.is_up), report),
+            started_at: (0 < report.started_ms).then(|| time_text(report.started_ms)),
+            groups,
+            services: services.iter().map(service_info).collect(),
+            last_error: last_error.as_ref().map(|error| message(&error.message)),
+            last_error_at: last_error.as_ref().map(|error| time_text(error.at_ms)),
+        };
+        let permissions = permissions.unwrap_or_default();
+        let allowed = services.into_iter().filter(|(group, _)| permissions.may_join(group));
+        let mut services: BTreeMap<_, _> =
+            allowed.map(|(group, it)| (group.to_string(), it)).collect();
+        // A new leader knows the members of a group before it has their reports.
+        let member = || ServiceSummary { state: "running".to_owned(), ..ServiceSummary::default() };
+        for group in &info.groups {
+            services.entry(group.clone()).or_insert_with(member);
+        }
+        InstanceView { info, services, publishers: publishers(report, &permissions) }
+    }
+}
+
+const fn state(is_linked: bool, report: &InstanceReport) -> InstanceState {
+    match report {
+        _ if !is_linked => InstanceState::Lost,
+        InstanceReport { is_draining: true, .. } => InstanceState::Draining,
+        InstanceReport { is_ready: true, .. } => InstanceState::Ready,
+        _ => InstanceState::Starting,
+    }
+}
+
+fn service_info((group, service): &(GroupName, ServiceSummary)) -> InstanceServiceInfo {
+    let (state, reason) = (service.state.clone(), service.reason.clone());
+    InstanceServiceInfo { group: group.to_string(), state, reason }
+}
+
+fn publishers(
+    report: &InstanceReport,
+    permissions: &Permissions,
+) -> BTreeMap<String, BTreeSet<String>> {
+    let is_allowed =
+        |topic: &str| TopicName::new(topic).is_ok_and(|it| permissions.may_publish(&it));
+    let valid = |services: &BTreeSet<String>| {
+        let names = services.iter().filter(|service| GroupName::new(*service).is_ok());
+        names.take(SERVICES_MAX).cloned().collect()
+    };
+    let allowed = report.publishers.iter().filter(|(topic, _)| is_allowed(topic));
+    allowed.map(|(topic, services)| (topic.clone(), valid(services))).collect()
+}
+
+fn checked_service(service: &ServiceSummary) -> ServiceSummary {
+    let states = ["running", "blocked", "draining", "stopped"];
+    let state = states.into_iter().find(|state| *state == service.state).unwrap_or("starting");
+    let kinds =
+        |kinds: &Vec<String>| kinds.iter().take(GROUP_TYPES_MAX).map(|it| name(it)).collect();
+    // Problems put this event into a command that operators copy.
+    let is_event = |handler: &&BlockedHandlerInfo| {
+        handler.event.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@:".contains(&byte))
+    };
+    let blocked = |handler: &BlockedHandlerInfo| BlockedHandlerInfo {
+        worker: name(&handler.worker),
+        event: name(&handler.event),
+        since: name(&handler.since),
+    };
+    let undecodable = |found: &UndecodableInfo| UndecodableInfo {
+        kind: name(&found.kind),
+        events: found.events.min(COUNT_MAX.into()),
+        last_error: message(&found.last_error),
+        since: name(&found.since),
+    };
+    ServiceSummary {
+        state: state.to_owned(),
+        reason: service.reason.as_deref().map(message),
+        since_ms: service.since_ms,
+        workers: service.workers.min(COUNT_MAX),
+        running: service.running.min(COUNT_MAX),
+        restarts: service.restarts.min(COUNT_MAX.into()),
+        kinds: service.kinds.as_ref().map(kinds),
+        ignored: service.ignored.iter().take(GROUP_TYPES_MAX).map(|it| name(it)).collect(),
+        blocked_by: service.blocked_by.as_ref().filter(is_event).map(blocked),
+        undecodable: service.undecodable.iter().take(GROUP_TYPES_MAX).map(undecodable).collect(),
+    }
+}
+
+fn name(text: &str) -> String {
+    shown(text, NAME_CHARS_MAX)
+}
+
+fn message(text: &str) -> String {
+    shown(text, MESSAGE_CHARS_MAX)
+}
+
+fn shown(text: &str, n_chars_max: usize) -> String {
+    let mut chars = text.chars();
+    let start = printable(&chars.by_ref().take(n_chars_max).collect::<String>());
+    if chars.next().is_some() { start + "…" } else { start }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+    use tidings_types::id::Incarnation;
+
+    use super::*;
+
+    fn view_of(report: Option<serde_json::Value>) -> InstanceView {
+        let permissions = json!({"consume": {"billing": ["orders"]}, "publish": ["invoices"]});
+        let report = report.map(|report| Arc::new(serde_json::from_value(report).unwrap()));
+        let (incarnation, address) = (Incarnation::new(1), String::new());
+        let instance = OpenInstance {
+            id: NodeId::instance(7),
+            credential: CredentialName::new("billing").unwrap(),
+            permissions: Some(serde_json::from_value(permissions).unwrap()),
+            groups: vec!["billing".to_owned()],
+            link: Some(LinkedInstance { incarnation, address, is_up: true, report }),
+        };
+        instance.view()
+    }
+
+    #[test]
+    fn a_report_cannot_control_a_terminal_or_speak_for_other_teams() {
+        let blocked_by = json!({"worker": "worker 0", "event": "orders@1; true", "since": ""});
+        let InstanceView { info, services, publishers } = view_of(Some(json!({
+            "program": {"version": "1\u{1b}[2J", "host": "é".repeat(5_000)},
+            "services": {
+                "billing": {"state": "up", "workers": u32::MAX, "blocked_by": blocked_by},
+                "mail": {"state": "stopped", "reason": "a\nb"},
+                "No Name": {},
+            },
+            "publishers": {"invoices": ["billing", "<b>"], "orders": ["billing"]},
+        })));
+        assert_eq!(info.version, r"1\u{1b}[2J");
+        assert_eq!(info.host, "é".repeat(NAME_CHARS_MAX) + "…");
+        let reasons: Vec<_> = info.services.iter().map(|it| it.reason.as_deref()).collect();
+        assert_eq!(reasons, [None, Some(r"a\nb")]);
+        assert_eq!(services.keys().collect::<Vec<_>>(), ["billing"]);
+        let ServiceSummary { state, workers, blocked_by, .. } = &services["billing"];
+        assert_eq!((state.as_str(), *workers, blocked_by), ("starting", COUNT_MAX, &None));
+        assert_eq!(json!(publishers), json!({"invoices": ["billing"]}));
+    }
+
+    #[test]
+    fn a_member_runs_its_group_before_its_first_report() {
+        assert_eq!(view_of(None).services["billing"].state, "running");
+    }
+}
