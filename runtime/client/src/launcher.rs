@@ -18,6 +18,8 @@
 // In dependency order: each module uses only the modules above it.
 pub mod error;
 
+mod files;
+
 pub mod certificates;
 
 pub mod ports;
@@ -25,6 +27,10 @@ pub mod ports;
 pub mod process;
 
 pub mod temporary;
+
+pub mod project;
+
+pub mod credentials;
 
 pub mod node_lock;
 

@@ -142,6 +142,16 @@ impl From<LaunchError> for CliError {
                 let down = command_for(&dir, "tidings down");
                 ("T0607", format!("see `{logs}`; `{down}` stops all nodes"))
             }
+            LaunchError::Project { .. } => {
+                return Self::Usage { what, help: "docs/project.md describes the project file" };
+            }
+            LaunchError::NoService { .. } => {
+                return Self::Usage { what, help: "`tidings ps` lists the instances" };
+            }
+            LaunchError::NoServiceProgram { .. } => {
+                let help = "build it, or correct `command` in the project file; a path is relative to that file";
+                return Self::Usage { what, help };
+            }
             LaunchError::NotVoting { .. } => {
                 ("T0619", "they continue; `tidings status -w` shows how far they are".into())
             }

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, OpenOptions};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -17,6 +16,7 @@ use tidings_link::certs::{AUTHORITY, AUTHORITY_KEY};
 use tidings_types::id::NodeId;
 
 use crate::launcher::error::LaunchError;
+use crate::launcher::files::{absolute, make_private_dir, removed, write_private_file};
 use crate::launcher::lone_node::LoneNode;
 use crate::launcher::node::{ClusterNode, DATA, StartedNode};
 use crate::launcher::{certificates, ports};
@@ -276,38 +276,8 @@ pub fn command_for(dir: &Path, command: &str) -> String {
     format!("{command} --dir {}", shell_quote(&dir.to_string_lossy()))
 }
 
-fn removed(path: &Path, result: io::Result<()>) -> Result<(), LaunchError> {
-    match result {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(LaunchError::file(path, error))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn absolute(path: &Path) -> Result<PathBuf, LaunchError> {
-    std::path::absolute(path).map_err(|error| LaunchError::file(path, error))
-}
-
 fn work_dir() -> Result<PathBuf, LaunchError> {
     env::current_dir().map_err(|error| LaunchError::file(Path::new("."), error))
-}
-
-fn make_private_dir(path: &Path) -> Result<(), LaunchError> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|error| LaunchError::file(path, error))
-}
-
-/// Settings may have tokens.
-fn write_private_file(path: &Path, text: &str) -> Result<(), LaunchError> {
-    let write = || {
-        let unfinished = path.with_extension("tmp");
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        options.open(&unfinished)?.write_all(text.as_bytes())?;
-        fs::rename(&unfinished, path)
-    };
-    write().map_err(|error: io::Error| LaunchError::file(path, error))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Why nodes could not be started, signalled or stopped.
+//! Why nodes or instances could not be started, signalled or stopped.
 
 use std::io;
 use std::ops::Range;
@@ -11,6 +11,7 @@ use thiserror::Error;
 use tidings_config::error::ConfigError;
 use tidings_link::certs::CertsError;
 use tidings_types::id::NodeId;
+use tidings_types::name::CredentialName;
 
 use crate::error::ClientError;
 
@@ -35,7 +36,7 @@ pub enum LaunchError {
     TooFewPorts { first: u16, n_nodes: u16 },
     #[error("port {port} cannot be used: {cause}")]
     PortInUse { port: u16, cause: io::Error },
-    #[error("found no two free ports in a row in {searched:?}")]
+    #[error("found no three free ports in a row in {searched:?}")]
     NoFreePorts { searched: Range<u16> },
     #[error("cannot signal {node} (process {pid}): {cause}")]
     NotSignalled { node: NodeId, pid: Pid, cause: io::Error },
@@ -48,6 +49,13 @@ pub enum LaunchError {
     NotReady { dir: PathBuf, node: NodeId, waited: Duration, reason: String },
     #[error("the new nodes have not received the whole log after {waited:?}")]
     NotVoting { waited: Duration },
+    /// The project file cannot be read, or has a mistake.
+    #[error("{}: {reason}", file.display())]
+    Project { file: PathBuf, reason: String },
+    #[error("{} has no service {name}; its services are: {known}", file.display())]
+    NoService { file: PathBuf, name: String, known: String },
+    #[error("the service {service} has no executable program `{}`", program.display())]
+    NoServiceProgram { service: CredentialName, program: PathBuf },
 }
 
 impl LaunchError {

@@ -1,4 +1,4 @@
-//! A node as a child process, which is killed on drop.
+//! A node or an instance as a child process, which is killed on drop.
 
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -17,13 +17,17 @@ use crate::connection::Connection;
 /// How often a process is checked while a caller waits for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The command line of a node, from which it can be started any number of times.
+/// The command line of a node or an instance, from which it can be started any number of times.
 #[derive(Clone, Debug, Default)]
 pub struct NodeCommand {
     pub path: PathBuf,
     pub arguments: Vec<OsString>,
     /// Variables in addition to the variables of this process.
     pub variables: Vec<(String, String)>,
+    /// Variables of this process that the program does not inherit.
+    pub hidden_variables: Vec<String>,
+    /// The directory in which the program starts; by default the current directory.
+    pub work_dir: Option<PathBuf>,
     /// The file to which standard error is appended.
     pub log: PathBuf,
 }
@@ -41,7 +45,7 @@ impl NodeCommand {
         log: impl Into<PathBuf>,
     ) -> Self {
         let arguments = arguments.into_iter().map(Into::into).collect();
-        Self { path: program.into(), arguments, variables: Vec::new(), log: log.into() }
+        Self { path: program.into(), arguments, log: log.into(), ..Self::default() }
     }
 
     /// Passes a setting, such as `http.port`, in its variable.
@@ -55,7 +59,18 @@ impl NodeCommand {
     /// has started it ends. That also works if this process gets SIGKILL.
     #[must_use]
     pub fn attached(self, tidings: &Path) -> Self {
-        let mut arguments = vec!["attached".into(), "--".into(), self.path.into()];
+        self.through(tidings, "attached")
+    }
+
+    /// Starts the program through this `tidings` binary, so that it survives this process and its
+    /// terminal.
+    #[must_use]
+    pub(crate) fn detached(self, tidings: &Path) -> Self {
+        self.through(tidings, "detached")
+    }
+
+    fn through(self, tidings: &Path, command: &str) -> Self {
+        let mut arguments = vec![command.into(), "--".into(), self.path.into()];
         arguments.extend(self.arguments);
         Self { path: tidings.to_owned(), arguments, ..self }
     }
@@ -68,6 +83,12 @@ impl NodeCommand {
     pub fn command(&self) -> io::Result<Command> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(&self.path);
+        for name in &self.hidden_variables {
+            command.env_remove(name);
+        }
+        if let Some(dir) = &self.work_dir {
+            command.current_dir(dir);
+        }
         command.args(&self.arguments).envs(self.variables.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         Ok(command)

@@ -1,6 +1,7 @@
 //! Ports, certificates and directories of nodes that run only as long as a command or a test.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use tidings_config::config::ClusterConfig;
@@ -16,7 +17,7 @@ use crate::launcher::process::NodeCommand;
 #[derive(Clone, Debug)]
 pub struct TemporaryNode {
     pub id: NodeId,
-    /// The HTTP port on 127.0.0.1. The next port is for the other nodes.
+    /// The HTTP port on 127.0.0.1. The next two ports are for the other nodes and for instances.
     pub port: u16,
     /// The data directory, which the node creates.
     pub data: PathBuf,
@@ -33,6 +34,12 @@ impl TemporaryNode {
             .setting("cluster.nodes", show_nodes(&self.cluster.nodes))
             .setting("cluster.address", &self.cluster.address)
             .setting("cluster.certs", self.cluster.certs.display())
+    }
+
+    /// The address that is reserved for the setting `instances.listen`, which
+    /// [`configure`](Self::configure) leaves to the caller.
+    pub fn instances_address(&self) -> SocketAddr {
+        ports::instances_address(self.port)
     }
 }
 
