@@ -1,0 +1,64 @@
+//! The clients of JetStream: `async-nats` over plain TCP, with pull consumers and an acknowledgement per message.
+
+use std::time::Duration;
+
+use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::{self, Context, stream};
+use futures_util::StreamExt;
+use tokio::time::sleep;
+
+use crate::client::{self, Load, Meter, OUTSTANDING_MAX, PAYLOAD_BYTES, now_us};
+use crate::process::Result;
+
+/// The variable with the addresses of the servers.
+pub(crate) const SERVERS: &str = "NATS_SERVERS";
+const STREAM: &str = "bench";
+/// A new cluster needs seconds to elect its leader.
+const CREATE_ATTEMPTS: u32 = 100;
+
+async fn connect() -> Result<Context> {
+    let servers = std::env::var(SERVERS)?;
+    let options = async_nats::ConnectOptions::new().retry_on_initial_connect();
+    Ok(jetstream::new(options.connect(servers.split(',').collect::<Vec<_>>()).await?))
+}
+
+pub(crate) async fn create(num_replicas: usize) -> Result<()> {
+    let mut context = connect().await?;
+    context.set_timeout(Duration::from_millis(500));
+    let config = stream::Config { name: STREAM.to_owned(), num_replicas, ..Default::default() };
+    for _ in 0..CREATE_ATTEMPTS {
+        if context.create_stream(config.clone()).await.is_ok() {
+            println!("ready");
+            return Ok(());
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    Err("JetStream does not create the stream".into())
+}
+
+pub(crate) async fn publish(load: Load) -> Result<()> {
+    let context = connect().await?;
+    context.get_stream(STREAM).await?;
+    let submit = async |_| {
+        let mut payload = now_us().to_le_bytes().to_vec();
+        payload.resize(PAYLOAD_BYTES, b'x');
+        let ack = context.publish(STREAM, payload.into()).await?;
+        Ok(async { Ok(ack.await.map(drop)?) })
+    };
+    client::publish(load, submit).await
+}
+
+pub(crate) async fn consume(group: &str, n_events: usize) -> Result<()> {
+    let (durable_name, meter) = (Some(format!("g{group}")), Meter::new(n_events));
+    let config = pull::Config { durable_name, max_ack_pending: 10_000, ..Default::default() };
+    let consumer = connect().await?.create_consumer_on_stream(config, STREAM).await?;
+    let mut messages = consumer.stream().max_messages_per_batch(OUTSTANDING_MAX).messages().await?;
+    println!("ready");
+    while let Some(message) = messages.next().await.transpose()? {
+        meter.received(u64::from_le_bytes(
+            *message.payload.first_chunk().ok_or("a foreign message")?,
+        ));
+        message.ack().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! The nodes and the clients of tidings. Clients are service instances with the default settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings::node::Running;
+use tidings::prelude::*;
+use tidings_admin::NodeInternals;
+use tidings_node::instance::Secret;
+use tidings_types::credential::{Credential, Permissions};
+use tidings_types::layout::command::{Command, CredentialChange};
+use tidings_types::name::{CredentialName, GroupName};
+use tokio::time::sleep;
+
+use crate::client::{self, Load, Meter, PAYLOAD_BYTES, next_question, now_us};
+use crate::process::Result;
+
+const GROUPS: [&str; 12] =
+    ["g0", "g1", "g2", "g3", "g4", "g5", "g6", "g7", "g8", "g9", "g10", "g11"];
+const N_KEYS: u32 = 10_000;
+/// The JSON of an event without its padding.
+const FIELDS_BYTES: usize = 53;
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "bench", type = "bench.sent.v1", key = key)]
+struct Sent {
+    key: u32,
+    sent_us: u64,
+    padding: String,
+}
+
+struct Sink<const IDX: usize>(Arc<Meter>);
+
+impl<const IDX: usize> Service for Sink<IDX> {
+    #[allow(clippy::indexing_slicing, reason = "a wrong index is a compile error")]
+    const GROUP: &'static str = GROUPS[IDX];
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::sent)
+    }
+}
+
+impl<const IDX: usize> Sink<IDX> {
+    async fn sent(&mut self, event: Sent, _: &mut Cx) -> Handled {
+        self.0.received(event.sent_us);
+        Ok(())
+    }
+}
+
+/// Runs a node, and answers the questions `credential` and `leads`.
+pub(crate) async fn node() -> Result<()> {
+    let node = Node::from_env()?.start().await?;
+    loop {
+        match next_question().await?.as_str() {
+            "credential" => println!("{}", create_credential(&node).await?.expose()),
+            "leads" => println!("{}", node.handle().is_leader()),
+            _ => return Ok(()),
+        }
+    }
+}
+
+async fn create_credential(node: &Running) -> Result<Secret> {
+    let (name, mut permissions) = (CredentialName::new("bench")?, Permissions::default());
+    permissions.publish.insert(Sent::TOPIC.parse()?);
+    for group in GROUPS {
+        permissions.consume.insert(GroupName::new(group)?, permissions.publish.clone());
+    }
+    let secret = Secret::generate(name.clone());
+    let credential =
+        Credential { permissions, verifier: secret.verifier(), issued_ms: 0, previous: None };
+    node.handle()
+        .run(Command::ChangeCredential { name, change: CredentialChange::Create(credential) })
+        .await?;
+    Ok(secret)
+}
+
+async fn start_when_ready(node: Node) -> Result<Running> {
+    let instance = node.start().await?;
+    while !instance.handle().instance_checks().iter().all(|check| check.ok) {
+        sleep(Duration::from_millis(5)).await;
+    }
+    Ok(instance)
+}
+
+pub(crate) async fn publish(load: Load) -> Result<()> {
+    let instance = start_when_ready(Node::from_env()?).await?;
+    let publisher = instance.publisher();
+    let submit = async |number| {
+        let padding = "x".repeat(PAYLOAD_BYTES - FIELDS_BYTES);
+        let receipt =
+            publisher.submit(&Sent { key: number % N_KEYS, sent_us: now_us(), padding }).await?;
+        Ok(async { Ok(receipt.await.map(drop)?) })
+    };
+    client::publish(load, submit).await
+}
+
+pub(crate) async fn consume(group: usize, n_events: usize) -> Result<()> {
+    let (node, meter) = (Node::from_env()?, Arc::new(Meter::new(n_events)));
+    macro_rules! with_sink {
+        ($($idx:literal)*) => {
+            match group {
+                $($idx => node.service(move || Sink::<$idx>(Arc::clone(&meter))),)*
+                _ => return Err(format!("there are {} groups", GROUPS.len()).into()),
+            }
+        };
+    }
+    let _instance = start_when_ready(with_sink!(0 1 2 3 4 5 6 7 8 9 10 11)).await?;
+    println!("ready");
+    next_question().await.map(drop)
+}

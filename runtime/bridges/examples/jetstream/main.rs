@@ -1,0 +1,137 @@
+//! Compares tidings with NATS JetStream, with servers, publisher and consumers as separate processes.
+//!
+//! ```text
+//! cargo run --release -p tidings-bridges --features nats --example jetstream -- compare|fleet
+//! ```
+//!
+//! `nats-server` must be on the `PATH`. The program starts itself for every other role. `docs/comparison.md`
+//! describes the method and has the results.
+#![allow(clippy::print_stdout, reason = "the results are its output")]
+
+mod at_nats;
+mod at_tidings;
+mod client;
+mod process;
+mod servers;
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use crate::client::{Load, now_us};
+use crate::process::{Process, Result, first_line_of_any};
+use crate::servers::{Servers, System};
+
+const N_RUNS: usize = 3;
+const N_GROUPS: usize = 2;
+const THROUGHPUT: Load = Load { n_events: 200_000, per_second: None };
+const LATENCY: Load = Load { n_events: 5_000, per_second: Some(1_000) };
+const N_SERVICES: usize = 12;
+const N_INSTANCES: usize = 10;
+const IDLE_FOR: Duration = Duration::from_secs(10);
+
+fn main() -> Result<()> {
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+    let runtime = tokio::runtime::Runtime::new;
+    match *arguments {
+        ["compare"] => [1, 3].into_iter().try_for_each(compare),
+        ["fleet"] => fleet(),
+        ["node"] => runtime()?.block_on(at_tidings::node()),
+        ["tidings", "publish", load] => runtime()?.block_on(at_tidings::publish(load.parse()?)),
+        ["tidings", "consume", group, n] => {
+            runtime()?.block_on(at_tidings::consume(group.parse()?, n.parse()?))
+        }
+        ["nats", "create", n_replicas] => runtime()?.block_on(at_nats::create(n_replicas.parse()?)),
+        ["nats", "publish", load] => runtime()?.block_on(at_nats::publish(load.parse()?)),
+        ["nats", "consume", group, n] => runtime()?.block_on(at_nats::consume(group, n.parse()?)),
+        _ => Err("expected `compare` or `fleet`".into()),
+    }
+}
+
+/// The figures of one run.
+#[derive(Clone, Copy)]
+struct Figures {
+    events_per_s: f64,
+    p99_ms: f64,
+    idle_consumer_mib: f64,
+}
+
+/// A row of the table: its name, its load, its number of groups, and its figure.
+type Row = (&'static str, Load, usize, fn(Figures) -> f64);
+
+fn compare(n_nodes: usize) -> Result<()> {
+    let rows: [Row; 4] = [
+        ("publish, events/s", THROUGHPUT, 0, |it| it.events_per_s),
+        ("end to end, events/s", THROUGHPUT, N_GROUPS, |it| it.events_per_s),
+        ("p99 at 1,000/s, ms", LATENCY, 1, |it| it.p99_ms),
+        ("idle consumer, MiB", Load { n_events: 1, per_second: None }, 1, |it| {
+            it.idle_consumer_mib
+        }),
+    ];
+    for (name, load, n_groups, figure) in rows {
+        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        // In turns, so that a change of the machine's speed affects both.
+        for _ in 0..N_RUNS {
+            ours.push(figure(run(&Servers::start(System::Tidings, n_nodes)?, load, n_groups)?));
+            theirs.push(figure(run(&Servers::start(System::Nats, n_nodes)?, load, n_groups)?));
+        }
+        let (ours, theirs) = (median(ours), median(theirs));
+        let ratio = ours / theirs;
+        println!(
+            "{n_nodes} nodes  {name:22} tidings {ours:9.1}  JetStream {theirs:9.1}  ratio {ratio:.2}"
+        );
+    }
+    Ok(())
+}
+
+fn run(servers: &Servers, load: Load, n_groups: usize) -> Result<Figures> {
+    let consumers = (0..n_groups).map(|group| servers.consumer(group, load.n_events));
+    let consumers = consumers.collect::<Result<Vec<_>>>()?;
+    let idle_consumer_mib =
+        consumers.first().map(Process::resident_mib).transpose()?.unwrap_or_default();
+    let mut publisher = servers.publisher(load)?;
+    let [began_us, mut ended_us] = publisher.ask("go")?.numbers()?;
+    let mut p99_us = 0;
+    for consumer in &consumers {
+        let [last_us, own_p99_us] = consumer.next_line()?.numbers()?;
+        (ended_us, p99_us) = (ended_us.max(last_us), p99_us.max(own_p99_us));
+    }
+    let events_per_s = load.n_events as f64 * 1e6 / (ended_us - began_us) as f64;
+    Ok(Figures { events_per_s, p99_ms: p99_us as f64 / 1e3, idle_consumer_mib })
+}
+
+/// Many idle instances on three nodes: the load of the leader, and the pause after its kill.
+fn fleet() -> Result<()> {
+    let mut servers = Servers::start(System::Tidings, 3)?;
+    let service =
+        |group| (0..N_INSTANCES).map(|_| servers.consumer(group, 1)).collect::<Result<Vec<_>>>();
+    let services = (0..N_SERVICES).map(service).collect::<Result<Vec<_>>>()?;
+    let mut publisher = servers.publisher(Load { n_events: 1, per_second: None })?;
+    let leader = servers.take_leader()?;
+    let cpu_before = leader.cpu_time()?;
+    sleep(IDLE_FOR);
+    let percent = 100.0 * (leader.cpu_time()? - cpu_before).div_duration_f64(IDLE_FOR);
+    let mib = leader.resident_mib()?;
+    println!(
+        "{N_SERVICES} services with {N_INSTANCES} instances each, idle: the leader uses {percent:.1} % of a core and {mib:.0} MiB"
+    );
+
+    let killed_us = now_us();
+    drop(leader);
+    publisher.ask("go")?;
+    let mut resumed_us = killed_us;
+    for instances in &services {
+        let [handled_us, _] = first_line_of_any(instances)?.numbers()?;
+        resumed_us = resumed_us.max(handled_us);
+    }
+    println!(
+        "every service has handled a new event {} ms after the kill of the leader",
+        (resumed_us - killed_us) / 1_000
+    );
+    Ok(())
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+}
