@@ -35,7 +35,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, Incarnation, WorkerId};
-use tidings_types::limits::{MEMBER_LEASE, MEMBER_RECEIVED_BYTES, PING_INTERVAL, RETURN_AFTER};
+use tidings_types::limits::{
+    MEMBER_LEASE, MEMBER_RECEIVED_BYTES, PING_INTERVAL, RESUME_BYTES_MAX, RETURN_AFTER,
+};
 
 use crate::declaration::Declaration;
 use crate::member::held_batch::HeldBatch;
@@ -259,6 +261,27 @@ impl Member {
         let (incarnation, number) = (self.incarnation, self.n_sessions);
         self.session = Some(SessionId { incarnation, number });
         self.received_bytes = 0;
+        for part in self.resume() {
+            self.send(ToLeader::Resume(part));
+        }
+        if self.timeout_factor.is_some() {
+            self.ping(now);
+        }
+    }
+
+    /// Gives up all events, as after a removal, if no link could carry the resume. That takes many emitted
+    /// events and a log that has not committed for long. Returns whether it has given them up.
+    pub(crate) fn shrink_resume<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) -> bool {
+        let is_too_large = RESUME_BYTES_MAX < self.resume().iter().map(Resume::n_bytes).sum();
+        if is_too_large {
+            for group in self.groups.keys().copied().collect::<Vec<_>>() {
+                self.removed(now, group, out);
+            }
+        }
+        is_too_large
+    }
+
+    fn resume(&self) -> Vec<Resume> {
         let describe = |(&group, service): (&GroupId, &Service)| {
             Some(MemberService {
                 group,
@@ -274,12 +297,7 @@ impl Member {
             let held = service.batches.iter().filter(|(_, held)| !held.is_void);
             held.for_each(|(&batch, held)| parts.add(held.to_resume(group, batch)));
         }
-        for part in parts.finish() {
-            self.send(ToLeader::Resume(part));
-        }
-        if self.timeout_factor.is_some() {
-            self.ping(now);
-        }
+        parts.finish()
     }
 
     fn ping_if_due(&mut self, now: Duration) {

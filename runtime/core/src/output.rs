@@ -89,6 +89,8 @@ pub enum Note {
     Delivery(Notice),
     /// This process was removed from a group. It joins again.
     RemovedFromGroup(GroupId),
+    /// This process has dropped its unconfirmed outcomes, because they were too large to be sent.
+    OutcomesDropped,
     /// A group that this process serves no longer exists.
     GroupDeleted(GroupId),
     /// This instance may not join a group again, because its permissions have changed. It keeps trying.

@@ -582,6 +582,9 @@ impl<R> Process<R> {
     fn leader_found(&mut self, now: StepTime, leader: Leader, out: &mut Vec<Output<R>>) {
         self.search.found(leader);
         self.producer.set_has_leader(now.mono, true);
+        if leader != Leader::This && self.member.shrink_resume(now.mono, out) {
+            out.push(Output::Note(Note::OutcomesDropped));
+        }
         self.member.start_session(now.mono);
         self.exchange_delivery_messages(now, out);
         self.send_waiting(now, out);

@@ -50,7 +50,10 @@ pub(crate) async fn await_catch_up(instance: NodeHandle, group: GroupName) {
     let (question, mut ends) = (Question::Positions(group.clone()), None);
     let mut backoff = Backoff::new(RETRY_INTERVAL, STARTING_INTERVAL);
     while instance.commands.pubsub.get_status() < ActorStatus::Stopping {
-        if let Ok(positions) = instance.ask::<Vec<(Offset, Offset)>>(&question).await {
+        if let Ok(positions) = instance.ask::<Vec<(Offset, Offset)>>(&question).await
+            // The group may have been deleted, or its permission withdrawn.
+            && !positions.is_empty()
+        {
             let ends = ends.get_or_insert_with(|| positions.clone());
             if positions.iter().zip(ends).all(|((floor, _), (_, end))| floor >= end) {
                 return instance

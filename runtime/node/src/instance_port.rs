@@ -112,7 +112,10 @@ async fn decide(
     if let Ok(admitted) = look_up(node, applicant).await {
         return Ok(admitted);
     }
-    node.catch_up().await.map_err(|_| Refusal::NoLeader)?;
+    // A lone node has applied its last entries only once it leads.
+    if node.catch_up().await.is_err() || (node.shared.carrier.is_none() && !node.is_leader()) {
+        return Err(Refusal::NoLeader);
+    }
     match look_up(node, applicant).await {
         Err(Refusal::Closed) if !applicant.is_open => {}
         decision => return decision,

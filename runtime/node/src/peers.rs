@@ -22,7 +22,7 @@ pub(crate) struct Peers {
     pub(crate) requests: PendingRequests,
     /// Callers that wait until this node has applied a log entry.
     until_applied: Vec<(LogIndex, RpcReplyPort<()>)>,
-    /// Linked nodes that need a majority to shut down.
+    /// Linked nodes and instances that need a majority to shut down.
     pub(crate) leaving: BTreeSet<NodeId>,
     until_drained: Vec<RpcReplyPort<()>>,
     /// Whether this node is drained; `None` unless it is shutting down.
@@ -50,6 +50,15 @@ impl Peers {
         // Callers that have stopped waiting.
         self.until_applied.retain(|(_, port)| !port.is_closed());
         self.until_applied.push((index, port));
+    }
+
+    /// A process that is shutting down has said whether it still needs a majority.
+    pub(crate) fn set_drained(&mut self, process: NodeId, is_drained: bool) {
+        if is_drained {
+            self.leaving.remove(&process);
+        } else {
+            self.leaving.insert(process);
+        }
     }
 
     pub(crate) fn wait_until_drained(&mut self, port: RpcReplyPort<()>) {

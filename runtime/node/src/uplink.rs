@@ -40,6 +40,9 @@ use crate::messages::ToPubSub;
 const REDIAL_SOON: Duration = Duration::from_millis(50);
 /// The pause while the instance works, and only lacks links to followers.
 const REDIAL_LATER: Duration = Duration::from_secs(1);
+/// After this time without a leader, addresses that have a link are dialled too: they may lead to further nodes.
+/// An election takes less, and must not start a flood of handshakes.
+const REDIAL_LINKED_AFTER: Duration = Duration::from_secs(2);
 /// Dials of one address that run at the same time. A dial into a cut network must not delay the next one.
 const DIALS_PER_ADDRESS_MAX: usize = 4;
 
@@ -124,6 +127,10 @@ struct Links {
     /// The nodes of the cluster, as far as they are known.
     nodes: BTreeSet<NodeId>,
     up: BTreeMap<NodeId, (SocketAddr, Sender)>,
+    /// The latest addresses of each name. They stay in use while a lookup is slow or fails.
+    addresses: BTreeMap<String, Vec<SocketAddr>>,
+    /// The names whose lookup is running.
+    resolving: BTreeSet<String>,
     /// The number of running dials of each address.
     dialling: BTreeMap<SocketAddr, usize>,
     /// The nodes with which a connection is past its greeting. A node keeps only the newest link of an
@@ -224,14 +231,27 @@ impl Uplink {
     /// Keeps a link to each node. Dropping the future breaks all links, as a crash does.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut rng = SplitMix::new(u128::from_le_bytes(self.nonce.get()) as u64);
-        let (mut connections, mut later) = (JoinSet::new(), Instant::now());
+        let (mut tasks, mut later) = (JoinSet::new(), Instant::now());
+        let mut redial_linked_at = Instant::now() + REDIAL_LINKED_AFTER;
+        // The first dial should not wait for a second round.
+        self.look_up_names(&mut tasks);
+        let _ = timeout(REDIAL_SOON, async { while tasks.join_next().await.is_some() {} }).await;
         while !(self.lock().is_stopping || self.is_refused()) {
-            while connections.try_join_next().is_some() {}
-            let is_due = !self.has_leader.load(Ordering::Relaxed) || later <= Instant::now();
-            if is_due && self.lacks_link() {
-                later = Instant::now() + REDIAL_LATER;
-                for address in self.addresses_to_dial().await {
-                    connections.spawn(Arc::clone(&self).connect(address));
+            while tasks.try_join_next().is_some() {}
+            let (now, has_leader) = (Instant::now(), self.has_leader.load(Ordering::Relaxed));
+            let redials_linked = !has_leader && redial_linked_at <= now;
+            if has_leader || redials_linked {
+                redial_linked_at =
+                    now + if has_leader { REDIAL_LINKED_AFTER } else { REDIAL_LATER };
+            }
+            let is_later = later <= now && (!has_leader || self.lacks_link());
+            if is_later {
+                later = now + REDIAL_LATER;
+                self.look_up_names(&mut tasks);
+            }
+            if is_later || !has_leader {
+                for address in self.addresses_to_dial(redials_linked) {
+                    tasks.spawn(Arc::clone(&self).connect(address));
                 }
             }
             // The instances of a cluster lose a node at the same moment, and must not dial it together.
@@ -239,32 +259,31 @@ impl Uplink {
                 .await;
         }
         self.stop();
-        while !self.lock().up.is_empty() && connections.join_next().await.is_some() {}
+        while !self.lock().up.is_empty() && tasks.join_next().await.is_some() {}
     }
 
-    /// Without a leader, the instance may not know all nodes: the leader may have joined since.
     fn lacks_link(&self) -> bool {
         let links = self.lock();
-        !self.has_leader.load(Ordering::Relaxed)
-            || links.nodes.iter().any(|node| !links.up.contains_key(node))
+        links.nodes.iter().any(|node| !links.up.contains_key(node))
     }
 
-    async fn addresses_to_dial(&self) -> Vec<SocketAddr> {
-        let mut lookups = JoinSet::new();
-        for name in self.names.iter().cloned() {
-            let resolving = timeout(LINK_SILENT_MAX, self.dialer.resolve(name.clone()));
-            lookups.spawn(async {
-                (name, resolving.await.unwrap_or_else(|elapsed| Err(elapsed.into())))
+    fn look_up_names(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
+        for name in self.names.iter().filter(|&name| self.lock().resolving.insert(name.clone())) {
+            let (uplink, name) = (Arc::clone(self), name.clone());
+            tasks.spawn(async move {
+                // The resolver of the system has timeouts of its own.
+                match uplink.dialer.resolve(name.clone()).await {
+                    Ok(addresses) => drop(uplink.lock().addresses.insert(name.clone(), addresses)),
+                    Err(error) => uplink.note_problem(name.clone(), &error),
+                }
+                uplink.lock().resolving.remove(&name);
             });
         }
-        let mut addresses = BTreeSet::new();
-        for (name, resolved) in lookups.join_all().await {
-            match resolved {
-                Ok(resolved) => addresses.extend(resolved),
-                Err(error) => self.note_problem(name, &error),
-            }
-        }
+    }
+
+    fn addresses_to_dial(&self, redials_linked: bool) -> Vec<SocketAddr> {
         let mut links = self.lock();
+        let mut addresses: BTreeSet<_> = links.addresses.values().flatten().copied().collect();
         let is_current = |at: &String| {
             self.names.contains(at) || at.parse().is_ok_and(|at| addresses.contains(&at))
         };
@@ -274,7 +293,7 @@ impl Uplink {
         let is_balanced = n_ipv4.max(addresses.len() - n_ipv4) < links.nodes.len();
         addresses.retain(|address| {
             let is_linked = links.up.values().any(|(linked, _)| linked == address);
-            (is_balanced || !is_linked)
+            (is_balanced || redials_linked || !is_linked)
                 && links.dialling.get(address).is_none_or(|&n| n < DIALS_PER_ADDRESS_MAX)
         });
         addresses.iter().for_each(|&address| *links.dialling.entry(address).or_default() += 1);

@@ -302,6 +302,8 @@ pub const CHECK_DELAYED_AFTER: Duration = Duration::from_millis(300);
 pub const RESUME_EVENTS_MAX: usize = 32_768;
 /// Batches per group that a member may report when it resumes its session.
 pub const RESUME_BATCHES_MAX: usize = RESUME_EVENTS_MAX;
+/// Size of a whole resume. A member with more drops its outcomes, so their events are handled again.
+pub const RESUME_BYTES_MAX: usize = 24 * MIB;
 /// Size of one part of a resume message, unless the emitted events of one transaction need more.
 pub const RESUME_PART_BYTES_MAX: usize = 256 * KIB;
 
@@ -347,6 +349,10 @@ pub const LINK_STRANGERS_MAX: usize = 64;
 const _: () = assert!(
     3 * LINK_PING_INTERVAL.as_millis() < LINK_SILENT_MAX.as_millis(),
     "a few late pings must not end a link"
+);
+const _: () = assert!(
+    (RESUME_BYTES_MAX + 2 * FRAME_BYTES_MAX) as u64 <= LINK_UNCONFIRMED_BYTES_MAX,
+    "a resume is queued at once; if it ended its link, the member would reconnect for ever"
 );
 const _: () = assert!(
     LINK_PING_BYTES + 2 * FRAME_BYTES_MAX as u64 <= LINK_UNCONFIRMED_BYTES_MAX / 2,

@@ -48,6 +48,7 @@ impl PubSubActor {
             },
             InstanceEvent::Down(end) => {
                 links.set_down(instance);
+                state.peers.leaving.remove(&instance);
                 debug!(%instance, reason = end.reason, "instance disconnected");
                 if end.is_broken && state.process.leader() == Leader::This {
                     let message = format!(
@@ -78,6 +79,7 @@ impl PubSubActor {
             PeerMessage::Process(message) => {
                 self.step(myself, Input::Message { from, message }, state)
             }
+            PeerMessage::ShuttingDown { is_drained } => state.peers.set_drained(from, is_drained),
             PeerMessage::AskTime { asked } => self.tell_time(from, asked, state),
             PeerMessage::Request { id, request: PeerRequest::Instance(question) } => {
                 self.answer_instance((from, id), &question, state);

@@ -45,9 +45,7 @@ impl PubSubActor {
                 self.shared.lock_halted().remove(&peer);
                 let message = format!("{peer} is reachable");
                 self.shared.note_incident(IncidentKind::NodeReachable, None, message);
-                if let Some(is_drained) =
-                    state.peers.is_drained.filter(|_| !self.shared.is_instance())
-                {
+                if let Some(is_drained) = state.peers.is_drained {
                     self.shared.send(peer, &PeerMessage::ShuttingDown { is_drained });
                 }
                 self.step(myself, Input::LinkUp { peer, version }, state);
@@ -85,12 +83,7 @@ impl PubSubActor {
             }
             PeerMessage::Request { id, request } => self.answer(from, id, request, state),
             PeerMessage::Reply { id, reply } => state.peers.requests.replied(from, id, reply),
-            PeerMessage::ShuttingDown { is_drained: false } => {
-                state.peers.leaving.insert(from);
-            }
-            PeerMessage::ShuttingDown { is_drained: true } => {
-                state.peers.leaving.remove(&from);
-            }
+            PeerMessage::ShuttingDown { is_drained } => state.peers.set_drained(from, is_drained),
             PeerMessage::Removed => self.removed(from),
             PeerMessage::AskTime { asked } => self.tell_time(from, asked, state),
             PeerMessage::Time { asked, reading } => self.time_told(from, asked, reading, state),
@@ -221,9 +214,6 @@ impl PubSubActor {
     /// Tells the other nodes whether this node still needs them for its shutdown.
     pub(super) fn leave(&self, is_drained: bool, state: &mut State) {
         state.peers.is_drained = Some(is_drained);
-        if self.shared.is_instance() {
-            return;
-        }
         for &peer in state.peers.linked.keys() {
             self.shared.send(peer, &PeerMessage::ShuttingDown { is_drained });
         }

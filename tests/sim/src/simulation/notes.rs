@@ -42,6 +42,7 @@ impl Simulation {
             Note::RejoinForbidden(forbidden) => {
                 self.trace.line(self.now_us, || format!("{id} cannot join again: {forbidden}"));
             }
+            Note::OutcomesDropped => unreachable!("simulated handlers emit little"),
             Note::GroupDeleted(group) => {
                 self.trace.line(self.now_us, || format!("{id} serves {group}, which was deleted"));
             }

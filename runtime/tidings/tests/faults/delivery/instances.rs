@@ -11,8 +11,15 @@ impl<P: Version> Jobs<P> {
         cx.emit(NewTopic::from(job.task.clone()));
         self.0.run(vec![job.task]).await
     }
+
+    async fn dump(&mut self, job: Job, cx: &mut Cx) -> Handled {
+        let task = Task { key: "x".repeat(900_000), ..Task::default() };
+        cx.emit(NewTopic { key: job.key, task });
+        self.0.run(vec![job.task]).await
+    }
 }
 
+version!(Dumping, |plan| plan.workers(40).on(Jobs::dump));
 version!(Auditing, |plan| plan.on(Jobs::audit));
 version!(Broadcast, |plan| plan.broadcast().on(Jobs::one::<Job>));
 version!(Both, |plan| plan.on(Jobs::one::<Job>).on(Jobs::one::<NewTopic>));
@@ -273,4 +280,20 @@ async fn a_broadcast_service_starts_over_unless_it_has_a_data_directory() {
     let published = instance.publisher().publish(&job).await.unwrap();
     instance.publisher().wait_for(GROUP, &published, 5.secs()).await.unwrap();
     assert_eq!(platform.calls.n_done("own"), 1);
+}
+
+/// The handlers finish while the instance has no leader, so it holds all their outcomes.
+#[tokio::test(start_paused = true)]
+async fn outcomes_that_no_link_can_carry_are_produced_again() {
+    let platform = Platform::new(&["audits"]).await;
+    let instance = platform.start::<Dumping>().await;
+    instance.publisher().publish(&NewTopic::from(Task::default())).await.unwrap();
+    let task =
+        |idx: u64| Task { key: format!("key{idx}"), sleep_ms: 3_000 + 10 * idx, ..Task::default() };
+    publish::<Job>(platform.node(), (0..40).map(task)).await;
+    until(|| platform.calls.of("key").len() == 40).await;
+    instance.isolate();
+    platform.calls.until_done("key", 40).await;
+    instance.reconnect();
+    until(|| platform.calls.of("key").len() == 80).await;
 }
