@@ -13,6 +13,8 @@ mod certs;
 
 mod config;
 
+mod credential;
+
 mod dead;
 
 mod detached;
@@ -26,6 +28,8 @@ mod group_forget;
 mod group_text;
 
 mod group;
+
+mod instance;
 
 mod kill;
 
@@ -106,6 +110,12 @@ pub(crate) enum Command {
     /// Nodes of the cluster: list, add, replace, drain, remove
     #[command(subcommand, visible_alias = "n")]
     Node(node::Command),
+    /// Service instances, which run services and store no events: list
+    #[command(subcommand, visible_alias = "i")]
+    Instance(instance::Command),
+    /// Credentials of services: create, list, allow, deny, rotate, revoke
+    #[command(subcommand)]
+    Credential(credential::Command),
     /// Bridges to NATS, Kafka and RabbitMQ: list, show, pause, resume
     #[command(subcommand)]
     Bridge(bridge::Command),
@@ -160,6 +170,8 @@ impl Command {
             Self::Group(command) => wait_for(group::run(context, command)),
             Self::Service(command) => wait_for(service::run(context, command)),
             Self::Node(command) => wait_for(node::run(context, command)),
+            Self::Instance(command) => wait_for(instance::run(context, command)),
+            Self::Credential(command) => wait_for(credential::run(context, command)),
             Self::Bridge(command) => wait_for(bridge::run(context, command)),
             Self::Dead(command) => wait_for(dead::run(context, command)),
             Self::Scheduled(command) => wait_for(scheduled::run(context, command)),

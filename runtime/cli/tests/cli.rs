@@ -74,8 +74,26 @@ fn help_names_every_command() {
     assert!(output.status.success());
     let help = stdout(&output);
     for command in [
-        "serve", "publish", "tail", "event", "topic", "group", "dead", "status", "log", "config",
-        "up", "down", "ps", "logs", "kill", "pause", "revive", "certs",
+        "serve",
+        "publish",
+        "tail",
+        "event",
+        "topic",
+        "group",
+        "dead",
+        "status",
+        "log",
+        "config",
+        "up",
+        "down",
+        "ps",
+        "logs",
+        "kill",
+        "pause",
+        "revive",
+        "certs",
+        "credential",
+        "instance",
     ] {
         assert!(help.contains(&format!("\n  {command} ")), "{command} is not in\n{help}");
     }

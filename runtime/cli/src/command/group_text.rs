@@ -3,16 +3,25 @@
 use tidings::api::{BacklogInfo, EventTypeInfo, GroupInfo, printable};
 use tidings_command::output::{count, count_noun, table};
 
-/// Paragraphs on the waiting events, on the workers of each node, and on the event types. Empty
+/// Paragraphs on the waiting events, on the workers of each node and instance, and on the event types. Empty
 /// paragraphs are left out.
 pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
     let mut paragraphs = group.backlog.as_ref().map(backlog).unwrap_or_default();
+    let has_instances = group.workers_by_node.iter().any(|place| place.version.is_some());
     let nodes = group.workers_by_node.iter().map(|place| {
         let [workers, busy] = [place.workers, place.busy].map(|n| count(n.into()));
         let is_member = if group.members.contains(&place.node) { "yes" } else { "no" };
-        vec![place.node.clone(), place.state.clone(), is_member.to_owned(), workers, busy]
+        let mut cells =
+            vec![place.node.clone(), place.state.clone(), is_member.to_owned(), workers, busy];
+        cells
+            .extend(has_instances.then(|| place.version.clone().unwrap_or_else(|| "-".to_owned())));
+        cells
     });
-    paragraphs.extend(filled(&["NODE", "STATE", "MEMBER", "WORKERS", "BUSY"], nodes));
+    let header: &[_] = match has_instances {
+        true => &["PROCESS", "STATE", "MEMBER", "WORKERS", "BUSY", "VERSION"],
+        false => &["NODE", "STATE", "MEMBER", "WORKERS", "BUSY"],
+    };
+    paragraphs.extend(filled(header, nodes));
     let types = group.types.iter().map(|EventTypeInfo { kind, handled_by, ignored_by }| {
         let list = |nodes: &[String]| if nodes.is_empty() { "-".into() } else { nodes.join(", ") };
         vec![kind.clone(), list(handled_by), list(ignored_by)]

@@ -15,7 +15,7 @@ use tidings_types::offset::EventPosition;
 pub(crate) enum Command {
     /// Show services with their tasks and workers, current events and last crashes
     Tree {
-        /// Only the service of this group; from another node if this one does not run it
+        /// Only the service of this group; from another node or an instance if this node does not run it
         group: Option<String>,
     },
     /// Restart a service on all nodes, also if it has stopped. Its events in flight are redelivered
@@ -38,7 +38,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     output.one(&services, |services| tree(services))?;
     match services.iter().find(|service| service.state == "stopped") {
         Some(service) => output.next(&[&format!("tidings group show {}", service.group)]),
-        None if services.is_empty() => output.hint("no services run on this node"),
+        None if services.is_empty() => {
+            output.hint("no services run on this node");
+            output.next(&["tidings instance ls"]);
+        }
         None => output.next(&["tidings group ls"]),
     }
     Ok(())
@@ -59,13 +62,18 @@ fn tree(services: &[ServiceInfo]) -> String {
 
 fn of_service(service: &ServiceInfo) -> String {
     let ServiceInfo { group, node, state, strategy, restarts, .. } = service;
-    let strategy = strategy.replace('_', " ");
+    // An instance reports neither its strategy nor its children.
+    let strategy =
+        if strategy.is_empty() { "an instance".to_owned() } else { strategy.replace('_', " ") };
     let restarts = count_noun(*restarts, "restart");
     let mut lines = vec![format!("{group}   {state} on {node}   {strategy}   {restarts}")];
     lines.extend(service.reason.iter().map(|reason| format!("│  {reason}")));
     let mut children: Vec<_> = service.children.iter().map(of_child).collect();
     if 0 < service.omitted {
-        let omitted = count_noun(service.omitted.into(), "more worker");
+        let omitted = count_noun(
+            service.omitted.into(),
+            if children.is_empty() { "worker" } else { "more worker" },
+        );
         children.push(format!("{omitted}   {} of all {} are busy", service.busy, service.workers));
     }
     for (idx, child) in children.iter().enumerate() {

@@ -9,6 +9,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 use tidings_config::quantity::{show_duration, show_size};
 
+use crate::command::instance::instances_table;
 use crate::command::node::nodes_table;
 
 /// Commands that are suggested for problems.
@@ -108,6 +109,10 @@ fn show(status: &StatusInfo) -> String {
             count_noun(status.groups, "group")
         ),
     ];
+    let own = status.nodes.iter().find(|it| it.name == *node);
+    if let Some(address) = own.and_then(|it| it.instances_address.as_ref()) {
+        lines.push(format!("  admits   instances on {address}"));
+    }
     for check in &status.checks {
         let mark = match check.ok {
             false => "FAIL",
@@ -120,6 +125,9 @@ fn show(status: &StatusInfo) -> String {
     lines.extend(status.problems.iter().flat_map(problem_lines));
     if status.nodes.len() > 1 {
         lines.extend([String::new(), nodes_table(&status.nodes)]);
+    }
+    if !status.instances.is_empty() {
+        lines.extend([String::new(), instances_table(&status.instances)]);
     }
     lines.join("\n")
 }

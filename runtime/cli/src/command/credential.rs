@@ -1,0 +1,281 @@
+//! `tidings credential`: create, list, change, rotate and revoke the credentials of services.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::Subcommand;
+use tidings::api::{CredentialInfo, IssuedCredential};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count, count_noun, table};
+use tidings_config::quantity::parse_duration;
+use tidings_types::credential::{Permissions, TopicPattern};
+use tidings_types::name::{BadName, CredentialName, GroupName, service_of};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Create a credential, and print its secret once
+    #[command(after_help = CREATE_EXAMPLE)]
+    Create(Grants),
+    /// List credentials with their permissions
+    Ls,
+    /// Add permissions, also for running instances
+    Allow(Grants),
+    /// Withdraw permissions, also from running instances
+    Deny(Grants),
+    /// Replace the secret, and print the new secret once
+    Rotate {
+        /// Name of the credential
+        #[arg(value_parser = parse_name)]
+        name: CredentialName,
+        /// How long the old secret stays valid, such as 24h. With 0s, instances that have only the old
+        /// secret exit
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        keep_old: Duration,
+    },
+    /// Delete a credential; its instances exit
+    Revoke {
+        /// Name of the credential
+        #[arg(value_parser = parse_name)]
+        name: CredentialName,
+    },
+}
+
+const CREATE_EXAMPLE: &str = "Example:
+  secret=$(tidings credential create billing --consume billing=orders,payments --publish invoices)
+  TIDINGS_CONNECT=127.0.0.1:7272 TIDINGS_CREDENTIAL=$secret ./billing";
+
+const HEADER: [&str; 6] =
+    ["CREDENTIAL", "CONSUME", "PUBLISH", "INSTANCES", "ISSUED", "OLD-SECRET-UNTIL"];
+
+/// A credential, and permissions that it gains or loses.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Grants {
+    /// Name of the credential, usually the name of its program
+    #[arg(value_parser = parse_name)]
+    name: CredentialName,
+    /// A group and the topics that it reads; repeat the flag for more groups
+    #[arg(long, value_name = "GROUP=TOPIC,...")]
+    consume: Vec<Consume>,
+    /// Topics to publish to. In both flags, a topic can be a prefix such as 'orders.*'
+    #[arg(long, value_name = "TOPIC,...", value_delimiter = ',')]
+    publish: Vec<TopicPattern>,
+}
+
+/// The value of one `--consume`.
+#[derive(Clone, Debug)]
+struct Consume {
+    group: GroupName,
+    topics: BTreeSet<TopicPattern>,
+}
+
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    let (client, output) = (context.client()?, &context.output);
+    match command {
+        Command::Create(grants) => {
+            let permissions = grants.added_to(Permissions::default());
+            print_secret(output, &client.create_credential(&grants.name, &permissions).await?)?;
+            if permissions == Permissions::default() {
+                output.hint("it allows nothing yet");
+                output.next(&[&format!(
+                    "tidings credential allow {} --consume GROUP=TOPIC",
+                    grants.name
+                )]);
+            } else {
+                output.hint("start the program with TIDINGS_CONNECT=HOST:PORT and TIDINGS_CREDENTIAL=SECRET");
+                output.next(&["tidings instance ls"]);
+            }
+        }
+        Command::Ls => {
+            let credentials = client.credentials().await?;
+            output.list(&credentials, &HEADER, cells)?;
+            output.next(&[match credentials.is_empty() {
+                true => "tidings credential create NAME --consume GROUP=TOPIC --publish TOPIC",
+                false => "tidings instance ls",
+            }]);
+        }
+        Command::Allow(grants) => change(context, &grants, |now| Ok(grants.added_to(now))).await?,
+        Command::Deny(grants) => change(context, &grants, |now| grants.taken_from(now)).await?,
+        Command::Rotate { name, keep_old } => {
+            let rotated = client.rotate_credential(&name, keep_old).await?;
+            print_secret(output, &rotated)?;
+            output.hint(&match &rotated.credential.old_secret_expires_at {
+                Some(time) => format!("the old secret is valid until {time}"),
+                None => "the old secret is no longer valid".to_owned(),
+            });
+            output.hint(
+                "write the new secret to TIDINGS_CREDENTIAL_FILE, or restart the instances with it",
+            );
+            output.next(&["tidings instance ls"]);
+        }
+        Command::Revoke { name } => {
+            output.one(&client.revoke_credential(&name).await?, |it| {
+                format!(
+                    "credential {name} is revoked; it had {}",
+                    count_noun(it.instances, "instance")
+                )
+            })?;
+            output.next(&["tidings instance ls"]);
+        }
+    }
+    Ok(())
+}
+
+/// Standard output gets the secret alone, so that a shell can capture it.
+fn print_secret(output: &Output, issued: &IssuedCredential) -> Result<(), CliError> {
+    output.one(issued, |issued| issued.secret.clone())?;
+    let name = &issued.credential.name;
+    output.hint(&format!("keep this secret of the credential {name}: it cannot be shown again"));
+    Ok(())
+}
+
+async fn change(
+    context: &Context,
+    grants: &Grants,
+    edit: impl FnOnce(Permissions) -> Result<Permissions, CliError>,
+) -> Result<(), CliError> {
+    if grants.consume.is_empty() && grants.publish.is_empty() {
+        let what = "no permission is named".to_owned();
+        return Err(CliError::Usage { what, help: "add --consume GROUP=TOPIC or --publish TOPIC" });
+    }
+    let client = context.client()?;
+    let permissions = edit(client.credential(&grants.name).await?.permissions)?;
+    let changed = client.set_permissions(&grants.name, &permissions).await?;
+    context.output.one(&changed, |changed| table(&HEADER, [cells(changed)].into_iter()))?;
+    context.output.hint("the permissions apply to running instances too");
+    context.output.next(&["tidings instance ls"]);
+    Ok(())
+}
+
+impl Grants {
+    fn added_to(&self, mut permissions: Permissions) -> Permissions {
+        for Consume { group, topics } in &self.consume {
+            permissions.consume.entry(group.clone()).or_default().extend(topics.iter().cloned());
+        }
+        permissions.publish.extend(self.publish.iter().cloned());
+        permissions
+    }
+
+    /// A group without topics is withdrawn too.
+    fn taken_from(&self, mut permissions: Permissions) -> Result<Permissions, CliError> {
+        for Consume { group, topics } in &self.consume {
+            let granted = permissions.consume.entry(group.clone()).or_default();
+            self.withdraw(&format!("--consume {group}="), topics, granted)?;
+            if granted.is_empty() {
+                permissions.consume.remove(group);
+            }
+        }
+        self.withdraw(
+            "--publish ",
+            &self.publish.iter().cloned().collect(),
+            &mut permissions.publish,
+        )?;
+        Ok(permissions)
+    }
+
+    /// Fails unless the topics are really forbidden afterwards, so that an operator never relies on a denial that
+    /// has no effect.
+    fn withdraw(
+        &self,
+        flag: &str,
+        topics: &BTreeSet<TopicPattern>,
+        granted: &mut BTreeSet<TopicPattern>,
+    ) -> Result<(), CliError> {
+        let remaining = &*granted - topics;
+        for topic in topics {
+            let covers = |pattern: &&TopicPattern| {
+                pattern
+                    .to_string()
+                    .strip_suffix('*')
+                    .is_some_and(|start| topic.to_string().starts_with(start))
+            };
+            let fault = match remaining.iter().find(covers) {
+                Some(pattern) => format!("would still allow `{flag}{topic}` through `{pattern}`"),
+                None if granted.contains(topic) => continue,
+                None => format!("does not have `{flag}{topic}`"),
+            };
+            return Err(CliError::Usage {
+                what: format!("credential {} {fault}; nothing was changed", self.name),
+                help: "name permissions as `tidings credential ls` shows them",
+            });
+        }
+        *granted = remaining;
+        Ok(())
+    }
+}
+
+impl FromStr for Consume {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (group, topics) =
+            text.split_once('=').ok_or("expected GROUP=TOPIC, such as billing=orders,payments")?;
+        if let (service, Some(_)) = service_of(group) {
+            return Err(format!(
+                "name the service {service}, which covers the groups of all its processes"
+            ));
+        }
+        let topics: Result<_, _> = topics.split(',').map(str::parse).collect();
+        Ok(Self {
+            group: GroupName::new(group).map_err(|error| format!("group {error}"))?,
+            topics: topics.map_err(|error| format!("topic {error}"))?,
+        })
+    }
+}
+
+fn parse_name(text: &str) -> Result<CredentialName, BadName> {
+    CredentialName::new(text)
+}
+
+fn cells(credential: &CredentialInfo) -> Vec<String> {
+    let Permissions { consume, publish } = &credential.permissions;
+    let list = |topics: &BTreeSet<_>| {
+        topics.iter().map(TopicPattern::to_string).collect::<Vec<_>>().join(",")
+    };
+    let groups: Vec<_> =
+        consume.iter().map(|(group, topics)| format!("{group}={}", list(topics))).collect();
+    let cells = [
+        credential.name.clone(),
+        groups.join(" "),
+        list(publish),
+        count(credential.instances),
+        credential.issued_at.clone(),
+        credential.old_secret_expires_at.clone().unwrap_or_default(),
+    ];
+    cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn grants(consume: &str, publish: &str) -> Grants {
+        Grants {
+            name: CredentialName::new("billing").unwrap(),
+            consume: consume.split_whitespace().map(|it| it.parse().unwrap()).collect(),
+            publish: publish.split_whitespace().map(|it| it.parse().unwrap()).collect(),
+        }
+    }
+
+    #[test]
+    fn a_denial_takes_effect_or_fails() {
+        let granted = grants("a=x,y b=x a=z", "eu.* eu.paris us").added_to(Permissions::default());
+        let deny = |consume, publish| grants(consume, publish).taken_from(granted.clone());
+        let expected = json!({"consume": {"a": ["y", "z"]}, "publish": ["us"]});
+        assert_eq!(json!(deny("a=x b=x", "eu.* eu.paris").unwrap()), expected);
+        for (consume, publish, fault) in [
+            ("b=y", "", "does not have `--consume b=y`"),
+            ("c=x", "", "does not have `--consume c=x`"),
+            ("", "eu.paris", "would still allow `--publish eu.paris` through `eu.*`"),
+        ] {
+            let error = deny(consume, publish).unwrap_err().to_string();
+            assert!(error.contains(fault), "{error}");
+        }
+        for invalid in ["a", "a=", "=x", "a=x,", "a.i7=x"] {
+            assert!(invalid.parse::<Consume>().is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! `tidings instance`: lists the service instances of a cluster.
+
+use clap::Subcommand;
+use tidings::api::{InstanceInfo, InstanceState};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::table;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List instances with their versions, groups and last errors
+    Ls,
+}
+
+const HEADER: [&str; 9] = [
+    "INSTANCE",
+    "STATE",
+    "CREDENTIAL",
+    "PROGRAM",
+    "VERSION",
+    "HOST",
+    "PID",
+    "GROUPS",
+    "LAST-ERROR",
+];
+/// `tidings status` cuts errors to this many characters.
+const ERROR_CHARS_MAX: usize = 60;
+
+pub(crate) async fn run(context: &Context, Command::Ls: Command) -> Result<(), CliError> {
+    let (instances, output) = (context.client()?.instances().await?, &context.output);
+    output.list(&instances, &HEADER, |instance| cells(instance, usize::MAX))?;
+    if instances.is_empty() {
+        output.hint(
+            "no instances: a program becomes one with TIDINGS_CONNECT and TIDINGS_CREDENTIAL",
+        );
+        output.next(&["tidings credential create --help"]);
+    } else if instances.iter().all(|instance| instance.state == InstanceState::Ready) {
+        output.next(&["tidings group ls"]);
+    } else {
+        output.next(&["tidings status"]);
+    }
+    Ok(())
+}
+
+/// The table for `tidings status`.
+pub(crate) fn instances_table(instances: &[InstanceInfo]) -> String {
+    table(&HEADER, instances.iter().map(|instance| cells(instance, ERROR_CHARS_MAX)))
+}
+
+fn cells(instance: &InstanceInfo, n_error_chars_max: usize) -> Vec<String> {
+    let InstanceInfo { id, state, credential, program, version, host, pid, groups, .. } = instance;
+    let mut error = instance.last_error.clone().unwrap_or_default();
+    if let Some((end, _)) = error.char_indices().nth(n_error_chars_max) {
+        error.replace_range(end.., "…");
+    }
+    let cells = [
+        id.clone(),
+        if instance.is_revoked { "revoked".to_owned() } else { state.to_string() },
+        credential.clone(),
+        program.clone(),
+        version.clone(),
+        host.clone(),
+        if *pid == 0 { String::new() } else { pid.to_string() },
+        groups.join(","),
+        instance.last_error_at.as_ref().map_or_else(String::new, |time| format!("{time} {error}")),
+    ];
+    cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).into()
+}
