@@ -57,6 +57,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "dom.js",
         "event-page.js",
         "format.js",
+        "instances-view.js",
         "json.js",
         "key-page.js",
         "layout.js",

@@ -3,12 +3,14 @@
 import { openDrain, openReplace } from './dialogs.js';
 import { h } from './dom.js';
 import { age, bytes, clock, count, duration, since } from './format.js';
+import { instancesView } from './instances-view.js';
 import { workersView } from './map-view.js';
 import { linkOf, problemView, toneOf } from './problems.js';
-import { get, services, state } from './store.js';
+import { get, runsOnlyInInstances, services, state } from './store.js';
 
 export function clusterPage() {
-  const { nodes } = state.tick;
+  const { nodes, instances } = state.tick;
+  const onNodes = services().filter((service) => !runsOnlyInInstances(service));
   const problems = state.tick.problems.filter((problem) => linkOf(problem) === '#/cluster');
   const incidents = get('/v1/incidents', 3000).value ?? [];
   const up = nodes.filter((node) => node.state === 'up').length;
@@ -28,12 +30,13 @@ export function clusterPage() {
       'div.nodes',
       nodes.map((node) => nodeView(node, nodes.length > 1)),
     ),
+    instancesView(instances),
     h(
       'div.columns',
       h(
         'section',
         h('h2', 'Workers by node'),
-        services().length
+        onNodes.length
           ? h(
               'table',
               h(
@@ -48,7 +51,7 @@ export function clusterPage() {
               ),
               h(
                 'tbody',
-                services().map((service) =>
+                onNodes.map((service) =>
                   h(
                     'tr',
                     {
@@ -123,6 +126,7 @@ function nodeView(node, hasOthers) {
           node.entries_behind > 1000 && count(node.entries_behind, 'log entry', 'log entries'),
         ],
         ['In flight', node.bytes_in_flight > 1e6 && bytes(node.bytes_in_flight)],
+        ['Admits instances on', node.instances_address],
         ['Elections won', hasOthers && node.elections_won],
       ]
     : [

@@ -3,7 +3,7 @@
 import { h } from './dom.js';
 import { age, count, duration, number, rate, short, since, sum } from './format.js';
 import { layOut, stack } from './layout.js';
-import { colour, services, state, stateOf, update } from './store.js';
+import { colour, isInstance, services, state, stateOf, update } from './store.js';
 
 const TOPICS_MAX = 40;
 const NARROW = 720;
@@ -271,10 +271,25 @@ function workersLine(service) {
   );
 }
 
-/** One square for each worker, by node. Those that do not run are hollow. */
-export function workersView(service, of = service.places, areNamed = state.tick.nodes.length > 1) {
+/** Instances that a card has room to name. */
+const PLACES_MAX = 4;
+
+/** One square for each worker, by node or instance. Those that do not run are hollow. */
+export function workersView(
+  service,
+  of = service.places,
+  areNamed = state.tick.nodes.length > 1 || of.some(isInstance),
+) {
   const total = sum(of, (place) => place.workers);
   if (!total) return null;
+  if (of.length > PLACES_MAX && of.some(isInstance))
+    return h(
+      'span.soft',
+      `${count(
+        sum(of, (place) => place.running),
+        'worker',
+      )} in ${of.filter((place) => place.running).length} processes`,
+    );
   if (total > 18)
     return h(
       'span.soft',

@@ -16,9 +16,10 @@ import {
   sum,
   until,
 } from './format.js';
+import { instancesView } from './instances-view.js';
 import { workersView } from './map-view.js';
 import { problemView } from './problems.js';
-import { colour, get, services, state, stateOf } from './store.js';
+import { colour, get, isInstance, runsOnlyInInstances, services, state, stateOf } from './store.js';
 
 const IGNORED_HELP = 'no handler for the type';
 
@@ -123,7 +124,9 @@ export function servicePage(name) {
         isPaused
           ? h('button.button.primary', { onclick: () => resume(main.name) }, 'Resume')
           : h('button.button', { onclick: () => openPause(main.name) }, 'Pause'),
-        h('button.button', { onclick: () => restart(service.name) }, 'Restart'),
+        runsOnlyInInstances(service)
+          ? null
+          : h('button.button', { onclick: () => restart(service.name) }, 'Restart'),
         service.topics.length
           ? h('button.button', { onclick: () => openSeek(main) }, 'Seek…')
           : null,
@@ -161,6 +164,7 @@ export function servicePage(name) {
       ),
       treeView(service),
     ),
+    instancesView(service.instances),
   );
 }
 
@@ -284,11 +288,12 @@ function subscriptionsView(service) {
   );
 }
 
-/** The supervision tree of the node that answers, and the workers of all others. */
+/** The supervision tree of the node that answers, and the workers of all other nodes and of instances. */
 function treeView(service) {
   const trees = service.groups
+    .filter((group) => !runsOnlyInInstances({ places: group.workers_by_node }))
     .map((group) => get(`/v1/services/${group.name}`, 1500).value)
-    .filter(Boolean);
+    .filter((tree) => tree?.strategy);
   const elsewhere = service.places.filter(
     (place) => !trees.some((tree) => tree.node === place.node),
   );
@@ -341,8 +346,10 @@ function treeView(service) {
         h('span', { class: place.state === 'running' ? 'soft' : 'bad' }, ` ${place.state}`),
       ),
     ),
-    !trees.length && !elsewhere.length ? h('p.soft', 'No node runs this service.') : null,
-    elsewhere.length && trees.length
+    !trees.length && !elsewhere.length
+      ? h('p.soft', 'No node or instance runs this service.')
+      : null,
+    !elsewhere.every(isInstance) && trees.length
       ? h('p.soft', `Open another node to see what its workers do. This is ${trees[0].node}.`)
       : null,
   );

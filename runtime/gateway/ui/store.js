@@ -171,9 +171,15 @@ export function services() {
   return derived.services;
 }
 
-/** Whether the group belongs to a node that is down. It continues with that node. */
+/** Whether an entry of `workers_by_node` belongs to an instance. */
+export const isInstance = (place) => place.version !== null;
+
+export const runsOnlyInInstances = ({ places }) => places.length > 0 && places.every(isInstance);
+
+/** Whether the group belongs to a node that is down, or to a lost instance. It continues with that process. */
 export const isDown = (group) =>
-  state.tick.nodes.some((node) => node.name === group.node && node.state !== 'up');
+  state.tick.nodes.some((node) => node.name === group.node && node.state !== 'up') ||
+  state.tick.instances.some((instance) => instance.id === group.node && instance.state === 'lost');
 
 function describe(name, groups) {
   const { topics, problems } = state.tick;
@@ -186,7 +192,12 @@ function describe(name, groups) {
     of.find((group) => group.name === problem?.group) ?? of.toSorted((a, b) => b.lag - a.lag)[0];
   const places = groups
     .flatMap((group) => group.workers_by_node)
-    .toSorted((a, b) => a.node.localeCompare(b.node));
+    .toSorted((a, b) => a.node.localeCompare(b.node, 'en', { numeric: true }));
+  const instances = state.tick.instances.filter(
+    (instance) =>
+      places.some((place) => place.node === instance.id) ||
+      instance.services.some((it) => it.group === name),
+  );
   const total = (value) => sum(of, value);
   return {
     name,
@@ -194,6 +205,7 @@ function describe(name, groups) {
     main,
     problem,
     places,
+    instances,
     bridge,
     isEverywhere: groups.some((group) => group.node),
     topics: [...new Set(groups.flatMap((group) => group.subscriptions.map((it) => it.topic)))],
@@ -215,6 +227,9 @@ const STATES = {
   behind: 'falling behind',
   paused: 'paused',
   stopped: 'stopped',
+  instance_lost: 'lost an instance',
+  instance_stopped: 'stopped',
+  instance_cannot_start: 'cannot start',
   paused_keys: 'needs an operator',
   not_running: 'not running',
   blocking: 'blocks a thread',

@@ -1,0 +1,64 @@
+// Service instances: which version runs where, and what has failed last?
+
+import { h } from './dom.js';
+import { count, since } from './format.js';
+
+const TONES = { ready: 'soft', lost: 'bad' };
+
+/** A table of instances, or nothing if there are none. Most of its texts come from the instances themselves. */
+export function instancesView(instances) {
+  if (!instances.length) return null;
+  const versions = Map.groupBy(
+    instances,
+    (it) => `${it.program} ${it.version}`.trim() || 'unknown',
+  );
+  const summary = [...versions].map(([version, all]) => `${all.length} × ${version}`).join(' · ');
+  return h(
+    'section.instances',
+    h(
+      'div.title',
+      h('h2', 'Instances'),
+      h('span.soft.cut', versions.size > 1 ? summary : count(instances.length, 'instance')),
+    ),
+    h(
+      'table',
+      h(
+        'thead',
+        h(
+          'tr',
+          h('th', 'Instance'),
+          h('th', 'State'),
+          h('th.wide-only', 'Credential'),
+          h('th', 'Version'),
+          h('th.wide-only', 'Host'),
+          h('th.wide-only', 'Uptime'),
+          h('th.wide-only', 'Groups'),
+          h('th.fill', 'Last error'),
+        ),
+      ),
+      h('tbody', instances.map(row)),
+    ),
+  );
+}
+
+function row(instance) {
+  const { id, state, program, version, host, last_error: error } = instance;
+  const text = (selector, value, title = value) =>
+    h(selector, h('div.cut', { title }, value || '–'));
+  return h(
+    'tr',
+    { key: id },
+    h('td', h('span.code', id)),
+    h('td', { class: TONES[state] ?? 'warn' }, instance.is_revoked ? 'revoked' : state),
+    text('td.wide-only', instance.credential),
+    text('td', version, `${program} ${version}`),
+    text('td.wide-only', host, `${host}, process ${instance.pid}, from ${instance.address}`),
+    h('td.wide-only', instance.started_at && state !== 'lost' ? since(instance.started_at) : '–'),
+    text('td.wide-only', instance.groups.join(', ')),
+    h(
+      'td.fill',
+      { title: error },
+      error ? [h('span.soft', `${since(instance.last_error_at)} ago: `), error] : '–',
+    ),
+  );
+}
