@@ -98,6 +98,7 @@ impl Admin {
         let Ok(groups) = self.group_views().await else { return };
         let metrics = &self.metrics;
         let labels = groups.iter().map(|group| GroupLabel { group: group.name.to_string() });
+        metrics.keep_groups(labels.clone().collect());
         let labelled: Vec<_> = labels.zip(&groups).collect();
         for (label, group) in &labelled {
             let lag: u64 = group.subscriptions.iter().map(|subscription| subscription.lag).sum();

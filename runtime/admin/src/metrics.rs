@@ -3,9 +3,10 @@
 //! The node has the metrics that its actors update. Keys are never labels: there are too many, and they
 //! are often personal data.
 
-use std::fmt;
+use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
+use std::{fmt, mem};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
@@ -83,6 +84,8 @@ pub(crate) struct Metrics {
     registry: Registry,
     pub(crate) group_lag: Family<GroupLabel, Gauge>,
     pub(crate) group_oldest_seconds: Family<GroupLabel, Gauge<f64, AtomicU64>>,
+    /// The labels that these two gauges may have.
+    groups: Mutex<HashSet<GroupLabel>>,
     pub(crate) backlogs: Arc<BacklogMetrics>,
     pub(crate) bridge_copied: Family<BridgeLabel, Counter>,
     pub(crate) bridge_repeated: Family<BridgeLabel, Counter>,
@@ -151,6 +154,16 @@ impl Metrics {
         let mut text = String::new();
         encode(&mut text, &self.registry).expect("writing to a string does not fail");
         text
+    }
+
+    /// Removes the lag and age of all other groups. The groups of an instance end with it, and their last values
+    /// would keep an alert firing.
+    pub(crate) fn keep_groups(&self, groups: HashSet<GroupLabel>) {
+        let mut known = lock(&self.groups);
+        for removed in mem::replace(&mut *known, groups).difference(&known) {
+            self.group_lag.remove(removed);
+            self.group_oldest_seconds.remove(removed);
+        }
     }
 
     pub(crate) fn count_request(&self, route: &'static str, code: u16) {

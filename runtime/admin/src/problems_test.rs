@@ -1,8 +1,8 @@
 //! Tests of the table of problems.
 
 use tidings_api::{
-    CircuitBreakerInfo, NodeWorkersInfo, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo,
-    WaitingTenantInfo,
+    CircuitBreakerInfo, InstanceServiceInfo, NodeWorkersInfo, WaitInfo, WaitReason,
+    WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo,
 };
 
 use super::*;
@@ -236,4 +236,41 @@ fn the_worst_problem_comes_first() {
     assert_eq!(severities(["up", "unreachable", "unreachable"]), [5, 4, 3, 3, 1]);
     let electing = titles(&nodes(["unreachable", "up", "up"]), &[]);
     assert_eq!(electing[0], (5, "Publishing is unavailable".to_owned()));
+}
+
+#[test]
+fn instances_with_the_same_cause_share_one_problem() {
+    let instance = |id: &str, state, service_state: &str, reason: Option<&str>| {
+        let (group, reason) = ("mail".to_owned(), reason.map(str::to_owned));
+        let services = vec![InstanceServiceInfo { group, state: service_state.to_owned(), reason }];
+        let (id, credential) = (id.to_owned(), "mailer".to_owned());
+        InstanceInfo { id, credential, state, services, ..InstanceInfo::default() }
+    };
+    let titles = |nodes: &[NodeInfo], instances: &[InstanceInfo], group: GroupInfo| {
+        let found = problems(nodes, instances, &[group], &[]);
+        found.iter().map(|it| format!("{} {}", it.severity, it.title)).collect::<Vec<_>>()
+    };
+    let mut nodes = nodes(ALL_UP);
+    let starting = [instance("i1", InstanceState::Starting, "starting", None)];
+    assert_eq!(titles(&nodes, &starting, group("mail")), [""; 0]);
+
+    let lost = |id| instance(id, InstanceState::Lost, "stopped", Some("boom"));
+    let lost = [lost("i1"), lost("i2"), InstanceInfo { is_revoked: true, ..lost("i3") }];
+    let own = GroupInfo { lag: 99, oldest_unsettled_ms: 99_000, ..group("mail.i1") };
+    assert_eq!(titles(&nodes, &lost, own), ["2 mailer has lost 2 instances"]);
+
+    let refused =
+        ["i1", "i2"].map(|id| instance(id, InstanceState::Starting, "starting", Some("no")));
+    assert_eq!(titles(&nodes, &refused, group("mail")), ["3 mail cannot start on i1, i2"]);
+
+    let (node, state, version) = ("i1".to_owned(), "stopped".to_owned(), Some(String::new()));
+    let place =
+        NodeWorkersInfo { node, state: state.clone(), version, ..NodeWorkersInfo::default() };
+    let mail = GroupInfo { state, workers_by_node: vec![place], ..group("mail") };
+    let stopped = [instance("i1", InstanceState::Ready, "stopped", Some("boom"))];
+    assert_eq!(titles(&nodes, &stopped, mail), ["4 mail has stopped on i1"]);
+
+    nodes[0].instances_address = Some("0.0.0.0:7272".to_owned());
+    assert_eq!(titles(&nodes, &[], group("mail")), [""; 0]);
+    assert_eq!(titles(&nodes, &starting, group("mail")), ["3 Instances cannot connect to n2, n3"]);
 }

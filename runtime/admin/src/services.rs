@@ -8,7 +8,7 @@ use tidings_node::error::CallError;
 use tidings_types::name::{GroupName, service_of};
 
 use crate::admin::Admin;
-use crate::error::FindError;
+use crate::error::{FindError, RestartError};
 use crate::question::Question;
 use crate::view::instance::InstanceView;
 
@@ -69,7 +69,7 @@ impl Admin {
     ///
     /// # Errors
     /// If no node that can be reached runs it.
-    pub async fn restart_service(&self, name: &GroupName) -> Result<RestartInfo, FindError> {
+    pub async fn restart_service(&self, name: &GroupName) -> Result<RestartInfo, RestartError> {
         let question = Question::RestartService(name.clone());
         let others = self.control.ask_admins::<bool>(&question, PEER_TIMEOUT).await;
         let is_here = self.control.restart_service(name);
@@ -77,13 +77,12 @@ impl Admin {
         let restarted = others.into_iter().filter_map(|(node, is_there)| is_there.then_some(node));
         let nodes: BTreeSet<_> = restarted.chain(here).collect();
         if nodes.is_empty() {
-            let what = match self.services_of_instances(name).await?.is_empty() {
-                true => format!("service {name}"),
-                false => {
-                    format!("a node that runs {name} (only instances do; restart their processes)")
-                }
-            };
-            return Err(FindError::NotFound { what });
+            let services = self.services_of_instances(name).await.map_err(FindError::from)?;
+            let instances: Vec<_> = services.into_iter().map(|service| service.node).collect();
+            return Err(match instances.is_empty() {
+                true => FindError::NotFound { what: format!("service {name}") }.into(),
+                false => RestartError::InInstances { service: name.to_string(), instances },
+            });
         }
         let nodes = nodes.iter().map(ToString::to_string).collect();
         Ok(RestartInfo { service: name.to_string(), nodes })

@@ -5,7 +5,9 @@ use std::time::Duration;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use tidings_admin::error::{EditError, FindError, ForgetError, MembershipError, SeekError};
+use tidings_admin::error::{
+    EditError, FindError, ForgetError, MembershipError, RestartError, SeekError,
+};
 use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_types::effect::Refused;
@@ -220,6 +222,17 @@ impl From<&ForgetError> for Problem {
     }
 }
 
+impl From<&RestartError> for Problem {
+    fn from(error: &RestartError) -> Self {
+        match error {
+            RestartError::InInstances { .. } => {
+                Self::new(error_codes::COMMAND_REFUSED, error.to_string())
+            }
+            RestartError::Find(find) => find.into(),
+        }
+    }
+}
+
 impl From<&EditError> for Problem {
     fn from(error: &EditError) -> Self {
         match error {
@@ -276,6 +289,7 @@ owned!(
     EditError,
     FindError,
     ForgetError,
+    RestartError,
     SeekError,
     MembershipError,
     PublishError

@@ -64,12 +64,16 @@ fn idle_services(instances: &[&InstanceInfo], groups: &[GroupInfo]) -> Vec<Probl
     let describe =
         |((service, has_stopped), (reason, ids)): ((&str, bool), (&String, Vec<&str>))| {
             let (kind, verb, advice) = match has_stopped {
-                true => {
-                    ("instance_stopped", "has stopped", "Fix the cause, then restart the process.")
-                }
-                false => {
-                    ("instance_cannot_start", "cannot start", "It starts once the cause is fixed.")
-                }
+                true => (
+                    "instance_stopped",
+                    "has stopped",
+                    "Fix the cause, then restart these instances.",
+                ),
+                false => (
+                    "instance_cannot_start",
+                    "cannot start",
+                    "The instances retry until the cause is fixed.",
+                ),
             };
             let is_running = groups.iter().any(|it| it.service == service && it.state == "running");
             let (severity, consequence) = match is_running {
