@@ -5,6 +5,7 @@ x-settings: &settings
   TIDINGS_NODE__DATA_DIR: /data
   TIDINGS_CLUSTER__NODES: n1=n1:7271,n2=n2:7271,n3=n3:7271
   TIDINGS_CLUSTER__CERTS: /certs/{node}
+  TIDINGS_INSTANCES__LISTEN: 0.0.0.0:7272
   TIDINGS_HTTP__ADDRESS: 0.0.0.0
   TIDINGS_HTTP__TOKEN: ${TIDINGS_HTTP__TOKEN:?set it to a secret of at least 16 characters}
 

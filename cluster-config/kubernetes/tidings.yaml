@@ -1,6 +1,7 @@
 # Three nodes. Needs Kubernetes 1.30. docs/kubernetes.md lists the secrets to make first.
 
-# Gives each pod a name, such as tidings-1.tidings, under which the other nodes find it.
+# Gives each pod a name, such as tidings-1.tidings, under which the other nodes find it. The name
+# tidings has the addresses of all pods, and service instances connect to each of them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,6 +14,7 @@ spec:
   selector: {app.kubernetes.io/name: tidings}
   ports:
     - {name: cluster, port: 7271}
+    - {name: instances, port: 7272}
 ---
 # For publishers and clients: any node that is ready.
 apiVersion: v1
@@ -102,12 +104,14 @@ spec:
               value: n1=tidings-1.tidings:7271,n2=tidings-2.tidings:7271,n3=tidings-3.tidings:7271
             - {name: TIDINGS_CLUSTER__ADDRESS, value: "$(POD_NAME).tidings:7271"}
             - {name: TIDINGS_CLUSTER__CERTS, value: "/certs/{node}"}
+            - {name: TIDINGS_INSTANCES__LISTEN, value: "0.0.0.0:7272"}
             - {name: TIDINGS_HTTP__ADDRESS, value: 0.0.0.0}
             - name: TIDINGS_HTTP__TOKEN
               valueFrom: {secretKeyRef: {name: tidings-http, key: token}}
           ports:
             - {name: http, containerPort: 7270}
             - {name: cluster, containerPort: 7271}
+            - {name: instances, containerPort: 7272}
           # HTTP answers as soon as the node has read its log, which can take minutes: 30 at most here.
           startupProbe:
             httpGet: {path: /livez, port: http}

@@ -12,6 +12,7 @@ use crate::harness::*;
 
 const UNIT: &str = include_str!("../../cluster-config/systemd/tidings.service");
 const COMPOSE: &str = "cluster-config/compose.yaml";
+const COMPOSE_SERVICE: &str = "cluster-config/compose.welcome.yaml";
 
 fn kubernetes_files() -> Vec<PathBuf> {
     let files = fs::read_dir("cluster-config/kubernetes").unwrap().map(|it| it.unwrap().path());
@@ -40,9 +41,9 @@ fn the_unit_is_valid() {
 
 #[test]
 #[ignore = "acceptance"]
-fn the_compose_file_is_valid() {
+fn the_compose_files_are_valid() {
     if is_installed("check-jsonschema") {
-        let arguments = ["--builtin-schema", "vendor.compose-spec", COMPOSE];
+        let arguments = ["--builtin-schema", "vendor.compose-spec", COMPOSE, COMPOSE_SERVICE];
         Command::new("check-jsonschema").args(arguments).text();
     }
 }
@@ -51,7 +52,9 @@ fn the_compose_file_is_valid() {
 #[ignore = "acceptance"]
 fn the_kubernetes_files_are_valid() {
     if is_installed("kubernetes-validate") {
-        let files = kubernetes_files();
+        // The validator does not know the custom resources of KEDA.
+        let mut files = kubernetes_files();
+        files.retain(|file| !file.to_string_lossy().ends_with(".keda.yaml"));
         Command::new("kubernetes-validate").args(["--strict", "--quiet"]).args(files).text();
     }
 }
@@ -62,10 +65,12 @@ fn the_kubernetes_files_are_valid() {
 fn all_variables_in_the_files_exist() {
     fn variables(text: &str) -> BTreeSet<&str> {
         let words = text.split(|c: char| !c.is_ascii_uppercase() && c != '_');
-        words.filter(|word| word.starts_with("TIDINGS_") && word.contains("__")).collect()
+        words.filter(|word| word.starts_with("TIDINGS_") && *word != "TIDINGS_CONFIG").collect()
     }
-    let files =
-        kubernetes_files().iter().map(text_of).collect::<String>() + &text_of(COMPOSE) + UNIT;
+    let files = kubernetes_files().iter().map(text_of).collect::<String>()
+        + &text_of(COMPOSE)
+        + &text_of(COMPOSE_SERVICE)
+        + UNIT;
     let reference = tidings("config reference --quiet").text();
     let (used, known) = (variables(&files), variables(&reference));
     assert!(!used.is_empty() && used.is_subset(&known), "{:?}", &used - &known);
