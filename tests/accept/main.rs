@@ -28,6 +28,7 @@ mod deployment;
 mod disk_faults;
 mod handlers;
 mod history;
+mod instances;
 mod lone_node;
 mod membership;
 mod release;
