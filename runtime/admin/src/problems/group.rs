@@ -71,9 +71,7 @@ impl GroupProblems<'_> {
         let paused = format!("{service} is paused");
         let (problem, command) = match (state.as_str(), paused_by.as_deref()) {
             // The problem of the instances says more.
-            ("stopped", _) if !self.group.workers_by_node.iter().any(has_stopped_on_node) => {
-                return None;
-            }
+            ("stopped", _) if self.has_stopped_only_in_instances() => return None,
             ("stopped", _) => {
                 let detail = format!(
                     "{pending} Fix the cause, then restart the service: it resumes where it stopped."
@@ -97,6 +95,12 @@ impl GroupProblems<'_> {
             _ => return None,
         };
         Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
+    }
+
+    fn has_stopped_only_in_instances(&self) -> bool {
+        let places = self.group.workers_by_node.iter();
+        let mut stopped = places.filter(|place| place.state == "stopped").peekable();
+        stopped.peek().is_some() && stopped.all(is_instance)
     }
 
     /// No node of the group can run a handler.
@@ -123,7 +127,7 @@ impl GroupProblems<'_> {
     /// The problem of one node while other nodes handle the events.
     fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
         let (GroupInfo { name, service, state, members, .. }, node) = (self.group, &place.node);
-        if has_stopped_on_node(place) && state != "stopped" {
+        if place.state == "stopped" && !is_instance(place) && state != "stopped" {
             let title = format!("{service} has stopped on {node}");
             let problem =
                 self.problem(3, "stopped", title, "Other nodes handle its events.".into());
@@ -371,9 +375,8 @@ impl GroupProblems<'_> {
     }
 }
 
-fn has_stopped_on_node(place: &NodeWorkersInfo) -> bool {
-    let is_instance = place.version.is_some();
-    place.state == "stopped" && !is_instance
+const fn is_instance(place: &NodeWorkersInfo) -> bool {
+    place.version.is_some()
 }
 
 fn dead_letter_command(group: &str, event: &str) -> String {
