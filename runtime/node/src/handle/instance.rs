@@ -76,10 +76,16 @@ impl NodeHandle {
             let (group, service) = services
                 .iter()
                 .find(|(_, it)| it.state == ServiceState::Starting || it.is_catching_up)?;
-            Some(match &service.reason {
-                Some(reason) => format!("{group} cannot start: {reason}"),
-                None if service.state == ServiceState::Starting => format!("{group} is starting"),
-                None => format!("{group} is building its read model"),
+            Some(match service.state {
+                ServiceState::Starting => format!("{group} is starting"),
+                _ => format!("{group} is building its read model"),
+            })
+        });
+        // A refusal lasts until an operator acts, so a launcher need not wait for its end.
+        let refused = shared.registry.read(|services| {
+            let mut starting = services.iter().filter(|(_, it)| it.state == ServiceState::Starting);
+            starting.find_map(|(group, service)| {
+                Some(format!("{group} cannot start: {}", service.reason.as_ref()?))
             })
         });
         let stopped = shared.registry.read(|services| {
@@ -93,6 +99,7 @@ impl NodeHandle {
         let draining = shared.is_draining().then(|| "the instance is stopping".to_owned());
         vec![
             leader,
+            check("groups", refused, "no group is refused"),
             check("services", stopped.or(starting), "all services run"),
             check("threads", blocked, "the threads of the services run"),
             check("intake", draining, "the instance takes work"),
