@@ -43,6 +43,8 @@ mod node;
 
 mod publish;
 
+mod scale;
+
 mod scheduled;
 
 mod serve;
@@ -74,19 +76,21 @@ pub(crate) enum Command {
     /// Run a node without services, until SIGTERM or Ctrl-C
     Serve(serve::Args),
     Up(up::Args),
-    /// Stop all nodes of a cluster
+    /// Stop all instances and nodes of a cluster
     Down(down::Args),
-    /// Show the nodes of a cluster with their processes
+    /// Show the nodes and instances of a cluster with their processes
     Ps(ps::Args),
-    /// Print the log of a node
+    /// Print the log of a node, an instance or a service
     Logs(logs::Args),
-    /// Kill nodes, as a crash would
-    Kill(cluster_flags::NodeNames),
-    /// Pause nodes: nothing answers until they are revived
-    Pause(cluster_flags::NodeNames),
-    /// Start killed nodes again, or continue paused ones
-    Revive(cluster_flags::NodeNames),
-    /// A node in a session of its own; started by `up`
+    /// Kill nodes or instances, as a crash would
+    Kill(cluster_flags::ProcessNames),
+    /// Pause nodes or instances: nothing answers until they are revived
+    Pause(cluster_flags::ProcessNames),
+    /// Start killed nodes or instances again, or continue paused ones
+    Revive(cluster_flags::ProcessNames),
+    Scale(scale::ScaleArgs),
+    Restart(scale::RestartArgs),
+    /// A program in a session of its own; started by `up`
     #[command(hide = true)]
     Detached(detached::Args),
     /// A program that ends with its parent; started by `verify`
@@ -161,6 +165,8 @@ impl Command {
             Self::Kill(names) => wait_for(kill::kill(context, names)),
             Self::Pause(names) => wait_for(kill::pause(context, names)),
             Self::Revive(names) => wait_for(kill::revive(context, names)),
+            Self::Scale(args) => wait_for(scale::scale(context, args)),
+            Self::Restart(args) => wait_for(scale::restart(context, args)),
             Self::Detached(args) => detached::run(args),
             Self::Attached(args) => detached::run_attached(args),
             Self::Publish(args) => wait_for(publish::run(context, args)),

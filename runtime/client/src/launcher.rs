@@ -1,4 +1,4 @@
-//! Starts and controls nodes on this machine.
+//! Starts and controls nodes and service instances on this machine.
 //!
 //! [`temporary`] nodes are child [processes](process) that end with their owner. Tests, benchmarks and
 //! `tidings verify` use them.
@@ -7,15 +7,22 @@
 //! watches them. Such a node runs if it holds the lock of its data directory, which also has its
 //! process id; so a signal never reaches another process.
 //!
+//! A [`project`] lists programs, and a [`deployment`] runs their instances on such a cluster. Nodes and
+//! instances are both [daemons](daemon).
+//!
 //! ```text
 //! .tidings/cluster/cluster.toml            program and ports
 //!                  ca.crt, ca.key          certificate authority
 //!                  n1/node.toml            settings of the node
 //!                     ca.crt, tls.crt, tls.key
 //!                     log.txt, data/
+//!                  credentials/billing     secret of a service
+//!                  instances/billing.2/    start.json, log.txt, data/
 //! ```
 
 // In dependency order: each module uses only the modules above it.
+pub mod name;
+
 pub mod error;
 
 mod files;
@@ -28,11 +35,15 @@ pub mod process;
 
 pub mod temporary;
 
+pub mod node_lock;
+
+pub mod daemon;
+
 pub mod project;
 
 pub mod credentials;
 
-pub mod node_lock;
+pub mod instance;
 
 pub mod lone_node;
 
@@ -41,3 +52,5 @@ pub mod node;
 pub mod cluster;
 
 pub mod readiness;
+
+pub mod deployment;

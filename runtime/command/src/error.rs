@@ -152,6 +152,30 @@ impl From<LaunchError> for CliError {
                 let help = "build it, or correct `command` in the project file; a path is relative to that file";
                 return Self::Usage { what, help };
             }
+            LaunchError::InstancePortInUse { .. } => (
+                "T0616",
+                "stop the process that uses it, or change `port` in the project file".into(),
+            ),
+            LaunchError::InstanceEnded { dir, instance, .. } => {
+                let logs = command_for(&dir, &format!("tidings logs {instance}"));
+                let up = command_for(&dir, "tidings up");
+                ("T0614", format!("`{logs}` shows more; after the fix, `{up}` starts it"))
+            }
+            LaunchError::InstanceRefused { dir, instance, .. } => {
+                let (service, up) = (instance.service, command_for(&dir, "tidings up"));
+                let source = "permissions come from `consume` and `publish`";
+                (
+                    "T0614",
+                    format!(
+                        "{source} under [services.{service}] in the project file; after the fix, run `{up}`"
+                    ),
+                )
+            }
+            LaunchError::InstanceNotReady { dir, instance, .. } => {
+                let logs = command_for(&dir, &format!("tidings logs {instance}"));
+                let kill = command_for(&dir, &format!("tidings kill {instance}"));
+                ("T0607", format!("it keeps running: see `{logs}`; `{kill}` ends it"))
+            }
             LaunchError::NotVoting { .. } => {
                 ("T0619", "they continue; `tidings status -w` shows how far they are".into())
             }

@@ -1,13 +1,15 @@
-//! Shared by the commands for clusters of `tidings up`: which cluster, and which of its nodes.
+//! Shared by the commands for clusters of `tidings up`: which cluster, and which of its processes.
 
 use std::path::PathBuf;
 
 use tidings_client::launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
-use tidings_client::launcher::node::ClusterNode;
-use tidings_client::launcher::readiness::NodeReport;
+use tidings_client::launcher::daemon::{Daemon, Stopped};
+use tidings_client::launcher::deployment::Step;
+use tidings_client::launcher::instance::Instance;
+use tidings_client::launcher::project::Project;
+use tidings_client::launcher::readiness::ProcessReport;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
-use tidings_types::id::NodeId;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterFlags {
@@ -16,12 +18,12 @@ pub(crate) struct ClusterFlags {
     pub(super) dir: PathBuf,
 }
 
-/// One or more nodes of a cluster.
+/// One or more processes of a cluster.
 #[derive(Debug, clap::Args)]
-pub(crate) struct NodeNames {
-    /// Name of a node, such as n1
-    #[arg(required = true, value_name = "NODE")]
-    nodes: Vec<NodeId>,
+pub(crate) struct ProcessNames {
+    /// A node, an instance or all instances of a service, such as n1, billing.2 or billing
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
     #[command(flatten)]
     pub(super) cluster: ClusterFlags,
 }
@@ -37,30 +39,77 @@ impl ClusterFlags {
     }
 }
 
-impl NodeNames {
-    pub(super) fn open(&self) -> Result<(Cluster, Vec<ClusterNode>), CliError> {
+impl ProcessNames {
+    pub(super) fn open(&self) -> Result<(Cluster, Vec<Daemon>), CliError> {
         let cluster = self.cluster.open()?;
-        let nodes = self.nodes.iter().map(|id| find(&cluster, *id)).collect::<Result<_, _>>()?;
-        Ok((cluster, nodes))
+        let daemons = find(&cluster, &self.names)?;
+        Ok((cluster, daemons))
     }
 }
 
-/// The node with this id.
-pub(super) fn find(cluster: &Cluster, id: NodeId) -> Result<ClusterNode, CliError> {
-    let found = cluster.nodes().into_iter().find(|node| node.id == id);
-    found.ok_or_else(|| CliError::Usage {
-        what: format!("the cluster has no node {id}"),
-        help: "`tidings ps` lists its nodes",
-    })
+/// The nodes and instances with these names, each of them once.
+pub(super) fn find(cluster: &Cluster, names: &[String]) -> Result<Vec<Daemon>, CliError> {
+    select(cluster.daemons()?, names, "node or instance", |daemon, text| daemon.name.matches(text))
 }
 
-/// Prints the state of each node of a cluster.
-pub(super) fn show(output: &Output, reports: &[NodeReport]) -> Result<(), CliError> {
-    output.list(reports, &["NODE", "PID", "URL", "ROLE", "STATE"], |report| {
+/// The instances with these names, each of them once.
+pub(super) fn find_instances(
+    cluster: &Cluster,
+    names: &[String],
+) -> Result<Vec<Instance>, CliError> {
+    select(cluster.instances()?, names, "instance", |it, text| it.daemon().name.matches(text))
+}
+
+fn select<T>(
+    mut all: Vec<T>,
+    names: &[String],
+    kind: &str,
+    matches: impl Fn(&T, &str) -> bool,
+) -> Result<Vec<T>, CliError> {
+    if let Some(name) = names.iter().find(|name| !all.iter().any(|it| matches(it, name))) {
+        let what = format!("the cluster has no {kind} {name}");
+        return Err(CliError::Usage { what, help: "`tidings ps` lists its nodes and instances" });
+    }
+    all.retain(|it| names.iter().any(|name| matches(it, name)));
+    Ok(all)
+}
+
+/// The project that `tidings up` has started on the cluster, as its file is now.
+pub(super) fn project_of(cluster: &Cluster) -> Result<Project, CliError> {
+    let file = cluster.project_file().ok_or_else(|| CliError::Usage {
+        what: format!("the cluster in {} runs no project", cluster.dir().display()),
+        help: "list your programs in tidings.project.toml, and run `tidings up`",
+    })?;
+    Ok(Project::load(file)?)
+}
+
+/// Reports the progress of a deployment.
+pub(super) fn tell_step(output: &Output, step: Step<'_>) {
+    output.hint(&match step {
+        Step::Stopped(stopped) => format!("stopped {}: {}", stopped.name, how_stopped(stopped)),
+        Step::Ready(name, after) => format!("{name} is ready after {:.1} s", after.as_secs_f64()),
+        Step::Revoked(name) => {
+            format!("revoked the credential {name}, because the project has no such service")
+        }
+    });
+}
+
+pub(super) fn how_stopped(stopped: &Stopped) -> String {
+    let seconds = stopped.duration_ms as f64 / 1_000.0;
+    match stopped.signal {
+        Some("KILL") => format!("killed, because it did not end within {seconds:.1} s"),
+        Some(_) => format!("after {seconds:.1} s"),
+        None => "was not running".to_owned(),
+    }
+}
+
+/// Prints the state of nodes and instances.
+pub(super) fn show(output: &Output, reports: &[ProcessReport]) -> Result<(), CliError> {
+    output.list(reports, &["NAME", "PID", "URL", "ROLE", "STATE"], |report| {
         let reason = report.reason.as_ref().map(|reason| format!(": {reason}"));
         let dash = || "-".to_owned();
         vec![
-            report.node.clone(),
+            report.name.to_string(),
             report.pid.map_or_else(dash, |pid| pid.to_string()),
             report.url.clone(),
             report.role.clone().unwrap_or_else(dash),

@@ -1,14 +1,13 @@
-//! `tidings logs`: prints the log of a node that `tidings up` has started.
+//! `tidings logs`: prints the logs of nodes and instances that `tidings up` has started.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
-use tidings_types::id::NodeId;
 
 use crate::command::cluster_flags::{ClusterFlags, find};
 
@@ -16,9 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the node, such as n1
-    #[arg(value_name = "NODE")]
-    node: NodeId,
+    /// A node, an instance or all instances of a service, such as n1, billing.2 or billing
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
     /// Print new lines until Ctrl-C
     #[arg(short, long)]
     follow: bool,
@@ -30,31 +29,51 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let cluster = args.cluster.open()?;
-    let node = find(&cluster, args.node)?;
-    let (output, path) = (&context.output, node.log_file());
-    output.hint(&format!("{}:", path.display()));
-    let end = node.log_bytes();
-    output.text(&node.last_lines(args.lines, 0)?)?;
-    if args.follow { follow(output, &path, end).await } else { Ok(()) }
-}
-
-/// Prints the lines that are appended to the file.
-async fn follow(output: &Output, path: &Path, mut end: u64) -> Result<(), CliError> {
-    let failed =
-        |error: io::Error| CliError::File { path: path.to_owned(), reason: error.to_string() };
+    let (cluster, output) = (args.cluster.open()?, &context.output);
+    let daemons = find(&cluster, &args.names)?;
+    let mut logs = Vec::new();
+    for daemon in &daemons {
+        let prefix = if daemons.len() == 1 { String::new() } else { format!("{} | ", daemon.name) };
+        let log = Log { path: daemon.log_file(), prefix, end: daemon.log_bytes() };
+        output.hint(&format!("{}:", log.path.display()));
+        log.print(output, &daemon.last_lines(args.lines, 0)?)?;
+        logs.push(log);
+    }
+    if !args.follow {
+        return Ok(());
+    }
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let mut log = File::open(path).map_err(failed)?;
-        log.seek(SeekFrom::Start(end)).map_err(failed)?;
+        logs.iter_mut().try_for_each(|log| log.print_new_lines(output))?;
+    }
+}
+
+/// A log file that has been printed up to `end`.
+struct Log {
+    path: PathBuf,
+    /// Tells the lines of several logs apart.
+    prefix: String,
+    end: u64,
+}
+
+impl Log {
+    fn print_new_lines(&mut self, output: &Output) -> Result<(), CliError> {
+        let failed = |error: io::Error| CliError::File {
+            path: self.path.clone(),
+            reason: error.to_string(),
+        };
+        let mut log = File::open(&self.path).map_err(failed)?;
+        log.seek(SeekFrom::Start(self.end)).map_err(failed)?;
         let mut text = Vec::new();
         log.read_to_end(&mut text).map_err(failed)?;
         // The rest of the last line may not be written yet.
         let n_complete = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |idx| idx + 1);
         text.truncate(n_complete);
-        if !text.is_empty() {
-            end += text.len() as u64;
-            output.text(&String::from_utf8_lossy(&text))?;
-        }
+        self.end += text.len() as u64;
+        self.print(output, &String::from_utf8_lossy(&text))
+    }
+
+    fn print(&self, output: &Output, text: &str) -> Result<(), CliError> {
+        text.lines().try_for_each(|line| output.text(&format!("{}{line}", self.prefix)))
     }
 }

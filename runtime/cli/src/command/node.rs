@@ -179,7 +179,7 @@ async fn remove(
         // A removed node ends by itself, unless it is paused.
         for node in cluster.nodes().into_iter().filter(|node| nodes.contains(&node.id)) {
             if node.process().is_some_and(is_paused) {
-                node.signal(Signal::KILL)?;
+                node.daemon().signal(Signal::KILL)?;
             }
         }
         cluster.forget(nodes)?;

@@ -1,9 +1,14 @@
-//! `tidings up`: starts the nodes of a cluster on this machine, or only the nodes that do not run.
+//! `tidings up`: starts a cluster and a project on this machine, or only the parts that do not run.
+
+use std::path::{Path, PathBuf};
 
 use tidings_client::launcher::cluster::Cluster;
+use tidings_client::launcher::deployment::{Deployment, Step};
 use tidings_client::launcher::lone_node::LoneNode;
+use tidings_client::launcher::name::ProcessName;
 use tidings_client::launcher::node::ClusterNode;
 use tidings_client::launcher::ports;
+use tidings_client::launcher::project::{DEFAULT_FILE, Project};
 use tidings_client::launcher::readiness::{reports, wait_until_ready, wait_until_voting};
 use tidings_command::context::{Context, parse_n_nodes};
 use tidings_command::error::CliError;
@@ -11,29 +16,35 @@ use tidings_command::output::{Output, count_noun};
 use tidings_config::config::HTTP_PORT_DEFAULT;
 use tidings_types::limits::DISK_FREE_BYTES_MIN;
 
-use crate::command::cluster_flags::{ClusterFlags, show};
+use crate::command::cluster_flags::{ClusterFlags, show, tell_step};
 
 const NODES_DEFAULT: u16 = 3;
 const MIB: u64 = 1 << 20;
 
 const ABOUT: &str = "\
-Start a cluster on this machine, or only its nodes that do not run
+Start a cluster on this machine, with the services of a project file
 
 The nodes are processes that survive this command and its terminal. They keep their data; the next \
 `up` starts them with it again. Settings come from --config and TIDINGS_* variables at the first \
 start, and then from node.toml in the directory of each node.
 
-If `tidings serve` has left data here, the first node continues with it, and the others join it.";
+If `tidings serve` has left data here, the first node continues with it, and the others join it.
+
+If there is a project file, `up` also gives each of its services a credential and starts the \
+instances. Run it again after a change: it starts and stops only as much as is needed.";
 
 #[derive(Debug, clap::Args)]
 #[command(about = ABOUT.lines().next(), long_about = ABOUT)]
 pub(crate) struct Args {
-    /// Number of nodes: 1, 3, 5, 7 or 9; by default 3
+    /// Number of nodes: 1, 3, 5, 7 or 9; by default as in the project file, or 3
     #[arg(short, long, value_name = "N", value_parser = parse_n_nodes)]
     nodes: Option<u16>,
     /// HTTP port of n1 (default 7270); each further node adds 10; 0 picks free ports
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
+    /// Project file; by default the file of the last `up`, or ./tidings.project.toml if it exists
+    #[arg(long, value_name = "FILE")]
+    project: Option<PathBuf>,
     #[command(flatten)]
     cluster: ClusterFlags,
     /// Program that each node runs, built on Node::from_env(); by default `tidings serve`
@@ -43,7 +54,19 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let output = &context.output;
-    let mut cluster = open_or_create(output, &args)?;
+    let project = find_project(&args)?;
+    let mut cluster = open_or_create(output, &args, project.as_ref().and_then(|it| it.nodes))?;
+    start_nodes(context, &mut cluster, args).await?;
+    if let Some(project) = &project {
+        cluster.set_project_file(&project.file)?;
+        let on_step = &|step: Step<'_>| tell_step(output, step);
+        Deployment { cluster: &cluster, project, on_step }.apply().await?;
+    }
+    summarize(context, &cluster).await
+}
+
+async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Result<(), CliError> {
+    let output = &context.output;
     let (running, stopped): (Vec<_>, Vec<_>) =
         cluster.nodes().into_iter().partition(|node| node.process().is_some());
     if !args.program.is_empty() && args.program != cluster.program() {
@@ -66,34 +89,75 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         };
         started.push(cluster.start(node, &settings)?);
     }
-    let duration = wait_until_ready(&cluster, &mut started).await?;
-    wait_until_voting(&cluster).await?;
+    let duration = wait_until_ready(cluster, &mut started).await?;
+    wait_until_voting(cluster).await?;
 
-    let reports = reports(&cluster).await?;
-    show(output, &reports)?;
     output.hint(&match started.len() {
         0 => "all nodes were running already".to_owned(),
-        _ => format!("ready in {:.1} s", duration.as_secs_f64()),
+        _ => format!("nodes are ready in {:.1} s", duration.as_secs_f64()),
     });
-    let urls: Vec<_> = reports.into_iter().map(|report| report.url).collect();
-    context.output_of_servers(&urls).next(&["tidings topic create NAME", "tidings status"]);
-    let commands = ["tidings ps", "tidings logs n1", "tidings kill n1", "tidings down"];
-    let commands = commands.map(|command| cluster.command(command));
-    output.hint(&format!("nodes: {}", commands.join("     ")));
     Ok(())
 }
 
-fn open_or_create(output: &Output, args: &Args) -> Result<Cluster, CliError> {
-    let dir = &args.cluster.dir;
-    let Some(mut cluster) = Cluster::open(dir)? else {
-        return create(output, args);
+/// The file that --project names, or else the file of the last `up`, or else the default file.
+fn find_project(args: &Args) -> Result<Option<Project>, CliError> {
+    let cluster = Cluster::open(&args.cluster.dir)?;
+    let last = cluster.as_ref().and_then(Cluster::project_file);
+    let found = last.into_iter().chain([Path::new(DEFAULT_FILE)]).find(|file| file.exists());
+    let Some(file) = args.project.as_deref().or(found) else { return Ok(None) };
+    let project = Project::load(file)?;
+    for service in project.services.iter().filter(|service| 0 < service.n_instances) {
+        service.check_program()?;
+    }
+    Ok(Some(project))
+}
+
+async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError> {
+    let (output, reports) = (&context.output, reports(cluster).await?);
+    show(output, &reports)?;
+    let addresses = cluster.instances_addresses().join(",");
+    output.hint(&format!("services connect with TIDINGS_CONNECT={addresses}"));
+    let nodes = reports.into_iter().filter(|it| matches!(it.name, ProcessName::Node(_)));
+    let urls: Vec<_> = nodes.map(|report| report.url).collect();
+    context.output_of_servers(&urls).next(&["tidings topic create NAME", "tidings status"]);
+    let tell = |title: &str, commands: &[&str]| {
+        let commands: Vec<_> = commands.iter().map(|command| cluster.command(command)).collect();
+        output.hint(&format!("{title}: {}", commands.join("     ")));
     };
-    let n_wanted = args.nodes.map_or(0, usize::from);
+    tell("nodes", &["tidings ps", "tidings logs n1", "tidings kill n1", "tidings down"]);
+    if let Some(instance) = cluster.instances()?.first() {
+        let name = &instance.name.service;
+        let commands =
+            [format!("logs {name}"), format!("scale {name}=3"), format!("restart {name}")];
+        tell(
+            "instances",
+            &commands.map(|it| format!("tidings {it}")).each_ref().map(String::as_str),
+        );
+    }
+    Ok(())
+}
+
+/// `n_declared` is the number of nodes in the project file.
+fn open_or_create(
+    output: &Output,
+    args: &Args,
+    n_declared: Option<u16>,
+) -> Result<Cluster, CliError> {
+    let (dir, n_wanted) = (&args.cluster.dir, args.nodes.or(n_declared));
+    let Some(mut cluster) = Cluster::open(dir)? else {
+        return create(output, args, n_wanted.unwrap_or(NODES_DEFAULT));
+    };
+    let n_wanted = n_wanted.map_or(0, usize::from);
     if (1..cluster.nodes().len()).contains(&n_wanted) {
         let n_nodes = count_noun(cluster.nodes().len() as u64, "node");
         let what = format!("the cluster in {} has {n_nodes}", dir.display());
         let help = "remove some with `tidings node remove`, or leave out -n";
-        return Err(CliError::Usage { what, help });
+        if args.nodes.is_some() {
+            return Err(CliError::Usage { what, help });
+        }
+        output.hint(&format!(
+            "{what}, more than the project asks for; `tidings node remove` removes some"
+        ));
     }
     while cluster.nodes().len() < n_wanted {
         // The other nodes add it when it starts.
@@ -112,9 +176,9 @@ fn open_or_create(output: &Output, args: &Args) -> Result<Cluster, CliError> {
 
 /// A new cluster. If there is data of a lone node, that node is the first, and the other nodes join
 /// it.
-fn create(output: &Output, args: &Args) -> Result<Cluster, CliError> {
+fn create(output: &Output, args: &Args, n_nodes: u16) -> Result<Cluster, CliError> {
     let (dir, port) = (&args.cluster.dir, args.port.unwrap_or(HTTP_PORT_DEFAULT));
-    let ports = ports::choose(port, args.nodes.unwrap_or(NODES_DEFAULT))?;
+    let ports = ports::choose(port, n_nodes)?;
     let Some(lone) = LoneNode::find(dir)? else {
         return Ok(Cluster::create(dir, &ports, None)?);
     };

@@ -2,24 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 use tidings_api::shell_quote;
-use tidings_config::config::{ClientConfig, Config};
+use tidings_config::config::{ClientConfig, Config, Secret};
 use tidings_config::file::file_of;
 use tidings_config::key::variable;
 use tidings_link::certs::{AUTHORITY, AUTHORITY_KEY};
 use tidings_types::id::NodeId;
+use tidings_types::limits::DRAIN_TIMEOUT;
 
+use crate::launcher::daemon::{DATA, Daemon, OWN_NAME, Stopped, stop_all};
 use crate::launcher::error::LaunchError;
 use crate::launcher::files::{absolute, make_private_dir, removed, write_private_file};
+use crate::launcher::instance::{self, INSTANCES, Instance};
 use crate::launcher::lone_node::LoneNode;
-use crate::launcher::node::{ClusterNode, DATA, StartedNode};
+use crate::launcher::node::{ClusterNode, StartedNode};
+use crate::launcher::process::NodeCommand;
 use crate::launcher::{certificates, ports};
+use crate::node_client::NodeClient;
 
 /// Not `.tidings` itself: that is the data directory of a lone node.
 pub const DEFAULT_DIR: &str = ".tidings/cluster";
@@ -28,17 +32,20 @@ const FILE_HEAD: &str =
     "# Written by `tidings up`. `tidings down --wipe` removes the cluster with its data.\n";
 const SETTINGS_HEAD: &str =
     "# Written by `tidings up`, which keeps changes except to ids, paths and ports.\n";
-/// In the place of a program, this name stands for the running binary.
-const OWN_NAME: &str = "tidings";
-/// Settings that differ between the nodes, so variables must not set them for all.
-const OWN_KEYS: [&str; 7] = [
+const CREDENTIALS: &str = "credentials";
+/// Settings that differ between the nodes or are meant for instances, so variables must not set them.
+const OWN_KEYS: [&str; 11] = [
     "node.id",
     "node.data_dir",
     "cluster.nodes",
     "cluster.address",
     "cluster.certs",
     "http.port",
+    "instances.listen",
     "client.server",
+    "connect",
+    "credential",
+    "credential_file",
 ];
 
 /// The nodes and the program that they run.
@@ -55,7 +62,9 @@ struct ClusterFile {
     program: Vec<String>,
     /// Directory in which the program starts.
     work_dir: PathBuf,
-    /// HTTP port of each node. The next port is for the other nodes.
+    /// The project file that `tidings up` has used last.
+    project: Option<PathBuf>,
+    /// HTTP port of each node. The next two ports are for the other nodes and for instances.
     ports: BTreeMap<String, u16>,
     /// The nodes that join the other nodes if they have no data. The rest create the cluster
     /// together.
@@ -107,6 +116,7 @@ impl Cluster {
         let file = ClusterFile {
             program,
             work_dir: work_dir()?,
+            project: None,
             ports: ports.collect(),
             joined: BTreeSet::new(),
             newest: 0,
@@ -123,6 +133,50 @@ impl Cluster {
     pub fn nodes(&self) -> Vec<ClusterNode> {
         let ids = self.file.ports.keys().filter_map(|name| name.parse().ok());
         ids.map(|id| ClusterNode { id, dir: self.dir.join(id.to_string()) }).collect()
+    }
+
+    /// The instances of its project, ordered by name. Some of them may not run.
+    pub fn instances(&self) -> Result<Vec<Instance>, LaunchError> {
+        Instance::all(&self.dir)
+    }
+
+    /// The nodes, and then the instances.
+    pub fn daemons(&self) -> Result<Vec<Daemon>, LaunchError> {
+        let (nodes, instances) = (self.nodes(), self.instances()?);
+        Ok(nodes
+            .iter()
+            .map(ClusterNode::daemon)
+            .chain(instances.iter().map(Instance::daemon))
+            .collect())
+    }
+
+    /// Where the nodes listen for instances: `host:port`.
+    pub fn instances_addresses(&self) -> Vec<String> {
+        self.file.ports.values().map(|port| ports::instances_address(*port).to_string()).collect()
+    }
+
+    /// A client of these nodes, whichever server the user has configured.
+    pub(crate) fn client(&self) -> Result<NodeClient, LaunchError> {
+        let configs: Vec<_> = self.nodes().iter().filter_map(|node| node.config().ok()).collect();
+        let urls: Vec<_> = configs.iter().flat_map(Config::server_urls).collect();
+        let mut config = self.settings_for_new_node()?;
+        config.client.server = urls.join(",");
+        Ok(NodeClient::new(&config))
+    }
+
+    /// Has one file for each service of the project, with its secret.
+    pub(crate) fn credentials_dir(&self) -> PathBuf {
+        self.dir.join(CREDENTIALS)
+    }
+
+    /// The absolute path of the project file that `tidings up` has used last.
+    pub fn project_file(&self) -> Option<&Path> {
+        self.file.project.as_deref()
+    }
+
+    pub fn set_project_file(&mut self, file: &Path) -> Result<(), LaunchError> {
+        self.file.project = Some(file.to_owned());
+        self.write_file()
     }
 
     /// Adds a node that will join the other nodes, with this id or a larger one.
@@ -203,7 +257,11 @@ impl Cluster {
             ports::known_addresses(&addresses, node.id, is_joining, |id| !is_joined(id));
         let port = self.file.ports.get(&node.id.to_string());
         config.http.port = *port.expect("the node is one of this cluster's");
+        config.instances.listen = Some(ports::instances_address(config.http.port));
         config.client = ClientConfig::default();
+        // The user's shell may have the settings for an instance.
+        (config.connect, config.credential) = (String::new(), Secret::default());
+        config.credential_file = PathBuf::new();
         write_private_file(&node.settings_file(), &(SETTINGS_HEAD.to_owned() + &file_of(&config)))
     }
 
@@ -211,38 +269,33 @@ impl Cluster {
     /// must be `tidings`, whose command `detached` starts the program.
     pub fn start(&self, node: ClusterNode, settings: &Config) -> Result<StartedNode, LaunchError> {
         self.prepare(&node, settings)?;
-        let (log_path, log_start) = (node.log_file(), node.log_bytes());
-        let log = OpenOptions::new().create(true).append(true).open(&log_path);
-        let log = log.map_err(|error| LaunchError::file(&log_path, error))?;
-        // The process inherits the lock with its output, and so holds it until it ends.
-        if log.try_lock().is_err() {
-            return Ok(StartedNode { node, child: None, log_start });
-        }
-        let own =
-            env::current_exe().map_err(|error| LaunchError::file(OWN_NAME.as_ref(), error))?;
-        let mut command = Command::new(&own);
-        command.arg("detached").arg("--");
         let (name, arguments) =
             self.file.program.split_first().expect("checked when the file was read");
-        command.arg(if name == OWN_NAME { own.as_os_str() } else { name.as_ref() }).args(arguments);
-        for key in OWN_KEYS {
-            command.env_remove(variable(key));
-        }
-        command.env("TIDINGS_CONFIG", absolute(&node.settings_file())?);
-        command.current_dir(&self.file.work_dir);
-        let stdout = log.try_clone().map_err(|error| LaunchError::file(&log_path, error))?;
-        command.stdin(Stdio::null()).stdout(stdout).stderr(log);
-        let child =
-            command.spawn().map_err(|error| LaunchError::file(&self.file.work_dir, error))?;
-        write_private_file(&node.pid_file(), &child.id().to_string())?;
-        Ok(StartedNode { node, child: Some(child), log_start })
+        let mut command = NodeCommand::new(name, arguments, node.daemon().log_file());
+        command.hidden_variables = OWN_KEYS.map(variable).into();
+        let file = absolute(&node.settings_file())?.display().to_string();
+        command.variables.push(("TIDINGS_CONFIG".to_owned(), file));
+        command.work_dir = Some(self.file.work_dir.clone());
+        Ok(StartedNode { launch: node.daemon().start(command)?, node })
+    }
+
+    /// Stops the instances, which need the nodes to confirm their last outcomes, and then the nodes.
+    pub async fn stop(&self) -> Result<Vec<Stopped>, LaunchError> {
+        let mut stopped = instance::stop(&self.instances()?).await?;
+        let nodes = self.nodes().into_iter().map(|node| {
+            let timeout = node.config().map_or(DRAIN_TIMEOUT, |config| config.node.drain_timeout);
+            (node.daemon(), timeout)
+        });
+        stopped.extend(stop_all(&nodes.collect::<Vec<_>>()).await?);
+        Ok(stopped)
     }
 
     /// Removes the cluster with its data. Other files in its directory stay.
     pub fn wipe(self) -> Result<(), LaunchError> {
         let ids = 1..=self.file.newest.max(self.nodes().len() as u32);
         let former = ids.map(|id| self.dir.join(NodeId::new(id).to_string()));
-        for dir in self.nodes().into_iter().map(|node| node.dir).chain(former) {
+        let of_project = [INSTANCES, CREDENTIALS].map(|name| self.dir.join(name));
+        for dir in self.nodes().into_iter().map(|node| node.dir).chain(former).chain(of_project) {
             removed(&dir, fs::remove_dir_all(&dir))?;
         }
         // The file by which the cluster is found is removed last, so that a failed wipe can be

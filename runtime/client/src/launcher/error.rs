@@ -14,6 +14,7 @@ use tidings_types::id::NodeId;
 use tidings_types::name::CredentialName;
 
 use crate::error::ClientError;
+use crate::launcher::name::{InstanceName, ProcessName};
 
 /// A failure of the launcher. `dir` is the directory of the cluster.
 #[derive(Debug, Error)]
@@ -36,12 +37,12 @@ pub enum LaunchError {
     TooFewPorts { first: u16, n_nodes: u16 },
     #[error("port {port} cannot be used: {cause}")]
     PortInUse { port: u16, cause: io::Error },
-    #[error("found no three free ports in a row in {searched:?}")]
+    #[error("found too few free ports in {searched:?}")]
     NoFreePorts { searched: Range<u16> },
-    #[error("cannot signal {node} (process {pid}): {cause}")]
-    NotSignalled { node: NodeId, pid: Pid, cause: io::Error },
-    #[error("{node} still runs {waited:?} after SIGKILL, as process {pid}")]
-    NotKilled { node: NodeId, pid: Pid, waited: Duration },
+    #[error("cannot signal {name} (process {pid}): {cause}")]
+    NotSignalled { name: ProcessName, pid: Pid, cause: io::Error },
+    #[error("{name} still runs {waited:?} after SIGKILL, as process {pid}")]
+    NotKilled { name: ProcessName, pid: Pid, waited: Duration },
     /// `log` has the last lines of the node's log, each after a line break.
     #[error("{node} did not start: `{program}` ended with {status}{log}")]
     NotStarted { dir: PathBuf, node: NodeId, program: String, status: ExitStatus, log: String },
@@ -56,6 +57,19 @@ pub enum LaunchError {
     NoService { file: PathBuf, name: String, known: String },
     #[error("the service {service} has no executable program `{}`", program.display())]
     NoServiceProgram { service: CredentialName, program: PathBuf },
+    #[error("{instance} cannot use port {port}: {cause}")]
+    InstancePortInUse { instance: InstanceName, port: u16, cause: io::Error },
+    /// `status` is `None` if another command has started the process.
+    #[error(
+        "{instance} ended{} before it was ready{log}",
+        status.map(|status| format!(" with {status}")).unwrap_or_default()
+    )]
+    InstanceEnded { dir: PathBuf, instance: InstanceName, status: Option<ExitStatus>, log: String },
+    /// The cluster has refused one of its groups.
+    #[error("{instance} was refused and has been stopped: {reason}")]
+    InstanceRefused { dir: PathBuf, instance: InstanceName, reason: String },
+    #[error("{instance} is not ready {reason}{log}")]
+    InstanceNotReady { dir: PathBuf, instance: InstanceName, reason: String, log: String },
 }
 
 impl LaunchError {

@@ -37,3 +37,16 @@ pub(crate) fn write_private_file(path: &Path, text: &str) -> Result<(), LaunchEr
     };
     write().map_err(|error: io::Error| LaunchError::file(path, error))
 }
+
+/// The names in a directory, which need not exist.
+pub(crate) fn file_names(dir: &Path) -> Result<Vec<String>, LaunchError> {
+    let read = || -> io::Result<Vec<String>> {
+        fs::read_dir(dir)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
+    };
+    match read() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        names => names.map_err(|error| LaunchError::file(dir, error)),
+    }
+}

@@ -46,6 +46,13 @@ pub(crate) fn choose_after(last: u16) -> Result<u16, LaunchError> {
     Ok(ports.first().copied().expect("one was chosen"))
 }
 
+/// A free HTTP port for an instance, which is none of the ports that are `taken`.
+pub(crate) fn choose_except(taken: &[u16]) -> Result<u16, LaunchError> {
+    let mut ports = (0..ATTEMPTS).map(|_| random_port());
+    let free = ports.find(|port| !taken.contains(port) && listen(*port).is_ok());
+    free.ok_or(LaunchError::NoFreePorts { searched: FREE_PORTS })
+}
+
 /// The address at which the other nodes reach the node with this HTTP port.
 pub(crate) fn link_address(http_port: u16) -> String {
     format!("127.0.0.1:{}", http_port + 1)
@@ -76,14 +83,18 @@ fn row(http_port: u16) -> impl Iterator<Item = u16> {
 
 fn free_row(open: &mut Vec<TcpListener>) -> Result<u16, LaunchError> {
     for _ in 0..ATTEMPTS {
-        let n_ports = u64::from(FREE_PORTS.end - FREE_PORTS.start);
-        let port = FREE_PORTS.start + (RandomState::new().hash_one(0) % n_ports) as u16;
+        let port = random_port();
         if let Ok(listeners) = row(port).map(listen).collect::<io::Result<Vec<_>>>() {
             open.extend(listeners);
             return Ok(port);
         }
     }
     Err(LaunchError::NoFreePorts { searched: FREE_PORTS })
+}
+
+fn random_port() -> u16 {
+    let n_ports = u64::from(FREE_PORTS.end - FREE_PORTS.start);
+    FREE_PORTS.start + (RandomState::new().hash_one(0) % n_ports) as u16
 }
 
 pub(crate) fn listen(port: u16) -> io::Result<TcpListener> {

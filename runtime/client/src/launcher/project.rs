@@ -3,9 +3,9 @@
 //! `docs/project.md` describes its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
 
 use serde::Deserialize;
 use tidings_config::key::variable;
@@ -171,18 +171,15 @@ impl ProjectService {
         }
     }
 
-    /// Checks that the program exists and is executable.
+    /// Checks that the program exists and is executable. A name in `PATH` is searched for only at the start.
     ///
     /// # Errors
     /// [`LaunchError::NoServiceProgram`].
     pub fn check_program(&self) -> Result<(), LaunchError> {
-        let is_executable = |path: &Path| {
-            fs::metadata(path).is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0)
-        };
-        let search_path = self.env.get("PATH").map(Into::into).or_else(|| env::var_os("PATH"));
-        let is_in_path = env::split_paths(&search_path.unwrap_or_default())
-            .any(|dir| is_executable(&self.work_dir.join(dir).join(&self.program)));
-        if is_in_path || self.program.is_absolute() && is_executable(&self.program) {
+        let metadata = fs::metadata(&self.program);
+        let is_executable =
+            metadata.is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
+        if is_executable || self.program.is_relative() {
             return Ok(());
         }
         let (service, program) = (self.name.clone(), self.program.clone());

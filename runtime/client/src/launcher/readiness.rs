@@ -1,14 +1,18 @@
-//! The states of the nodes of a cluster, and waiting until the nodes are ready.
+//! The states of the nodes and instances of a cluster, and waiting until the nodes are ready.
 
 use std::fmt;
-use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
-use tidings_api::StatusInfo;
+use serde::{Deserialize, Serialize};
+use tidings_api::{CheckInfo, StatusInfo};
+use tokio::time::timeout;
 
+use crate::connection::Connection;
 use crate::launcher::cluster::Cluster;
+use crate::launcher::daemon::Daemon;
 use crate::launcher::error::LaunchError;
+use crate::launcher::instance::Instance;
+use crate::launcher::name::ProcessName;
 use crate::launcher::node::{ClusterNode, StartedNode};
 use crate::launcher::node_lock::is_paused;
 use crate::node_client::NodeClient;
@@ -21,19 +25,18 @@ const VOTING_TIMEOUT: Duration = Duration::from_secs(120);
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Lines of the log in an error.
-const LOG_LINES: usize = 8;
 
 /// One line of `tidings ps`.
 #[derive(Debug, Serialize)]
-pub struct NodeReport {
-    pub node: String,
+pub struct ProcessReport {
+    #[serde(flatten)]
+    pub name: ProcessName,
     pub pid: Option<i32>,
     pub url: String,
-    /// `leader`, `follower` or `candidate`.
+    /// `leader`, `follower` or `candidate`. An instance has no role.
     pub role: Option<String>,
-    pub state: NodeState,
-    /// Why the node is not ready.
+    pub state: ProcessState,
+    /// Why the process is not ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     pub log: String,
@@ -41,7 +44,7 @@ pub struct NodeReport {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum NodeState {
+pub enum ProcessState {
     Ready,
     NotReady,
     /// Paused by SIGSTOP.
@@ -49,7 +52,7 @@ pub enum NodeState {
     Stopped,
 }
 
-impl fmt::Display for NodeState {
+impl fmt::Display for ProcessState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Ready => "ready",
@@ -60,48 +63,67 @@ impl fmt::Display for NodeState {
     }
 }
 
-impl NodeReport {
+impl ProcessReport {
     /// Asks the node, if it runs.
-    pub async fn of(node: &ClusterNode) -> Result<Self, LaunchError> {
-        let process = node.process();
-        let mut report = Self {
-            node: node.id.to_string(),
-            pid: process.map(|pid| pid.as_raw_nonzero().get()),
-            url: node.config()?.client.server,
-            role: None,
-            state: NodeState::Stopped,
-            reason: None,
-            log: node.log_file().display().to_string(),
-        };
-        let Some(process) = process else { return Ok(report) };
-        if is_paused(process) {
-            report.state = NodeState::Paused;
+    async fn of_node(node: &ClusterNode) -> Result<Self, LaunchError> {
+        let mut report = Self::unasked(&node.daemon(), node.config()?.client.server);
+        if report.state != ProcessState::NotReady {
             return Ok(report);
         }
-        if node.node_process().is_none() {
-            report.state = NodeState::NotReady;
-            report.reason = Some("its program has not started a node yet".to_owned());
-            return Ok(report);
+        if node.daemon().node_process().is_none() {
+            return Ok(report.answered(Some("its program has not started a node yet".to_owned())));
         }
-        match status(node).await {
+        let reason = match status(node).await {
             Ok(status) => {
-                let failed = status.checks.into_iter().find(|check| !check.ok);
-                report.reason = failed.map(|check| format!("{}: {}", check.check, check.detail));
                 report.role = Some(status.role);
+                status.checks.iter().find(|check| !check.ok).map(describe)
             }
-            Err(error) => report.reason = Some(error.to_string()),
+            Err(error) => Some(error.to_string()),
+        };
+        Ok(report.answered(reason))
+    }
+
+    /// Asks the instance, if it runs.
+    pub async fn of_instance(instance: &Instance) -> Result<Self, LaunchError> {
+        let port = instance.record()?.port;
+        let report = Self::unasked(&instance.daemon(), format!("http://127.0.0.1:{port}"));
+        if report.state != ProcessState::NotReady {
+            return Ok(report);
         }
-        let is_ready = report.reason.is_none();
-        report.state = if is_ready { NodeState::Ready } else { NodeState::NotReady };
-        Ok(report)
+        Ok(report.answered(failed_check(port).await.as_ref().map(describe)))
+    }
+
+    /// A process that runs is not ready until it has answered.
+    fn unasked(daemon: &Daemon, url: String) -> Self {
+        let process = daemon.process();
+        let state = match process {
+            None => ProcessState::Stopped,
+            Some(process) if is_paused(process) => ProcessState::Paused,
+            Some(_) => ProcessState::NotReady,
+        };
+        let (pid, log) = (process.map(|pid| pid.as_raw_nonzero().get()), daemon.log_file());
+        let (name, log) = (daemon.name.clone(), log.display().to_string());
+        Self { name, pid, url, role: None, state, reason: None, log }
+    }
+
+    fn answered(self, reason: Option<String>) -> Self {
+        let state = if reason.is_none() { ProcessState::Ready } else { ProcessState::NotReady };
+        Self { state, reason, ..self }
     }
 }
 
-/// Reports of all nodes.
-pub async fn reports(cluster: &Cluster) -> Result<Vec<NodeReport>, LaunchError> {
+fn describe(check: &CheckInfo) -> String {
+    format!("{}: {}", check.check, check.detail)
+}
+
+/// Reports of all nodes, and then of all instances.
+pub async fn reports(cluster: &Cluster) -> Result<Vec<ProcessReport>, LaunchError> {
     let mut reports = Vec::new();
     for node in cluster.nodes() {
-        reports.push(NodeReport::of(&node).await?);
+        reports.push(ProcessReport::of_node(&node).await?);
+    }
+    for instance in cluster.instances()? {
+        reports.push(ProcessReport::of_instance(&instance).await?);
     }
     Ok(reports)
 }
@@ -117,17 +139,14 @@ pub async fn wait_until_ready(
     let began = Instant::now();
     loop {
         let mut waiting = None;
-        for StartedNode { node, child, log_start } in &mut *started {
-            // A program that starts the node in another process may itself end.
-            let exit = child.as_mut().map(Child::try_wait).transpose();
-            let exit = exit.map_err(|error| LaunchError::file(&node.pid_file(), error))?.flatten();
-            if let Some(status) = exit
-                && node.process().is_none()
-            {
-                return Err(not_started(cluster, node, status, *log_start));
+        for StartedNode { node, launch } in &mut *started {
+            if let Some(status) = launch.ended()? {
+                let (dir, program) = (cluster.dir().to_owned(), cluster.program().join(" "));
+                let log = launch.quoted_log();
+                return Err(LaunchError::NotStarted { dir, node: node.id, program, status, log });
             }
-            let report = NodeReport::of(node).await?;
-            if report.state != NodeState::Ready {
+            let report = ProcessReport::of_node(node).await?;
+            if report.state != ProcessState::Ready {
                 waiting = Some((node.id, report.reason));
             }
         }
@@ -184,14 +203,24 @@ async fn status(node: &ClusterNode) -> Result<StatusInfo, LaunchError> {
     Ok(NodeClient::new(&config).get("/v1/status").await?)
 }
 
-fn not_started(
-    cluster: &Cluster,
-    node: &ClusterNode,
-    status: ExitStatus,
-    log_start: u64,
-) -> LaunchError {
-    let log = node.last_lines(LOG_LINES, log_start).unwrap_or_default();
-    let log: String = log.lines().map(|line| format!("\n  | {line}")).collect();
-    let program = cluster.program().join(" ");
-    LaunchError::NotStarted { dir: cluster.dir().to_owned(), node: node.id, program, status, log }
+/// The first check that fails for the instance at this HTTP port. `None` means that it is ready.
+pub(crate) async fn failed_check(port: u16) -> Option<CheckInfo> {
+    #[derive(Deserialize)]
+    struct Readiness {
+        checks: Vec<CheckInfo>,
+    }
+
+    let mut connection = Connection::local(port);
+    let detail = match timeout(STATUS_TIMEOUT, connection.get("/readyz?verbose")).await {
+        Ok(Ok(response)) if response.status == 200 => return None,
+        Ok(Ok(response)) => {
+            let checks = serde_json::from_slice(&response.body).map(|it: Readiness| it.checks);
+            if let Some(check) = checks.into_iter().flatten().find(|check| !check.ok) {
+                return Some(check);
+            }
+            format!("/readyz on port {port} answers with status {}", response.status)
+        }
+        Ok(Err(_)) | Err(_) => format!("/readyz on port {port} does not answer"),
+    };
+    Some(CheckInfo { check: "http".to_owned(), ok: false, is_degraded: false, detail })
 }

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
 use tidings::signals::ShutdownSignal;
 use tidings_client::NodeClient;
 use tidings_client::launcher::cluster::Cluster;
@@ -30,7 +29,7 @@ pub(super) async fn run(context: &Context, args: Args, config: Config) -> Result
     let dir = args.flags.data.clone().unwrap_or_else(|| PathBuf::from(DIR));
     let cluster = open_or_create(&dir, &args)?;
     let result = start_and_run(context, &args, &cluster, &config, &mut signal).await;
-    stop(&cluster).await?;
+    cluster.stop().await?;
     let wipe = cluster.command("tidings down --wipe");
     context.output.next_here(&["tidings demo --nodes 3", &wipe]);
     result
@@ -122,22 +121,11 @@ async fn kill_in_turn(
     }
     for node in cluster.nodes().iter().cycle() {
         tokio::time::sleep(interval - DOWN_MAX.min(interval / 2)).await;
-        node.kill().await?;
+        node.daemon().kill().await?;
         output.hint(&format!("  killed {}; the others continue", node.id));
         tokio::time::sleep(DOWN_MAX.min(interval / 2)).await;
         cluster.start(node.clone(), &node.config()?)?;
         output.hint(&format!("  started {}; it catches up", node.id));
-    }
-    Ok(())
-}
-
-async fn stop(cluster: &Cluster) -> Result<(), CliError> {
-    let began = Instant::now();
-    for node in cluster.nodes() {
-        node.signal(Signal::TERM)?;
-    }
-    for node in cluster.nodes() {
-        node.wait_or_kill(began).await?;
     }
     Ok(())
 }
