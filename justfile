@@ -23,7 +23,7 @@ accept_tests := "cargo test --release --test accept -- --include-ignored --test-
 
 # The acceptance tests without brokers on a release build, or only the tests whose paths contain one of the filters.
 accept *filters:
-    cargo build --release --bin tidings --bin welcome
+    cargo build --release --bin tidings --bin welcome --bin users --bin notifications --bin analytics
     {{accept_tests}} --skip brokers:: --skip release:: {{filters}}
 
 # The release binary on a bad disk, under SIGKILLs, and 1,000 simulated worlds.

@@ -31,6 +31,7 @@ mod history;
 mod instances;
 mod lone_node;
 mod membership;
+mod project;
 mod release;
 mod startup;
 mod verify;

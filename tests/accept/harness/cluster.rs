@@ -116,8 +116,9 @@ impl Cli for Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // After a failure, the last lines of the logs must not be the lines of a shutdown.
-        for node in self.try_list("ps").unwrap_or_default() {
-            let _ = self.try_run(&format!("kill {}", text(&node["node"])));
+        for process in self.try_list("ps").unwrap_or_default() {
+            let name = process.get("instance").unwrap_or(&process["node"]);
+            let _ = self.try_run(&format!("kill {}", text(name)));
         }
     }
 }

@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 use crate::harness::{Cli, Folder, Process, eventually, secs, tidings};
 
 /// Runs the HTTP clients of all tests.
-pub(super) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
+pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// A port that no other test gets. It stays free while its server is down, because it is below the
 /// ports that `tidings up` chooses and the ports that the system gives to clients.

@@ -1,0 +1,198 @@
+//! A project on one machine: the example services as three programs, which commands scale, restart and kill.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use serde_json::{Value, json};
+use tidings_client::{Connection, JSON};
+
+use crate::harness::{
+    Cli, Cluster, RELAXED, RUNTIME, Run, assert_contains, becomes, number, program_beside_binary,
+    secs,
+};
+
+const FILE: &str = "tidings.project.toml";
+
+/// The repository's project file, with the programs of this build and with free ports.
+fn example_project() -> String {
+    let text = include_str!("../../services/tidings.project.toml");
+    let text = text.lines().filter(|line| !line.starts_with("port ="));
+    let text = text.collect::<Vec<_>>().join("\n");
+    ["users", "notifications", "analytics"].iter().fold(text, |text, name| {
+        let program = program_beside_binary(name);
+        text.replace(&format!("../target/release/{name}"), program.to_str().unwrap())
+    })
+}
+
+/// Each instance is expected as `name state`. A probe of `ps` can time out on a busy machine.
+#[track_caller]
+fn wait_for_states(cluster: &Cluster, expected: &[impl ToString]) {
+    let line =
+        |row: &Value| Some(format!("{} {}", row["instance"].as_str()?, row["state"].as_str()?));
+    let expected: Vec<_> = expected.iter().map(ToString::to_string).collect();
+    becomes(secs(30), expected, || cluster.list("ps").iter().filter_map(line).collect());
+}
+
+fn pids(cluster: &Cluster, names: &str) -> Vec<Value> {
+    cluster.list(&format!("ps {names}")).iter().map(|row| row["pid"].clone()).collect()
+}
+
+fn connect(cluster: &Cluster, instance: &str) -> Connection {
+    let url = cluster.list(&format!("ps {instance}")).remove(0)["url"].take();
+    Connection::local(url.as_str().unwrap().rsplit(':').next().unwrap().parse().unwrap())
+}
+
+/// Returns the path at which `users` shows the new user.
+fn sign_up(cluster: &Cluster, instance: &str) -> String {
+    let (mut users, user) = (connect(cluster, instance), r#"{"email":"ada@example.org"}"#);
+    let response = RUNTIME.block_on(users.post("/users", JSON, user)).unwrap();
+    let created: Value = response.success().unwrap().json().unwrap();
+    format!("/users/{}", created["user_id"].as_str().unwrap())
+}
+
+#[track_caller]
+fn wait_until_shown(cluster: &Cluster, instance: &str, user: &str) {
+    let mut users = connect(cluster, instance);
+    becomes(secs(60), 200, || RUNTIME.block_on(users.get(user)).unwrap().status);
+}
+
+/// Waits until `analytics` has counted this many sign-ups, and one mail for each.
+#[track_caller]
+fn wait_until_counted(cluster: &Cluster, n_users: u64) {
+    let mut analytics = connect(cluster, "analytics.1");
+    becomes(secs(60), json!([n_users, n_users]), || {
+        let totals = RUNTIME.block_on(analytics.get("/analytics/signups")).unwrap();
+        let totals: Value = totals.json().unwrap();
+        json!([totals["total"], totals["mails"]])
+    });
+}
+
+#[track_caller]
+fn failure(cluster: &Cluster, words: &str) -> String {
+    cluster.command(words).try_text().unwrap_err()
+}
+
+/// Every sign-up gets one mail and is counted once, whatever the commands do to the instances.
+#[test]
+#[ignore = "it needs the example programs"]
+fn example_programs_are_scaled_restarted_killed_and_stopped() {
+    let cluster = Cluster::new(&[RELAXED]);
+    cluster.folder.write(FILE, example_project());
+    cluster.run("up --port 0");
+    let all = ["analytics.1", "notifications.1", "notifications.2", "users.1", "users.2"];
+    let all_ready = all.map(|name| format!("{name} ready"));
+    wait_for_states(&cluster, &all_ready);
+    let secret = fs::metadata(cluster.file("credentials", "users")).unwrap();
+    assert_eq!(secret.permissions().mode() & 0o777, 0o600);
+    let first = sign_up(&cluster, "users.1");
+    wait_until_counted(&cluster, 1);
+    let before = pids(&cluster, "");
+    cluster.run("up");
+    assert_eq!(pids(&cluster, ""), before, "a second `up` changes nothing");
+
+    assert_eq!(cluster.list("scale notifications=0 users=3").len(), 3);
+    wait_until_shown(&cluster, "users.3", &first);
+    sign_up(&cluster, "users.3");
+    let before = pids(&cluster, "users");
+    let restarted = cluster.list("restart users");
+    assert!(restarted.iter().all(|row| row["pid"].is_number() && !before.contains(&row["pid"])));
+    becomes(secs(30), 6, || cluster.command("logs users").text().matches(" | listening: ").count());
+
+    cluster.run("kill users.2");
+    cluster.run("pause analytics");
+    let expected = ["analytics.1 paused", "users.1 ready", "users.2 stopped", "users.3 ready"];
+    wait_for_states(&cluster, &expected);
+    let revived = cluster.list("revive analytics users.2");
+    assert_eq!([&revived[0]["done"], &revived[1]["done"]], ["resumed", "started"]);
+    // `up` returns to the numbers in the file.
+    cluster.run("up");
+    wait_for_states(&cluster, &all_ready);
+    wait_until_counted(&cluster, 2);
+
+    let stopped = cluster.list("down");
+    assert!(stopped.iter().all(|row| row["signal"] == "TERM"), "{stopped:?}");
+    assert_eq!([&stopped[4]["instance"], &stopped[5]["node"]], ["users.2", "n1"]);
+    assert_eq!(cluster.n_running(), 0);
+    cluster.run("down --wipe");
+    assert!(!cluster.folder.join(".tidings/cluster").exists());
+}
+
+/// Each mistake gets an error with its remedy, and the next `up` follows the corrected file.
+#[test]
+#[ignore = "it needs the example programs"]
+fn mistakes_are_explained_and_a_changed_file_is_applied() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let write = |command: &str, topic: &str| {
+        let service = format!("command = {command}\nconsume = {{ welcome = ['{topic}'] }}");
+        cluster
+            .folder
+            .write(FILE, format!("nodes = 1\n[services.greeter]\ninstances = 2\n{service}"));
+    };
+    write("['bin/missing']", "users");
+    assert_contains(&failure(&cluster, "up --port 0"), "bin/missing`");
+    assert!(!cluster.folder.join(".tidings").exists(), "nothing has started");
+
+    let welcome = format!("[{:?}]", program_beside_binary("welcome"));
+    write(&welcome, "orders");
+    let told = failure(&cluster, "up --port 0");
+    assert_contains(&told, "may not read the topic users");
+    assert_contains(&told, "[services.greeter]");
+    write(&welcome, "users");
+    cluster.run("up");
+    let before = pids(&cluster, "greeter");
+
+    write("['sh', '-c', 'echo no database; exit 3']", "users");
+    for command in ["restart greeter", "restart greeter", "up"] {
+        let told = failure(&cluster, command);
+        assert_contains(
+            &told,
+            "greeter.1 ended with exit status: 3 before it was ready\n  | no database",
+        );
+        assert_eq!(pids(&cluster, "greeter"), [Value::Null, before[1].clone()]);
+    }
+    write(&format!("{welcome}\nenv = {{ TIDINGS_PROGRAM_VERSION = '2' }}"), "users");
+    cluster.run("up");
+    wait_for_states(&cluster, &["greeter.1 ready", "greeter.2 ready"]);
+    assert_ne!(pids(&cluster, "greeter.2")[0], before[1], "its variables have changed");
+
+    assert_contains(&failure(&cluster, "scale billing=1"), "its services are: greeter");
+    cluster.folder.write(FILE, "");
+    assert_contains(
+        &String::from_utf8_lossy(&cluster.command("up").output().unwrap().stderr),
+        "revoked",
+    );
+    assert_eq!(cluster.n_running(), 1);
+    assert!(!cluster.file("credentials", "greeter").exists());
+}
+
+/// The shortest retention is one minute.
+mod manual {
+    use super::*;
+
+    /// The log no longer has the first sign-up, so only the data directories can know it.
+    #[test]
+    #[ignore = "it waits for a purge"]
+    fn read_models_survive_a_restart_after_a_purge() {
+        let cluster = Cluster::new(&[RELAXED, ("TIDINGS_RETENTION__AGE", "1m")]);
+        cluster.folder.write(FILE, example_project());
+        cluster.run("up -n 1 --port 0");
+        let first = sign_up(&cluster, "users.1");
+        wait_until_counted(&cluster, 1);
+        // The log is purged up to a checkpoint, which follows 128 MiB of events.
+        cluster.run("topic create t");
+        cluster.publish_megabytes(140).unwrap();
+        becomes(secs(180), 1, || number(&cluster.run("topic show users")["start"]));
+
+        cluster.run("restart users");
+        cluster.run("kill analytics");
+        cluster.run("down");
+        cluster.run("up");
+        wait_until_shown(&cluster, "users.2", &first);
+        sign_up(&cluster, "users.2");
+        wait_until_counted(&cluster, 2);
+        assert_contains(
+            &failure(&cluster, "scale users=3"),
+            "a new read model would be incomplete",
+        );
+    }
+}
