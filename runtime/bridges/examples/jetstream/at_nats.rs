@@ -10,20 +10,17 @@ use tokio::time::sleep;
 use crate::client::{self, Load, Meter, OUTSTANDING_MAX, PAYLOAD_BYTES, now_us};
 use crate::process::Result;
 
-/// The variable with the addresses of the servers.
-pub(crate) const SERVERS: &str = "NATS_SERVERS";
 const STREAM: &str = "bench";
 /// A new cluster needs seconds to elect its leader.
 const CREATE_ATTEMPTS: u32 = 100;
 
-async fn connect() -> Result<Context> {
-    let servers = std::env::var(SERVERS)?;
+async fn connect(servers: &str) -> Result<Context> {
     let options = async_nats::ConnectOptions::new().retry_on_initial_connect();
     Ok(jetstream::new(options.connect(servers.split(',').collect::<Vec<_>>()).await?))
 }
 
-pub(crate) async fn create(num_replicas: usize) -> Result<()> {
-    let mut context = connect().await?;
+pub(crate) async fn create(servers: &str, num_replicas: usize) -> Result<()> {
+    let mut context = connect(servers).await?;
     context.set_timeout(Duration::from_millis(500));
     let config = stream::Config { name: STREAM.to_owned(), num_replicas, ..Default::default() };
     for _ in 0..CREATE_ATTEMPTS {
@@ -36,8 +33,8 @@ pub(crate) async fn create(num_replicas: usize) -> Result<()> {
     Err("JetStream does not create the stream".into())
 }
 
-pub(crate) async fn publish(load: Load) -> Result<()> {
-    let context = connect().await?;
+pub(crate) async fn publish(servers: &str, load: Load) -> Result<()> {
+    let context = connect(servers).await?;
     context.get_stream(STREAM).await?;
     let submit = async |_| {
         let mut payload = now_us().to_le_bytes().to_vec();
@@ -48,10 +45,10 @@ pub(crate) async fn publish(load: Load) -> Result<()> {
     client::publish(load, submit).await
 }
 
-pub(crate) async fn consume(group: &str, n_events: usize) -> Result<()> {
+pub(crate) async fn consume(servers: &str, group: &str, n_events: usize) -> Result<()> {
     let (durable_name, meter) = (Some(format!("g{group}")), Meter::new(n_events));
     let config = pull::Config { durable_name, max_ack_pending: 10_000, ..Default::default() };
-    let consumer = connect().await?.create_consumer_on_stream(config, STREAM).await?;
+    let consumer = connect(servers).await?.create_consumer_on_stream(config, STREAM).await?;
     let mut messages = consumer.stream().max_messages_per_batch(OUTSTANDING_MAX).messages().await?;
     println!("ready");
     while let Some(message) = messages.next().await.transpose()? {

@@ -41,9 +41,15 @@ fn main() -> Result<()> {
         ["tidings", "consume", group, n] => {
             runtime()?.block_on(at_tidings::consume(group.parse()?, n.parse()?))
         }
-        ["nats", "create", n_replicas] => runtime()?.block_on(at_nats::create(n_replicas.parse()?)),
-        ["nats", "publish", load] => runtime()?.block_on(at_nats::publish(load.parse()?)),
-        ["nats", "consume", group, n] => runtime()?.block_on(at_nats::consume(group, n.parse()?)),
+        ["nats", servers, "create", n_replicas] => {
+            runtime()?.block_on(at_nats::create(servers, n_replicas.parse()?))
+        }
+        ["nats", servers, "publish", load] => {
+            runtime()?.block_on(at_nats::publish(servers, load.parse()?))
+        }
+        ["nats", servers, "consume", group, n] => {
+            runtime()?.block_on(at_nats::consume(servers, group, n.parse()?))
+        }
         _ => Err("expected `compare` or `fleet`".into()),
     }
 }

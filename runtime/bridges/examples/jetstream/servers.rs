@@ -9,7 +9,6 @@ use tempfile::TempDir;
 use tidings_link::certs::{create_authority, issue};
 use tidings_types::id::NodeId;
 
-use crate::at_nats::SERVERS;
 use crate::client::Load;
 use crate::process::{Process, Result};
 
@@ -22,18 +21,20 @@ pub(crate) enum System {
 pub(crate) struct Servers {
     system: System,
     processes: Vec<Process>,
-    /// The variables with which a client finds the servers.
-    variables: Vec<(&'static str, String)>,
+    /// Where clients connect, with commas.
+    addresses: String,
+    /// The credential of the clients of tidings.
+    secret: String,
     /// Must be dropped after the processes.
     dir: TempDir,
 }
 
 impl Servers {
     pub(crate) fn start(system: System, n_nodes: usize) -> Result<Self> {
-        let mut servers =
-            Self { system, processes: Vec::new(), variables: Vec::new(), dir: TempDir::new()? };
         let addresses = free_addresses(2 * n_nodes)?;
         let (for_clients, for_peers) = addresses.split_at(n_nodes);
+        let (processes, secret, dir) = (Vec::new(), String::new(), TempDir::new()?);
+        let mut servers = Self { system, processes, addresses: for_clients.join(","), secret, dir };
         for (id, addresses) in (1..).map(NodeId::new).zip(for_clients.iter().zip(for_peers)) {
             let mut command = match system {
                 System::Tidings => tidings_node(servers.dir.path(), id, addresses.0, for_peers)?,
@@ -43,14 +44,10 @@ impl Servers {
         }
         match system {
             System::Tidings => {
-                let secret = servers.processes.first_mut().ok_or("no node")?.ask("credential")?.0;
-                servers.variables = vec![
-                    ("TIDINGS_CONNECT", for_clients.join(",")),
-                    ("TIDINGS_CREDENTIAL", secret),
-                ];
+                servers.secret =
+                    servers.processes.first_mut().ok_or("no node")?.ask("credential")?.0;
             }
             System::Nats => {
-                servers.variables = vec![(SERVERS, for_clients.join(","))];
                 servers.client(&["create", &n_nodes.to_string()])?;
             }
         }
@@ -75,10 +72,15 @@ impl Servers {
 
     /// Returns when the client is ready.
     fn client(&self, arguments: &[&str]) -> Result<Process> {
-        let system = if matches!(self.system, System::Tidings) { "tidings" } else { "nats" };
-        let client = Process::spawn(
-            Command::new(current_exe()?).arg(system).args(arguments).envs(self.variables.clone()),
-        )?;
+        let mut command = Command::new(current_exe()?);
+        match self.system {
+            System::Tidings => command
+                .arg("tidings")
+                .env("TIDINGS_CONNECT", &self.addresses)
+                .env("TIDINGS_CREDENTIAL", &self.secret),
+            System::Nats => command.args(["nats", &self.addresses]),
+        };
+        let client = Process::spawn(command.args(arguments))?;
         client.next_line()?;
         Ok(client)
     }
