@@ -83,6 +83,10 @@ pub struct ClusterConfig {
     /// Address of this node for the other nodes, if `nodes` does not name it. Then it joins their
     /// cluster.
     pub address: String,
+    /// The addresses at which this node dials other nodes instead of their own addresses, such as the
+    /// ends of tunnels. They are not passed on to other nodes.
+    #[serde(with = "value")]
+    pub proxies: BTreeMap<NodeId, String>,
     /// Directory with `ca.crt`, `tls.crt` and `tls.key`.
     #[serde(with = "value")]
     pub certs: PathBuf,

@@ -36,8 +36,9 @@ async fn connect_tcp(address: String) -> io::Result<TcpStream> {
 }
 
 async fn connect(network: &Network, peer: &Peer, deadline: Instant) -> Result<Connection, Problem> {
+    let address = network.proxies.get(&peer.id()).cloned().unwrap_or_else(|| peer.address());
     // The name is resolved each time: the peer may have moved.
-    let stream = connect_tcp(peer.address()).await.map_err(Problem::Unreachable)?;
+    let stream = connect_tcp(address).await.map_err(Problem::Unreachable)?;
     let stream = prepare(stream).map_err(Problem::Unreachable)?;
     let connector = TlsConnector::from(network.credentials.current().client());
     let stream = connector.connect(server_name(peer.id()), stream).await;

@@ -22,7 +22,7 @@ use crate::keeper::{keep_accepting, keep_dialling};
 use crate::log_limit::LogLimit;
 use crate::network::{Network, random};
 use crate::options::{LinkError, LinkOptions};
-use crate::peers::{NewPeer, Peers};
+use crate::peers::{Addresses, NewPeer, Peers};
 use crate::remote;
 use crate::session::Sessions;
 
@@ -36,6 +36,7 @@ pub struct Links {
     address: String,
     credentials: Arc<Credentials>,
     peers: Arc<Peers>,
+    proxies: Addresses,
     /// The socket is bound at once, so that a wrong address stops the start early. It listens when
     /// messages can be handled.
     socket: Mutex<Option<TcpSocket>>,
@@ -55,7 +56,7 @@ impl Links {
     /// If a certificate is missing or invalid, or the port cannot be used.
     pub async fn bind(options: LinkOptions) -> Result<Arc<Self>, LinkError> {
         let LinkOptions { node, incarnation, cluster, is_relaxed, address, .. } = options;
-        let LinkOptions { peers, peers_file, certs, .. } = options;
+        let LinkOptions { peers, proxies, peers_file, certs, .. } = options;
         let credentials = Arc::new(Credentials::load(node, cluster, &certs)?);
         let socket = bind(&address)
             .await
@@ -68,6 +69,7 @@ impl Links {
             address,
             credentials,
             peers: Arc::new(peers),
+            proxies,
             socket: Mutex::new(Some(socket)),
             running: Mutex::new(None),
         }))
@@ -106,6 +108,7 @@ impl Links {
         let network = Arc::new(Network {
             own: self.own.clone(),
             peers: Arc::clone(&self.peers),
+            proxies: self.proxies.clone(),
             actor,
             credentials: Arc::clone(&self.credentials),
             sessions: sessions.map_err(LinkError::Sessions)?,

@@ -8,12 +8,14 @@ use aws_lc_rs::rand;
 use crate::credentials::Credentials;
 use crate::hello::{Hello, Identity};
 use crate::peer::Report;
-use crate::peers::Peers;
+use crate::peers::{Addresses, Peers};
 use crate::session::Sessions;
 
 pub(crate) struct Network {
     pub(crate) own: Identity,
     pub(crate) peers: Arc<Peers>,
+    /// These addresses are dialled instead of the addresses of the peers.
+    pub(crate) proxies: Addresses,
     /// Number of this node's PubSub actor within the process.
     pub(crate) actor: u64,
     pub(crate) credentials: Arc<Credentials>,

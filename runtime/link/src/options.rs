@@ -23,6 +23,8 @@ pub struct LinkOptions {
     /// Addresses of other nodes. One address is enough, because that node knows the other
     /// addresses.
     pub peers: BTreeMap<NodeId, String>,
+    /// The addresses at which this node dials other nodes, whichever addresses they announce.
+    pub proxies: BTreeMap<NodeId, String>,
     /// File that keeps the addresses that other nodes have announced.
     pub peers_file: Option<PathBuf>,
     /// Directory with `ca.crt`, `tls.crt` and `tls.key`.

@@ -314,6 +314,7 @@ async fn start_node(
     let cluster = cluster.own_address(node).map(|address| ClusterOptions {
         nodes: cluster.nodes.clone(),
         address: address.to_owned(),
+        proxies: cluster.proxies.clone(),
         certs: cluster.certs.clone(),
     });
     let recorder = Arc::<Recorder>::default();

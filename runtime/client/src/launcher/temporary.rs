@@ -60,7 +60,8 @@ pub fn cluster(dir: &Path, n_first: u16, n_later: u16) -> Result<Vec<TemporaryNo
         let certs = authority.join(node.id.to_string());
         certs::issue(&authority, node.id, &certs)?;
         let nodes = ports::known_addresses(&addresses, node.id, !is_first(&node.id), is_first);
-        node.cluster = ClusterConfig { nodes, address: ports::link_address(node.port), certs };
+        let address = ports::link_address(node.port);
+        node.cluster = ClusterConfig { nodes, address, certs, ..ClusterConfig::default() };
     }
     Ok(nodes)
 }

@@ -62,6 +62,7 @@ impl Settings {
             is_relaxed: self.is_relaxed,
             address: peers.remove(&NodeId::new(self.node)).unwrap(),
             peers,
+            proxies: BTreeMap::new(),
             peers_file: None,
             certs: self.certs.clone(),
         }
