@@ -38,7 +38,7 @@ brokers broker filter="brokers::":
     cargo build --release -p tidings-bridges --features brokers --example broker_load
     ACCEPT_BROKER={{broker}} {{accept_tests}} {{filter}}
 
-# The checks that a release must pass: half an hour on a machine that does nothing else.
+# The checks that a release must pass: 45 minutes on a machine that does nothing else.
 release-checks filter="":
     cargo build --release --bin tidings --bin welcome
     {{accept_tests}} release::{{filter}}

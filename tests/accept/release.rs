@@ -1,6 +1,6 @@
 //! The checks that a release must pass at full length, with the default timeouts.
 //!
-//! They need a release build, and take 30 minutes on a machine that does nothing else.
+//! They need a release build, and take 45 minutes on a machine that does nothing else.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::harness::*;
-use crate::verify::{assert_demo_settles, verify};
+use crate::verify::{WelcomeProject, assert_demo_settles, n_faults, verify};
 
 #[test]
 #[ignore = "release"]
@@ -124,6 +124,55 @@ fn guarantees_hold_while_nodes_are_replaced() {
 #[ignore = "release"]
 fn guarantees_hold_while_nodes_are_replaced_and_suspended() {
     verify("--nodes 3 --rate 300 --for 100s --replace-every 20s --pause-every 9s");
+}
+
+#[test]
+#[ignore = "release"]
+fn guarantees_hold_when_links_between_nodes_are_cut_and_delayed() {
+    verify("--nodes 3 --rate 1000 --for 90s --kill-every 0s --partition-every 6s");
+}
+
+/// The checks of services that run as instances.
+mod instances {
+    use super::*;
+
+    #[test]
+    #[ignore = "release"]
+    fn a_project_survives_kills_partitions_scaling_and_a_deploy() {
+        let project = WelcomeProject::new();
+        let faults = "--for 5m --kill-every 10s --partition-every 12s --scale-every 20s";
+        let report = verify(&format!("{} {} {faults}", project.flag(), project.deploy_flag()));
+        assert_eq!((number(&report["missing"]), number(&report["out_of_order"])), (0, 0));
+        assert!(project.has_run_second_version());
+    }
+
+    #[test]
+    #[ignore = "release"]
+    fn slow_and_failing_handlers_survive_kills_pauses_partitions_and_scaling() {
+        let faults = "--kill-every 10s --pause-every 15s --partition-every 10s --scale-every 20s";
+        verify(&format!("--nodes 3 --instances 3 --for 2m {faults}"));
+    }
+
+    #[test]
+    #[ignore = "release"]
+    fn a_hundred_graceful_restarts_repeat_no_event() {
+        let report =
+            verify("--nodes 3 --instances 3 --for 110s --restart-rolling 1s --kill instance");
+        assert!(100 <= n_faults(&report, &["restart", "instance"]));
+        assert_eq!(report["duplicates"], 0);
+    }
+
+    /// Scaling to zero stops all instances gracefully, and `--kill-all-every` does it with SIGKILL.
+    #[test]
+    #[ignore = "release"]
+    fn stopping_every_instance_does_not_disturb_publishing() {
+        let project = WelcomeProject::new();
+        let faults = "--seed 1 --for 60s --kill instance --kill-all-every 8s --scale-every 3s";
+        let report = verify(&format!("{} {faults}", project.flag()));
+        assert!(0 < n_faults(&report, &["kill of all"]) && 0 < n_faults(&report, &["to zero"]));
+        assert_eq!((number(&report["refused"]), number(&report["unknown"])), (0, 0));
+        assert!(report["outages"]["publish_max_ms"].as_f64().unwrap().floor() <= 500.0);
+    }
 }
 
 #[test]

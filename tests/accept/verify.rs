@@ -1,5 +1,7 @@
 //! Short runs of `tidings demo` and `tidings verify`, which inject faults and judge the result.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use serde_json::Value;
@@ -25,6 +27,41 @@ pub(crate) fn verify(flags: &str) -> Value {
     let report = tidings(&format!("verify -o json {flags}")).json();
     println!("{report}");
     report
+}
+
+/// The project file of `welcome` with the program of this build, and a second version of the program.
+pub(crate) struct WelcomeProject(Folder);
+
+impl WelcomeProject {
+    pub(crate) fn new() -> Self {
+        let (folder, program) = (Folder::new(), program_beside_binary("welcome"));
+        let program = program.to_str().unwrap();
+        let project = text_of("services/welcome/tidings.project.toml");
+        folder.write("project.toml", project.replace("../../target/release/welcome", program));
+        folder.write("verify.toml", text_of("services/welcome/verify.toml"));
+        let script = folder.write("v2", format!("#!/bin/sh\ntouch v2-has-run\nexec '{program}'\n"));
+        fs::set_permissions(script, Permissions::from_mode(0o755)).unwrap();
+        Self(folder)
+    }
+
+    pub(crate) fn flag(&self) -> String {
+        format!("--project {}", self.0.join("project.toml").display())
+    }
+
+    pub(crate) fn deploy_flag(&self) -> String {
+        format!("--deploy welcome={}", self.0.join("v2").display())
+    }
+
+    pub(crate) fn has_run_second_version(&self) -> bool {
+        self.0.join("v2-has-run").exists()
+    }
+}
+
+/// The number of faults of a report whose name contains all these parts.
+pub(crate) fn n_faults(report: &Value, parts: &[&str]) -> u64 {
+    let faults = report["faults"].as_object().unwrap().iter();
+    let named = faults.filter(|(what, _)| parts.iter().all(|part| what.contains(part)));
+    named.map(|(_, n)| number(n)).sum()
 }
 
 fn relaxed(flags: &str) -> Command {
@@ -97,4 +134,26 @@ fn guarantees_hold_while_nodes_are_replaced() {
 #[ignore = "acceptance"]
 fn guarantees_hold_during_rolling_restarts() {
     relaxed("--nodes 3 --for 20s --rate 300 --kill-every 0s --restart-rolling 5s").text();
+}
+
+/// A busy machine can delay faults until the load has ended. That makes a run inconclusive, but the faults
+/// still happen, and no guarantee may be violated.
+#[test]
+#[ignore = "acceptance"]
+fn guarantees_hold_for_the_instances_of_a_project() {
+    let project = WelcomeProject::new();
+    let faults = "--seed 35 --for 12s --kill-every 4s --partition-every 4s --scale-every 5s";
+    let mut command = relaxed(&format!("{} {} {faults}", project.flag(), project.deploy_flag()));
+    let output = command.output().unwrap();
+    let report: Value =
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    println!("{report}");
+    assert_ne!(report["verdict"], "fail");
+    for reason in report["inconclusive"].as_array().unwrap() {
+        assert_contains(reason.as_str().unwrap(), "acknowledged");
+    }
+    assert!(0 < number(&report["delivered"]) && project.has_run_second_version());
+    for parts in [["kill", "instance"].as_slice(), &["cut"], &["scaling"]] {
+        assert!(0 < n_faults(&report, parts), "no fault {parts:?}");
+    }
 }

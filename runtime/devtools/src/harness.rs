@@ -1,7 +1,7 @@
 //! Test harness of `tidings verify`: runs nodes under load, injects faults, records a history.
 //!
-//! This process publishes and records. Each node is a child process whose services write
-//! every handling to a socket of this process, so the record survives every crash of the node.
+//! This process publishes and records. Each node or instance is a child process whose services write
+//! every handling to a socket of this process, so the record survives every crash.
 //! `tests/accept` uses the load for its own tests.
 
 // In dependency order: each module uses only the modules above it.
@@ -16,6 +16,8 @@ pub mod workload;
 pub mod schedule;
 
 pub mod load;
+
+pub mod network;
 
 mod recorder;
 

@@ -1,4 +1,4 @@
-//! `tidings verify`: kills and pauses nodes under load, and checks that no acknowledged event was lost.
+//! `tidings verify`: kills, pauses and cuts off nodes and instances under load, and checks that no acknowledged event was lost.
 
 mod outages;
 
@@ -8,6 +8,10 @@ mod report;
 
 mod setup;
 
+mod system;
+
+mod project;
+
 pub mod node;
 
 use std::fs::{self, File};
@@ -15,12 +19,14 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use clap::ValueEnum;
+use clap::{ArgGroup, ValueEnum};
 use tidings::signals::ShutdownSignal;
+use tidings_client::launcher::project::Project;
+use tidings_client::launcher::temporary;
 use tidings_command::context::Context;
 use tidings_command::context::parse_n_nodes;
 use tidings_command::error::CliError;
-use tidings_command::output::shell_quote;
+use tidings_command::output::{count_noun, shell_quote};
 use tidings_command::progress;
 use tidings_config::quantity::{parse_duration, parse_size, show_duration};
 use tidings_types::limits::GROUP_WORKERS_MAX;
@@ -30,14 +36,19 @@ use tidings_verify::verdict::check;
 
 use crate::harness::broker::FAILING_GROUP;
 use crate::harness::handler_script::{ATTEMPTS_MAX, dead_every};
+use crate::harness::nemesis::{ServiceSetup, System};
 use crate::harness::payload::{SIZE_MAX, SIZE_MIN};
 use crate::harness::run::{self, RunPlan, Screen};
 use crate::harness::schedule::{self, Fault, Faults, Role, ScheduledFault};
 use crate::harness::workload::{Stream, TOPIC, Workload};
+use crate::verify::project::{NewVersion, parse_new_version};
 use crate::verify::report::{VerifyReport, VerifyResult};
 use crate::verify::setup::{Broker, Dir, file_failed, free_name};
+use crate::verify::system::{Builder, Deployment};
 
 const FOLDER: &str = ".tidings/verify";
+/// The publish file of a project, beside its project file.
+const PUBLISH_FILE: &str = "verify.toml";
 const KILL_INTERVAL: Duration = Duration::from_secs(15);
 /// Longer than brokers wait for a process.
 const BROKER_PAUSE: Duration = Duration::from_secs(10);
@@ -54,25 +65,36 @@ and dead-letters events on purpose; one key is hot, some are slow, and some alwa
 This process publishes over HTTP; kills, pauses and restarts the nodes; and \
 receives the start and end of every handler over a socket before the node can ack the event. After \
 the load it waits until all events are settled, reads all topics and dead letters from every node, \
-and checks the recorded history: .tidings/verify/SEED.jsonl";
+and checks the recorded history: .tidings/verify/SEED.jsonl
+
+With --project, the programs of a project file run as instances instead, and are also scaled and \
+deployed. --partition-every cuts and delays links through proxies in this process, without root.";
 
 const LIMITS: &str = "\
 Limits: after SIGKILL the operating system still writes its page cache, so this test cannot detect a \
-missing fdatasync. Lost writes, torn writes and disk errors are tested by crash enumeration, cut and \
-slow networks by the simulator: `cargo run --release -p tidings-sim -- crash` and `-- run`.
+missing fdatasync. Lost writes, torn writes and disk errors are tested by crash enumeration: \
+`cargo run --release -p tidings-sim -- crash`.
 
-A seed repeats the kills, pauses, keys and handler results, but not the timing inside the nodes. Exit \
+A seed repeats the faults, keys and handler results, but not the timing inside the nodes. Exit \
 codes: 0 no event lost, 1 a guarantee was violated or your program failed, 4 inconclusive.";
 
 /// How to run it.
 #[derive(Debug, clap::Args)]
 #[command(about = ABOUT.lines().next(), long_about = ABOUT, after_long_help = LIMITS)]
+#[command(group(ArgGroup::new("own_services").args(["program", "project"])))]
+#[command(group(ArgGroup::new("with_instances").args(["instances", "project"])))]
 pub struct Args {
-    /// Number of nodes: 1, 3, 5, 7 or 9
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_n_nodes)]
-    nodes: u16,
+    /// Number of nodes: 1, 3, 5, 7 or 9; by default 1, or the number in the project file
+    #[arg(long, value_name = "N", value_parser = parse_n_nodes)]
+    nodes: Option<u16>,
+    /// Project file whose programs run as instances; the nodes then run no services
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["handler_time", "workers", "rate", "keys", "size"])]
+    project: Option<PathBuf>,
+    /// Run the three test services in this many instances, and not in the nodes
+    #[arg(long, value_name = "N", conflicts_with = "program", value_parser = clap::value_parser!(u16).range(1..=20))]
+    instances: Option<u16>,
     /// Broker that stores the events, such as nats://127.0.0.1:4222; killed processes lose their data
-    #[arg(long, value_name = "URL", conflicts_with_all = ["nodes", "grow_to", "replace_every", "kill_all_every"])]
+    #[arg(long, value_name = "URL", conflicts_with_all = ["nodes", "grow_to", "replace_every", "kill_all_every", "partition_every", "project", "instances"])]
     broker: Option<String>,
     /// Name of the topic at the broker, which must be empty; by default a new one
     #[arg(long, requires = "broker", conflicts_with = "publish", value_name = "NAME")]
@@ -104,19 +126,28 @@ pub struct Args {
     /// Workers of the slow service in each process
     #[arg(long, default_value_t = 16, conflicts_with = "publish", value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
     workers: u64,
-    /// Interval between SIGKILLs, varied by 30 %; 0s disables them; by default 15s, or 0s if nodes are restarted, replaced or added
+    /// Interval between SIGKILLs, varied by 30 %; 0s disables them; by default 15s, or 0s if processes are restarted, replaced, added, scaled or deployed
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     kill_every: Option<Duration>,
-    /// Which nodes are killed and paused
+    /// Which processes are killed, paused and cut off
     #[arg(long, value_enum, default_value_t = Victims::Any, value_name = "WHICH")]
     kill: Victims,
-    /// Interval between SIGKILLs to all nodes at once; 0s disables them
+    /// Interval between SIGKILLs to all processes at once, or to all instances with --kill instance; 0s disables them
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     kill_all_every: Duration,
     /// Interval between SIGSTOPs of up to 1.5 s; 0s disables them
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     pause_every: Duration,
-    /// Restart one node after the other at this interval, as for an update
+    /// Interval at which the links of one process are cut or delayed for up to 8 s; 0s disables that
+    #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
+    partition_every: Duration,
+    /// Interval at which a service gets another number of instances, from none to two more than at the start
+    #[arg(long, default_value = "0s", requires = "with_instances", value_parser = parse_duration, value_name = "DURATION")]
+    scale_every: Duration,
+    /// Replace the program of a service, one instance at a time, in the second third of the run; can be repeated
+    #[arg(long, requires = "project", conflicts_with = "instances", value_parser = parse_new_version, value_name = "SERVICE=PROGRAM")]
+    deploy: Vec<NewVersion>,
+    /// Restart one process after the other at this interval, as for an update; --kill node or instance narrows that
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     restart_rolling: Duration,
     /// Interval at which a node is lost with its data and replaced by a new one; 0s disables that
@@ -128,11 +159,13 @@ pub struct Args {
     /// Data directory, new or empty, which is kept; by default a temporary one
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Events to publish to the services of PROGRAM: a file with topic, type, rate, keys and data
+    /// Events to publish to your services: a file with topic, type, rate, keys and data
+    ///
+    /// For --project, the default is verify.toml beside the project file.
     ///
     /// The run fails if no handler ran for a type or in a group, or if a group has dead letters. A
     /// section [group.NAME] of the file can allow `dead_letters = 10` and `idle = true`.
-    #[arg(long, value_name = "FILE", requires = "program")]
+    #[arg(long, value_name = "FILE", requires = "own_services")]
     publish: Option<PathBuf>,
     /// Check this recorded history instead of running nodes
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "data"])]
@@ -144,19 +177,79 @@ pub struct Args {
 
 impl Args {
     fn kill_interval(&self) -> Duration {
-        let is_changing = !(self.restart_rolling + self.replace_every + self.join_every).is_zero()
+        self.kill_every.unwrap_or_else(|| self.usual_kill_interval())
+    }
+
+    fn usual_kill_interval(&self) -> Duration {
+        let changes =
+            self.restart_rolling + self.replace_every + self.join_every + self.scale_every;
+        let is_changing = !changes.is_zero()
+            || !self.deploy.is_empty()
             || self.broker.is_some() && !self.pause_every.is_zero()
             || self.grow_to.is_some();
-        let usual = if is_changing { Duration::ZERO } else { KILL_INTERVAL };
-        self.kill_every.unwrap_or(usual)
+        if is_changing { Duration::ZERO } else { KILL_INTERVAL }
+    }
+
+    const fn has_instances(&self) -> bool {
+        self.project.is_some() || self.instances.is_some()
+    }
+
+    /// The file that describes the events for the user's services.
+    fn publish_file(&self) -> Option<PathBuf> {
+        self.publish.clone().or_else(|| Some(self.project.as_ref()?.with_file_name(PUBLISH_FILE)))
+    }
+
+    /// Refuses faults that would hit nothing.
+    fn check(&self, n_nodes: u16) -> Result<(), CliError> {
+        let usage = |what: &str, help| Err(CliError::Usage { what: what.to_owned(), help });
+        if self.has_instances() {
+            return Ok(());
+        }
+        if self.kill == Victims::Instance {
+            return usage(
+                "this run has no instances to kill",
+                "add --project FILE or --instances 3",
+            );
+        }
+        if !self.partition_every.is_zero() && self.grow_to.unwrap_or(n_nodes) == 1 {
+            return usage("a lone node has no links to cut", "add --nodes 3 or --instances 3");
+        }
+        Ok(())
+    }
+
+    fn faults(&self, n_nodes: u16, deployments: &[Deployment]) -> Faults {
+        let deployed = deployments.iter().filter(|it| it.new_program.is_some());
+        Faults {
+            n_nodes,
+            kill_interval: self.kill_interval(),
+            kill_all_interval: self.kill_all_every,
+            pause_interval: self.pause_every,
+            pause: if self.broker.is_some() { BROKER_PAUSE } else { Duration::ZERO },
+            restart_interval: self.restart_rolling + self.join_every,
+            restart_down: self.join_every / 2,
+            replace_interval: self.replace_every,
+            n_joining: self.grow_to.unwrap_or_default().saturating_sub(n_nodes),
+            partition_interval: self.partition_every,
+            scale_interval: self.scale_every,
+            n_deployed: deployed.map(|it| u32::from(it.n_instances_max)).sum(),
+            role: match self.kill {
+                Victims::Leader => Role::Leader,
+                Victims::Follower => Role::Follower,
+                Victims::Node => Role::Node,
+                Victims::Instance => Role::Instance,
+                Victims::Any => Role::Any,
+            },
+        }
     }
 }
 
-/// Which nodes are killed and paused.
+/// Which processes are killed, paused and cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Victims {
     Leader,
     Follower,
+    Node,
+    Instance,
     Any,
 }
 
@@ -172,7 +265,7 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let (output, history) = (&context.output, plan.history.clone());
     output.hint(&format!(
         "{}, fdatasync before each ack   seed {seed}\n{} events/s for {}, {} faults planned",
-        match (&args.broker, args.nodes) {
+        match (&args.broker, plan.system.n_first) {
             (Some(_), _) => format!("{} processes at a broker", args.processes),
             (None, 1) => "one node".to_owned(),
             (None, n_nodes) => format!("{n_nodes} nodes"),
@@ -181,6 +274,13 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
         show_duration(args.wall),
         plan.planned.len()
     ));
+    for ServiceSetup { service, processes, .. } in &plan.system.services {
+        let (name, first, last) = (&service.name, processes.start, processes.end - 1);
+        output.hint(&format!(
+            "{name} starts with {}; the history calls its instances node {first} to {last}",
+            count_noun(service.n_instances.into(), "instance")
+        ));
+    }
     let screen = Screen {
         say: &|line| output.hint(line),
         bar: &|n_steps, unit| progress::bar(output, n_steps, unit),
@@ -196,38 +296,26 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
 }
 
 fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
+    let project = args.project.as_deref().map(Project::load).transpose()?;
+    let n_nodes = args.nodes.or_else(|| project.as_ref()?.nodes).unwrap_or(1);
+    args.check(n_nodes)?;
     let dir = Dir::new(args.data.as_deref())?;
     let folder = Path::new(FOLDER);
     fs::create_dir_all(folder).map_err(|error| file_failed(folder, &error))?;
     let (name, held) = free_name(folder, seed)?;
     let Args { rate, wall, keys, size, .. } = *args;
-    let (streams, allowed) = match args.publish.as_deref().map(publishers::read).transpose()? {
-        Some(file) => (file.publish, Some(file.group)),
-        None => (vec![Stream::of_own(rate, keys, size)], None),
-    };
+    let (streams, allowed) =
+        match args.publish_file().as_deref().map(publishers::read).transpose()? {
+            Some(file) => (file.publish, Some(file.group)),
+            None => (vec![Stream::of_own(rate, keys, size)], None),
+        };
     let workload = Workload { seed, wall, streams };
-    let n_first = if args.broker.is_some() { args.processes } else { args.nodes };
-    let faults = Faults {
-        n_nodes: n_first,
-        kill_interval: args.kill_interval(),
-        kill_all_interval: args.kill_all_every,
-        pause_interval: args.pause_every,
-        pause: if args.broker.is_some() { BROKER_PAUSE } else { Duration::ZERO },
-        restart_interval: args.restart_rolling + args.join_every,
-        restart_down: args.join_every / 2,
-        replace_interval: args.replace_every,
-        n_joining: args.grow_to.unwrap_or_default().saturating_sub(args.nodes),
-        role: match args.kill {
-            Victims::Leader => Role::Leader,
-            Victims::Follower => Role::Follower,
-            Victims::Any => Role::Any,
-        },
-    };
-    let planned = schedule::plan(seed, args.wall, faults);
-    let attempts_max = if args.program.is_empty() { ATTEMPTS_MAX } else { 0 };
+    let n_first = if args.broker.is_some() { args.processes } else { n_nodes };
+    let (program, deployments) = programs(args, project.as_ref(), &workload)?;
+    let planned = schedule::plan(seed, args.wall, args.faults(n_first, &deployments));
+    let attempts_max = if allowed.is_none() { ATTEMPTS_MAX } else { 0 };
     let joins = |planned: &&ScheduledFault| matches!(planned.fault, Fault::Join | Fault::Replace);
     let n_later = planned.iter().filter(joins).count() as u16;
-    let program = program(args, &workload)?;
     let (log, mut dead_letters) = (folder.join(&name), None);
     // A broker keeps the topics of earlier runs.
     let new_name = |topic: &str| format!("tidings-verify-{seed}-{}-{topic}", std::process::id());
@@ -241,19 +329,42 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
         let (topic, files) = (there(TOPIC), (&dir, log.as_path()));
         dead_letters = Some(setup::dead_letters(broker, &topic, FAILING_GROUP, files)?);
     }
-    let nodes = setup::nodes((n_first, n_later), broker.as_ref(), program, &dir, &log)?;
+    let nodes = match broker {
+        Some(_) => temporary::lone_nodes(dir.scratch(), n_first)?,
+        None => temporary::cluster(dir.scratch(), n_first, n_later)?,
+    };
+    let is_alone = nodes.len() == 1 && deployments.is_empty();
+    let processes = setup::nodes(&nodes, is_alone, broker.as_ref(), &program, &dir, &log)?;
+    let system = System { processes, n_nodes: n_first + n_later, n_first, ..System::default() };
+    let has_proxies = !args.partition_every.is_zero();
+    let builder = Builder { dir: &dir, log: &log, has_proxies, nodes: &nodes, system };
+    let system = builder.build(deployments)?;
     let history = folder.join(format!("{name}.jsonl"));
-    let plan =
-        RunPlan { workload, planned, nodes, n_first, attempts_max, allowed, history, dead_letters };
+    let plan = RunPlan { workload, planned, system, attempts_max, allowed, history, dead_letters };
     Ok((plan, dir, held))
 }
 
-/// The command that each node runs: the services of this test, or the user's program.
-fn program(args: &Args, workload: &Workload) -> Result<Vec<String>, CliError> {
+/// The command that each node runs, and the services that run as instances.
+fn programs(
+    args: &Args,
+    project: Option<&Project>,
+    workload: &Workload,
+) -> Result<(Vec<String>, Vec<Deployment>), CliError> {
     if !args.program.is_empty() {
-        return Ok(args.program.clone());
+        return Ok((args.program.clone(), Vec::new()));
     }
     let own = std::env::current_exe()?.display().to_string();
+    let serve = vec![own.clone(), "serve".to_owned(), "--quiet".to_owned()];
+    let (test, is_scaled) = (test_services(own, args, workload), !args.scale_every.is_zero());
+    Ok(match (project, args.instances) {
+        (Some(project), _) => (serve, project::deployments(project, &args.deploy, is_scaled)?),
+        (None, Some(n)) => (serve, vec![project::of_test_services(&test, n, is_scaled)]),
+        (None, None) => (test, Vec::new()),
+    })
+}
+
+/// The command line with which the binary `own` runs the test services.
+fn test_services(own: String, args: &Args, workload: &Workload) -> Vec<String> {
     let dead_every = dead_every(workload.n_events(), args.size).to_string();
     let seed = workload.seed.to_string();
     let flags = ["verify-node", "--seed", &seed, "--dead-every", &dead_every];
@@ -263,7 +374,7 @@ fn program(args: &Args, workload: &Workload) -> Result<Vec<String>, CliError> {
         format!("--workers={}", args.workers),
     ]);
     let program = program.chain(args.broker.iter().map(|_| "--broker".to_owned()));
-    Ok(program.collect())
+    program.collect()
 }
 
 fn check_history(history: &Path) -> Result<VerifyReport, CliError> {
@@ -294,8 +405,12 @@ fn print_report(context: &Context, report: VerifyReport) -> Result<(), CliError>
 /// The command line that repeats this run, without default values.
 fn command(args: &Args, seed: u64) -> String {
     let victims = args.kill.to_possible_value().expect("no value is skipped");
+    let path = |path: &Path| path.display().to_string();
+    let usual_kills = if args.usual_kill_interval().is_zero() { "" } else { "15s" };
     let asked = [
-        ("nodes", args.nodes.to_string(), "1"),
+        ("project", args.project.as_deref().map(path).unwrap_or_default(), ""),
+        ("nodes", args.nodes.unwrap_or_default().to_string(), "0"),
+        ("instances", args.instances.unwrap_or_default().to_string(), "0"),
         ("broker", args.broker.clone().unwrap_or_default(), ""),
         ("topic", args.topic.clone().unwrap_or_default(), ""),
         ("processes", args.processes.to_string(), "3"),
@@ -306,24 +421,26 @@ fn command(args: &Args, seed: u64) -> String {
         ("size", args.size.to_string(), "256"),
         ("handler-time", show_duration(args.handler_time), "200ms"),
         ("workers", args.workers.to_string(), "16"),
-        ("kill-every", show_duration(args.kill_interval()), "15s"),
+        ("kill-every", show_duration(args.kill_interval()), usual_kills),
         ("kill", victims.get_name().to_owned(), "any"),
         ("kill-all-every", show_duration(args.kill_all_every), "0s"),
         ("pause-every", show_duration(args.pause_every), "0s"),
+        ("partition-every", show_duration(args.partition_every), "0s"),
+        ("scale-every", show_duration(args.scale_every), "0s"),
         ("restart-rolling", show_duration(args.restart_rolling), "0s"),
         ("replace-every", show_duration(args.replace_every), "0s"),
         ("grow-to", args.grow_to.unwrap_or_default().to_string(), "0"),
+        ("publish", args.publish.as_deref().map(path).unwrap_or_default(), ""),
     ];
-    let asked = asked.iter().filter(|(_, value, default)| value != default);
+    let deploys = args.deploy.iter().map(|it| format!("{}={}", it.service, path(&it.program)));
+    let asked = asked.into_iter().chain(deploys.map(|value| ("deploy", value, "")));
+    let asked = asked.filter(|(_, value, default)| value != default);
     let flags: String =
-        asked.map(|(name, value, _)| format!(" --{name} {}", shell_quote(value))).collect();
-    let Some(publish) = &args.publish else {
-        return format!("tidings verify --seed {seed}{flags}");
-    };
-    let publish = shell_quote(&publish.to_string_lossy());
+        asked.map(|(name, value, _)| format!(" --{name} {}", shell_quote(&value))).collect();
+    let dashes = if args.program.is_empty() { "" } else { " --" };
     let program: String =
         args.program.iter().map(|word| format!(" {}", shell_quote(word))).collect();
-    format!("tidings verify --seed {seed}{flags} --publish {publish} --{program}")
+    format!("tidings verify --seed {seed}{flags}{dashes}{program}")
 }
 
 fn parse_event_size(text: &str) -> Result<u64, String> {
@@ -377,6 +494,16 @@ mod tests {
         );
         let slow = ["--handler-time", "1s", "--workers", "500"];
         assert_eq!(asked(&slow), "tidings verify --seed 8123 --handler-time 1s --workers 500");
+        let project =
+            "--project p.toml --kill-every 15s --partition-every 9s --scale-every 7s --deploy a=b";
+        let flags: Vec<_> = project.split(' ').collect();
+        assert_eq!(asked(&flags), format!("tidings verify --seed 8123 {project}"));
+        for bad in [["--scale-every", "1s"], ["--deploy", "a=b"], ["--publish", "verify.toml"]] {
+            assert!(
+                Line::try_parse_from([["verify"].as_slice(), &bad].concat()).is_err(),
+                "{bad:?}"
+            );
+        }
         for bad in [["--size", "95"], ["--size", "1MiB"], ["--rate", "0"], ["--for", "soon"]] {
             let line = [["verify"].as_slice(), &bad].concat();
             assert!(Line::try_parse_from(line).is_err(), "{bad:?}");

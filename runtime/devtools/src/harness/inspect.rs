@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tidings::api::{DeadLetterInfo, EventInfo, GroupInfo, NodeInfo, StatusInfo, TopicInfo};
 use tidings_client::Connection;
+use tidings_types::name::{GroupOwner, service_of};
 use tidings_verify::history::HistoryEvent;
 use tokio::time::{Instant, sleep};
 
@@ -71,6 +72,10 @@ impl Inspector {
         let mut groups: Vec<GroupInfo> = self.get("/v1/groups").await?;
         // These groups copy events that a broker stores.
         groups.retain(|group| !group.name.starts_with("bridge."));
+        // The group of a broadcast service ends with its instance, and the next instance starts again.
+        for group in groups.extract_if(.., |group| is_of_one_instance(&group.name)) {
+            self.journal.update_group(&group.name, |summary| summary.replays = true);
+        }
         let names = self.journal.names();
         for group in &groups {
             for subscription in &group.subscriptions {
@@ -236,4 +241,9 @@ impl Inspector {
             is_fatal: dead_letter.reason != "attempts_exhausted",
         });
     }
+}
+
+fn is_of_one_instance(group: &str) -> bool {
+    let owner = service_of(group).1.and_then(GroupOwner::parse);
+    matches!(owner, Some(GroupOwner::Process(process)) if process.is_instance())
 }

@@ -1,4 +1,4 @@
-//! Reads the journals that the handlers of all nodes write, and adds their lines to the history.
+//! Reads the journals that the handlers of all nodes and instances write, and adds their lines to the history.
 //!
 //! The lines of several nodes do not arrive in their order. So each has the time at which it was
 //! written, by a clock that all processes share, and the history is sorted by it.
@@ -93,8 +93,14 @@ struct Pause {
 }
 
 impl Journal {
-    pub(super) fn new(n_nodes: usize, workload: Arc<Workload>, recorder: Recorder) -> Self {
-        let nodes = (0..n_nodes).map(|_| NodeJournal::default()).collect();
+    /// The first `n_nodes` processes are nodes. The other processes are instances, which have no address.
+    pub(super) fn new(
+        n_nodes: usize,
+        n_processes: usize,
+        workload: Arc<Workload>,
+        recorder: Recorder,
+    ) -> Self {
+        let nodes = (0..n_processes).map(|_| NodeJournal::default()).collect();
         let names = Names { groups: Vec::new(), topics: workload.topics() };
         let inner = Inner {
             recorder,
@@ -398,7 +404,7 @@ mod tests {
         let (recorder, writing) = Recorder::begin(&path).unwrap();
         let streams = vec![Stream::of_own(100, 10, 200)];
         let workload = Workload { seed: 1, wall: Duration::from_secs(1), streams };
-        let journal = Journal::new(2, Arc::new(workload), recorder);
+        let journal = Journal::new(2, 2, Arc::new(workload), recorder);
         journal.set_groups(vec!["mail".to_owned()]);
         journal.listen(2, &socket).unwrap();
         journal.started(2);

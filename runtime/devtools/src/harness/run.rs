@@ -20,7 +20,7 @@ use crate::harness::breaker::close_when_stalled;
 use crate::harness::broker;
 use crate::harness::inspect::Inspector;
 use crate::harness::journal::Journal;
-use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup};
+use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup, System};
 use crate::harness::publish;
 use crate::harness::recorder::Recorder;
 use crate::harness::schedule::ScheduledFault;
@@ -42,10 +42,7 @@ const PANICS_MAX: usize = 20;
 pub struct RunPlan {
     pub workload: Workload,
     pub planned: Vec<ScheduledFault>,
-    /// Node 1 is the first.
-    pub nodes: Vec<NodeSetup>,
-    /// How many nodes start together. The other nodes join later.
-    pub n_first: u16,
+    pub system: System,
     /// Attempts before an event becomes a dead letter; 0 if the services decide.
     pub attempts_max: u32,
     /// Set if the services belong to a user: the allowances that the publish file gives their
@@ -92,10 +89,10 @@ pub async fn run(
 
 /// The first line of the history, with the minimum that must be observed.
 fn expected(plan: &RunPlan) -> RunInfo {
-    let RunPlan { workload, planned, n_first, attempts_max, .. } = plan;
+    let RunPlan { workload, planned, system, attempts_max, .. } = plan;
     RunInfo {
         seed: workload.seed,
-        n_voters: u32::from(*n_first),
+        n_voters: u32::from(system.n_first),
         groups: Vec::new(),
         attempts_max: *attempts_max,
         // A worker that panics loses only the event that it was handling.
@@ -116,24 +113,25 @@ async fn all(
     doubts: &mut InconclusiveReasons,
 ) {
     let info = expected(&plan);
-    let RunPlan { workload, planned, nodes: setups, n_first, dead_letters, allowed, .. } = plan;
+    let RunPlan { workload, planned, system, dead_letters, allowed, .. } = plan;
     let workload = Arc::new(workload);
-    let logs: Vec<_> = setups.iter().map(|node| node.command.log.clone()).collect();
-    let nodes = (1..).zip(&logs).map(|(node, _)| node);
-    let journal = Journal::new(logs.len(), Arc::clone(&workload), recorder.clone());
+    let logs: Vec<_> = system.processes.iter().map(|node| node.command.log.clone()).collect();
+    let nodes = 1..=u32::from(system.n_nodes);
+    let journal =
+        Journal::new(system.n_nodes.into(), logs.len(), Arc::clone(&workload), recorder.clone());
     let inspectors = || {
         let new =
             |node| Inspector::new(node, Arc::clone(&workload), journal.clone(), recorder.clone());
         nodes.clone().map(new)
     };
-    let mut nemesis = Nemesis::new(journal.clone(), recorder.clone(), dead_letters.is_some());
+    let mut nemesis =
+        match Nemesis::new(system, journal.clone(), recorder.clone(), dead_letters.is_some()) {
+            Ok(nemesis) => nemesis,
+            Err(error) => return doubts.push(NodeFailure::from(error).to_string()),
+        };
     let summary = || Some(ProgramSummary { allowed: allowed.clone()?, ..journal.summary() });
     let mut first = inspectors().next().expect("there is a node");
-    let begun = match nemesis.add(setups, n_first) {
-        Ok(()) => begin(&mut nemesis, &mut first).await,
-        Err(error) => Err(error.into()),
-    };
-    let groups = match begun {
+    let groups = match begin(&mut nemesis, &mut first).await {
         Ok(groups) => groups,
         // The first start fails for reasons such as a full disk or a bad directory.
         Err(error) => return doubts.push(format!("{error}; {}", last_line(&logs))),
@@ -153,14 +151,11 @@ async fn all(
         recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
         recorder.record(HistoryEvent::Healed);
     }
-    let is_back = match failure {
-        None => true,
-        // The logs of the nodes can only be read while the nodes run.
-        Some(_) => nemesis.start_all().await.is_ok(),
-    };
+    // The logs of the nodes can only be read while the nodes run.
+    let is_back = failure.is_none() || nemesis.restore_services().await.is_ok();
     watches.shutdown().await;
     if is_back {
-        let members = nemesis.all();
+        let members = nemesis.members();
         let inspectors = inspectors().filter(|inspector| members.contains(&inspector.node));
         let timeout = workload.wall.max(DRAIN_WAIT_MIN);
         match dead_letters {
@@ -172,17 +167,17 @@ async fn all(
             recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
         }
     } else {
-        doubts.push("a node did not come back, so its events could not be read".to_owned());
+        doubts.push("a process did not come back, so its events could not be read".to_owned());
     }
-    nodes.zip(&logs).for_each(|(node, log)| tell_panics(node, log, &recorder));
+    (1..).zip(&logs).for_each(|(node, log)| tell_panics(node, log, &recorder));
     match journal.n_garbled() {
         0 => {}
         n => doubts.push(format!("{n} lines of the journals cannot be read")),
     }
 }
 
-/// Starts the nodes for the first time, creates the topics, and returns the groups that read them,
-/// each with its topics. Only then is the first line of the history known.
+/// Starts the nodes, creates the topics, starts the instances, and returns the groups that read the
+/// topics, each with its topics. Only then is the first line of the history known.
 async fn begin(
     nemesis: &mut Nemesis,
     inspector: &mut Inspector,
@@ -194,6 +189,7 @@ async fn begin(
         let body = format!(r#"{{"name":"{topic}"}}"#);
         client.post("/v1/topics", JSON, body).await?.json::<Value>()?;
     }
+    nemesis.start_services().await?;
     let topics = |group: &GroupInfo| -> Vec<u32> {
         let topics = group.subscriptions.iter();
         topics.filter_map(|subscription| names.topic(&subscription.topic)).collect()
@@ -231,6 +227,7 @@ async fn under_load(
     let tell = |line: String| bar.suspend(|| (screen.say)(&line));
     let work = async {
         nemesis.carry_out(planned, load.began(), &mut acks, tell).await?;
+        nemesis.restore_services().await?;
         nemesis.recorder.record(HistoryEvent::Healed);
         // A delayed schedule leaves overdue events, which show that publishing works again.
         let end = (load.began() + workload.wall).max(Instant::now() + HEALED_MIN);
@@ -361,7 +358,9 @@ fn last_line(logs: &[PathBuf]) -> String {
     let texts = logs.iter().map(|log| std::fs::read(log).unwrap_or_default());
     let mut errors = texts.filter_map(|text| {
         let text = String::from_utf8_lossy(&text).into_owned();
-        let error = text.lines().rfind(|line| line.starts_with("error") || line.contains("ERROR"));
+        let error = text
+            .lines()
+            .rfind(|line| line.to_lowercase().starts_with("error") || line.contains("ERROR"));
         error.map(str::to_owned)
     });
     errors.next_back().unwrap_or_else(|| "the logs say nothing".to_owned())

@@ -14,14 +14,22 @@ const PAUSE_MAX: Duration = Duration::from_millis(1_500);
 const DOWN_MAX: Duration = Duration::from_secs(3);
 /// Longest time from a process start to a kill during the start.
 const START_MAX: Duration = Duration::from_millis(60);
+const PARTITION_MIN: Duration = Duration::from_millis(200);
+/// Longer than leases and elections, even with relaxed timeouts.
+const PARTITION_MAX: Duration = Duration::from_secs(8);
+const DELAY_MIN: Duration = Duration::from_millis(10);
+/// A round trip can then take longer than a lease.
+const DELAY_MAX: Duration = Duration::from_millis(400);
 
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL, and a restart after this time.
     Kill { down: Duration },
-    /// The same for all nodes at once.
+    /// SIGKILL to all nodes and instances at once, and an immediate restart.
     KillAll,
+    /// SIGKILL to all instances at once, and a restart after this time.
+    KillAllInstances { down: Duration },
     /// SIGKILL immediately after the next acknowledgement, and a restart after this time.
     KillAfterAck { down: Duration },
     /// SIGKILL, restart, and another SIGKILL this long after the process started.
@@ -36,6 +44,27 @@ pub enum Fault {
     Join,
     /// SIGKILL, and the data is lost. The next node joins and takes over the vote.
     Replace,
+    /// The links of the victim are disturbed for this time.
+    Partition { kind: Partition, lasts: Duration },
+    /// A service gets another number of instances. The choice decides the service and the number.
+    Scale { choice: u64 },
+    /// The next instance gets the new version of its program.
+    Deploy,
+}
+
+/// How the links of a process are disturbed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Partition {
+    /// All its links are cut.
+    AllLinks,
+    /// Its link to the leader is cut. The leader itself loses its link to one other process.
+    OneLink,
+    /// It hears all other processes, and they do not hear it.
+    Outgoing,
+    /// All other processes hear it, and it does not hear them.
+    Incoming,
+    /// All its links are delayed by this time, in each direction.
+    Delay(Duration),
 }
 
 /// A fault and its time.
@@ -47,21 +76,26 @@ pub struct ScheduledFault {
     pub victim: Victim,
 }
 
-/// The node that a fault is for. The number chooses among several.
+/// The node or instance that a fault is for. The number chooses among several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
     Leader,
     Follower(u64),
+    Node(u64),
+    Instance(u64),
+    /// A node or, as often, an instance.
     Any(u64),
-    /// Each node in turn.
+    /// Each node and instance in turn.
     Turn(u64),
 }
 
-/// Which nodes are killed and paused.
+/// Which processes are killed, paused and cut off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     Leader,
     Follower,
+    Node,
+    Instance,
     #[default]
     Any,
 }
@@ -81,6 +115,10 @@ pub struct Faults {
     pub replace_interval: Duration,
     /// Number of nodes that join, after a quarter of the load.
     pub n_joining: u16,
+    pub partition_interval: Duration,
+    pub scale_interval: Duration,
+    /// Number of instances that get a new version, one at a time, in the second third of the load.
+    pub n_deployed: u32,
     pub role: Role,
 }
 
@@ -91,7 +129,8 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
     let mut planned = Vec::new();
     for at in moments(&mut rng, wall, kill_interval) {
         // A lone node is needed at once. In a cluster, the other nodes continue meanwhile.
-        let down_max = if n_nodes == 1 { Duration::ZERO } else { DOWN_MAX.min(kill_interval / 4) };
+        let is_needed = n_nodes == 1 && role != Role::Instance;
+        let down_max = if is_needed { Duration::ZERO } else { DOWN_MAX.min(kill_interval / 4) };
         let down = between(&mut rng, Duration::ZERO, down_max);
         let fault = match rng.below(10) {
             0..=4 => Fault::Kill { down },
@@ -101,8 +140,11 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
         planned.push(ScheduledFault { at, fault, victim: victim(&mut rng, role) });
     }
     for at in moments(&mut rng, wall, kill_all_interval) {
-        let (fault, victim) = (Fault::KillAll, Victim::Any(0));
-        planned.push(ScheduledFault { at, fault, victim });
+        let fault = match role {
+            Role::Instance => Fault::KillAllInstances { down: DOWN_MAX.min(kill_all_interval / 2) },
+            _ => Fault::KillAll,
+        };
+        planned.push(ScheduledFault { at, fault, victim: Victim::Any(0) });
     }
     for at in moments(&mut rng, wall, pause_interval) {
         if !faults.pause.is_zero() {
@@ -116,19 +158,59 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
             if rng.below(5) == 0 { Fault::KillInPause { lasts } } else { Fault::Pause { lasts } };
         planned.push(ScheduledFault { at, fault, victim: victim(&mut rng, role) });
     }
-    for (at, turn) in moments(&mut rng, wall, faults.restart_interval).into_iter().zip(0..) {
-        let fault = Fault::Restart { down: faults.restart_down };
-        planned.push(ScheduledFault { at, fault, victim: Victim::Turn(turn) });
+    planned.extend(changes(&mut rng, wall, faults));
+    for at in moments(&mut rng, wall, faults.partition_interval) {
+        let fault = partition(&mut rng, faults.partition_interval);
+        planned.push(ScheduledFault { at, fault, victim: victim(&mut rng, role) });
     }
-    for at in moments(&mut rng, wall, faults.replace_interval) {
-        planned.push(ScheduledFault { at, fault: Fault::Replace, victim: victim(&mut rng, role) });
+    planned.sort_by_key(|planned| planned.at);
+    planned
+}
+
+/// The changes that an operator makes.
+fn changes(rng: &mut SplitMix, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
+    let mut planned = Vec::new();
+    for (at, turn) in moments(rng, wall, faults.restart_interval).into_iter().zip(0..) {
+        let fault = Fault::Restart { down: faults.restart_down };
+        let victim = match faults.role {
+            Role::Node => Victim::Node(turn),
+            Role::Instance => Victim::Instance(turn),
+            _ => Victim::Turn(turn),
+        };
+        planned.push(ScheduledFault { at, fault, victim });
+    }
+    for at in moments(rng, wall, faults.replace_interval) {
+        let role = if matches!(faults.role, Role::Any | Role::Instance) {
+            Role::Node
+        } else {
+            faults.role
+        };
+        planned.push(ScheduledFault { at, fault: Fault::Replace, victim: victim(rng, role) });
     }
     for _ in 0..faults.n_joining {
         let (at, victim) = (wall / 4, Victim::Any(0));
         planned.push(ScheduledFault { at, fault: Fault::Join, victim });
     }
-    planned.sort_by_key(|planned| planned.at);
+    for at in moments(rng, wall, faults.scale_interval) {
+        let fault = Fault::Scale { choice: rng.next_u64() };
+        planned.push(ScheduledFault { at, fault, victim: Victim::Any(0) });
+    }
+    for step in 0..faults.n_deployed {
+        let at = (wall + wall * step / faults.n_deployed) / 3;
+        planned.push(ScheduledFault { at, fault: Fault::Deploy, victim: Victim::Any(0) });
+    }
     planned
+}
+
+fn partition(rng: &mut SplitMix, interval: Duration) -> Fault {
+    let kind = match rng.below(8) {
+        0..=2 => Partition::AllLinks,
+        3 => Partition::OneLink,
+        4 => Partition::Outgoing,
+        5 => Partition::Incoming,
+        _ => Partition::Delay(between(rng, DELAY_MIN, DELAY_MAX)),
+    };
+    Fault::Partition { kind, lasts: between(rng, PARTITION_MIN, PARTITION_MAX.min(interval / 2)) }
 }
 
 fn victim(rng: &mut SplitMix, role: Role) -> Victim {
@@ -136,6 +218,8 @@ fn victim(rng: &mut SplitMix, role: Role) -> Victim {
     match role {
         Role::Leader => Victim::Leader,
         Role::Follower => Victim::Follower(number),
+        Role::Node => Victim::Node(number),
+        Role::Instance => Victim::Instance(number),
         Role::Any => Victim::Any(number),
     }
 }
@@ -177,6 +261,9 @@ mod tests {
         restart_down: Duration::ZERO,
         replace_interval: Duration::ZERO,
         n_joining: 0,
+        partition_interval: Duration::ZERO,
+        scale_interval: Duration::ZERO,
+        n_deployed: 0,
         role: Role::Any,
     };
     const MANY: Faults = Faults {
@@ -215,6 +302,14 @@ mod tests {
             }
         }
         assert!((700..1_300).contains(&n_kills_in_pause), "{n_kills_in_pause}");
+    }
+
+    /// Both versions run side by side for a while, so that other faults hit a mixed group.
+    #[test]
+    fn a_deploy_is_spread_over_the_second_third() {
+        let planned = plan(1, 90 * SECOND, Faults { n_deployed: 3, ..NONE });
+        let steps: Vec<_> = planned.iter().map(|it| (it.fault, it.at.as_secs())).collect();
+        assert_eq!(steps, [30, 40, 50].map(|at| (Fault::Deploy, at)));
     }
 
     #[test]

@@ -19,6 +19,9 @@ use crate::harness::key_class::KeyClass;
 use crate::harness::payload::is_whole;
 use crate::harness::workload::{KIND, TOPIC, number_of};
 
+/// The groups of the services.
+pub const GROUPS: [&str; 3] = [Plain::GROUP, Flaky::GROUP, Slow::GROUP];
+
 /// A plan has no arguments, and a process runs one node.
 static N_SLOW_WORKERS: AtomicUsize = AtomicUsize::new(0);
 

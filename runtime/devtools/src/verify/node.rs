@@ -1,9 +1,8 @@
-//! `tidings verify-node`: a node with the services of the test. Only `tidings verify` starts it.
+//! `tidings verify-node`: a node or an instance with the services of the test. Only `tidings verify` starts it.
 
 use std::time::Duration;
 
 use tidings::Node;
-use tidings::signals::ShutdownSignal;
 use tidings_bridges::Bridges;
 use tidings_command::error::CliError;
 use tidings_command::process;
@@ -39,14 +38,10 @@ pub fn run(args: Args) -> Result<(), CliError> {
         if !args.broker {
             config.broker = BrokerConfig::default();
         }
-        let mut signal = ShutdownSignal::listen(config.node.drain_timeout)?;
         let node = Node::with(config).bridges().map_err(process::not_started)?;
         let slow_key_time = Duration::from_millis(args.handler_ms);
         let script = HandlerScript::new(args.seed, args.dead_every, slow_key_time);
         let node = add_to(node, script, args.workers);
-        let (running, _) = process::start(node).await?;
-        signal.wait().await;
-        running.stop().await;
-        Ok(())
+        node.run().await.map_err(process::not_started)
     })
 }

@@ -5,7 +5,7 @@ use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
 use tidings_client::launcher::process::NodeCommand;
-use tidings_client::launcher::temporary;
+use tidings_client::launcher::temporary::{self, TemporaryNode};
 use tidings_command::error::CliError;
 
 use crate::harness::broker::DEAD_LETTERS;
@@ -44,24 +44,19 @@ pub(super) struct Broker {
     pub(super) topics: String,
 }
 
-/// How each node is started. The first nodes start together, and the other nodes join them later.
-/// If a broker stores the topics, they do not know each other.
+/// How each node is started. `is_alone` says that the run has only one process.
 pub(super) fn nodes(
-    (n_first, n_later): (u16, u16),
+    found: &[TemporaryNode],
+    is_alone: bool,
     broker: Option<&Broker>,
-    program: Vec<String>,
+    program: &[String],
     dir: &Dir,
     log: &Path,
 ) -> Result<Vec<NodeSetup>, CliError> {
     let tidings = std::env::current_exe()?;
     let (program, arguments) = program.split_first().expect("a command line has a program");
-    let found = match broker {
-        Some(_) => temporary::lone_nodes(dir.scratch(), n_first)?,
-        None => temporary::cluster(dir.scratch(), n_first, n_later)?,
-    };
-    let is_alone = n_first + n_later == 1;
     let mut nodes = Vec::new();
-    for mut node in found {
+    for mut node in found.iter().cloned() {
         let id = node.id;
         node.data = if is_alone { dir.data() } else { dir.data().join(id.to_string()) };
         let journal = dir.scratch().join(format!("{id}.sock"));
@@ -75,7 +70,8 @@ pub(super) fn nodes(
         if let Some(Broker { url, topics }) = broker {
             command = command.setting("broker.url", url).setting("broker.topics", topics);
         }
-        nodes.push(NodeSetup { command, port: node.port, journal, data: node.data });
+        let (name, port, data) = (id.to_string(), node.port, node.data);
+        nodes.push(NodeSetup { name, command, new_version: None, port, journal, data });
     }
     Ok(nodes)
 }
@@ -99,7 +95,8 @@ pub(super) fn dead_letters(
         .setting("bridge.dead.read", there)
         .setting("bridge.dead.topic", DEAD_LETTERS)
         .setting("bridge.dead.create", true);
-    Ok(NodeSetup { command, port: node.port, journal: PathBuf::new(), data: node.data })
+    let (name, port, data) = (DEAD_LETTERS.to_owned(), node.port, node.data);
+    Ok(NodeSetup { name, command, new_version: None, port, journal: PathBuf::new(), data })
 }
 
 /// Base name for the files of a run: its seed, with a number if another run is using it. The returned

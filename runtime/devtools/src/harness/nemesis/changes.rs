@@ -8,30 +8,32 @@ use tidings_client::{Connection, JSON};
 use tidings_verify::history::HistoryEvent;
 use tokio::time::{Instant, sleep};
 
-use super::{Nemesis, NodeFailure, POLL_INTERVAL, READY_TIMEOUT, TERMINATE_TIMEOUT};
+use super::{Nemesis, NodeFailure, POLL_INTERVAL, READY_TIMEOUT};
 
 impl Nemesis {
-    /// Stops a node as for an update, and starts it again. Reports how long that took.
+    /// Stops a process as for an update, and starts it again. Reports how long that took.
     pub(super) async fn restart(
         &mut self,
         node: u32,
         down: Duration,
+        what: &str,
     ) -> Result<String, NodeFailure> {
         let began = Instant::now();
-        self.fault(node, "restart");
-        let process = self.nodes.get_mut(node as usize - 1).and_then(|it| it.process.take());
-        if let Some(mut process) = process {
-            let status = process.stop(TERMINATE_TIMEOUT).await?;
-            let status = status.ok_or(NodeFailure::NotStopped(node))?;
-            if !status.success() {
-                return Err(NodeFailure::Ended { node, status });
-            }
-        }
-        self.journal.stopped(node);
+        self.fault(node, what);
+        self.stop(node).await?;
         let stopped = began.elapsed();
         self.idle_until(Instant::now() + down).await?;
         self.start_all().await?;
         Ok(format!("stopped after {stopped:.0?}, ready again after {:.0?}", began.elapsed()))
+    }
+
+    /// Stops a process gracefully, if it runs.
+    pub(super) async fn stop(&mut self, node: u32) -> Result<(), NodeFailure> {
+        let Some(process) = &self.node(node).process else { return Ok(()) };
+        process.terminate()?;
+        let exited = self.wait_for_exit(node).await;
+        self.journal.stopped(node);
+        exited
     }
 
     /// Starts the next node, which joins the cluster or takes over the vote of another node.
@@ -43,8 +45,7 @@ impl Nemesis {
         let began = Instant::now();
         self.n_started += 1;
         let node = self.n_started;
-        let new = self.nodes.get_mut(node as usize - 1);
-        new.expect("each node that joins was planned").is_member = true;
+        self.node(node).should_run = true;
         self.fault(node, "join");
         self.start_all().await?;
         let body = replaced.map(|replaced| {
@@ -66,16 +67,14 @@ impl Nemesis {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(NodeFailure::NotReady(node))
+        Err(NodeFailure::NotReady(self.name(node)))
     }
 
     /// A node is lost with its data, and a new node replaces it.
     pub(super) async fn replace(&mut self, node: u32) -> Result<(u32, Duration), NodeFailure> {
         self.kill(node, "loss of the disk")?;
-        if let Some(lost) = self.nodes.get_mut(node as usize - 1) {
-            lost.is_member = false;
-            fs::remove_dir_all(&lost.data)?;
-        }
+        self.node(node).should_run = false;
+        fs::remove_dir_all(&self.node(node).setup.data)?;
         self.recorder.record(HistoryEvent::DiskLost { node });
         self.join(Some(node)).await
     }

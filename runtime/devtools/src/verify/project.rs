@@ -1,0 +1,86 @@
+//! The services that a run starts as instances: the services of a project file, or the test services.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use tidings_client::launcher::project::{Project, ProjectService};
+use tidings_command::error::CliError;
+use tidings_types::credential::Permissions;
+use tidings_types::name::{CredentialName, GroupName};
+
+use crate::harness::services::GROUPS;
+use crate::harness::workload::TOPIC;
+use crate::verify::system::Deployment;
+
+/// Scaling can give a service this many instances more than its project file does.
+const SPARE_INSTANCES: u16 = 2;
+
+/// The value of `--deploy`.
+#[derive(Clone, Debug)]
+pub(super) struct NewVersion {
+    pub(super) service: String,
+    pub(super) program: PathBuf,
+}
+
+pub(super) fn parse_new_version(text: &str) -> Result<NewVersion, String> {
+    let parts =
+        text.split_once('=').filter(|(service, path)| !service.is_empty() && !path.is_empty());
+    let (service, program) =
+        parts.ok_or("expected SERVICE=PROGRAM, such as billing=./billing-v2")?;
+    Ok(NewVersion { service: service.to_owned(), program: program.into() })
+}
+
+/// The services of a project. All their programs must exist.
+pub(super) fn deployments(
+    project: &Project,
+    new_versions: &[NewVersion],
+    is_scaled: bool,
+) -> Result<Vec<Deployment>, CliError> {
+    if project.services.iter().all(|service| service.n_instances == 0) {
+        let reason = "it needs a service with at least one instance".to_owned();
+        return Err(CliError::File { path: project.file.clone(), reason });
+    }
+    let mut new_programs = BTreeMap::new();
+    for NewVersion { service, program } in new_versions {
+        // Instances start in the directory of the project file.
+        let program = std::path::absolute(program)?;
+        let new = ProjectService { program, ..project.service(service)?.clone() };
+        new.check_program()?;
+        new_programs.insert(new.name, new.program);
+    }
+    let checked = |service: &ProjectService| {
+        service.check_program()?;
+        let new_program = new_programs.remove(&service.name);
+        Ok(Deployment { new_program, ..deployment(service.clone(), is_scaled) })
+    };
+    project.services.iter().map(checked).collect()
+}
+
+/// One service with the command line that runs the test services.
+pub(super) fn of_test_services(
+    command: &[String],
+    n_instances: u16,
+    is_scaled: bool,
+) -> Deployment {
+    const VALID: &str = "the names of the test are valid";
+    let (program, arguments) = command.split_first().expect("a command line has a program");
+    let consume = GROUPS
+        .map(|group| (GroupName::new(group).expect(VALID), [TOPIC.parse().expect(VALID)].into()));
+    let service = ProjectService {
+        name: CredentialName::new("verify").expect(VALID),
+        program: program.into(),
+        arguments: arguments.to_vec(),
+        work_dir: ".".into(),
+        n_instances,
+        permissions: Permissions { consume: consume.into(), ..Permissions::default() },
+        env: BTreeMap::new(),
+        first_port: None,
+        has_data_dir: false,
+    };
+    deployment(service, is_scaled)
+}
+
+fn deployment(service: ProjectService, is_scaled: bool) -> Deployment {
+    let n_instances_max = service.n_instances + if is_scaled { SPARE_INSTANCES } else { 0 };
+    Deployment { service, n_instances_max, new_program: None }
+}
