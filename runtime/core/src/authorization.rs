@@ -16,6 +16,7 @@ use tidings_state::StateMachine;
 use tidings_types::credential::{Forbidden, Permissions};
 use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId};
+use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::headers;
@@ -184,6 +185,8 @@ impl<'a> Principal<'a> {
             && records.check().is_ok()
             && records.events().flatten().all(|event| {
                 event.as_new().check().is_ok()
+                    // With another hash, the event would overtake the earlier events of its key.
+                    && event.key_hash == key_hash(event.key(), event.id())
                     && event.origin().is_none()
                     && (event.headers().is_empty() || headers::parse(event.headers()).is_ok())
             });
@@ -199,10 +202,10 @@ impl<'a> Principal<'a> {
                 }
                 for batch in &mut resume.batches {
                     self.check_involved(batch.group)?;
-                    for event in &mut batch.events {
-                        let attempt = event.attempt;
-                        event.result.iter_mut().for_each(|result| self.censor(result, attempt));
-                    }
+                    let events = batch.events.iter_mut();
+                    self.censor_batch(
+                        events.filter_map(|it| Some((it.result.as_mut()?, it.attempt))),
+                    );
                 }
                 Ok(())
             }
@@ -216,8 +219,10 @@ impl<'a> Principal<'a> {
                 report.duration = report.duration.min(DURATION_MAX);
                 for outcome in &mut report.outcomes {
                     outcome.duration = outcome.duration.min(DURATION_MAX);
-                    self.censor(&mut outcome.result, outcome.attempt);
                 }
+                self.censor_batch(
+                    report.outcomes.iter_mut().map(|it| (&mut it.result, it.attempt)),
+                );
                 self.check_involved(*group)
             }
             ToLeader::Received { .. } | ToLeader::Ping { .. } => Ok(()),
@@ -230,6 +235,22 @@ impl<'a> Principal<'a> {
         match self.state.has_joined(group, self.process.0) {
             Some(false) => Err(BadMessage::ForeignGroup { group }),
             Some(true) | None => Ok(()),
+        }
+    }
+
+    /// Takes the results of one batch in order, each with the number of its attempt. The worker has
+    /// continued after a success that is refused here. So the later results do not count: they could settle
+    /// a later event of the same key first.
+    fn censor_batch<'r>(&self, results: impl Iterator<Item = (&'r mut DeliveryResult, u32)>) {
+        let mut is_void = false;
+        for (result, attempt) in results {
+            if is_void {
+                *result = DeliveryResult::NotStarted;
+            } else {
+                let was_success = result.is_success();
+                self.censor(result, attempt);
+                is_void = was_success && !result.is_success();
+            }
         }
     }
 
@@ -277,3 +298,6 @@ fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
     });
     if fits && batching.wait <= DURATION_MAX { Ok(()) } else { Err(BadMessage::InvalidDeclaration) }
 }
+
+#[cfg(test)]
+mod authorization_test;

@@ -48,6 +48,7 @@ mod offset_index;
 mod outcome_queue;
 mod payload_store;
 mod pending_proposals;
+mod poison_turns;
 #[cfg(test)]
 mod promises_test;
 mod resume;
@@ -70,6 +71,7 @@ use crate::backlog::Backlog;
 use crate::dispatcher::budget::Budget;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::pending_proposals::PendingProposals;
+use crate::dispatcher::poison_turns::PoisonTurns;
 use crate::dispatcher::step::{BatchIds, Sessions, StepContext};
 use crate::dispatcher::tracked_events::Stage;
 use crate::session::{Resume, SessionId, ToMember};
@@ -89,8 +91,7 @@ pub struct Dispatcher {
     sessions: Sessions,
     proposals: PendingProposals,
     batch_ids: BatchIds,
-    /// The group whose possible poison events have their turn.
-    poison_turn: Option<GroupId>,
+    poison_turns: PoisonTurns,
     /// The nodes that were removed from the cluster, and so will never restart.
     removed_nodes: Vec<NodeId>,
     /// The memory that all groups share, and how much of it they use.
@@ -146,7 +147,7 @@ impl Dispatcher {
             sessions: BTreeMap::new(),
             proposals: PendingProposals::new(first),
             batch_ids: BatchIds::new(first),
-            poison_turn: None,
+            poison_turns: PoisonTurns::default(),
             removed_nodes: Vec::new(),
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
@@ -210,7 +211,7 @@ impl Dispatcher {
         self.member_sessions.clear();
         self.sessions.clear();
         self.proposals.clear();
-        self.poison_turn = None;
+        self.poison_turns = PoisonTurns::default();
         self.used = Budget::default();
         self.dirty.clear();
         self.wakes.clear();
@@ -357,9 +358,7 @@ impl Dispatcher {
         if let Some(removed) = self.groups.remove(&group) {
             self.used = self.used - removed.scheduler.usage();
         }
-        if self.poison_turn.take_if(|of| *of == group).is_some() {
-            self.wake_poison_events();
-        }
+        self.poison_turns.release(group);
     }
 
     /// Possible poison events of other groups may have waited for their turn.
@@ -440,7 +439,14 @@ impl Dispatcher {
     ) -> T {
         self.mark_dirty(group);
         let Self {
-            groups, proposals, batch_ids, sessions, poison_turn, removed_nodes, outbox, ..
+            groups,
+            proposals,
+            batch_ids,
+            sessions,
+            poison_turns,
+            removed_nodes,
+            outbox,
+            ..
         } = self;
         let Clocks { cluster_ms: now_ms, mono_ms, wall_ms } = self.now;
         let found = groups.get_mut(&group).expect("just marked");
@@ -455,7 +461,7 @@ impl Dispatcher {
             batch_ids,
             sessions,
             budget,
-            poison_turn,
+            poison_turns,
             removed_nodes,
             out: outbox,
         };
@@ -475,9 +481,8 @@ impl Dispatcher {
                 self.mark_dirty(group);
             }
         }
-        let had_poison_events = self.poison_turn.is_some();
         self.advance_dirty();
-        if had_poison_events && self.poison_turn.is_none() {
+        while self.poison_turns.take_has_freed() {
             self.wake_poison_events();
             self.advance_dirty();
         }

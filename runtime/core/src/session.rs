@@ -240,7 +240,11 @@ impl Resume {
             size_of::<ResumeEvent>() + event.result.as_ref().map_or(0, of_result)
         };
         let of_batch = |batch: &ResumeBatch| {
-            size_of::<ResumeBatch>() + batch.events.iter().map(of_event).sum::<usize>()
+            // The leader keeps a number for each position, also for positions that are not listed.
+            let n_positions = DELIVERY_EVENTS_MAX.min(batch.n_events as usize);
+            size_of::<ResumeBatch>()
+                + n_positions * size_of::<u32>()
+                + batch.events.iter().map(of_event).sum::<usize>()
         };
         let items = self.services.iter().map(of_service).chain(self.batches.iter().map(of_batch));
         size_of::<Self>() + items.sum::<usize>()

@@ -316,7 +316,8 @@ fn apply_dead_letter(
 }
 
 /// Applies the command that dead-letters an event and publishes these sections, each with its start
-/// in the entry's data. Sections of topics that were removed meanwhile are dropped.
+/// in the entry's data. Sections of topics that were removed meanwhile are dropped, and so are scheduled
+/// events beyond their limit.
 ///
 /// # Errors
 /// As [`apply_dead_letter`].
@@ -330,7 +331,9 @@ fn apply_reaction(
     let reply = apply_dead_letter(state, dead_letter, false, effects)?;
     if effects.get(n_before).is_some_and(|it| matches!(it, Effect::Settled { dead: true, .. })) {
         for (at, section) in sections {
-            if let Ok(records) = Records::parse(section.clone()) {
+            if let Ok(records) = Records::parse(section.clone())
+                && state.schedule.check_room([&records], true).is_ok()
+            {
                 let _ = accept_records(state, at, &records, section, effects);
             }
         }

@@ -4,13 +4,13 @@ use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, OffsetRange, OutcomeRefused, Refused};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::layout::records::{RECORDS_HEADER_BYTES, Records};
+use tidings_types::layout::records::{FLAG_SCHEDULED, RECORDS_HEADER_BYTES, Records};
 use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX,
     GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX, MESSAGE_BYTES_MAX,
-    PRODUCERS_MAX, TOPICS_MAX,
+    PRODUCERS_MAX, SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
@@ -18,6 +18,7 @@ use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use crate::naive_test::records;
 use crate::producers::{Producers, SequenceCheck};
 use crate::quota::{DEAD_LETTER_OVERHEAD_BYTES, FAILED_MESSAGE_BYTES_MAX, Quota};
+use crate::schedule::HANDLERS_FACTOR;
 use crate::state::StateMachine;
 use crate::support_test::{
     GROUP, TOPIC, ack, add_dead_letter, add_dead_letter_of, apply, command, create_group,
@@ -318,4 +319,48 @@ fn malformed_entries_change_nothing() {
     let before = state.clone();
     assert!(state.apply(LogIndex::new(2), &Bytes::from_static(b"\x09"), &mut effects).is_err());
     assert_eq!((state, effects), (before, Vec::new()));
+}
+
+/// The reaction to a dead letter must not be a way around the limit of scheduled events.
+#[test]
+fn scheduled_events_of_reactions_are_limited() {
+    const FLAGS_AT: usize = 33;
+    const EVENT_LENGTH_AT: usize = RECORDS_HEADER_BYTES;
+    const EVENT_BYTES: usize = 1 << 20;
+    let (mut state, event) =
+        (with_events(2), records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)));
+    let mut large = event.to_vec();
+    large.resize(RECORDS_HEADER_BYTES + EVENT_BYTES, 0);
+    large[FLAGS_AT] = FLAG_SCHEDULED;
+    large[EVENT_LENGTH_AT..][..4].copy_from_slice(&(EVENT_BYTES as u32 - 4).to_le_bytes());
+    let (filler, n_max) = (
+        Records::parse(large.clone().into()).unwrap(),
+        HANDLERS_FACTOR * SCHEDULED_BYTES_MAX / EVENT_BYTES,
+    );
+    (1..n_max).for_each(|_| _ = std::sync::Arc::make_mut(&mut state.schedule).add(&filler));
+    for offset in [0, 1].map(Offset::new) {
+        let dead_letter = DeadLetter {
+            group: GROUP,
+            topic: TOPIC,
+            offset,
+            epoch: GroupEpoch::FIRST,
+            reason: DeadReason::Fatal,
+            message: String::new(),
+            attempts: 1,
+            records: event.to_vec(),
+        };
+        command(
+            &mut state,
+            Command::AddDeadLetterEmitting {
+                dead_letter,
+                wall_ms: 7,
+                emitted: vec![large.clone()],
+            },
+        )
+        .unwrap();
+        assert_eq!(
+            (event_state(&state, offset.get()), state.n_scheduled()),
+            (EventState::Dead, n_max)
+        );
+    }
 }

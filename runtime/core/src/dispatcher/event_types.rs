@@ -8,15 +8,20 @@
 //! while no member handles that type.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use tidings_types::event::kind_without_version;
 use tidings_types::layout::records::Event;
+use tidings_types::limits::GROUP_TYPES_MAX;
 
 use crate::declaration::Declaration;
 
 /// Failed types that get a number of their own. A bridge handles every type, so publishers could
 /// otherwise make the table grow without a limit.
 const FAILED_TYPES_MAX: usize = 1_000;
+/// Types that get a number in one term. A group remembers far fewer types, so only a member that invents
+/// names reaches this limit. Further types are not restricted.
+const NUMBERS_MAX: usize = FAILED_TYPES_MAX + 2 * GROUP_TYPES_MAX;
 /// The name that further failed types share.
 const OTHER_TYPES: &str = "*";
 
@@ -58,6 +63,9 @@ impl EventTypes {
         self.restricted.clear();
         self.restricted_names.clear();
         for name in self.declared.clone() {
+            if NUMBERS_MAX <= self.names.len() && !self.ids.contains_key(&name) {
+                continue;
+            }
             let has_handler = self.has_handler(&name);
             let accepting = members.iter().filter(|(_, declaration)| {
                 if has_handler { declaration.handles(&name) } else { declaration.accepts(&name) }
@@ -139,7 +147,12 @@ impl EventTypes {
 
 fn knows_a_version(declaration: &Declaration, base: &str) -> bool {
     let Some(handled) = &declaration.handled else { return true };
-    handled.iter().chain(&declaration.ignored).any(|name| kind_without_version(name) == base)
+    [handled, &declaration.ignored].into_iter().any(|names| {
+        let later = names.range::<str, _>((Bound::Included(base), Bound::Unbounded));
+        later
+            .take_while(|name| name.starts_with(base))
+            .any(|name| kind_without_version(name) == base)
+    })
 }
 
 #[cfg(test)]
@@ -175,6 +188,20 @@ mod tests {
         assert_eq!(takers(&types, "b.v3"), [0, 1], "both make it a dead letter");
         assert_eq!(takers(&types, "c.v2"), [1], "the old member would skip it");
         assert_eq!(takers(&types, "d.v1"), [0, 1], "nobody has declared it");
+    }
+
+    /// Numbers are kept for a whole term, and an instance can declare other types with each message.
+    #[test]
+    fn invented_types_do_not_grow_the_table_for_ever() {
+        let (mut types, honest) = (EventTypes::default(), handling(&["a.v1"]));
+        for round in 0..4 {
+            let invented = (0..GROUP_TYPES_MAX).map(|number| format!("t{round}.{number}.v1"));
+            let hostile =
+                Declaration { handled: Some(invented.collect()), ..Declaration::default() };
+            types.update(&names(&[]), &[(0, &honest), (1, &hostile)]);
+        }
+        assert_eq!(types.names.len(), NUMBERS_MAX);
+        assert_eq!(takers(&types, "a.v1"), [0]);
     }
 
     /// After a rollback, a remembered type must wait until a member ignores it on purpose.

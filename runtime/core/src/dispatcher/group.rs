@@ -272,14 +272,16 @@ impl GroupDispatcher {
             .filter(|&until_ms| step.now_ms < until_ms)
     }
 
-    /// Only one group at a time runs possible poison events, so that a crash of a process is blamed
-    /// on few events.
+    /// A process runs the possible poison events of one group at a time, so that its crash is blamed on
+    /// few events.
     fn give_poison_events_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
-        let is_its_turn = step.poison_turn.is_none_or(|group| group == step.group);
+        let is_its_turn = step.poison_turns.is_free(step.group, self.members.crash_domains());
         let n_at_once = self.members.workers().max().unwrap_or_default() / WORKERS_PER_POISON_EVENT;
         self.scheduler.open_poison_event_gate(may_deliver && is_its_turn, n_at_once);
-        if is_its_turn {
-            *step.poison_turn = self.scheduler.runs_poison_events().then_some(step.group);
+        if self.scheduler.runs_poison_events() {
+            step.poison_turns.hold(step.group, &self.members.crash_domains().collect::<Vec<_>>());
+        } else {
+            step.poison_turns.release(step.group);
         }
     }
 

@@ -10,6 +10,7 @@ use crate::declaration::Declaration;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::handler_speed::HandlerSpeed;
 use crate::dispatcher::in_flight::InFlightBatches;
+use crate::dispatcher::poison_turns::CrashDomain;
 use crate::dispatcher::step::{Sessions, StepContext};
 use crate::session::{MemberService, ToMember};
 
@@ -141,6 +142,11 @@ impl GroupMembers {
     pub(super) fn declarations(&self) -> impl Iterator<Item = (MemberIdx, &Declaration)> {
         let members = self.iter().filter(|(_, member)| member.member_incarnation.is_some());
         members.filter_map(|(member_idx, member)| Some((member_idx, member.declaration.as_ref()?)))
+    }
+
+    /// The domain of each member. A domain can occur several times.
+    pub(super) fn crash_domains(&self) -> impl Iterator<Item = CrashDomain> {
+        self.members.iter().filter_map(|it| Some(CrashDomain::of(it.node, it.member_incarnation?)))
     }
 
     /// The number of workers of each member whose service runs.

@@ -8,8 +8,8 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, PoisonEvent};
 use tidings_types::limits::{
-    GROUP_WORKERS_MAX, MEMBER_TIMEOUT, POISON_EVENT_ALONE_MAX, POISON_EVENT_RESTART_WAIT,
-    RESUME_BATCHES_MAX,
+    DELIVERY_EVENTS_MAX, ENTRY_BYTES_MAX, GROUP_WORKERS_MAX, MEMBER_TIMEOUT,
+    POISON_EVENT_ALONE_MAX, POISON_EVENT_RESTART_WAIT, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
@@ -17,7 +17,8 @@ use tidings_types::seam::{Rng, SplitMix};
 use crate::declaration::Declaration;
 use crate::dispatcher::driver_test::{NODE, World};
 use crate::session::{
-    BadMessage, MemberService, Resume, ResumeBatch, ResumeEvent, SessionId, ToLeader, ToMember,
+    BATCHES_MAX, BadMessage, MemberService, Resume, ResumeBatch, ResumeEvent, SessionId, ToLeader,
+    ToMember,
 };
 use crate::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 
@@ -609,6 +610,88 @@ fn impossible_resumes_are_refused() {
         change(&mut bad);
         assert!(matches!(send(1, vec![bad]), Some(BadMessage::InvalidBatch { .. })));
     }
+}
+
+/// A member claims to have got the highest possible batch id. The ids of other members must stay low, or their
+/// next resumes would be refused.
+#[test]
+fn forged_batch_id_harms_no_other_member() {
+    let (mut world, group, _, holder) = one_event_at_one_of_two();
+    let (hostile, now) = (NodeId::instance(1), world.clocks());
+    let mut send = |number, newest| {
+        let resume =
+            Resume { newest_batch: BatchId::new(newest), is_last: true, ..Resume::default() };
+        let session = SessionId { incarnation: Incarnation::new(1), number };
+        world.dispatcher.member_message(now, (hostile, session), ToLeader::Resume(resume))
+    };
+    assert_eq!(send(1, BATCHES_MAX), Err(BadMessage::BatchIdTooLarge));
+    assert_eq!(send(2, BATCHES_MAX - 1), Ok(None));
+    let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
+    world.dispatcher.member_message(now, (holder, session), resume(group, 1, Vec::new())).unwrap();
+    let messages = world.dispatcher.outbox().messages.iter();
+    let batches: Vec<_> = messages
+        .filter_map(|(.., message)| match message {
+            ToMember::Deliver { batch, .. } => Some(batch.get()),
+            _ => None,
+        })
+        .collect();
+    assert!(
+        !batches.is_empty() && batches.iter().all(|&batch| batch < BATCHES_MAX / 2),
+        "{batches:?}"
+    );
+}
+
+/// Each resume claims other events that the leader has not read. They must not add up without a limit.
+#[test]
+fn forged_resumes_do_not_bring_the_backlog_into_memory() {
+    let (mut world, n_events) = (World::new(7, 1), RESUME_EVENTS_MAX + DELIVERY_EVENTS_MAX);
+    let (group, topic) = (world.groups[0], world.topics[0]);
+    world.payload_bytes = 1;
+    (0..n_events / DELIVERY_EVENTS_MAX)
+        .for_each(|_| world.publish_keyed(topic, &["k"; DELIVERY_EVENTS_MAX]));
+    world.lead();
+    let mut peer = InvalidPeer { world, n_sessions: 1_000 };
+    for first in (0..n_events as u64).step_by(DELIVERY_EVENTS_MAX) {
+        let claim = |offset| {
+            let mut batch = resume_batch(group, topic, offset, offset);
+            batch.events[0].key_hash = offset;
+            batch
+        };
+        let batches = (first..).take(DELIVERY_EVENTS_MAX).map(claim).collect();
+        assert_eq!(peer.send(vec![resume(group, 1, batches)]), None);
+    }
+    assert_eq!(peer.world.dispatcher.groups[&group].scheduler.events().len(), RESUME_EVENTS_MAX);
+}
+
+/// The leader keeps a place for each position of a batch, so a resume must count also the positions that it
+/// does not list.
+#[test]
+fn positions_count_towards_the_size_of_a_resume() {
+    let short = resume_batch(GroupId::new(1), TopicId::new(1), 0, 1);
+    let long = ResumeBatch { n_events: DELIVERY_EVENTS_MAX as u32, ..short.clone() };
+    let n_bytes = |batch| Resume { batches: vec![batch], ..Resume::default() }.n_bytes();
+    assert!(n_bytes(short) + 4_000 < n_bytes(long));
+}
+
+/// A dead letter whose reaction does not fit into an entry would be proposed for ever.
+#[test]
+fn dead_letter_is_proposed_without_a_reaction_that_is_too_large() {
+    let (mut world, group, topic) = paused_world(1);
+    world.publish_keyed(topic, &["k"]);
+    world.follow();
+    world.give_up_elsewhere(group, topic, 0, "k");
+    world.lead();
+    while !world.reads.is_empty() {
+        world.reply_to_read(false);
+    }
+    let mut batch = ResumeBatch { n_reported: 1, ..resume_batch(group, topic, 0, 1) };
+    batch.events[0].attempt = 1 + world.state.failing(group).next().unwrap().attempts;
+    batch.events[0].result = Some(DeliveryResult::Reacted(vec![vec![0; ENTRY_BYTES_MAX].into()]));
+    let (now, session) =
+        (world.clocks(), SessionId { incarnation: Incarnation::new(1), number: 1_000 });
+    world.dispatcher.member_message(now, (NODE, session), resume(group, 1, vec![batch])).unwrap();
+    let proposed = Command::parse(&world.dispatcher.outbox().proposals[0].body);
+    assert!(matches!(proposed, Ok(Command::AddDeadLetter { .. })));
 }
 
 /// The first part of a resume reached a dispatcher that did not lead yet. The other parts must not

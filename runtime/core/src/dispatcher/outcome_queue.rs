@@ -16,7 +16,7 @@ use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, NextAttempt
 use tidings_types::layout::command::{DeadLetter, DeadReason};
 use tidings_types::layout::records::single_event;
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::{OUTCOMES_DELAY_MAX, TRANSACTION_BYTES_MAX};
+use tidings_types::limits::{OUTCOMES_DELAY_MAX, SECTION_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::dispatcher::pending_proposals::{
@@ -143,7 +143,7 @@ impl OutcomeQueue {
         &mut self,
         id: TrackedId,
         (reason, message): (DeadReason, &str),
-        emitted: Vec<Bytes>,
+        mut emitted: Vec<Bytes>,
         scheduler: &mut Scheduler,
         step: &StepContext<'_>,
     ) {
@@ -154,6 +154,10 @@ impl OutcomeQueue {
             None if is_given_up => return scheduler.requeue(id),
             None => return self.give_up(id, (reason, message), scheduler),
         };
+        // Our workers keep this limit. A larger command would be proposed and refused for ever.
+        if SECTION_BYTES_MAX < records.len() + emitted.iter().map(Bytes::len).sum::<usize>() {
+            emitted.clear();
+        }
         let dead_letter = DeadLetter {
             group: step.group,
             topic,

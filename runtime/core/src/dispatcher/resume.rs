@@ -189,6 +189,11 @@ impl GroupDispatcher {
 
     /// Tracks an event before it is read. `None` if it is settled, or if this delivery no longer counts.
     fn track_unread(&mut self, event: &ResumeEvent) -> Option<TrackedId> {
+        // No leader has so many events in flight. With one forged resume after the other, a member could
+        // otherwise bring its whole backlog into the memory that all groups share.
+        if RESUME_EVENTS_MAX <= self.scheduler.n_unread() {
+            return None;
+        }
         let at = (event.topic, event.offset);
         // Redriven events are all tracked, and their subscription has settled them.
         let history = self.scan.history_ahead(at).filter(|history| {

@@ -63,6 +63,8 @@ pub(super) struct Scheduler {
     /// Events that members have reported as running and that are not read yet. Their tenants are
     /// not known.
     n_unread_in_flight: usize,
+    /// All events that members have reported and that are not read yet.
+    n_unread: usize,
     cache: cache::Cache,
     filling: batch::Filling,
     /// Keys that may still leave a closed gate in this step.
@@ -158,7 +160,9 @@ impl Scheduler {
     pub(super) fn add_scanned(&mut self, scanned: ScannedEvent) {
         let ScannedEvent { at, event, history } = scanned;
         let is_unread = |id: &TrackedId| self.get(*id).order.is_none();
-        let id = self.index.find_inserted(at).filter(is_unread).unwrap_or_else(|| {
+        let reported = self.index.find_inserted(at).filter(is_unread);
+        self.n_unread -= usize::from(reported.is_some());
+        let id = reported.unwrap_or_else(|| {
             let id = self.table.track(at, event.key_hash, history);
             self.index.push(at, id);
             id
@@ -199,7 +203,13 @@ impl Scheduler {
     ) -> TrackedId {
         let id = self.table.track(at, key_hash, history);
         self.index.insert(at, id);
+        self.n_unread += 1;
         id
+    }
+
+    /// The number of events that were [added](Self::add_unread) and are neither read nor settled.
+    pub(super) const fn n_unread(&self) -> usize {
+        self.n_unread
     }
 
     /// Whether an event of this key is at a member.
@@ -379,6 +389,7 @@ impl Scheduler {
 
     fn remove(&mut self, id: TrackedId) {
         let key = self.get(id).key;
+        self.n_unread -= usize::from(self.get(id).order.is_none());
         self.close_position(id);
         self.set_stage(id, Stage::Done);
         self.end_turns(id);

@@ -10,6 +10,7 @@ use tidings_types::limits::MEMBER_UNRECEIVED_BYTES_MAX;
 
 use crate::dispatcher::budget::Budget;
 use crate::dispatcher::pending_proposals::{PendingProposal, PendingProposals};
+use crate::dispatcher::poison_turns::PoisonTurns;
 use crate::output::{Notice, PauseReason};
 use crate::session::{SessionId, ToMember};
 use crate::task::EventRead;
@@ -84,8 +85,7 @@ pub(super) struct StepContext<'a> {
     pub(super) sessions: &'a mut Sessions,
     /// The memory that the group may use.
     pub(super) budget: Budget,
-    /// The group whose possible poison events have their turn.
-    pub(super) poison_turn: &'a mut Option<GroupId>,
+    pub(super) poison_turns: &'a mut PoisonTurns,
     /// The nodes that were removed from the cluster.
     pub(super) removed_nodes: &'a [NodeId],
     pub(super) out: &'a mut Outbox,

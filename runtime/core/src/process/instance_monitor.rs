@@ -22,6 +22,8 @@ pub(super) struct InstanceMonitor {
     /// For how many checks in a row each open instance has had no link to this leader. Checks are counted
     /// instead of time, so that a leader which was suspended closes no instance.
     n_silent_checks: BTreeMap<(NodeId, Incarnation), u32>,
+    /// The instances that are members of a group which their credential no longer allows.
+    barred: BTreeSet<NodeId>,
     check_at: Duration,
 }
 
@@ -39,9 +41,17 @@ impl InstanceMonitor {
         self.broken.contains(&instance)
     }
 
+    /// Whether the pings of an instance must be ignored, so that the failure detector removes it from its
+    /// groups. It then rejoins the groups that it may join. A removal at once would give its events to other
+    /// members while its lease still lets it start them.
+    pub(super) fn is_barred(&self, instance: NodeId) -> bool {
+        self.barred.contains(&instance)
+    }
+
     /// Silence under an earlier leadership of this node does not count.
     pub(super) fn start_leading(&mut self) {
         self.n_silent_checks.clear();
+        self.barred.clear();
     }
 
     pub(super) fn link_down(&mut self, instance: NodeId, is_broken: bool) {
@@ -51,8 +61,8 @@ impl InstanceMonitor {
         }
     }
 
-    /// The commands that close silent instances, and that end the memberships which a credential no longer
-    /// allows. They are repeated until they are applied.
+    /// Finds the instances that are [barred](Self::is_barred), and returns the commands that close silent
+    /// instances. They are repeated until they are applied.
     pub(super) fn check(&mut self, now: Duration, state: &StateMachine) -> Vec<Command> {
         if now < self.check_at {
             return Vec::new();
@@ -72,12 +82,7 @@ impl InstanceMonitor {
         let is_forbidden = |&(group, node, _): &(GroupId, NodeId, Incarnation)| {
             Principal::of(state, node).is_some_and(|it| it.check_membership(group).is_err())
         };
-        let leaves = state.memberships().filter(is_forbidden);
-        let leaves = leaves.map(|(group, node, incarnation)| Command::LeaveGroup {
-            group,
-            node,
-            incarnation,
-        });
-        closes.chain(leaves).collect()
+        self.barred = state.memberships().filter(is_forbidden).map(|(_, node, _)| node).collect();
+        closes.collect()
     }
 }

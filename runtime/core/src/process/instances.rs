@@ -58,6 +58,11 @@ impl<R> Process<R> {
             {
                 Ok(Verdict::Refuse(Message::Disconnect))
             }
+            Message::ToLeader { message: ToLeader::Ping { .. }, .. }
+                if self.instances.is_barred(from) =>
+            {
+                return;
+            }
             // A late message of a connection that has ended.
             Message::Propose { .. } | Message::Command { .. } | Message::ToLeader { .. }
                 if !self.connected_peers.is_connected(from) =>

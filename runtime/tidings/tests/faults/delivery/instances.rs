@@ -229,7 +229,8 @@ async fn a_withdrawn_permission_applies_to_the_next_message() {
     assert_eq!(platform.node().published::<NewTopic>().await.len(), 1);
 
     platform.cluster.set_permissions(&platform.credential, &[], &[]).await;
-    sleep(1.secs()).await;
+    // The leader notices it within half a second, and then waits until the lease has expired.
+    sleep(2.secs()).await;
     let n_calls = platform.calls.of("key").len();
     sleep(60.secs()).await;
     assert_eq!(platform.calls.of("key").len(), n_calls, "the instance has left the group");

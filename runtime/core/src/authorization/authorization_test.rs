@@ -1,0 +1,306 @@
+//! The messages that an instance with a valid credential must not get through.
+
+use tidings_types::credential::{Credential, Verifier};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{InstanceNonce, Sequence, Token, TopicId, WorkerId};
+use tidings_types::layout::command::CredentialChange;
+use tidings_types::layout::entry::{EntryBuilder, SectionKind};
+use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+
+use super::*;
+use crate::session::{Resume, ResumeBatch, ResumeEvent, SessionId};
+use crate::worker_batches::{BatchId, BatchReport, Outcome};
+
+const INSTANCE: NodeId = NodeId::instance(1);
+const SIBLING: NodeId = NodeId::instance(2);
+const OWN: GroupId = GroupId::new(1);
+const FOREIGN: GroupId = GroupId::new(2);
+const ALLOWED: TopicId = TopicId::new(1);
+const PRIVATE: TopicId = TopicId::new(2);
+const PRODUCER: ProducerId = ProducerId::new([7; 16]);
+
+/// Two open instances that may read `orders` in the group `billing`, and publish to it. The first has joined.
+struct Cluster(StateMachine);
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self(StateMachine::new());
+        cluster.apply(create_group("billing", "orders", GroupStart::Earliest));
+        cluster.apply(create_group("audit", "private", GroupStart::Earliest));
+        let orders = || ["orders".parse().unwrap()].into();
+        let permissions = Permissions {
+            consume: [(GroupName::new("billing").unwrap(), orders())].into(),
+            publish: orders(),
+        };
+        let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
+        let change = CredentialChange::Create(Credential {
+            permissions,
+            verifier,
+            issued_ms: 0,
+            previous: None,
+        });
+        cluster.apply(Command::ChangeCredential { name: credential(), change });
+        for number in [1, 2] {
+            cluster.apply(Command::OpenInstance {
+                credential: credential(),
+                nonce: InstanceNonce::new([number; 16]),
+            });
+        }
+        cluster.apply(Command::join(OWN, INSTANCE, cluster.incarnation(INSTANCE), 0));
+        cluster
+    }
+
+    fn apply(&mut self, command: Command) {
+        let mut entry = EntryBuilder::with_capacity(0);
+        entry.push(SectionKind::Command, &command.encode());
+        self.0
+            .apply(self.0.applied().next(), &entry.finish(NodeId::new(1), 7, 0), &mut Vec::new())
+            .unwrap();
+    }
+
+    fn incarnation(&self, instance: NodeId) -> Incarnation {
+        self.0.instance(instance).unwrap().incarnation
+    }
+
+    fn send(&self, message: Message) -> Result<Verdict, BadMessage> {
+        Principal::of(&self.0, INSTANCE).unwrap().authorize(message)
+    }
+
+    /// Why a batch or a command is refused.
+    fn refusal(&self, message: Message) -> Option<Refused> {
+        match self.send(message).unwrap() {
+            Verdict::Allow(_) => None,
+            Verdict::Refuse(Message::BatchReply(reply)) => reply.result.err(),
+            Verdict::Refuse(Message::CommandReply {
+                result: Err(CommandFailure::Refused(refused)),
+                ..
+            }) => Some(refused),
+            other => panic!("{other:?} is no refusal"),
+        }
+    }
+
+    fn run(&self, command: Command) -> Option<Refused> {
+        self.refusal(Message::Command { id: Token::new(1), command })
+    }
+
+    /// The message of a member, as the dispatcher gets it.
+    fn pass(&self, message: ToLeader) -> Result<ToLeader, BadMessage> {
+        let session = SessionId { incarnation: self.incarnation(INSTANCE), number: 1 };
+        match self.send(Message::ToLeader { session, message })? {
+            Verdict::Allow(Message::ToLeader { message, .. }) => Ok(message),
+            other => panic!("{other:?} is not for the dispatcher"),
+        }
+    }
+}
+
+fn credential() -> CredentialName {
+    CredentialName::new("billing").unwrap()
+}
+
+fn create_group(name: &str, topic: &str, start: GroupStart) -> Command {
+    let (name, topics) = (GroupName::new(name).unwrap(), vec![TopicName::new(topic).unwrap()]);
+    Command::CreateGroup { name, topics, start, types: DeclaredTypes::default() }
+}
+
+fn section(topic: TopicId, is_scheduled: bool) -> Bytes {
+    let mut builder = RecordsBuilder::with_capacity(0);
+    builder.push(&NewEvent {
+        id: "e",
+        kind: "t.v1",
+        key: b"k",
+        time_ms: 0,
+        headers: b"",
+        payload: b"1",
+    });
+    if is_scheduled {
+        builder.mark_scheduled();
+    }
+    builder.finish(topic, PRODUCER, Sequence::new(0))
+}
+
+/// A section in which one bit of the event is flipped, and whose checksum is right.
+fn forged_section(at: usize) -> Bytes {
+    let mut section = section(ALLOWED, false).to_vec();
+    let (header, events) = section.split_at_mut(RECORDS_HEADER_BYTES);
+    events[at] ^= 0x80;
+    let bit_step = |crc: u32, _| crc >> 1 ^ (0x82F6_3B78 * (crc & 1));
+    let crc32c = !events.iter().fold(!0, |crc, &byte| (0..8).fold(crc ^ u32::from(byte), bit_step));
+    header[RECORDS_HEADER_BYTES - 4..].copy_from_slice(&crc32c.to_le_bytes());
+    section.into()
+}
+
+fn propose(section: Bytes) -> Message {
+    Message::Propose { id: Token::new(1), producer: PRODUCER, section }
+}
+
+fn report(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
+    let (offset, epoch, duration) = (Offset::ZERO, GroupEpoch::FIRST, Duration::ZERO);
+    let outcome = |result| Outcome { topic: ALLOWED, offset, epoch, attempt: 1, result, duration };
+    let outcomes = results.iter().cloned().map(outcome).collect();
+    let report =
+        BatchReport { batch: BatchId::new(1), outcomes, n_returned: 0, is_last: true, duration };
+    ToLeader::Report { group, worker: WorkerId::new(0), report }
+}
+
+fn resume(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
+    let (offset, epoch, n_events) = (Offset::ZERO, GroupEpoch::FIRST, results.len() as u32);
+    let event = |(position, result)| ResumeEvent {
+        position,
+        topic: ALLOWED,
+        offset,
+        key_hash: 0,
+        epoch,
+        attempt: 1,
+        redrive: None,
+        result: Some(result),
+    };
+    let events = (0..).zip(results.iter().cloned()).map(event).collect();
+    let batch = ResumeBatch {
+        group,
+        worker: WorkerId::new(0),
+        batch: BatchId::new(1),
+        n_events,
+        n_reported: n_events,
+        events,
+    };
+    ToLeader::Resume(Resume { batches: vec![batch], is_last: true, ..Resume::default() })
+}
+
+#[test]
+fn messages_of_nodes_close_the_link() {
+    let cluster = Cluster::new();
+    let session = SessionId { incarnation: cluster.incarnation(SIBLING), number: 1 };
+    let foreign_ping =
+        Message::ToLeader { session, message: ToLeader::Ping { sent: Duration::ZERO } };
+    for message in
+        [Message::Raft(Bytes::new()), Message::JoinCluster, Message::IsLeader, foreign_ping]
+    {
+        assert_eq!(cluster.send(message), Err(BadMessage::NotForInstances));
+    }
+}
+
+#[test]
+fn an_instance_runs_only_its_own_commands() {
+    let cluster = Cluster::new();
+    let of = |node, incarnation| {
+        [
+            Command::join(OWN, node, incarnation, 0),
+            Command::join(OWN, node, incarnation, 1),
+            Command::LeaveGroup { group: OWN, node, incarnation },
+            Command::CloseInstance { instance: node, incarnation },
+        ]
+    };
+    let (own, siblings) = (cluster.incarnation(INSTANCE), cluster.incarnation(SIBLING));
+    assert!(of(INSTANCE, own).into_iter().all(|command| cluster.run(command).is_none()));
+    let administration = [
+        Command::Purge { index: LogIndex::new(1) },
+        Command::Seek { group: OWN, topic: ALLOWED, to: Offset::ZERO },
+        Command::SetPaused { group: OWN, is_paused: true },
+        Command::RemoveGroup { group: OWN },
+        Command::ReportCrash { events: Vec::new() },
+        Command::CancelScheduled { ids: Vec::new() },
+        Command::ChangeCredential { name: credential(), change: CredentialChange::Revoke },
+        Command::OpenInstance { credential: credential(), nonce: InstanceNonce::new([9; 16]) },
+        create_group("billing", "orders", GroupStart::Replay),
+    ];
+    let as_others =
+        [of(SIBLING, siblings), of(INSTANCE, siblings), of(NodeId::new(1), own)].concat();
+    for command in administration.into_iter().chain(as_others) {
+        assert_eq!(cluster.run(command.clone()), Some(Forbidden::Command.into()), "{command:?}");
+    }
+}
+
+#[test]
+fn foreign_groups_and_topics_are_refused() {
+    let cluster = Cluster::new();
+    assert_eq!(cluster.run(create_group("billing.i1", "orders", GroupStart::Replay)), None);
+    for command in [
+        Command::join(FOREIGN, INSTANCE, cluster.incarnation(INSTANCE), 0),
+        create_group("audit", "orders", GroupStart::Now),
+        create_group("billing", "private", GroupStart::Now),
+        create_group("billing.i2", "orders", GroupStart::Now),
+        create_group("billing.n1", "orders", GroupStart::Now),
+        Command::CreateTopic { name: TopicName::new("other").unwrap() },
+        Command::Schedule { records: section(PRIVATE, true).to_vec() },
+    ] {
+        assert!(matches!(cluster.run(command.clone()), Some(Refused::Forbidden(_))), "{command:?}");
+    }
+    assert!(matches!(
+        cluster.refusal(propose(section(PRIVATE, false))),
+        Some(Refused::Forbidden(_))
+    ));
+    let (group, done) = (FOREIGN, [DeliveryResult::Done]);
+    let service_up = ToLeader::ServiceUp { group, declaration: Declaration::default() };
+    for message in [
+        report(group, &done),
+        resume(group, &done),
+        service_up,
+        ToLeader::ServiceDraining { group },
+    ] {
+        assert_eq!(cluster.pass(message), Err(BadMessage::ForeignGroup { group }));
+    }
+}
+
+#[test]
+fn malformed_sections_do_not_reach_the_log() {
+    const KEY_HASH_AT: usize = 4;
+    const TIME_AT: usize = 12;
+    const ID_AT: usize = 28;
+    let (cluster, valid) = (Cluster::new(), section(ALLOWED, false));
+    assert_eq!(cluster.refusal(propose(forged_section(TIME_AT))), None);
+    let (cut, unknown_topic) = (valid.slice(..valid.len() - 1), section(TopicId::new(3), false));
+    for section in
+        [cut, unknown_topic, forged_section(0), forged_section(KEY_HASH_AT), forged_section(ID_AT)]
+    {
+        assert_eq!(cluster.refusal(propose(section)), Some(Refused::Malformed));
+    }
+    // A scheduled batch would pass the limit of scheduled events, which only the command checks.
+    let other_producer =
+        Message::Propose { id: Token::new(1), producer: ProducerId::NONE, section: valid };
+    for message in [propose(section(ALLOWED, true)), propose(Bytes::new()), other_producer] {
+        assert_eq!(cluster.send(message), Err(BadMessage::InvalidSection));
+    }
+}
+
+/// The event must come again, and the later events of its key must not be settled before it.
+#[test]
+fn a_forbidden_emit_is_a_failed_attempt_in_reports_and_in_resumes() {
+    let cluster = Cluster::new();
+    let emit = |topic| DeliveryResult::DoneEmitting(vec![section(topic, false)]);
+    let refused =
+        Forbidden::Publish { credential: credential(), topic: TopicName::new("private").unwrap() };
+    let message = format!("the emitted events were refused: {}", Refused::from(refused));
+    let failure = DeliveryResult::Retry {
+        after: Duration::from_secs(1),
+        class: FailureClass::Error,
+        message,
+    };
+    let sent = [
+        emit(ALLOWED),
+        DeliveryResult::Reacted(vec![section(PRIVATE, false)]),
+        emit(PRIVATE),
+        emit(ALLOWED),
+    ];
+    let passed =
+        [emit(ALLOWED), DeliveryResult::Reacted(Vec::new()), failure, DeliveryResult::NotStarted];
+    for message in [report, resume] {
+        assert_eq!(cluster.pass(message(OWN, &sent)), Ok(message(OWN, &passed)));
+    }
+}
+
+#[test]
+fn a_closed_or_revoked_instance_is_nobody() {
+    let mut cluster = Cluster::new();
+    cluster.apply(Command::CloseInstance {
+        instance: INSTANCE,
+        incarnation: cluster.incarnation(INSTANCE),
+    });
+    assert!(
+        Principal::of(&cluster.0, INSTANCE).is_none()
+            && Principal::of(&cluster.0, SIBLING).is_some()
+    );
+    cluster
+        .apply(Command::ChangeCredential { name: credential(), change: CredentialChange::Revoke });
+    assert!(Principal::of(&cluster.0, SIBLING).is_none());
+}
