@@ -6,8 +6,10 @@ use std::collections::BinaryHeap;
 use bytes::Bytes;
 use tidings_core::{Message, Task};
 use tidings_types::id::NodeId;
+use tidings_types::layout::command::Command;
 
 use crate::fault::Fault;
+use crate::links::Admission;
 use crate::net::Shape;
 use crate::workers::WorkerKey;
 
@@ -46,6 +48,8 @@ pub(crate) enum SimEvent {
     Connect,
     /// The operator sends the next command, if there is one.
     Operate,
+    /// The operator gets a command to send.
+    Request(Box<Command>),
     /// All faults end.
     Heal,
     /// Checks whether the run is finished.
@@ -69,12 +73,12 @@ pub(crate) enum ProcessEvent {
     Read(Task),
     /// A Raft message of another replica.
     Raft { from: NodeId, bytes: Bytes },
-    /// A link to another process is up.
-    LinkUp { peer: NodeId, link: u64 },
+    /// A link to another process is up. If that process is an instance, it has an admission.
+    LinkUp { peer: NodeId, link: u64, admission: Option<Admission> },
     /// A message arrives over a link.
     Link { link: u64, message: Message },
-    /// The process notices that a link is broken.
-    LinkDown { link: u64 },
+    /// The process notices that a link has ended. `is_reset` if the other process has crashed.
+    LinkDown { link: u64, is_reset: bool },
     /// The process's services join their groups.
     Join,
     /// A worker is notified, because its process has a lease again.

@@ -18,6 +18,10 @@ pub(crate) enum FaultTarget {
     Majority,
     /// Every node.
     All,
+    /// One machine of instances.
+    Instance,
+    /// All machines of instances.
+    Instances,
     /// The node with this index.
     Node(usize),
 }
@@ -77,6 +81,10 @@ pub(crate) enum Fault {
     /// One follower is cut off. Right after another follower has acknowledged events, a bit of its
     /// log is flipped, and the leader with the only good copy is cut off.
     FlipAfterAck,
+    /// Revokes the credential of one machine of instances, and creates it again after this time.
+    Revoke(u64),
+    /// Takes a group out of the permissions of one machine of instances, for this time.
+    Withdraw(u64),
     /// Copies the disk, like a backup.
     Copy(FaultTarget),
     /// Power failure, after which the disk is replaced by its last copy or by an empty one.
@@ -95,7 +103,11 @@ impl Fault {
 
 /// Creates a random schedule for `load_us`. Each run uses only some kinds of faults, so that runs
 /// differ in their combinations.
-pub(crate) fn schedule(rng: &mut SimRng, n_stores: usize, load_us: u64) -> Vec<(u64, Fault)> {
+pub(crate) fn schedule(
+    rng: &mut SimRng,
+    (n_stores, n_instances): (usize, usize),
+    load_us: u64,
+) -> Vec<(u64, Fault)> {
     if rng.percent(5) {
         return Vec::new();
     }
@@ -108,6 +120,10 @@ pub(crate) fn schedule(rng: &mut SimRng, n_stores: usize, load_us: u64) -> Vec<(
         if let Some(fault) = fault(kind, rng, n_stores) {
             faults.push((at, fault));
         }
+    }
+    for _ in 0..if 0 < n_instances { rng.below(4) } else { 0 } {
+        let at = rng.between(SECOND, load_us - SECOND);
+        faults.extend(instance_fault(rng).map(|fault| (at, fault)));
     }
     // Membership changes are rare, because an operator makes one at a time.
     if n_stores > 1 && rng.percent(30) {
@@ -170,6 +186,22 @@ pub(crate) fn with_majority_rollback(
     ]);
     faults.sort_by_key(|(at, _)| *at);
     faults
+}
+
+fn instance_fault(rng: &mut SimRng) -> Option<Fault> {
+    let (one, for_us) = (FaultTarget::Instance, rng.between(50 * MS, 4 * SECOND));
+    rng.pick(&[
+        Fault::Kill(one, for_us),
+        Fault::Power(one, for_us),
+        Fault::Pause(one, for_us),
+        Fault::Cut(Cut::Alone(one), for_us),
+        Fault::Cut(Cut::Deaf(one), for_us),
+        Fault::Restart(one, for_us),
+        // The services are scaled to zero, and up again.
+        Fault::Restart(FaultTarget::Instances, for_us),
+        Fault::Revoke(for_us),
+        Fault::Withdraw(for_us),
+    ])
 }
 
 const N_KINDS: u64 = 16;

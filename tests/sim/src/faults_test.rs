@@ -6,7 +6,7 @@ use tidings_core::declaration::Limit;
 
 use crate::fault::{Cut, Fault, FaultTarget};
 use crate::net::Noise;
-use crate::plan::Plan;
+use crate::plan::{Handlers, Plan};
 use crate::run::run;
 use crate::stats::Stats;
 
@@ -65,7 +65,7 @@ fn all_are_killed_at_once() {
     let kills: Vec<_> =
         (1..=13).map(|n| (n * 500 * MS, Fault::Kill(FaultTarget::All, 20 * MS * n))).collect();
     for n_stores in [1, 3] {
-        // Each kill also hits the node without a replica.
+        // Each kill also hits the instance.
         let stats = run_faults(n_stores, unchanged, &kills);
         assert_eq!(stats.kills, 4 * 13 * (n_stores as u64 + 1), "{stats:?}");
     }
@@ -198,7 +198,7 @@ fn rolled_back_replica_stops() {
     let back = (5 * SECOND, Fault::RollBack(FaultTarget::Follower, 300 * MS));
     let copied = [(2 * SECOND, Fault::Copy(FaultTarget::All)), back];
     // Until it detects the rollback, such a member could handle events again, because its
-    // incarnation numbers repeat. So only the node without a replica runs workers.
+    // incarnation numbers repeat. So only the instance runs workers.
     let without_workers_on_replicas = |plan: Plan| {
         let serving = plan.groups.iter().map(|_| vec![3]).collect();
         Plan { serving, ..plan }
@@ -261,7 +261,7 @@ fn membership_changes_under_load() {
 #[test]
 fn snapshot_is_installed_despite_purges_and_crashes() {
     let mut faults = vec![(4 * SECOND, Fault::Replace(FaultTarget::Follower))];
-    // The new node has the last index, after three replicas and a node without a replica.
+    // The new node has the last index, after three replicas and an instance.
     faults.extend(
         (1..12).map(|n| (4 * SECOND + n * 60 * MS, Fault::Power(FaultTarget::Node(4), 30 * MS))),
     );
@@ -283,4 +283,50 @@ fn rate_limit_holds_after_a_restart() {
     let kill = (4 * SECOND, Fault::Kill(FaultTarget::Leader, 3 * SECOND));
     let stats = run_faults(1, with_backlog, &[kill]);
     assert!(stats.at_rate_limit > 1_000, "{stats:?}");
+}
+
+/// Two instances run all workers.
+fn on_instances(plan: Plan) -> Plan {
+    let machines = vec![plan.n_stores, plan.n_stores + 1];
+    let serving = plan.groups.iter().map(|_| machines.clone()).collect();
+    Plan { n_instances: 2, serving, ..plan }
+}
+
+/// Instances are cut off, are suspended and lose power. None of that may count as a crash of an event.
+#[test]
+fn silent_instances_blame_no_event() {
+    let one = FaultTarget::Instance;
+    let faults = [
+        (SECOND, Fault::Cut(Cut::Alone(one), 2 * SECOND)),
+        (4 * SECOND, Fault::Pause(one, 2 * SECOND)),
+        (6 * SECOND, Fault::Power(one, 100 * MS)),
+    ];
+    let stats = run_faults(1, on_instances, &faults);
+    assert!(stats.instances == 12 && stats.counted_crashes == 0, "{stats:?}");
+}
+
+/// The leader must report the crashes of instances, because they remember nothing. Their successors must not
+/// inherit their records.
+#[test]
+fn crashed_instances_are_reported_and_closed() {
+    let handlers = Handlers { kill: 1, ..Handlers::default() };
+    let stats =
+        run_faults(1, |plan| Plan { handlers, closes_instances: true, ..on_instances(plan) }, &[]);
+    assert!(stats.counted_crashes > 8 && stats.closings == 4, "{stats:?}");
+}
+
+/// The services are scaled to zero and up again, lose a permission and a credential, and write to a topic that
+/// is not allowed.
+#[test]
+fn instances_are_scaled_and_lose_their_permissions() {
+    let faults = [
+        (SECOND, Fault::Restart(FaultTarget::Instances, SECOND)),
+        (3 * SECOND, Fault::Withdraw(2 * SECOND)),
+        (6 * SECOND, Fault::Revoke(SECOND)),
+    ];
+    let stats = run_faults(3, |plan| Plan { forbidden_percent: 10, ..on_instances(plan) }, &faults);
+    assert!(
+        stats.reused_ids >= 4 && stats.refused_instances == 4 && stats.forbidden_writes > 40,
+        "{stats:?}"
+    );
 }

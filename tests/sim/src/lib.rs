@@ -25,6 +25,8 @@ mod workload;
 
 mod plan;
 
+mod credentials;
+
 mod check;
 
 mod workers;

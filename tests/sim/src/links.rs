@@ -5,8 +5,19 @@
 
 use std::collections::BTreeMap;
 
+use tidings_types::credential::Verifier;
+use tidings_types::id::{Incarnation, NodeId};
+
 /// A process: index of its node, and number of its start.
 pub(crate) type ProcessKey = (usize, u32);
+
+/// The id that a node has told an instance, and the secret that the instance has proved.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Admission {
+    pub(crate) id: NodeId,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) verifier: Verifier,
+}
 
 /// A link between two processes. Its ends are numbered 0 and 1.
 #[derive(Debug)]

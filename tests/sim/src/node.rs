@@ -9,25 +9,31 @@ use tidings_core::producer::OpenBatches;
 use tidings_core::{Input, Process, Task};
 use tidings_log::{Reader, WriteJob, Writer};
 use tidings_replica::Replica;
-use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::id::{GroupId, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::sync::{BatchCell, ByteGate};
 
 use crate::disk::SimDisk;
 use crate::event_queue::ProcessEvent;
+use crate::links::Admission;
 use crate::workers::{Worker, WorkerKey};
 
 /// Rate of an exact clock.
 pub(crate) const CLOCK_RATE: u64 = 1_000;
 
-/// A node of the cluster.
+/// A node of the cluster, or a machine that runs one service instance after the other.
 pub(crate) struct Node {
+    /// On a machine of instances, the id of the latest instance.
     pub(crate) id: NodeId,
     /// Voters of the first configuration, used while the log is empty.
     pub(crate) voters: Vec<NodeId>,
-    /// `None` if the node has no replica.
+    /// `None` on a machine of instances.
     pub(crate) disk: Option<SimDisk>,
+    /// The nonce of the current instance, from its first dial on.
+    pub(crate) nonce: Option<InstanceNonce>,
+    /// Set while an instance is running.
+    pub(crate) admission: Option<Admission>,
     /// An older copy of the disk, like a backup.
     pub(crate) copy: Option<SimDisk>,
     /// Whether the disk was replaced by an older copy. The replica may then report damage.
@@ -63,6 +69,8 @@ impl Node {
             id,
             voters,
             disk: has_store.then(SimDisk::new),
+            nonce: None,
+            admission: None,
             copy: None,
             is_rolled_back: false,
             is_flipped: false,
@@ -78,6 +86,10 @@ impl Node {
             is_gone: false,
             poison_events: Vec::new(),
         }
+    }
+
+    pub(crate) const fn is_instance(&self) -> bool {
+        self.disk.is_none()
     }
 
     pub(crate) fn store(&self) -> Option<&Store> {
@@ -98,6 +110,17 @@ impl Node {
     }
 }
 
+/// How other processes see the end of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exit {
+    /// The process says goodbye on its links.
+    Goodbye,
+    /// The operating system resets its connections.
+    Reset,
+    /// Its links fall silent.
+    Silence,
+}
+
 /// The recipient of a reply from a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
@@ -107,6 +130,8 @@ pub(crate) enum Caller {
     Service(GroupId),
     /// The publisher of this scheduled event.
     Publisher(u64),
+    /// The sender does not need the reply.
+    Nobody,
 }
 
 /// A publish call that waits for the result of its batch.
@@ -131,6 +156,8 @@ pub(crate) struct Running {
     pub(crate) is_delivery_postponed: bool,
     /// The newest link to each process.
     pub(crate) links: BTreeMap<NodeId, u64>,
+    /// The instance that each of these links has admitted, if it leads to an instance.
+    pub(crate) admissions: BTreeMap<NodeId, Admission>,
     pub(crate) store: Option<Store>,
 
     /// Identifies its publisher in the history; never reused.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tidings_state::Retention;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_verify::history::RunInfo;
 
 use crate::fault::{self, Fault};
@@ -16,6 +17,14 @@ const SECOND: u64 = 1_000_000;
 /// Id of the topic with this number.
 pub(crate) const fn topic_id(number: u32) -> u32 {
     number + 1
+}
+
+pub(crate) fn topic_name(number: u32) -> TopicName {
+    TopicName::new(format!("topic-{number}")).expect("the name is valid")
+}
+
+pub(crate) fn group_name(number: usize) -> GroupName {
+    GroupName::new(format!("group-{number}")).expect("the name is valid")
 }
 
 /// How often handlers end in each way, per thousand attempts.
@@ -51,8 +60,12 @@ pub struct Plan {
     pub(crate) seed: u64,
     /// Number of nodes with a replica.
     pub(crate) n_stores: usize,
-    /// Number of nodes without a replica.
-    pub(crate) n_services: usize,
+    /// Number of machines that run a service instance.
+    pub(crate) n_instances: usize,
+    /// Percentage of the calls and handlers of instances that also write to a topic which is not allowed.
+    pub(crate) forbidden_percent: u64,
+    /// Whether all instances stop at the end. It can take a minute until they are closed.
+    pub(crate) closes_instances: bool,
     /// Length of the phase with load and faults.
     pub(crate) load_us: u64,
     /// Number of publish calls in this phase.
@@ -102,10 +115,10 @@ impl Plan {
         match rng.below(100) {
             0..4 if n_stores > 1 => {
                 // The incarnations of a restored node repeat, so its workers could handle events
-                // again before it finds that out. Only a node without a replica runs workers.
+                // again before it finds that out. Only an instance runs workers.
                 let serving = plan.groups.iter().map(|_| vec![n_stores]).collect();
                 let faults = fault::one_rollback(rng, plan.load_us);
-                Self { n_services: 1, serving, faults, ..plan }
+                Self { n_instances: 1, serving, faults, ..plan }
             }
             4..10 if n_stores > 1 => {
                 let faults = fault::with_majority_rollback(plan.faults, rng, plan.load_us);
@@ -140,7 +153,7 @@ impl Plan {
         };
         let is_busy = rng.percent(10);
         let sizes = [96 << 10, 96 << 10, 128 << 10, 256 << 10];
-        let n_services = rng.pick(&[0, 0, 0, 1, 2]).unwrap_or_default();
+        let n_instances = rng.pick(&[0, 0, 0, 1, 2, 3]).unwrap_or_default();
         let n_topics = rng.between(2, 3) as u32;
         // Handlers of the first group emit to the last topic, so the group must not read it.
         let groups = match rng.below(10) {
@@ -148,7 +161,7 @@ impl Plan {
             1..5 => vec![(0..n_topics - 1).collect()],
             _ => vec![(0..n_topics - 1).collect(), (0..n_topics).collect()],
         };
-        let n_nodes = n_stores + n_services;
+        let n_nodes = n_stores + n_instances;
         let serving = groups.iter().map(|_: &Vec<u32>| {
             let mut nodes: Vec<usize> = (0..n_nodes).filter(|_| rng.percent(60)).collect();
             if nodes.is_empty() {
@@ -160,7 +173,9 @@ impl Plan {
         Self {
             seed,
             n_stores,
-            n_services,
+            n_instances,
+            forbidden_percent: if 0 < n_instances && rng.percent(40) { 5 } else { 0 },
+            closes_instances: 0 < n_instances && rng.percent(15),
             load_us,
             n_calls: if is_busy { 600 } else { rng.between(150, 250) },
             large_percent: if is_busy { 30 } else { 1 },
@@ -190,7 +205,7 @@ impl Plan {
             checkpoint_every_us: rng
                 .pick(&[SECOND, 3 * SECOND, 7 * SECOND, 3_600 * SECOND])
                 .unwrap_or(SECOND),
-            faults: fault::schedule(rng, n_stores, load_us),
+            faults: fault::schedule(rng, (n_stores, n_instances), load_us),
             wants_trace: false,
         }
     }
@@ -225,7 +240,9 @@ impl Plan {
         Self {
             seed,
             n_stores,
-            n_services: 1,
+            n_instances: 1,
+            forbidden_percent: 0,
+            closes_instances: false,
             load_us: 8 * SECOND,
             n_calls: 200,
             large_percent: 1,

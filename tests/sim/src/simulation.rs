@@ -16,6 +16,8 @@ mod group_admin;
 
 mod handlers;
 
+mod instances;
+
 mod members;
 
 mod nemesis;
@@ -55,6 +57,8 @@ use crate::trace::Trace;
 pub(crate) use admin::Admin;
 pub(crate) use publish::Calls;
 
+use admin::AdminRequest;
+use instances::Instances;
 use scheduled::ScheduledEvents;
 use scheduling::Scheduling;
 
@@ -88,6 +92,9 @@ pub(crate) struct Simulation {
     pub(crate) forced: BTreeSet<(u32, u32, u64)>,
     /// How many processes the handler of each event has crashed.
     pub(crate) crashes: BTreeMap<(GroupId, TopicId, Offset), u32>,
+    /// The crashes of instances that the leader has not reported yet. The next leader cannot report them.
+    unreported_crashes: Vec<(NodeId, (GroupId, TopicId, Offset))>,
+    instances: Instances,
     /// Newest epoch of each group, and its members at that epoch.
     memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
     n_emitted: u32,
@@ -128,13 +135,13 @@ impl Simulation {
         let mut rng = SimRng::new(plan.seed);
         let voters: Vec<NodeId> = (1..=plan.n_stores as u32).map(NodeId::new).collect();
         let stores = voters.iter().map(|&id| (id, true));
-        let services = (0..plan.n_services as u32).map(|n| (NodeId::new(101 + n), false));
+        let machines = (0..plan.n_instances).map(|_| (NodeId::instance(0), false));
         let mut node = |(id, has_store)| {
             // The rate error is a hundred times larger than the rate error of real clocks.
             let clock_rate = rng.between(plan.clock_rates.0, plan.clock_rates.1);
             Node { clock_rate, ..Node::new(id, voters.clone(), has_store) }
         };
-        let nodes = stores.chain(services).map(&mut node).collect();
+        let nodes = stores.chain(machines).map(&mut node).collect();
         let mut net = Net::default();
         net.noise = plan.noise;
         let mut sim = Self {
@@ -154,6 +161,8 @@ impl Simulation {
             settled: BTreeSet::new(),
             forced: BTreeSet::new(),
             crashes: BTreeMap::new(),
+            unreported_crashes: Vec::new(),
+            instances: Instances::default(),
             memberships: BTreeMap::new(),
             n_emitted: 0,
             scheduled: ScheduledEvents::default(),
@@ -237,6 +246,7 @@ impl Simulation {
             SimEvent::SpaceFreed(node) => self.free_space(node),
             SimEvent::Connect => self.connect(),
             SimEvent::Operate => self.operate(),
+            SimEvent::Request(command) => self.admin.request(AdminRequest::Command(*command)),
             SimEvent::Heal => self.heal(),
             SimEvent::CheckFinished => self.check_finished(),
         }
@@ -274,9 +284,11 @@ impl Simulation {
                 self.trace.note(u64::from(crc32c::crc32c(&bytes)));
                 self.send_input(at, Input::Message { from, message: Message::Raft(bytes) });
             }
-            ProcessEvent::LinkUp { peer, link } => self.link_established(at, peer, link),
+            ProcessEvent::LinkUp { peer, link, admission } => {
+                self.link_established(at, (peer, admission), link)
+            }
             ProcessEvent::Link { link, message } => self.link_message(at, link, message),
-            ProcessEvent::LinkDown { link } => self.link_down(at, link),
+            ProcessEvent::LinkDown { link, is_reset } => self.link_down(at, link, is_reset),
             ProcessEvent::Join => self.join_groups(at),
             ProcessEvent::Notify { worker } => self.notify(at, worker),
             ProcessEvent::Handled { worker, run } => self.handled(at, worker, run),

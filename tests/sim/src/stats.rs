@@ -86,6 +86,18 @@ counts! {
     exhaustion_checks,
     /// Dead letters at the end of runs.
     dead_letters,
+    /// Service instances that were admitted.
+    instances,
+    /// Instances that got the id of an earlier instance.
+    reused_ids,
+    /// Running instances that a leader refused for good.
+    refused_instances,
+    /// Calls and handlers of instances that wrote to a topic which was not allowed.
+    forbidden_writes,
+    /// Runs at whose end all instances stopped.
+    closings,
+    /// Crashes that a replica counted for an event.
+    counted_crashes,
     /// Killed processes.
     kills,
     /// Power failures of single nodes.

@@ -7,11 +7,12 @@ use tidings_replica::RemovalRefused;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::TopicName;
 
+use crate::credentials::create_credential;
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::Caller;
-use crate::plan::{Plan, topic_id};
+use crate::plan::{Plan, group_name, topic_id, topic_name};
 use crate::simulation::{MS, Simulation};
 use crate::workload::EventType;
 
@@ -31,16 +32,17 @@ pub(crate) struct Admin {
     in_flight: Option<(usize, u32, u64)>,
     n_requests: u64,
     topics: Vec<TopicId>,
+    has_private_topic: bool,
     groups: Vec<GroupId>,
 }
 
 impl Admin {
-    /// Starts with the creation of all topics and groups.
+    /// Starts with the creation of all credentials, topics and groups.
     pub(crate) fn new(plan: &Plan) -> Self {
         let names: Vec<TopicName> = (0..plan.n_topics).map(topic_name).collect();
         let topics = names.iter().map(|name| Command::CreateTopic { name: name.clone() });
         let groups = plan.groups.iter().enumerate().map(|(number, reads)| {
-            let name = GroupName::new(format!("group-{number}")).expect("the name is valid");
+            let name = group_name(number);
             let topics = reads.iter().map(|topic| topic_name(*topic)).collect();
             Command::CreateGroup {
                 name,
@@ -51,13 +53,35 @@ impl Admin {
                 ),
             }
         });
-        let todo = topics.chain(groups).map(AdminRequest::Command).collect();
-        Self { todo, in_flight: None, n_requests: 0, topics: Vec::new(), groups: Vec::new() }
+        let machines = plan.n_stores..plan.n_stores + plan.n_instances;
+        let credentials = machines.map(|at| create_credential(plan, at, 0));
+        let private = (0 < plan.forbidden_percent).then(|| Command::CreateTopic {
+            name: TopicName::new("private").expect("the name is valid"),
+        });
+        let todo = credentials
+            .chain(topics)
+            .chain(groups)
+            .chain(private)
+            .map(AdminRequest::Command)
+            .collect();
+        Self {
+            todo,
+            in_flight: None,
+            n_requests: 0,
+            topics: Vec::new(),
+            has_private_topic: false,
+            groups: Vec::new(),
+        }
     }
 
     /// Existing topics, in order of creation.
     pub(crate) fn topics(&self) -> &[TopicId] {
         &self.topics
+    }
+
+    /// Whether the topic exists that no credential allows. It is not among the other topics.
+    pub(crate) const fn has_private_topic(&self) -> bool {
+        self.has_private_topic
     }
 
     /// Existing groups, in order of creation.
@@ -83,10 +107,6 @@ impl Admin {
     pub(crate) fn request(&mut self, request: AdminRequest) {
         self.todo.push_back(request);
     }
-}
-
-fn topic_name(number: u32) -> TopicName {
-    TopicName::new(format!("topic-{number}")).expect("the name is valid")
 }
 
 impl Simulation {
@@ -175,7 +195,11 @@ impl Simulation {
                 if topic.get() != topic_id(number) {
                     self.fail(format!("topic {number} became {topic}"));
                 }
-                self.admin.topics.push(topic);
+                if number < self.plan.n_topics {
+                    self.admin.topics.push(topic);
+                } else {
+                    self.admin.has_private_topic = true;
+                }
             }
             Ok(reply @ CommandReply::Discarded(_)) => self.scheduled_cancelled(&reply),
             Ok(CommandReply::Group(group)) => {

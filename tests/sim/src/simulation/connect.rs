@@ -4,28 +4,42 @@ use tidings_core::{Input, Message};
 use tidings_types::id::NodeId;
 
 use crate::event_queue::{ProcessEvent, SimEvent};
-use crate::links::ProcessKey;
+use crate::links::{Admission, ProcessKey};
 use crate::net::Net;
+use crate::node::Exit;
 use crate::simulation::{MS, SECOND, Simulation};
 
 /// Interval between attempts to connect.
 const CONNECT_US: u64 = 100 * MS;
 /// Time after which an end notices a dead link, at most a little longer.
 const SILENCE_US: u64 = 2 * SECOND;
+/// The same time for a link that the other end has closed or reset.
+const CLOSE_US: u64 = 30 * MS;
 
 impl Simulation {
-    /// Connects processes without a link, and breaks links across a network partition.
+    /// Connects processes without a link, and breaks links across a network partition. Instances link only
+    /// to the nodes that admit them.
     pub(crate) fn connect(&mut self) {
         self.after(CONNECT_US, SimEvent::Connect);
+        self.admit_instances();
         for first in 0..self.nodes.len() {
             for second in first + 1..self.nodes.len() {
                 let (Some(one), Some(other)) = (self.reachable(first), self.reachable(second))
                 else {
                     continue;
                 };
-                let is_cut = self.net.is_cut(first, second) || self.net.is_cut(second, first);
+                let (node, peer) =
+                    if self.node(first).is_instance() { (second, first) } else { (first, second) };
+                if self.node(node).is_instance() {
+                    continue;
+                }
+                let is_cut = self.is_cut_either_way(first, second);
+                let is_refused =
+                    self.node(peer).admission.is_some_and(|it| !self.admits(node, &it));
                 match self.links.between([one, other]) {
                     Some(link) if is_cut => self.link_breaks(link, SILENCE_US),
+                    Some(link) if is_refused => self.link_breaks(link, CLOSE_US),
+                    None if !is_cut && is_refused => self.refuse(node, peer),
                     // Not all processes try to connect at the same time.
                     None if !is_cut && self.rng.percent(70) => self.link_up([one, other]),
                     _ => {}
@@ -34,8 +48,12 @@ impl Simulation {
         }
     }
 
+    pub(crate) fn is_cut_either_way(&self, one: usize, other: usize) -> bool {
+        self.net.is_cut(one, other) || self.net.is_cut(other, one)
+    }
+
     /// The process of a node, if it is running and not paused.
-    fn reachable(&self, at: usize) -> Option<ProcessKey> {
+    pub(crate) fn reachable(&self, at: usize) -> Option<ProcessKey> {
         let node = self.node(at);
         (node.running.is_some() && node.paused_until <= self.now_us).then_some((at, node.start))
     }
@@ -47,19 +65,36 @@ impl Simulation {
         for ((node, start), (peer, _), delay) in
             [(first, second, delays[0]), (second, first, delays[1])]
         {
-            let event = ProcessEvent::LinkUp { peer: self.id(peer), link };
+            let event = ProcessEvent::LinkUp {
+                peer: self.id(peer),
+                link,
+                admission: self.node(peer).admission,
+            };
             self.after(delay, SimEvent::To { node, start, event });
         }
     }
 
     /// Handles a new link in a process.
-    pub(crate) fn link_established(&mut self, at: usize, peer: NodeId, link: u64) {
+    pub(crate) fn link_established(
+        &mut self,
+        at: usize,
+        (peer, admission): (NodeId, Option<Admission>),
+        link: u64,
+    ) {
+        let process = (at, self.node(at).start);
+        if self.links.get(link).and_then(|found| found.open_end_of(process)).is_none() {
+            return;
+        }
+        if admission.is_some_and(|it| !self.admits(at, &it)) {
+            return self.link_breaks(link, CLOSE_US);
+        }
         let Some(running) = self.running_mut(at) else { return };
         if let Some(&earlier) = running.links.get(&peer) {
-            self.link_down(at, earlier);
+            self.link_down(at, earlier, false);
         }
         let Some(running) = self.running_mut(at) else { return };
         running.links.insert(peer, link);
+        running.admissions.extend(admission.map(|admission| (peer, admission)));
         self.disturb();
         self.send_input(at, Input::LinkUp { peer, version: 2 });
     }
@@ -84,12 +119,20 @@ impl Simulation {
     }
 
     pub(crate) fn link_message(&mut self, at: usize, link: u64, message: Message) {
-        let process = (at, self.node(at).start);
-        let Some(found) = self.links.get(link) else { return };
-        let Some(end) = found.open_end_of(process) else { return };
-        let from = found.end(1 - end).0;
-        let from = self.id(from);
+        let Some(from) = self.peer_of(at, link) else { return };
+        let admission = self.running_mut(at).and_then(|it| it.admissions.get(&from).copied());
+        if admission.is_some_and(|it| !self.admits(at, &it)) {
+            // No later message may pass either.
+            self.link_breaks(link, CLOSE_US);
+            return self.link_down(at, link, false);
+        }
         self.send_input(at, Input::Message { from, message });
+    }
+
+    /// The process at the other end of a link that is in use. The machine there may run another instance by now.
+    fn peer_of(&self, at: usize, link: u64) -> Option<NodeId> {
+        let links = &self.node(at).running.as_ref()?.links;
+        links.iter().find(|(_, it)| **it == link).map(|(&peer, _)| peer)
     }
 
     /// Makes both ends notice, independently, that the link is broken.
@@ -101,19 +144,31 @@ impl Simulation {
             let delay = within_us / 8 + self.rng.below(within_us);
             let Some(found) = self.links.get(link) else { return };
             let (node, start) = found.end(end);
-            self.after(delay, SimEvent::To { node, start, event: ProcessEvent::LinkDown { link } });
+            self.after(
+                delay,
+                SimEvent::To {
+                    node,
+                    start,
+                    event: ProcessEvent::LinkDown { link, is_reset: false },
+                },
+            );
         }
     }
 
     /// Closes the links of a process that has ended. The other ends notice it later.
-    pub(crate) fn close_links(&mut self, at: usize, noticed_us: u64) {
+    pub(crate) fn close_links(&mut self, at: usize, exit: Exit) {
+        let (noticed_us, is_reset) =
+            (if exit == Exit::Silence { SILENCE_US } else { CLOSE_US }, exit == Exit::Reset);
         let process = (at, self.node(at).start);
         for (link, end) in self.links.of(process) {
             let delay = noticed_us / 8 + self.rng.below(noticed_us);
             let Some(found) = self.links.get(link) else { continue };
             found.close(end);
             let (node, start) = found.end(1 - end);
-            self.after(delay, SimEvent::To { node, start, event: ProcessEvent::LinkDown { link } });
+            self.after(
+                delay,
+                SimEvent::To { node, start, event: ProcessEvent::LinkDown { link, is_reset } },
+            );
         }
         self.links.remove_closed();
     }
@@ -130,20 +185,21 @@ impl Simulation {
     }
 
     /// Handles a broken link in a process.
-    pub(crate) fn link_down(&mut self, at: usize, link: u64) {
+    pub(crate) fn link_down(&mut self, at: usize, link: u64, is_reset: bool) {
         let process = (at, self.node(at).start);
         let Some(found) = self.links.get(link) else { return };
         let Some(end) = found.open_end_of(process) else { return };
         found.close(end);
-        let peer = found.end(1 - end).0;
         self.links.remove_closed();
-        let peer = self.id(peer);
+        let Some(peer) = self.peer_of(at, link) else { return };
         self.trace.line(self.now_us, || format!("node {at} loses its link {link} to {peer}"));
         let Some(running) = self.running_mut(at) else { return };
-        if running.links.get(&peer) == Some(&link) {
-            running.links.remove(&peer);
-            self.disturb();
-            self.send_input(at, Input::LinkDown(peer));
-        }
+        running.links.remove(&peer);
+        let is_broken = running.admissions.remove(&peer).is_some() && is_reset;
+        self.disturb();
+        self.send_input(
+            at,
+            if is_broken { Input::LinkBroken(peer) } else { Input::LinkDown(peer) },
+        );
     }
 }

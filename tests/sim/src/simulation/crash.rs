@@ -16,7 +16,7 @@ use tidings_types::sync::ByteGate;
 use tidings_verify::history::HistoryEvent;
 
 use crate::event_queue::{ProcessEvent, SimEvent};
-use crate::node::{Running, Store};
+use crate::node::{Exit, Running, Store};
 use crate::simulation::{MS, SECOND, Simulation};
 
 const CLUSTER: ClusterId = ClusterId::new([7; 16]);
@@ -25,18 +25,23 @@ const CLUSTER: ClusterId = ClusterId::new([7; 16]);
 type Opened = (Box<Replica>, Vec<Output>);
 
 impl Simulation {
-    /// Starts a node's process, unless it is running or the node was removed.
+    /// Starts a node's process, unless it is running or the node was removed. An instance first needs its id.
     pub(crate) fn start(&mut self, at: usize) {
         let node = self.node(at);
         if node.running.is_some() || node.is_gone {
             return;
         }
-        let (id, is_flipped) = (node.id, node.is_flipped);
+        if node.is_instance() { self.start_dialling(at) } else { self.start_process(at) }
+    }
+
+    pub(crate) fn start_process(&mut self, at: usize) {
+        let node = self.node(at);
+        let (id, is_flipped, admission) = (node.id, node.is_flipped, node.admission);
         self.node_mut(at).start += 1;
         self.trace.note(at as u64 | 1 << 40);
         let (store, incarnation) = match self.open(at) {
             Ok(Some((store, opened, incarnation))) => (Some((store, opened)), incarnation),
-            Ok(None) => (None, Incarnation::new(u64::from(self.node(at).start))),
+            Ok(None) => (None, admission.map(|it| it.incarnation).unwrap_or_default()),
             Err(error) if is_temporary(&error) => {
                 self.trace.line(self.now_us, || format!("{id} cannot start: {error}"));
                 return self.after(SECOND, SimEvent::Start(at));
@@ -73,6 +78,7 @@ impl Simulation {
             wakes_at_us: None,
             is_delivery_postponed: false,
             links: BTreeMap::new(),
+            admissions: BTreeMap::new(),
             store,
             publisher: (at as u32 + 1) * 1_000 + self.node(at).start,
             n_calls: 0,
@@ -96,7 +102,7 @@ impl Simulation {
         self.run_process(at);
     }
 
-    /// Opens log and replica. Returns `None` for a node without a replica.
+    /// Opens log and replica. Returns `None` for an instance.
     fn open(&mut self, at: usize) -> Result<Option<(Store, Opened, Incarnation)>, OpenError> {
         let now = self.now(at);
         let seed = self.rng.number();
@@ -152,12 +158,12 @@ impl Simulation {
     /// Kills the process. Written data stays in the page cache, and the current write may be
     /// incomplete.
     pub(crate) fn kill(&mut self, at: usize) {
-        self.end_process(at, 30 * MS);
+        self.end_process(at, Exit::Reset);
     }
 
     /// Ends the process, and loses a random part of the data that is not synced.
     pub(crate) fn power_failure(&mut self, at: usize) {
-        self.end_process(at, 2 * SECOND);
+        self.end_process(at, Exit::Silence);
         if self.rng.percent(50) {
             // The notes were never synced, so these crashes do not count.
             for PoisonEvent { group, topic, offset, .. } in
@@ -182,22 +188,28 @@ impl Simulation {
         disk.memory().crash_as(CrashOutcome { bytes, names, seed });
     }
 
-    /// Ends the process. Other processes notice their broken links within about
-    /// `noticed_us`.
-    fn end_process(&mut self, at: usize, noticed_us: u64) {
-        let Some(running) = self.node_mut(at).running.take() else { return };
+    /// Ends the process. A node notes the events that it was handling, and an instance forgets everything.
+    pub(crate) fn end_process(&mut self, at: usize, exit: Exit) {
+        let node = self.node_mut(at);
+        (node.nonce, node.admission) = (None, None);
+        let Some(running) = node.running.take() else { return };
         let id = self.node(at).id;
         self.trace.line(self.now_us, || format!("{id} ends"));
         let in_flight = self.in_flight(&running);
         let busy = running.workers.values().filter(|worker| worker.batches.running().is_some());
-        let poison_events: Vec<_> = busy.flat_map(|worker| worker.started.clone()).collect();
+        let noted = busy.filter(|_| !id.is_instance());
+        let poison_events: Vec<_> = noted.flat_map(|worker| worker.started.clone()).collect();
+        self.note_crash(poison_events.iter().map(|event| event.group));
+        if id.is_instance() && exit == Exit::Reset {
+            self.note_crash(running.services.iter().copied());
+        }
         if let Some(store) = running.store {
             self.interrupt_writes(at, store);
         }
         self.record_durable(at);
         self.record(HistoryEvent::Down { node: id.get(), in_flight });
         self.fail_open_calls(at);
-        self.close_links(at, noticed_us);
+        self.close_links(at, exit);
         let node = self.node_mut(at);
         // Events for this start must not reach the next start.
         node.start += 1;

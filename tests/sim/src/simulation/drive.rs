@@ -119,6 +119,7 @@ impl Simulation {
                 Output::Reply { reply: Caller::Publisher(event), result } => {
                     self.event_scheduled(event, &result);
                 }
+                Output::Reply { reply: Caller::Nobody, .. } => {}
                 Output::CrashReported => {
                     let poison_events = std::mem::take(&mut self.node_mut(at).poison_events);
                     let id = self.id(at);

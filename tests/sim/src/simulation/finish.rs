@@ -12,6 +12,7 @@ use tidings_verify::history::HistoryEvent;
 use crate::event_queue::SimEvent;
 use crate::node::Store;
 use crate::payload;
+use crate::simulation::instances::CLOSING_US;
 use crate::simulation::{DRAIN_US, MS, Simulation};
 
 /// Bytes per read of a node's log.
@@ -20,13 +21,21 @@ const READ_BYTES: usize = 64 * 1024;
 impl Simulation {
     /// Ends the run if all work is done. Otherwise checks again later, up to a time limit.
     pub(crate) fn check_finished(&mut self) {
-        self.forget_unhandled_type();
+        let is_closing = self.instances.is_closing;
+        if !is_closing {
+            self.forget_unhandled_type();
+        }
         let unfinished = if self.may_fork { self.unsettled_fork() } else { self.unfinished() };
         // At the lowest rate limit, the backlog of a busy run takes longer than any recovery.
         let has_rate_limit = self.plan.workload.limit.per_second.is_some();
         let drain_us = if has_rate_limit { 2 * DRAIN_US } else { DRAIN_US };
+        let drain_us = drain_us + if is_closing { CLOSING_US } else { 0 };
         match unfinished {
             None if self.may_fork => self.is_done = true,
+            None if self.plan.closes_instances && !is_closing => {
+                self.close_all_instances();
+                self.after(100 * MS, SimEvent::CheckFinished);
+            }
             None => self.finish(),
             Some(why) if self.plan.load_us + drain_us < self.now_us => {
                 self.fail(format!("{} s after the last fault, {why}", drain_us / 1_000_000));
@@ -81,7 +90,7 @@ impl Simulation {
                 return Some(format!("{} is behind the leader: {other:?}", self.id(at)));
             }
         }
-        self.unpublished().or_else(|| self.undelivered(leader))
+        self.unpublished().or_else(|| self.undelivered(leader)).or_else(|| self.unclosed(leader))
     }
 
     /// Publishes to each topic at each node. All of these events must be stored.

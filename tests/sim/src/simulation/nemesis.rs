@@ -65,6 +65,12 @@ impl Simulation {
             }),
             Fault::Flip(target, down_us) => self.each(target, |sim, at| sim.flip(at, down_us)),
             Fault::FlipAfterAck => self.prepare_flip(),
+            Fault::Revoke(for_us) => {
+                self.each(FaultTarget::Instance, |sim, at| sim.revoke(at, for_us))
+            }
+            Fault::Withdraw(for_us) => {
+                self.each(FaultTarget::Instance, |sim, at| sim.withdraw(at, for_us))
+            }
             Fault::Copy(target) => self.each(target, Self::copy),
             Fault::RollBack(target, down_us) => self.each(target, |sim, at| {
                 sim.roll_back(at);
@@ -119,6 +125,11 @@ impl Simulation {
                 stores.iter().cycle().skip(first).take(n_hit).copied().collect()
             }
             FaultTarget::All => (0..self.nodes.len()).collect(),
+            FaultTarget::Instance => {
+                let machines = self.instance_machines();
+                one(self.rng.pick(&machines))
+            }
+            FaultTarget::Instances => self.instance_machines(),
             FaultTarget::Node(at) => one(Some(at).filter(|at| *at < self.nodes.len())),
         }
     }
@@ -162,7 +173,7 @@ impl Simulation {
         self.after(on + off, SimEvent::Flap { shape, for_us, left: left - 1 });
     }
 
-    fn drain(&mut self, at: usize, down_us: u64) {
+    pub(crate) fn drain(&mut self, at: usize, down_us: u64) {
         self.send_input(at, Input::Member(member::Input::Drain));
         self.run_process(at);
         self.stop_drained(at, self.now_us + DRAIN_US, down_us);
@@ -173,7 +184,11 @@ impl Simulation {
         self.disturb();
         let Some(running) = self.running_mut(at) else { return };
         if running.process.is_drained() || until_us <= self.now_us {
-            self.kill(at);
+            if self.node(at).is_instance() {
+                self.close_instance(at)
+            } else {
+                self.kill(at)
+            }
             self.after(down_us, SimEvent::Start(at));
         } else {
             self.schedule(at, DRAIN_POLL_US, ProcessEvent::StopDrained { until_us, down_us });

@@ -22,6 +22,9 @@ impl Simulation {
                 if let Some(store) = self.node_mut(at).store_mut() {
                     store.leads = is_leader;
                 }
+                if is_leader {
+                    self.forgive_unreported_crashes();
+                }
                 self.record_status(at);
                 self.disturb();
                 for group in &groups {
@@ -50,6 +53,7 @@ impl Simulation {
     }
 
     fn applied(&mut self, at: usize, effects: &Arc<Vec<Effect>>) {
+        self.check_members_are_open(at);
         for effect in &**effects {
             match effect {
                 Effect::Accepted(accepted) => self.accepted(at, accepted),
@@ -67,6 +71,7 @@ impl Simulation {
                     self.failure_applied(group.get(), (topic.get(), offset.get()), *failures);
                 }
                 Effect::CrashCounted { group, topic, offset, .. } => {
+                    self.check_crash_has_happened(*group);
                     self.crash_counted(group.get(), (topic.get(), offset.get()));
                 }
                 Effect::Purge { .. } => self.stats.purges += 1,
@@ -84,6 +89,7 @@ impl Simulation {
         let Ok(records) = Records::parse(accepted.records.clone()) else {
             return self.fail(format!("{node} accepted an invalid batch"));
         };
+        self.check_permitted(records.topic);
         if records.is_scheduled() {
             self.note_scheduled(&records);
         }
@@ -147,6 +153,8 @@ impl Simulation {
         self.disturb();
         for (node, _) in before {
             if !members.iter().any(|(member, _)| *member == node) {
+                self.unreported_crashes
+                    .retain(|(of, (of_group, ..))| (*of, *of_group) != (node, group));
                 self.record(HistoryEvent::Removed { group: group.get(), node: node.get() });
             }
         }

@@ -95,6 +95,9 @@ impl Simulation {
         } else if self.rng.percent(self.plan.later_percent) {
             self.schedule_event(at);
         }
+        if let Some(private) = self.tries_private_topic(at) {
+            self.publish(at, private, 1);
+        }
         // Sometimes another call follows at once and joins the batch.
         if self.rng.percent(15) {
             self.publish(at, topic, 1);

@@ -271,6 +271,14 @@ impl Simulation {
             return;
         };
         let endings = std::mem::take(&mut worker.endings);
+        let is_last = !worker.batches.has_unstarted();
+        if is_last
+            && let [(delivery, HandlerEnding::Returns(DeliveryResult::Done))] = endings.as_slice()
+            && delivery.attempt == 1
+            && let Some(topic) = self.tries_private_topic(at)
+        {
+            return self.emit_forbidden(at, key, (delivery, topic));
+        }
         let killer = endings.iter().find(|(_, it)| matches!(it, HandlerEnding::EndsProcess));
         if let Some((culprit, _)) = killer {
             return self.process_crashed(at, key.0, culprit);
@@ -293,12 +301,39 @@ impl Simulation {
         results.into_iter().for_each(|result| self.finish_event(at, key, result));
     }
 
+    /// A handler emits to a topic that its credential does not allow. The leader must turn that into a failed
+    /// attempt, so the history records one.
+    fn emit_forbidden(
+        &mut self,
+        at: usize,
+        key: WorkerKey,
+        (delivery, topic): (&Delivery, TopicId),
+    ) {
+        let (after, class, message) = (Duration::from_secs(1), FailureClass::Error, String::new());
+        self.record_end(at, key, delivery, &DeliveryResult::Retry { after, class, message });
+        let section = self.forbidden_section(topic);
+        self.finish_event(at, key, DeliveryResult::DoneEmitting(vec![section]));
+    }
+
+    /// Only the leader that has delivered the events of an instance can report its crash.
+    pub(crate) fn forgive_unreported_crashes(&mut self) {
+        for (_, event) in std::mem::take(&mut self.unreported_crashes) {
+            self.crashes
+                .entry(event)
+                .and_modify(|n_crashes| *n_crashes = n_crashes.saturating_sub(1));
+        }
+    }
+
     /// A handler crashes its process. Each node may do that three times for one event: twice before
     /// the other nodes know, and once alone.
     fn process_crashed(&mut self, at: usize, group: GroupId, culprit: &Delivery) {
         self.trace.line(self.now_us, || format!("a handler crashes node {at}"));
         self.stats.kills += 1;
-        let n_crashes = self.crashes.entry((group, culprit.topic, culprit.offset)).or_default();
+        let place = (group, culprit.topic, culprit.offset);
+        if self.node(at).is_instance() {
+            self.unreported_crashes.push((self.id(at), place));
+        }
+        let n_crashes = self.crashes.entry(place).or_default();
         *n_crashes += 1;
         let (n_crashes, n_max) = (*n_crashes, EVENT_CRASHES_MAX * self.nodes.len() as u32);
         if n_max < n_crashes {
