@@ -23,7 +23,7 @@ fn one_node_keeps_all_invariants() {
 /// As above, with three nodes.
 #[test]
 fn three_nodes_keep_all_invariants() {
-    let stats = run_all(3, 2_000..2_025);
+    let stats = run_all(3, 2_025..2_050);
     assert!(stats.acked > 4_000 && stats.powercuts > 20 && stats.cuts > 10, "{stats:?}");
 }
 
@@ -56,11 +56,11 @@ fn seed_repeats_a_run() {
     }
 }
 
-/// Each situation of scheduling must occur, and each of its checks must have something to judge.
+/// Each situation of scheduling and of instances must occur, and each of its checks must have something to judge.
 /// Otherwise the seeds would pass for lack of it.
 #[test]
-fn every_situation_of_scheduling_occurs() {
-    let stats = run_all(1, 4_000..4_060);
+fn every_situation_occurs() {
+    let stats = run_all(1, 4_060..4_120);
     let counts = [
         ("slow_attempts", stats.slow_attempts, 100),
         ("hanging_attempts", stats.hanging_attempts, 10),
@@ -81,6 +81,11 @@ fn every_situation_of_scheduling_occurs() {
         ("must_count_checks", stats.must_count_checks, 20),
         ("open_breaker_checks", stats.open_breaker_checks, 5),
         ("exhaustion_checks", stats.exhaustion_checks, 3),
+        ("reused_ids", stats.reused_ids, 3),
+        ("refused_instances", stats.refused_instances, 1),
+        ("forbidden_writes", stats.forbidden_writes, 20),
+        ("closings", stats.closings, 2),
+        ("counted_crashes", stats.counted_crashes, 20),
     ];
     let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();
     assert!(rare.is_empty(), "{rare:?} of {counts:?}");
