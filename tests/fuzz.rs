@@ -101,4 +101,5 @@ twins!(
     frame 100,
     checkpoint 100,
     index 100,
+    instance 100,
 );

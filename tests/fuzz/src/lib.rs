@@ -29,3 +29,7 @@ pub mod checkpoint;
 pub mod index;
 
 pub mod replica;
+
+pub mod platform;
+
+pub mod instance;

@@ -17,6 +17,9 @@ fn main() {
     entries();
     messages();
     files();
+    for (name, bytes) in tidings_fuzz::instance::seeds() {
+        put("instance", name, &bytes);
+    }
 }
 
 fn put(target: &str, name: &str, bytes: &[u8]) {

@@ -1,0 +1,288 @@
+//! A leader and an honest service instance, beside instances whose messages a fuzz target makes up.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_core::declaration::Declaration;
+use tidings_core::producer::OpenBatches;
+use tidings_core::session::ToMember;
+use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome};
+use tidings_core::{Input, Message, Output, Parts, Process, member};
+use tidings_log::{MemoryDisk, Writer};
+use tidings_replica::{RecoveredLog, Replica, ReplicaOptions, StepTime};
+use tidings_state::StateMachine;
+use tidings_types::credential::{Credential, Permissions, Verifier};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId, WorkerId};
+use tidings_types::layout::command::{Command, CredentialChange, GroupStart};
+use tidings_types::limits::TICK;
+use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::seam::SplitMix;
+use tidings_types::sync::ByteGate;
+
+use super::node::open_log;
+
+const LEADER: NodeId = NodeId::new(1);
+pub const HONEST: NodeId = NodeId::instance(1);
+/// Two instances with one credential. They may read `orders` in the group `billing`, and publish to it.
+pub const HOSTILE: [NodeId; 2] = [NodeId::instance(2), NodeId::instance(3)];
+/// The group of the honest instance.
+pub const AUDIT: GroupId = GroupId::new(1);
+pub const BILLING: GroupId = GroupId::new(2);
+pub const ORDERS: TopicId = TopicId::new(1);
+/// No hostile instance may read this topic or publish to it.
+pub const PRIVATE: TopicId = TopicId::new(2);
+
+/// A batch that the leader has sent to a hostile instance.
+pub struct Held {
+    pub instance: NodeId,
+    pub group: GroupId,
+    pub batch: BatchId,
+    pub deliveries: Vec<Delivery>,
+}
+
+pub struct Platform {
+    pub held: Vec<Held>,
+    /// The number of events that the honest instance has handled.
+    pub n_handled: u64,
+    leader: Process<()>,
+    honest: Process<()>,
+    batches: Arc<OpenBatches>,
+    disk: MemoryDisk,
+    writer: Writer,
+    now: StepTime,
+    inputs: VecDeque<(NodeId, Input<()>)>,
+}
+
+impl Platform {
+    /// All instances are open and linked, and the honest instance serves its group.
+    pub fn start() -> Self {
+        let (disk, now) = (MemoryDisk::new(), StepTime { mono: Duration::ZERO, wall_ms: 1_000 });
+        let tidings_log::OpenedLog { log, writer, checkpoint, hard_state, purged, replay, .. } =
+            open_log(&disk, 1, &[1]).expect("a fresh directory opens");
+        let (recovered, mut opened) =
+            (RecoveredLog { log, checkpoint, hard_state, purged, replay }, Vec::new());
+        let replica = Replica::open(ReplicaOptions::new(LEADER, 1), recovered, now, &mut opened)
+            .expect("it is fresh");
+        let (batches, mut out) = (Arc::<OpenBatches>::default(), Vec::new());
+        let parts = |node, incarnation, replica, batches| Parts {
+            node,
+            incarnation,
+            replica,
+            timeout_factor: Some(1),
+            poison_events: Vec::new(),
+            // So little that events are deferred, and stay unread.
+            payload_bytes: 4_096,
+            tracked_events: 64,
+            batches,
+            rng: SplitMix::new(7),
+        };
+        let first = Incarnation::new(1);
+        let leader = Process::new(
+            parts(LEADER, first, Some((Box::new(replica), opened)), Arc::default()),
+            now,
+            &mut out,
+        );
+        let unopened =
+            Process::new(parts(HONEST, first, None, Arc::default()), now, &mut Vec::new());
+        let (held, inputs) = (Vec::new(), VecDeque::new());
+        let mut platform = Self {
+            held,
+            n_handled: 0,
+            leader,
+            honest: unopened,
+            batches,
+            disk,
+            writer,
+            now,
+            inputs,
+        };
+        platform.execute(LEADER, out);
+        platform.tick();
+        setup().into_iter().for_each(|command| platform.command(command));
+        let honest =
+            parts(HONEST, platform.incarnation(HONEST), None, Arc::clone(&platform.batches));
+        platform.honest = Process::new(honest, platform.now, &mut Vec::new());
+        platform.step(HONEST, Input::LinkUp { peer: LEADER, version: 0 });
+        for peer in HOSTILE.into_iter().chain([HONEST]) {
+            platform.step(LEADER, Input::LinkUp { peer, version: 0 });
+        }
+        platform.step(
+            HONEST,
+            Input::JoinGroup { group: AUDIT, declaration: Declaration::default(), reply: () },
+        );
+        platform.step(
+            HONEST,
+            Input::Member(member::Input::WorkerUp { group: AUDIT, worker: WorkerId::new(0) }),
+        );
+        platform
+    }
+
+    pub fn state(&self) -> &StateMachine {
+        self.leader.replica().expect("a node has a replica").state()
+    }
+
+    /// The default if the instance is closed.
+    pub fn incarnation(&self, instance: NodeId) -> Incarnation {
+        self.state().instance(instance).map(|it| it.incarnation).unwrap_or_default()
+    }
+
+    /// A command of the operator.
+    pub fn command(&mut self, command: Command) {
+        self.step(LEADER, Input::Command { command, reply: () });
+    }
+
+    /// A message of a hostile instance reaches the leader.
+    pub fn receive(&mut self, from: NodeId, message: Message) {
+        self.step(LEADER, Input::Message { from, message });
+    }
+
+    /// The link of a hostile instance breaks. It comes back at once, or with the next call.
+    pub fn break_link(&mut self, peer: NodeId, comes_back: bool) {
+        self.step(LEADER, Input::LinkBroken(peer));
+        if comes_back {
+            self.step(LEADER, Input::LinkUp { peer, version: 0 });
+        }
+    }
+
+    /// The honest instance publishes events with a few keys.
+    pub fn publish(&mut self, topic: TopicId, n_events: usize) {
+        let event = |key| NewEvent {
+            id: "e",
+            kind: "a.v1",
+            key,
+            time_ms: 0,
+            headers: b"",
+            payload: &[7; 100],
+        };
+        let events: Vec<_> = [b"k", b"k", b"l", b"m"]
+            .into_iter()
+            .cycle()
+            .take(n_events)
+            .map(|key| event(key))
+            .collect();
+        let permit = ByteGate::new(1).try_acquire(1).expect("the gate is new");
+        self.batches.of(topic).push_all(&events, false, permit, self.now.mono);
+        self.step(HONEST, Input::BatchReady(topic));
+    }
+
+    pub fn tick(&mut self) {
+        self.now.mono += TICK;
+        self.now.wall_ms += TICK.as_millis() as u64;
+        self.step(LEADER, Input::Wake);
+        self.step(HONEST, Input::Wake);
+    }
+
+    /// Processes one input and everything that follows from it.
+    fn step(&mut self, at: NodeId, input: Input<()>) {
+        self.inputs.push_back((at, input));
+        while let Some((at, input)) = self.inputs.pop_front() {
+            let (process, mut out) =
+                (if at == LEADER { &mut self.leader } else { &mut self.honest }, Vec::new());
+            process.step(self.now, input, &mut out);
+            while process.deliver(self.now, &mut out) {}
+            self.execute(at, out);
+        }
+    }
+
+    fn execute(&mut self, at: NodeId, out: Vec<Output<()>>) {
+        for output in out {
+            let next = match output {
+                Output::Write(job) => {
+                    self.writer.prepare().expect("a disk without an end");
+                    (
+                        at,
+                        Input::Written(
+                            self.writer.write(vec![job]).expect("a disk without faults"),
+                        ),
+                    )
+                }
+                Output::Run(task) => {
+                    let reader = self.leader.replica().expect("a node has a replica").reader();
+                    (at, Input::TaskDone(task.run(&self.disk, &reader)))
+                }
+                Output::Send { to: to @ (LEADER | HONEST), message } => {
+                    (to, Input::Message { from: at, message })
+                }
+                Output::Send { to: instance, message: Message::ToMember { message, .. } } => {
+                    if let ToMember::Deliver { group, batch, deliveries, .. } = message {
+                        assert!(
+                            group != AUDIT && deliveries.iter().all(|it| it.topic != PRIVATE),
+                            "{instance} reads foreign events"
+                        );
+                        self.held.push(Held { instance, group, batch, deliveries });
+                    }
+                    continue;
+                }
+                Output::CloseLink { peer, reason } => {
+                    assert!(HOSTILE.contains(&peer), "the link to {peer} is closed: {reason}");
+                    self.inputs.push_back((at, Input::LinkDown(peer)));
+                    (at, Input::LinkUp { peer, version: 0 })
+                }
+                Output::Deliver { group, worker, batch, deliveries } => {
+                    self.n_handled += deliveries.len() as u64;
+                    let outcomes =
+                        deliveries.iter().map(|it| outcome(it, DeliveryResult::Done)).collect();
+                    let report = BatchReport {
+                        batch,
+                        outcomes,
+                        n_returned: 0,
+                        is_last: true,
+                        duration: Duration::ZERO,
+                    };
+                    (at, Input::Member(member::Input::Report { group, worker, report }))
+                }
+                Output::Published(batch) => {
+                    batch.result.expect("the honest instance can publish");
+                    continue;
+                }
+                Output::Damaged(damage) => panic!("the leader halts: {damage}"),
+                _ => continue,
+            };
+            self.inputs.push_back(next);
+        }
+    }
+}
+
+pub fn outcome(delivery: &Delivery, result: DeliveryResult) -> Outcome {
+    let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
+    Outcome { topic, offset, epoch, attempt, result, duration: Duration::ZERO }
+}
+
+/// Creates the groups, their topics, a credential for each group, and the instances.
+fn setup() -> Vec<Command> {
+    let mut commands = Vec::new();
+    for (name, topics, n_instances) in
+        [("audit", &["orders", "private"][..], 1), ("billing", &["orders"], 2)]
+    {
+        let group = GroupName::new(name).expect("the name is valid");
+        let credential = CredentialName::new(name).expect("the name is valid");
+        let patterns =
+            || topics.iter().map(|topic| topic.parse().expect("the pattern is valid")).collect();
+        let permissions =
+            Permissions { consume: [(group.clone(), patterns())].into(), publish: patterns() };
+        let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
+        let change = CredentialChange::Create(Credential {
+            permissions,
+            verifier,
+            issued_ms: 0,
+            previous: None,
+        });
+        let topics =
+            topics.iter().map(|topic| TopicName::new(*topic).expect("the name is valid")).collect();
+        commands.push(Command::CreateGroup {
+            name: group,
+            topics,
+            start: GroupStart::Earliest,
+            types: Default::default(),
+        });
+        commands.push(Command::ChangeCredential { name: credential.clone(), change });
+        let open = |number| Command::OpenInstance {
+            credential: credential.clone(),
+            nonce: InstanceNonce::new([number; 16]),
+        };
+        commands.extend((0..n_instances).map(open));
+    }
+    commands
+}
