@@ -14,6 +14,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop, proptest};
+use proptest::test_runner::RngSeed;
 
 /// One change that a fuzzer makes to an input.
 #[derive(Clone, Debug)]
@@ -75,13 +76,17 @@ fn input(target: &str) -> impl Strategy<Value = Vec<u8>> + use<> {
 }
 
 macro_rules! twins {
-    ($($target:ident $n_cases:literal),* $(,)?) => {$(
+    ($($target:ident $n_cases:literal $(seed $seed:literal)?),* $(,)?) => {$(
         #[test]
         fn $target() {
             for seed in seeds(stringify!($target)) {
                 targets::$target::run(&seed);
             }
-            let config = ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases($n_cases) };
+            let config = ProptestConfig {
+                failure_persistence: None,
+                $(rng_seed: RngSeed::Fixed($seed),)?
+                ..ProptestConfig::with_cases($n_cases)
+            };
             proptest!(config, |(bytes in input(stringify!($target)))| {
                 targets::$target::run(&bytes);
             });
@@ -101,5 +106,6 @@ twins!(
     frame 100,
     checkpoint 100,
     index 100,
-    instance 100,
+    // This target runs a whole leader, so the search for new inputs is left to libFuzzer.
+    instance 100 seed 1,
 );

@@ -27,8 +27,8 @@ use super::platform::{AUDIT, BILLING, HONEST, HOSTILE, ORDERS, PRIVATE, Platform
 use super::split::{joined, parts};
 
 const PARTS_MAX: usize = 48;
-/// The honest service has this many ticks to settle its events at the end.
-const SETTLE_TICKS: usize = 40;
+/// The honest service is stalled if it has events, and handles none of them for this many ticks.
+const STALLED_TICKS: usize = 40;
 
 type Action = fn(&mut Attacker<'_>);
 
@@ -71,10 +71,11 @@ pub fn run(bytes: &[u8]) {
         |platform: &Platform| audit(platform).subscriptions.iter().all(|it| it.lag == 0);
     let mut attacker =
         Attacker { platform: &mut platform, id: HOSTILE[0], session: &mut session, choices: &[] };
-    for _ in 0..SETTLE_TICKS {
-        if !is_settled(attacker.platform) {
-            attacker.tick(true);
-        }
+    let mut n_idle_ticks = 0;
+    while n_idle_ticks < STALLED_TICKS && !is_settled(attacker.platform) {
+        let n_before = attacker.platform.n_handled;
+        attacker.tick(true);
+        n_idle_ticks = if attacker.platform.n_handled == n_before { n_idle_ticks + 1 } else { 0 };
     }
     let audit = audit(&platform);
     assert!(is_settled(&platform), "the honest service is stalled: {audit:?}");
