@@ -330,3 +330,15 @@ fn instances_are_scaled_and_lose_their_permissions() {
         "{stats:?}"
     );
 }
+
+/// The disk stalls while the instances drain, so they close while they are still members and hold events.
+#[test]
+fn instances_close_before_they_have_drained() {
+    let faults = [
+        (2 * SECOND, Fault::Slow(FaultTarget::Leader, 200 * MS, 4 * SECOND)),
+        (2_200 * MS, Fault::Restart(FaultTarget::Instances, SECOND)),
+    ];
+    let handlers = Handlers { hang: 100, ..Handlers::default() };
+    let stats = run_faults(1, |plan| Plan { handlers, ..on_instances(plan) }, &faults);
+    assert_eq!(stats.instances, 16, "{stats:?}");
+}
