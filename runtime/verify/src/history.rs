@@ -249,6 +249,10 @@ pub struct RunInfo {
     /// A handler may take several events at once, in their order.
     #[serde(default)]
     pub has_batches: bool,
+    /// The processes from this number on are instances. The crash of an instance can cost an event an
+    /// attempt whose handler never started. `None` if no attempt is hidden in this way.
+    #[serde(default)]
+    pub first_instance: Option<u32>,
     /// Most events that are redelivered after a crash of one worker.
     pub worker_in_flight_max: u64,
     /// Acknowledged publishes below which the run is inconclusive.

@@ -211,3 +211,17 @@ fn i08_an_overruled_dead_letter_releases_nothing() {
         story.breaks(if is_early { &[I8] } else { &[] });
     }
 }
+
+/// An instance can crash before it starts an event that it got alone. Nobody knows that, so the attempt
+/// counts. The crash of a node hides no attempt.
+#[test]
+fn i10_each_crash_of_an_instance_can_hide_one_attempt() {
+    for (crashed, number, expected) in [(4, 3, [].as_slice()), (4, 4, &[I10]), (3, 3, &[I10])] {
+        let mut story = begin(|run| (run.first_instance, run.attempts_max) = (Some(4), 9));
+        store(&mut story, FIRST, KEY);
+        attempt(&mut story, FIRST, KEY, 1, Again);
+        story.seen.push(HistoryEvent::Down { node: crashed, in_flight: 0 });
+        attempt(&mut story, FIRST, KEY, number, Done);
+        story.breaks(expected);
+    }
+}

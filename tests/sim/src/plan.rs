@@ -290,6 +290,7 @@ impl Plan {
             shows_removals_by_epoch: false,
             has_broker: false,
             has_batches: self.workload.batching.is_some(),
+            first_instance: None,
         }
     }
 

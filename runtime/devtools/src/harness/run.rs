@@ -103,6 +103,7 @@ fn expected(plan: &RunPlan) -> RunInfo {
         has_broker: plan.dead_letters.is_some(),
         // Only users' services.
         has_batches: *attempts_max == 0,
+        first_instance: system.services.first().map(|service| service.processes.start),
     }
 }
 

@@ -8,7 +8,8 @@
 //! cut off by a crash of its worker. A number is reused only if the outcome of its attempt may have
 //! been lost: its worker, process or membership ended since. An event on which three processes
 //! crashed is dead-lettered before its attempts are used up, and one on which fewer crashed may get
-//! as many attempts more.
+//! as many attempts more. An instance cannot report its own crash, so the leader counts the attempt
+//! of an event that it had sent there alone, even if no handler had started.
 //!
 //! Every attempt has a number, but a failure does not count if the handler asked to wait or a
 //! circuit breaker was open. A history that shows commits names these failures, and the other
@@ -105,8 +106,10 @@ fn wrong(
     handling: &Handling,
 ) -> Option<&'static str> {
     let attempt = handling.attempt;
-    let n_crashes =
-        || facts.chain(handling.prev).filter(|earlier| is_crash(earlier)).count() as u32;
+    let n_hidden = |after: usize| n_hidden_attempts(facts, after, handling.line);
+    let n_crashes = || {
+        facts.chain(handling.prev).filter(|earlier| is_crash(earlier)).count() as u32 + n_hidden(0)
+    };
     let n_counted = || {
         attempt.saturating_sub(uncounted.bounds(facts.about(handling), attempt, handling.line).1)
     };
@@ -117,7 +120,8 @@ fn wrong(
     let Some(before) = facts.chain(handling.prev).next() else {
         // A batch that is cut off also costs an attempt of events whose handler had not started.
         let first_max = if facts.run.is_some_and(|run| run.has_batches) { 2 } else { 1 };
-        return (!(1..=first_max).contains(&attempt)).then_some("the first is 1");
+        return (attempt == 0 || first_max < attempt && first_max + n_hidden(0) < attempt)
+            .then_some("the first is 1");
     };
     if before.attempt < attempt {
         let counted = facts.chain(handling.prev).filter(|earlier| earlier.attempt == attempt - 1);
@@ -134,9 +138,10 @@ fn wrong(
             (false, _) => {
                 let is_counted = |earlier: &&Handling| has_failed(facts, earlier, handling.line);
                 let n_counted = facts.chain(handling.prev).filter(is_counted).count();
-                (n_counted as u32 + 1 < attempt).then_some("it skips a number")
+                (n_counted as u32 + n_hidden(0) + 1 < attempt).then_some("it skips a number")
             }
-            (true, false) => Some("no attempt with the number before it failed"),
+            (true, false) => (n_hidden(before.line) == 0)
+                .then_some("no attempt with the number before it failed"),
             (true, true) => None,
         };
     }
@@ -147,6 +152,14 @@ fn wrong(
             || facts.may_be_removed(earlier, handling)
     };
     (!same.any(can_be_lost)).then_some("that number was used, and its outcome cannot be lost")
+}
+
+/// The most attempts of one event that crashes of instances between two lines can have used without
+/// a handler. The first crash of an event costs no attempt.
+fn n_hidden_attempts(facts: &Facts<'_>, after: usize, before: usize) -> u32 {
+    let Some(first) = facts.run.and_then(|run| run.first_instance) else { return 0 };
+    let ends = facts.cuts.down.range(first..).flat_map(|(_, lines)| lines);
+    ends.filter(|line| (after..before).contains(*line)).take(CONVICTED_BY - 1).count() as u32
 }
 
 /// Whether its worker or process ended.
@@ -179,17 +192,19 @@ fn dead_letter(
     let Some(slot) = place.and_then(|place| subscription.event_facts.get(place)) else { return };
     let handlings = || facts.chain(slot.last);
     let n_crashes = handlings().filter(|handling| is_crash(handling)).count();
+    let n_hidden = n_hidden_attempts(facts, 0, at);
     let max = facts.attempts_max();
     let (n_fewest, n_most) = uncounted.bounds((*group, *topic, *offset), *attempts, at);
     let (counted_min, counted_max) =
         (attempts.saturating_sub(n_most), attempts.saturating_sub(n_fewest));
     let why = if slot.dead_letter != Some(at) {
         "it is listed twice".to_owned()
-    } else if max.is_some_and(|max| max.saturating_add(n_crashes as u32) < counted_min) {
+    } else if max.is_some_and(|max| max.saturating_add(n_crashes as u32 + n_hidden) < counted_min) {
         "its attempts are more than there may be".to_owned()
     } else if !is_fatal && max.is_some_and(|max| counted_max < max) && n_crashes < CONVICTED_BY {
         "its attempts are not used up, and nothing says that it can never work".to_owned()
     } else if n_crashes == 0
+        && n_hidden == 0
         && slot.last.is_some()
         && handlings().all(|handling| handling.attempt != *attempts)
     {
