@@ -91,6 +91,8 @@ fn help_names_every_command() {
         "kill",
         "pause",
         "revive",
+        "scale",
+        "restart",
         "certs",
         "credential",
         "instance",
