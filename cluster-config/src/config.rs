@@ -121,9 +121,22 @@ pub struct HttpConfig {
     pub port: u16,
     /// Bearer token that callers must send; empty: none required.
     pub token: Secret,
+    /// PEM file with the certificate chain for HTTPS; empty: plain HTTP.
+    #[serde(with = "value")]
+    pub tls_cert: PathBuf,
+    /// PEM file with the private key of `tls_cert`.
+    #[serde(with = "value")]
+    pub tls_key: PathBuf,
     /// Serves only the routes of services here, to everybody.
     #[serde(with = "value")]
     pub routes_listen: Option<SocketAddr>,
+}
+
+impl HttpConfig {
+    /// Whether the API is served with TLS.
+    pub fn has_tls(&self) -> bool {
+        !self.tls_cert.as_os_str().is_empty()
+    }
 }
 
 /// The Raft replica of a node.
@@ -226,6 +239,9 @@ pub struct ClientConfig {
     pub server: String,
     /// Token to send; empty: `http.token`.
     pub token: Secret,
+    /// PEM file with the authorities that `https` servers are checked against; empty: the system's authorities.
+    #[serde(with = "value")]
+    pub ca_file: PathBuf,
     /// Timeout of one request.
     #[serde(with = "value")]
     pub timeout: Duration,
@@ -335,11 +351,12 @@ impl Config {
             address if address.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
             address => address,
         };
-        let own = format!("http://{}", SocketAddr::new(address, self.http.port));
+        let scheme = if self.http.has_tls() { "https" } else { "http" };
+        let own = format!("{scheme}://{}", SocketAddr::new(address, self.http.port));
         let others = self.cluster.nodes.iter().filter(|(id, _)| **id != self.node.id);
         let others = others.filter_map(|(_, address)| {
             let (host, cluster_port) = split_address(address)?;
-            Some(format!("http://{host}:{}", http_port(cluster_port)))
+            Some(format!("{scheme}://{host}:{}", http_port(cluster_port)))
         });
         std::iter::once(own).chain(others).collect()
     }
@@ -360,7 +377,14 @@ impl Default for NodeConfig {
 impl Default for HttpConfig {
     fn default() -> Self {
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        Self { address, port: HTTP_PORT_DEFAULT, token: Secret::default(), routes_listen: None }
+        Self {
+            address,
+            port: HTTP_PORT_DEFAULT,
+            token: Secret::default(),
+            tls_cert: PathBuf::new(),
+            tls_key: PathBuf::new(),
+            routes_listen: None,
+        }
     }
 }
 
@@ -401,7 +425,7 @@ impl Default for LogConfig {
 impl Default for ClientConfig {
     fn default() -> Self {
         let timeout = Duration::from_secs(10);
-        Self { server: String::new(), token: Secret::default(), timeout }
+        Self { server: String::new(), token: Secret::default(), ca_file: PathBuf::new(), timeout }
     }
 }
 

@@ -389,7 +389,7 @@ mod tests {
             ("TIDINGS_RETENTION__AGE", "1s"),
             ("TIDINGS_RETENTION__BYTES", "1MiB"),
             ("TIDINGS_LOG__LEVEL", " "),
-            ("TIDINGS_CLIENT__SERVER", "http://a:1,https://example.org"),
+            ("TIDINGS_CLIENT__SERVER", "http://a:1,ftp://example.org"),
             ("TIDINGS_CLIENT__TIMEOUT", "0s"),
         ] {
             let text = complaint(&Options::default(), &[(name, value)]);

@@ -6,7 +6,7 @@ use tidings_types::id::NodeId;
 use tidings_types::limits::{EVENT_BYTES_MAX, ID_BYTES_MAX, SEGMENT_BYTES};
 use tidings_types::name::TopicName;
 
-use crate::config::{BridgeConfig, BrokerConfig, Config, NodeConfig, Secret};
+use crate::config::{BridgeConfig, BrokerConfig, Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;
 use crate::quantity::{show_duration, show_size};
 
@@ -91,8 +91,15 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         config.client.timeout >= TIMEOUT_MIN,
         too_short(config.client.timeout, TIMEOUT_MIN),
     );
+    validate_tls(http, &mut check);
     validate_broker(&config.broker, &mut check);
     wrong
+}
+
+fn validate_tls(http: &HttpConfig, check: &mut impl FnMut(&'static str, bool, String)) {
+    let has_key = !http.tls_key.as_os_str().is_empty();
+    check("http.tls_key", has_key || !http.has_tls(), "is needed with http.tls_cert".to_owned());
+    check("http.tls_cert", http.has_tls() || !has_key, "is needed with http.tls_key".to_owned());
 }
 
 /// The rules for a process that is an instance, or has the settings of one.
@@ -330,6 +337,7 @@ fn is_token(token: &Secret) -> bool {
 }
 
 fn is_server(url: &str) -> bool {
-    let host = url.strip_prefix("http://").map(|host| host.trim_end_matches('/'));
+    let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+    let host = host.map(|host| host.trim_end_matches('/'));
     host.is_some_and(|host| !host.is_empty() && !host.contains(['/', '?', '#', ' ', '@']))
 }

@@ -3,6 +3,7 @@
 //! A request without a response has an unknown outcome: only the caller can decide how to continue.
 
 use std::error::Error;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
@@ -13,11 +14,14 @@ use hyper::{Method, Request, Uri};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tidings_config::config::Secret;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
+use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::error::{ClientError, Problem};
+use crate::tls;
 
 /// Content type of one event, and of every other request.
 pub const JSON: &str = "application/json";
@@ -33,6 +37,11 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
+/// A TCP stream, with or without TLS.
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
 /// A connection with at most one request in flight. It connects whenever it is not connected.
 ///
 /// Requests fail with [`ClientError::Unreachable`] if they were certainly not sent, and otherwise with
@@ -41,6 +50,8 @@ type Failure = Box<dyn Error + Send + Sync>;
 pub struct Connection {
     url: String,
     token: Secret,
+    /// The authorities for an `https` URL; empty: the authorities of the system.
+    ca_file: PathBuf,
     connect_timeout: Duration,
     /// The open connection, and the time since which it has been idle.
     idle: Option<(SendRequest<Full<Bytes>>, Instant)>,
@@ -68,11 +79,15 @@ pub(crate) struct Call<'a> {
 impl Connection {
     /// A connection to the node at this port of 127.0.0.1, which requires no token.
     pub fn local(port: u16) -> Self {
-        Self::new(local_url(port), Secret::default(), LOCAL_CONNECT_TIMEOUT)
+        Self::new(local_url(port), (Secret::default(), PathBuf::new()), LOCAL_CONNECT_TIMEOUT)
     }
 
-    pub(crate) const fn new(url: String, token: Secret, connect_timeout: Duration) -> Self {
-        Self { url, token, connect_timeout, idle: None }
+    pub(crate) fn new(
+        url: String,
+        (token, ca_file): (Secret, PathBuf),
+        connect_timeout: Duration,
+    ) -> Self {
+        Self { url, token, ca_file, connect_timeout, idle: None }
     }
 
     /// Sends later requests to the node at this port of 127.0.0.1.
@@ -170,7 +185,7 @@ impl Connection {
         {
             return Ok(sender);
         }
-        let opened = timeout(wait_max, open(&self.url)).await;
+        let opened = timeout(wait_max, open(&self.url, &self.ca_file)).await;
         let timed_out = |_| Err(format!("no connection within {wait_max:.1?}").into());
         opened.unwrap_or_else(timed_out).map_err(|error| self.unreachable(error.as_ref()))
     }
@@ -236,11 +251,20 @@ fn local_url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-async fn open(url: &str) -> Result<SendRequest<Full<Bytes>>, Failure> {
+async fn open(url: &str, ca_file: &Path) -> Result<SendRequest<Full<Bytes>>, Failure> {
     let uri: Uri = url.parse()?;
     let host = uri.host().ok_or("the URL has no host")?;
-    let stream = TcpStream::connect(format!("{host}:{}", uri.port_u16().unwrap_or(80))).await?;
+    let has_tls = uri.scheme_str() == Some("https");
+    let port = uri.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
+    let stream = TcpStream::connect(format!("{host}:{port}")).await?;
     stream.set_nodelay(true)?;
+    let stream: Box<dyn Stream> = if has_tls {
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+        let connecting = tls::connector(ca_file)?.connect(name, stream);
+        Box::new(connecting.await?)
+    } else {
+        Box::new(stream)
+    };
     let (sender, connection) = handshake(TokioIo::new(stream)).await?;
     drive(connection);
     Ok(sender)
@@ -248,7 +272,7 @@ async fn open(url: &str) -> Result<SendRequest<Full<Bytes>>, Failure> {
 
 /// Not part of `open`, which every crate that sends requests compiles again, as it is async.
 #[inline(never)]
-fn drive(connection: http1::Connection<TokioIo<TcpStream>, Full<Bytes>>) {
+fn drive(connection: http1::Connection<TokioIo<Box<dyn Stream>>, Full<Bytes>>) {
     Handle::current().spawn(connection);
 }
 

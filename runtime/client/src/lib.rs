@@ -8,6 +8,8 @@
 // In dependency order: each module uses only the modules above it.
 mod error;
 
+mod tls;
+
 mod connection;
 
 mod publish;

@@ -4,6 +4,7 @@
 //! request that was certainly not carried out is sent again, or a request that changes nothing.
 
 use std::fmt::{self, Write};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -36,6 +37,7 @@ struct Shared {
     current: AtomicUsize,
     has_answered: AtomicBool,
     token: Secret,
+    ca_file: PathBuf,
     wait_max: Duration,
 }
 
@@ -55,6 +57,7 @@ impl NodeClient {
             current: AtomicUsize::new(0),
             has_answered: AtomicBool::new(false),
             token: config.client_token().clone(),
+            ca_file: config.client.ca_file.clone(),
             wait_max: config.client.timeout,
         };
         Self { shared: Arc::new(shared), on_switch: None }
@@ -176,7 +179,8 @@ impl NodeClient {
         let mut connection = idle.unwrap_or_else(|| {
             // A machine that is off does not refuse a connection.
             let connect_timeout = self.shared.wait_max / self.shared.servers.len() as u32;
-            Connection::new(server.url.clone(), self.shared.token.clone(), connect_timeout)
+            let access = (self.shared.token.clone(), self.shared.ca_file.clone());
+            Connection::new(server.url.clone(), access, connect_timeout)
         });
         let response = connection.send(call, wait_max).await?;
         server.idle().push(connection);

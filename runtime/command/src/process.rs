@@ -65,7 +65,7 @@ pub async fn ready(running: &Running) {
 
 /// URL of a node on this machine.
 pub fn url(running: &Running) -> String {
-    format!("http://{}", running.addr())
+    running.url()
 }
 
 /// A configuration with which client commands reach this node.

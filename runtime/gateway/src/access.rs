@@ -1,18 +1,25 @@
-//! Access control: a token when one is configured, otherwise loopback only.
+//! Access control: a token when one is configured, otherwise loopback only, or else a credential.
 //!
 //! Deny by default: with a token every path requires it, users' routes too; only the two probes and
 //! the files of the dashboard are open. Without a token the node listens on loopback alone. Web pages
 //! in a local browser are then the threat: DNS rebinding lets them reach this machine under their own
 //! host name, so every host name but localhost is refused.
+//!
+//! A credential opens only the few routes that a service needs. It is checked even if the node needs no token.
 
 use std::fmt;
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, Method, header};
 use subtle::ConstantTimeEq;
+use tidings_node::handle::NodeHandle;
+use tidings_node::instance::Secret;
+use tidings_node::leases::LeaseId;
 
+use crate::caller::{Action, Caller};
 use crate::error_codes;
 use crate::limits::TOKEN_BYTES_MIN;
+use crate::params::{group, topic};
 use crate::problem::Problem;
 
 /// Paths that need no token: orchestrators and load balancers probe them without a token.
@@ -20,6 +27,8 @@ const OPEN: [&str; 3] = ["/livez", "/readyz", "/startupz"];
 /// The files of the dashboard, which contain no data. A browser cannot send a token with its first
 /// request.
 const DASHBOARD: &str = "/ui";
+/// The secret of every credential begins with this text.
+const CREDENTIAL_PREFIX: &[u8] = b"tidings:";
 
 /// The bearer token that requests must send.
 #[derive(Clone)]
@@ -50,21 +59,70 @@ impl AccessControl {
         Self { token }
     }
 
-    /// Fails with the problem to respond with if the request is not allowed.
-    pub(crate) fn check(&self, path: &str, headers: &HeaderMap) -> Result<(), Problem> {
+    /// Identifies the caller, or fails with the problem to respond with. A caller with a credential must
+    /// still be [authorized](authorize).
+    pub(crate) fn check(&self, path: &str, headers: &HeaderMap) -> Result<Caller, Problem> {
         let file = path.strip_prefix(DASHBOARD);
         let is_dashboard = file.is_some_and(|file| file.is_empty() || file.starts_with('/'));
         if OPEN.contains(&path) || is_dashboard {
-            return Ok(());
+            return Ok(Caller::Operator);
         }
-        match &self.token {
-            Some(token) => check_token(token, headers),
-            None => check_host(headers),
+        let shown = bearer_token(headers);
+        // Constant time, so that timing does not reveal a matching prefix. It may reveal the length.
+        let is_token = |token: &Token, shown| bool::from(token.0.as_bytes().ct_eq(shown));
+        match (&self.token, shown) {
+            (Some(token), Ok(shown)) if is_token(token, shown) => Ok(Caller::Operator),
+            (_, Ok(shown)) if shown.starts_with(CREDENTIAL_PREFIX) => {
+                let secret = String::from_utf8_lossy(shown).parse::<Secret>();
+                let malformed = |error| Problem::new(error_codes::NO_TOKEN, format!("{error}"));
+                secret.map(Caller::Service).map_err(malformed)
+            }
+            (Some(_), Ok(_)) => Err(Problem::new(error_codes::NO_TOKEN, "token is not the node's")),
+            (Some(_), Err(problem)) => Err(problem),
+            (None, _) => check_host(headers).map(|()| Caller::Operator),
         }
     }
 }
 
-fn check_token(token: &Token, headers: &HeaderMap) -> Result<(), Problem> {
+/// Checks that the caller's credential, if it has sent one, is valid and allows this route.
+pub(crate) async fn authorize(
+    caller: &Caller,
+    (method, path): (&Method, &str),
+    node: &NodeHandle,
+) -> Result<(), Problem> {
+    let Caller::Service(secret) = caller else { return Ok(()) };
+    // This node may not have applied the latest change of the credential yet.
+    node.catch_up().await?;
+    if let Some(action) = action_of(method, path)? {
+        return caller.check(node, action).await;
+    }
+    caller.check(node, Action::ReadDescription).await?;
+    let detail = format!(
+        "credential {} may only publish, lease, report and show its groups; this request needs the \
+         token of an operator",
+        secret.name()
+    );
+    Err(Problem::new(error_codes::FORBIDDEN, detail))
+}
+
+/// The action of a route that credentials may use. Its handler checks the topics in the body.
+fn action_of(method: &Method, path: &str) -> Result<Option<Action>, Problem> {
+    let segments: Vec<_> = path.split('/').collect();
+    Ok(Some(match (method.as_str(), segments.as_slice()) {
+        ("POST", &["", "v1", "topics", name, "events"]) => Action::Publish(topic(name.to_owned())?),
+        ("POST", &["", "v1", "groups", name, "lease"]) => {
+            Action::Consume(group(name.to_owned())?, Vec::new())
+        }
+        ("POST", &["", "v1", "leases", lease]) => {
+            Action::Consume(lease.parse::<LeaseId>()?.group, Vec::new())
+        }
+        ("GET", &["", "v1", "groups", name]) => Action::ShowGroup(group(name.to_owned())?),
+        ("GET", &["", "v1", "openapi.json"]) => Action::ReadDescription,
+        _ => return Ok(None),
+    }))
+}
+
+fn bearer_token(headers: &HeaderMap) -> Result<&[u8], Problem> {
     let no_token = |detail| Err(Problem::new(error_codes::NO_TOKEN, detail));
     let Some(shown) = headers.get(header::AUTHORIZATION) else {
         return no_token("request has no authorization header");
@@ -75,11 +133,7 @@ fn check_token(token: &Token, headers: &HeaderMap) -> Result<(), Problem> {
     if !scheme.eq_ignore_ascii_case(b"Bearer ") {
         return no_token("authorization is not of the form `Bearer TOKEN`");
     }
-    // Constant time, so that timing does not reveal a matching prefix. It may reveal the length.
-    if bool::from(token.0.as_bytes().ct_eq(shown.trim_ascii())) {
-        return Ok(());
-    }
-    no_token("token is not the node's")
+    Ok(shown.trim_ascii())
 }
 
 fn check_host(headers: &HeaderMap) -> Result<(), Problem> {
@@ -121,7 +175,7 @@ mod tests {
 
     fn status(access: &AccessControl, path: &str, name: HeaderName, value: &str) -> u16 {
         let headers = HeaderMap::from_iter([(name, HeaderValue::from_str(value).unwrap())]);
-        access.check(path, &headers).map_or_else(|problem| problem.status().as_u16(), |()| 200)
+        access.check(path, &headers).map_or_else(|problem| problem.status().as_u16(), |_| 200)
     }
 
     /// With a token everything but the probes requires it: no token and many wrong tokens are
@@ -131,7 +185,7 @@ mod tests {
         let access = access();
         for path in ["/v1/topics", "/metrics", "/users", "/", "/livez/x", "/uix", "/nothing"] {
             let bare = access.check(path, &HeaderMap::new());
-            assert_eq!(bare.unwrap_err().status(), 401, "{path}");
+            assert_eq!(bare.err().unwrap().status(), 401, "{path}");
             let ask = |value: &str| status(&access, path, header::AUTHORIZATION, value);
             assert_eq!(ask(&format!("Bearer {TOKEN}")), 200);
             assert_eq!(ask(&format!("bearer {TOKEN}")), 200);

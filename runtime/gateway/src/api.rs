@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidings_admin::Admin;
 use tidings_node::handle::NodeHandle;
+use tidings_node::leases::Leases;
 use tidings_node::publish::RawPublisher;
 
 use crate::body::BodyBudget;
@@ -28,6 +29,10 @@ pub(crate) mod events;
 pub(crate) mod groups;
 
 pub(crate) mod dead_letters;
+
+pub(crate) mod leases;
+
+pub(crate) mod openapi;
 
 pub(crate) mod probes;
 
@@ -50,12 +55,14 @@ struct Shared {
     publisher: RawPublisher,
     budget: BodyBudget,
     live: Live,
+    leases: Leases,
 }
 
 impl Api {
     pub(crate) fn new(admin: Arc<Admin>) -> Self {
         let (publisher, live) = (admin.node().publisher(), Live::new(Arc::clone(&admin)));
-        Self { shared: Arc::new(Shared { admin, publisher, budget: BodyBudget::default(), live }) }
+        let (budget, leases) = (BodyBudget::default(), Leases::new(admin.node().clone()));
+        Self { shared: Arc::new(Shared { admin, publisher, budget, live, leases }) }
     }
 
     pub(crate) fn handle(&self) -> &NodeHandle {
@@ -72,6 +79,10 @@ impl Api {
 
     pub(crate) fn live(&self) -> &Live {
         &self.shared.live
+    }
+
+    pub(crate) fn leases(&self) -> &Leases {
+        &self.shared.leases
     }
 
     pub(crate) fn budget(&self) -> &BodyBudget {

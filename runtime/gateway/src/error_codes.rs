@@ -94,7 +94,8 @@ codes! {
     METHOD = "T0211" 405 Never "method not allowed"
         "use a method that the allow header lists";
     NO_TOKEN = "T0212" 401 Never "missing or invalid token"
-        "send `authorization: Bearer TOKEN` with the token that the node was started with";
+        "send `authorization: Bearer TOKEN` with the token that the node was started with, or with the \
+         secret of a credential";
     FOREIGN_HOST = "T0213" 421 Never "host name not allowed"
         "use localhost or an IP address: without a token the node accepts no other name, so \
          that web pages cannot reach it";
@@ -106,6 +107,8 @@ codes! {
         "the status and the detail come from the service";
     DEFECT = "T0217" 500 Unknown "internal error"
         "see the node's log; the request may or may not have been carried out";
+    FORBIDDEN = "T0218" 403 Never "credential does not allow this"
+        "`tidings credential ls` shows the permissions of each credential; nothing was done";
 
     // T03: queries and commands to the node.
     NOT_FOUND = "T0301" 404 AfterRefresh "not found"
@@ -131,6 +134,8 @@ codes! {
     INCOMPLETE = "T0311" 504 Unknown "search is incomplete"
         "the event may exist: ask for its position with `tidings event TOPIC@OFFSET`, or search \
          one topic with GET /v1/topics/TOPIC/events?text=ID";
+    LEASE_ENDED = "T0312" 410 Never "lease has ended"
+        "ask for a new lease; the events without an outcome are delivered again";
     OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
         "send the same request again, or to another node; `tidings status` says more";
 }

@@ -1,11 +1,12 @@
-//! Which node answers a request: this node, this node once it is up to date, or the leader.
+//! Which node answers a request: this node, this node once it is up to date, the leader, or the node of a lease.
 //!
-//! A request for the leader goes over the link between the nodes, which needs no token and no table
-//! of HTTP addresses. The leader never sends it on.
+//! A request for another node goes over the link between the nodes, which needs no token and no table
+//! of HTTP addresses. That node never sends it on.
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -15,11 +16,15 @@ use http_body_util::{BodyExt, Limited};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
+use tidings_node::error::CommandError;
+use tidings_node::leases::LeaseId;
 use tidings_types::codec::{decode, encode};
 
 use crate::api::Api;
+use crate::caller::Caller;
 use crate::error_codes;
 use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_BYTES_MAX};
+use crate::params::PathParams;
 use crate::problem::Problem;
 
 /// The node that answers the requests of a route.
@@ -31,6 +36,8 @@ pub(crate) enum AnsweredBy {
     UpToDateNode,
     /// The leader, which alone knows which events are being delivered.
     Leader,
+    /// The node that has granted the lease in the path.
+    NodeOfLease,
 }
 
 impl AnsweredBy {
@@ -39,6 +46,9 @@ impl AnsweredBy {
             Self::AnyNode => methods,
             Self::UpToDateNode => methods.route_layer(from_fn_with_state(api.clone(), catch_up)),
             Self::Leader => methods.route_layer(from_fn_with_state(api.clone(), ask_leader)),
+            Self::NodeOfLease => {
+                methods.route_layer(from_fn_with_state(api.clone(), ask_node_of_lease))
+            }
         }
     }
 }
@@ -52,7 +62,7 @@ async fn catch_up(
     Ok(next.run(request).await)
 }
 
-/// Marks a request that another node has sent to this node as its leader.
+/// Marks a request that another node has sent to this node.
 #[derive(Clone, Copy)]
 struct IsForwarded;
 
@@ -74,24 +84,41 @@ async fn ask_leader(
     }
     let (parts, body) = request.into_parts();
     let body = api.budget().read(body, COMMAND_BYTES_MAX).await?;
-    let head = RequestHead {
-        method: parts.method.to_string(),
-        uri: parts.uri.to_string(),
-        content_type: content_type(&parts.headers),
-    };
-    match api.handle().forward_http(join(&head, &body.bytes)).await? {
+    match api.handle().forward_http(join(&RequestHead::new(&parts), &body.bytes)).await? {
         // This node has become the leader.
         None => Ok(next.run(Request::from_parts(parts, body.bytes.clone().into())).await),
-        Some(response) => {
-            let unreadable =
-                || Problem::new(error_codes::COMMAND_UNKNOWN, "the leader's response is invalid");
-            let (head, body) = split::<ResponseHead>(response).ok_or_else(unreadable)?;
-            Ok(head.response(body).ok_or_else(unreadable)?)
-        }
+        Some(response) => read_response(response),
     }
 }
 
-/// Answers a request that another node has sent to this node as its leader.
+async fn ask_node_of_lease(
+    State(api): State<Api>,
+    PathParams(lease): PathParams<String>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let LeaseId { node, .. } = lease.parse()?;
+    if node == api.handle().id() || request.extensions().get::<IsForwarded>().is_some() {
+        return Ok(next.run(request).await);
+    }
+    let (parts, body) = request.into_parts();
+    let body = api.budget().read(body, COMMAND_BYTES_MAX).await?;
+    match api.handle().forward_http_to(node, join(&RequestHead::new(&parts), &body.bytes)).await {
+        Err(CommandError::NotProposed) => {
+            let detail = format!("{node}, which has granted the lease, cannot be reached");
+            Err(Problem::new(error_codes::NOT_PROPOSED, detail))
+        }
+        response => read_response(response?),
+    }
+}
+
+fn read_response(response: Bytes) -> Result<Response, Problem> {
+    let read = split::<ResponseHead>(response).and_then(|(head, body)| head.response(body));
+    let detail = "the response of the other node is invalid";
+    read.ok_or_else(|| Problem::new(error_codes::COMMAND_UNKNOWN, detail))
+}
+
+/// Answers a request that another node has sent to this node.
 pub(crate) async fn answer(ours: TowerToHyperService<Router>, request: Bytes) -> Vec<u8> {
     let response = match split::<RequestHead>(request).and_then(|(head, body)| head.request(body)) {
         Some(request) => match ours.call(request).await {
@@ -117,20 +144,34 @@ pub(crate) async fn answer(ours: TowerToHyperService<Router>, request: Bytes) ->
     join(&head, &body).into()
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct RequestHead {
     method: String,
     /// Path and query.
     uri: String,
     content_type: Option<String>,
+    /// The secret of the caller's credential, so that the other node can check the actions in the body.
+    credential: Option<String>,
 }
 
 impl RequestHead {
+    fn new(parts: &Parts) -> Self {
+        let credential = match Caller::of(&parts.extensions) {
+            Caller::Operator => None,
+            Caller::Service(secret) => Some(secret.expose()),
+        };
+        let (method, uri) = (parts.method.to_string(), parts.uri.to_string());
+        Self { method, uri, content_type: content_type(&parts.headers), credential }
+    }
+
     fn request(self, body: Bytes) -> Option<Request> {
-        let Self { method, uri, content_type } = self;
+        let Self { method, uri, content_type, credential } = self;
         let mut request = Request::builder().method(method.as_str()).uri(uri);
         if let Some(content_type) = content_type {
             request = request.header(header::CONTENT_TYPE, content_type);
+        }
+        if let Some(secret) = credential {
+            request = request.extension(Caller::Service(secret.parse().ok()?));
         }
         request.extension(IsForwarded).body(Body::from(body)).ok()
     }
@@ -197,6 +238,7 @@ mod tests {
             method: "POST".to_owned(),
             uri: "/v1/mail?a=b".to_owned(),
             content_type: Some("application/json".to_owned()),
+            credential: None,
         };
         let response = answer(ours.clone(), join(&head, b"{}")).await;
         let (head, body) = split::<ResponseHead>(response.into()).unwrap();

@@ -26,6 +26,10 @@ mod time_spec;
 
 mod params;
 
+mod caller;
+
+mod emit;
+
 mod live;
 
 mod ui;
@@ -47,6 +51,8 @@ mod request_handler;
 mod connections;
 
 mod client_timeouts;
+
+mod tls;
 
 pub mod serve;
 

@@ -1,5 +1,6 @@
 //! All limits of the HTTP API, checked against the limits of the runtime.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tidings_types::limits::{EVENT_BYTES_MAX, NODE_ADMITTED_BYTES_MAX};
@@ -40,6 +41,19 @@ pub const READ_EVENTS_FIRST: usize = 16;
 pub const READ_BYTES_AIM: usize = MIB;
 /// Most dead letters in one list.
 pub const DEAD_LETTERS_MAX: usize = 1_000;
+
+/// Events that a client may ask for in one lease.
+pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=32;
+/// How long a request for a lease may wait for an event.
+pub const LEASE_WAIT_MS: RangeInclusive<u64> = 0..=30_000;
+/// The default of that wait.
+pub const LEASE_WAIT_MS_DEFAULT: u64 = 20_000;
+/// How long a lease may last without a report.
+pub const LEASE_MS: RangeInclusive<u64> = 1_000..=3_600_000;
+/// The default of that time.
+pub const LEASE_MS_DEFAULT: u64 = 30_000;
+/// How often the credential of a waiting request is checked again.
+pub const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Largest head of a request: request line and headers.
 pub const HEAD_BYTES_MAX: usize = 16 * KIB;

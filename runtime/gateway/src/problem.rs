@@ -10,6 +10,7 @@ use tidings_admin::error::{
 };
 use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError, ReadError};
+use tidings_node::leases::LeaseError;
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::retry::RetryClass;
@@ -270,6 +271,23 @@ impl From<&FindError> for Problem {
     }
 }
 
+impl From<&LeaseError> for Problem {
+    fn from(error: &LeaseError) -> Self {
+        let code = match error {
+            LeaseError::NoSuchTopic { .. } => error_codes::UNKNOWN_TOPIC,
+            LeaseError::AtBroker { .. } | LeaseError::GroupOfService { .. } => {
+                error_codes::COMMAND_REFUSED
+            }
+            LeaseError::TooManyRequests { .. } => error_codes::TOO_MANY_REQUESTS,
+            LeaseError::Draining => error_codes::STOPPING,
+            LeaseError::Ended => error_codes::LEASE_ENDED,
+            LeaseError::NotInLease { .. } => error_codes::WRONG_SHAPE,
+            LeaseError::Command(command) => return command.into(),
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
 macro_rules! owned {
     ($($error:ty),*) => {$(
         impl From<$error> for Problem {
@@ -289,6 +307,7 @@ owned!(
     EditError,
     FindError,
     ForgetError,
+    LeaseError,
     RestartError,
     SeekError,
     MembershipError,

@@ -9,6 +9,7 @@ use std::task::Poll;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -17,8 +18,9 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tidings_admin::Admin;
 use tidings_node::handle::NodeHandle;
+use tidings_node::leases::Leases;
 
-use crate::access::AccessControl;
+use crate::access::{AccessControl, authorize};
 use crate::api::Api;
 use crate::error_codes;
 use crate::forward;
@@ -59,14 +61,26 @@ pub(crate) struct RequestHandler {
 struct NodeApi {
     access: AccessControl,
     live: Live,
+    leases: Leases,
     admin: Arc<Admin>,
+}
+
+impl NodeApi {
+    /// Checks the caller, and notes it in the request.
+    async fn admit(&self, head: &mut Parts) -> Result<(), Problem> {
+        let caller = self.access.check(head.uri.path(), &head.headers)?;
+        authorize(&caller, (&head.method, head.uri.path()), self.admin.node()).await?;
+        head.extensions.insert(caller);
+        Ok(())
+    }
 }
 
 impl RequestHandler {
     pub(crate) fn new(access: AccessControl, admin: Arc<Admin>, users: Router) -> Self {
         let api = Api::new(Arc::clone(&admin));
         let (live, node) = (api.live().clone(), admin.node().clone());
-        Self { api: Some(NodeApi { access, live, admin }), ..Self::with(router(api), &node, users) }
+        let parts = NodeApi { access, live, leases: api.leases().clone(), admin };
+        Self { api: Some(parts), ..Self::with(router(api), &node, users) }
     }
 
     pub(crate) fn of_instance(instance: &NodeHandle, users: Router) -> Self {
@@ -78,9 +92,16 @@ impl RequestHandler {
         Self { api: None, ours: TowerToHyperService::new(ours), users, labels: RouteLabels::new() }
     }
 
-    /// Answers a request that another node has sent to this node as its leader.
+    /// Answers a request that another node has sent to this node.
     pub(crate) async fn answer_forwarded(&self, request: Bytes) -> Vec<u8> {
         forward::answer(self.ours.clone(), request).await
+    }
+
+    /// Waits until the consumers of a draining node have reported on all their events.
+    pub(crate) async fn wait_for_reports(&self) {
+        if let Some(api) = &self.api {
+            api.leases.drained().await;
+        }
     }
 
     /// Ends responses that would never end by themselves.
@@ -95,12 +116,16 @@ impl RequestHandler {
         audience: Audience,
         has_permit: bool,
     ) -> Response {
-        let request: Request = request.map(Body::new);
+        let (mut head, body) = request.into_parts();
+        let api = self.api.as_ref().filter(|_| audience == Audience::Operators);
+        let access = match api {
+            Some(api) => api.admit(&mut head).await,
+            None => Ok(()),
+        };
+        let request = Request::from_parts(head, Body::new(body));
         let path = request.uri().path();
         let is_ours = audience == Audience::Operators && is_reserved(path);
         let label = if is_ours { self.labels.of(path) } else { USERS };
-        let api = self.api.as_ref().filter(|_| audience == Audience::Operators);
-        let access = api.map_or(Ok(()), |api| api.access.check(path, request.headers()));
         let is_start_page =
             api.is_some() && path == "/" && matches!(*request.method(), Method::GET | Method::HEAD);
         let is_refused = access.is_err();

@@ -5,8 +5,8 @@ use axum::http::Uri;
 use axum::routing::{MethodRouter, delete, get, post, put};
 
 use crate::api::{
-    Api, bridges, cluster, credentials, dead_letters, events, groups, probes, publish, scheduled,
-    services, topics,
+    Api, bridges, cluster, credentials, dead_letters, events, groups, leases, openapi, probes,
+    publish, scheduled, services, topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
@@ -20,11 +20,13 @@ const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz
 const NONE: &str = "none";
 
 fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
-    use AnsweredBy::{AnyNode, Leader, UpToDateNode};
+    use AnsweredBy::{AnyNode, Leader, NodeOfLease, UpToDateNode};
     vec![
         ("/v1/topics/{topic}/events", AnyNode, post(publish::publish)),
         ("/v1/topics/{topic}/events", UpToDateNode, get(events::read)),
         ("/v1/topics/{topic}/events/{offset}", Leader, get(events::history_at)),
+        ("/v1/groups/{group}/lease", AnyNode, post(leases::lease)),
+        ("/v1/leases/{lease}", NodeOfLease, post(leases::report)),
         ("/livez", AnyNode, get(probes::live)),
         ("/readyz", AnyNode, get(probes::ready)),
         ("/startupz", AnyNode, get(probes::live)),
@@ -75,6 +77,7 @@ fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
         ("/v1/scheduled", UpToDateNode, get(scheduled::list)),
         ("/v1/scheduled/{id}", UpToDateNode, delete(scheduled::cancel)),
         ("/v1/problems/{code}", AnyNode, get(probes::problem)),
+        ("/v1/openapi.json", AnyNode, get(openapi::document)),
         ("/ui", AnyNode, get(ui::redirect)),
         ("/ui/", AnyNode, get(ui::index)),
         ("/ui/{file}", AnyNode, get(ui::file)),
@@ -140,6 +143,16 @@ fn matches(pattern: &str, path: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+
+    use axum::body::Body;
+    use axum::http::{Request, header};
+    use hyper::service::Service;
+    use hyper_util::service::TowerToHyperService;
+    use tidings_admin::Admin;
+    use tidings_node::testkit::{TestCore, TestOptions};
+
     use super::*;
 
     /// Every route has its own label: each pattern is turned into a path and looked up.
@@ -158,6 +171,31 @@ mod tests {
         for theirs in ["/", "/uix", "/users", "/users/v1", "/v1x", "/analytics/signups", ""] {
             assert!(!is_reserved(theirs), "{theirs}");
         }
+    }
+
+    /// The OpenAPI document has every route below `/v1` with exactly its methods, and no other route.
+    #[tokio::test]
+    async fn the_openapi_document_has_every_route() {
+        let node = TestCore::start(TestOptions::default()).await.unwrap();
+        let api = Api::new(Admin::start(&node.handle, Arc::default()));
+        let mut routed = BTreeSet::new();
+        for (pattern, _, methods) in table().into_iter().filter(|it| it.0.starts_with("/v1/")) {
+            // The response to an unsupported method lists the supported methods.
+            let request = Request::trace("/").body(Body::empty()).unwrap();
+            let service = TowerToHyperService::new(methods.with_state::<()>(api.clone()));
+            let response = service.call(request).await.unwrap();
+            let allowed = response.headers()[header::ALLOW].to_str().unwrap().to_lowercase();
+            let allowed = allowed.split(',').filter(|method| *method != "head");
+            routed.extend(allowed.map(|method| format!("{method} {pattern}")));
+        }
+        let document: serde_json::Value = serde_json::from_str(openapi::DOCUMENT).unwrap();
+        let mut described = BTreeSet::new();
+        for (path, item) in document["paths"].as_object().unwrap() {
+            let methods = item.as_object().unwrap().keys().filter(|key| *key != "parameters");
+            described.extend(methods.map(|method| format!("{method} {path}")));
+        }
+        let different: Vec<_> = routed.symmetric_difference(&described).collect();
+        assert!(different.is_empty(), "openapi.json and the route table differ in {different:?}");
     }
 
     /// The HTTP reference has every route.

@@ -32,7 +32,8 @@ use tidings_types::backoff::Backoff;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_rustls::TlsAcceptor;
 
 use crate::access::{AccessControl, Token};
 use crate::client_timeouts::ClientStream;
@@ -42,6 +43,8 @@ use crate::limits::{
     READ_AHEAD_BYTES_MAX, TOKEN_BYTES_MIN,
 };
 use crate::request_handler::{Audience, RequestHandler};
+use crate::tls::Tls;
+pub use crate::tls::TlsFiles;
 
 /// Where to listen, and the token to require.
 #[derive(Clone)]
@@ -50,6 +53,8 @@ pub struct GatewayOptions {
     pub listen: SocketAddr,
     /// Required of every request. Without a token only loopback addresses are allowed.
     pub token: Option<String>,
+    /// If it is set, `listen` serves HTTPS.
+    pub tls: Option<TlsFiles>,
     /// Another address, which serves only users' routes: without a token, for every host name.
     pub routes_listen: Option<SocketAddr>,
     /// How long running requests may take after the shutdown has begun.
@@ -62,6 +67,7 @@ impl fmt::Debug for GatewayOptions {
         f.debug_struct("GatewayOptions")
             .field("listen", &self.listen)
             .field("token", &token)
+            .field("tls", &self.tls)
             .field("routes_listen", &self.routes_listen)
             .finish_non_exhaustive()
     }
@@ -79,6 +85,9 @@ pub enum BindError {
     /// The token is easy to guess, or cannot be sent in a header.
     #[error("token must have at least {TOKEN_BYTES_MIN} visible ASCII characters")]
     BadToken,
+    /// The certificate or the key cannot be used.
+    #[error("cannot serve HTTPS: {reason}")]
+    Tls { reason: String },
     /// The system refused.
     #[error("cannot listen on {address}: {error}")]
     Io { address: SocketAddr, error: io::Error },
@@ -87,7 +96,7 @@ pub enum BindError {
 impl BindError {
     /// Whether the configuration must change. The process then exits with 78.
     pub const fn is_configuration(&self) -> bool {
-        matches!(self, Self::Exposed { .. } | Self::BadToken)
+        matches!(self, Self::Exposed { .. } | Self::BadToken | Self::Tls { .. })
     }
 
     /// The stable error code.
@@ -96,6 +105,7 @@ impl BindError {
             Self::Exposed { .. } => "T0240",
             Self::BadToken => "T0241",
             Self::Io { .. } => "T0242",
+            Self::Tls { .. } => "T0243",
         }
     }
 }
@@ -103,6 +113,7 @@ impl BindError {
 #[derive(Debug)]
 pub struct RunningGateway {
     local_addr: SocketAddr,
+    has_tls: bool,
     routes_addr: Option<SocketAddr>,
     task: JoinHandle<()>,
 }
@@ -111,6 +122,11 @@ impl RunningGateway {
     /// The address that it listens on.
     pub const fn local_addr(&self) -> SocketAddr {
         self.local_addr
+    }
+
+    /// The URL of that address, such as `https://127.0.0.1:7270`.
+    pub fn url(&self) -> String {
+        format!("{}://{}", if self.has_tls { "https" } else { "http" }, self.local_addr)
     }
 
     /// The address that serves only users' routes, if there is one.
@@ -131,7 +147,7 @@ impl RunningGateway {
 ///
 /// The gateway listens when this returns. Its tasks run on the node's core runtime, users' routes
 /// on the application's runtime. On shutdown idle connections are closed and running requests
-/// finish.
+/// finish. If the node drains, the gateway first keeps serving until all leases have ended.
 ///
 /// # Errors
 /// If the address needs a token, or cannot be listened on.
@@ -179,11 +195,13 @@ fn start(
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<RunningGateway, BindError> {
     let _entered = process.core().enter();
+    let tls = options.tls.clone().map(Tls::load).transpose();
+    let tls = tls.map_err(|reason| BindError::Tls { reason })?;
     let (node, local_addr) = listen(options.listen)?;
     let (routes, routes_addr) = options.routes_listen.map(listen).transpose()?.unzip();
-    let listeners = Listeners { node, routes };
+    let listeners = Listeners { node, tls, routes };
     let task = process.core().spawn(run(listeners, handler, options.drain_timeout, shutdown));
-    Ok(RunningGateway { local_addr, routes_addr, task })
+    Ok(RunningGateway { local_addr, has_tls: options.tls.is_some(), routes_addr, task })
 }
 
 fn checked_token(options: &GatewayOptions) -> Result<Option<Token>, BindError> {
@@ -211,6 +229,8 @@ fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), BindError> {
 /// The open ports. Both share the limits on connections.
 struct Listeners {
     node: TcpListener,
+    /// Applies only to `node`.
+    tls: Option<Tls>,
     routes: Option<TcpListener>,
 }
 
@@ -245,13 +265,20 @@ async fn run(
 ) {
     let connections = Connections::of_process();
     let (graceful, mut tasks) = (GracefulShutdown::new(), JoinSet::new());
-    tokio::select! {
-        () = shutdown => {}
+    let serving = async {
+        shutdown.await;
+        let deadline = Instant::now() + drain_timeout;
+        // Without the reports of consumers, every restart would repeat their events. The node logs a timeout.
+        let _ = timeout_at(deadline, handler.wait_for_reports()).await;
+        deadline
+    };
+    let deadline = tokio::select! {
+        deadline = serving => deadline,
         never = accept(&listeners, &handler, &connections, &graceful, &mut tasks) => match never {},
-    }
+    };
     drop(listeners);
     handler.close_streams();
-    if timeout(drain_timeout, graceful.shutdown()).await.is_err() {
+    if timeout_at(deadline, graceful.shutdown()).await.is_err() {
         tracing::warn!(timeout = ?drain_timeout, "drain timed out; open connections closed");
         tasks.abort_all();
     }
@@ -273,8 +300,9 @@ async fn accept(
                 // Drop the handles of closed connections.
                 while tasks.try_join_next().is_some() {}
                 let (connection, handler) = (connections.add(peer.ip()), Arc::clone(handler));
+                let tls = listeners.tls.as_ref().filter(|_| audience == Audience::Operators);
                 tasks.spawn(serve_client(
-                    stream,
+                    (stream, tls.map(Tls::acceptor)),
                     (handler, audience),
                     graceful.watcher(),
                     connection,
@@ -305,7 +333,7 @@ fn is_of_one_client(error: &io::Error) -> bool {
 
 /// Serves one connection until it ends or is evicted.
 async fn serve_client(
-    stream: TcpStream,
+    (stream, tls): (TcpStream, Option<TlsAcceptor>),
     (handler, audience): (Arc<RequestHandler>, Audience),
     watcher: Watcher,
     connection: Connection,
@@ -327,8 +355,16 @@ async fn serve_client(
         }
         response
     };
+    let serving = async {
+        let Some(tls) = tls else { return serve_stream(stream, watcher, answer).await };
+        match timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
+            Ok(Ok(stream)) => serve_stream(stream, watcher, answer).await,
+            Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
+            Err(_) => tracing::debug!("timed out waiting for the TLS handshake"),
+        }
+    };
     tokio::select! {
-        () = serve_stream(stream, watcher, answer) => {}
+        () = serving => {}
         () = connection.evicted() => tracing::debug!("connection closed to make room for another"),
     }
 }
@@ -378,14 +414,13 @@ async fn serve_stream<F: Future<Output = Response>>(
 mod tests {
     use axum::body::Body;
     use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
-    use tokio::time::Instant;
 
     use super::*;
 
     fn options(listen: &str, token: Option<&str>) -> GatewayOptions {
         let listen = listen.parse().unwrap();
         let (token, drain_timeout) = (token.map(str::to_owned), Duration::ZERO);
-        GatewayOptions { listen, token, routes_listen: None, drain_timeout }
+        GatewayOptions { listen, token, tls: None, routes_listen: None, drain_timeout }
     }
 
     /// Without a token only loopback addresses are accepted.

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod common;
+mod leases;
 mod times;
 mod values;
 

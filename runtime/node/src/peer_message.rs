@@ -52,6 +52,8 @@ pub(crate) enum PeerRequest {
     ServedGroups,
     /// A [question](crate::instance_question) of an instance for the leader.
     Instance(Bytes),
+    /// An HTTP request that only the receiver can answer, in the layout of the gateway.
+    HttpForPeer(Bytes),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -147,6 +147,11 @@ impl ServiceRegistry {
         self.lock().insert(group, status);
     }
 
+    pub(crate) fn remove(&self, group: &GroupName) {
+        self.supervisors.lock().unwrap_or_else(PoisonError::into_inner).remove(group);
+        self.lock().remove(group);
+    }
+
     pub(crate) fn change(&self, group: &GroupName, change: impl FnOnce(&mut ServiceStatus)) {
         if let Some(status) = self.lock().get_mut(group) {
             change(status);

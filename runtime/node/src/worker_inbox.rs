@@ -5,6 +5,8 @@
 //! when it learns of that end. Reports are sent under the lock, so that they keep their order.
 //! [`sync::Inbox`] has the lock and its loom model.
 
+use std::fmt::Debug;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -21,10 +23,23 @@ pub(crate) struct InboxReady;
 
 impl ractor::Message for InboxReady {}
 
+/// The worker that takes the batches of an inbox.
+pub(crate) trait InboxOwner: Debug + Send + Sync + 'static {
+    /// Says that the inbox has work.
+    fn notify(&self);
+}
+
+impl InboxOwner for ActorRef<InboxReady> {
+    fn notify(&self) {
+        // This fails if the worker has just ended. Then its batch is returned.
+        let _ = self.cast(InboxReady);
+    }
+}
+
 /// The batches of one incarnation of a worker.
 #[derive(Debug)]
 pub(crate) struct WorkerInbox {
-    shared: sync::Inbox<ActorRef<InboxReady>, WorkerBatches>,
+    shared: sync::Inbox<Arc<dyn InboxOwner>, WorkerBatches>,
     /// Start of the current poll of the handler, in microseconds plus 1; 0 between polls.
     polled_since_us: AtomicU64,
 }
@@ -37,17 +52,14 @@ impl WorkerInbox {
 
     /// Adds a batch and notifies the worker.
     pub(crate) fn post(&self, batch: BatchId, deliveries: Vec<Delivery>) {
-        let actor = self.shared.post(|batches| batches.deliver(batch, deliveries));
-        // This fails if the worker has just ended. Then the batch is returned with the other
-        // batches.
-        let _ = actor.map(|actor| actor.cast(InboxReady));
+        let owner = self.shared.post(|batches| batches.deliver(batch, deliveries));
+        owner.iter().for_each(|owner| owner.notify());
     }
 
     /// Notifies the worker of the batches that it has.
     pub(crate) fn notify(&self) {
-        let actor = self.shared.post(|_| ());
-        // As in `post`.
-        let _ = actor.map(|actor| actor.cast(InboxReady));
+        let owner = self.shared.post(|_| ());
+        owner.iter().for_each(|owner| owner.notify());
     }
 
     /// Takes the unstarted events of a batch away, also while a handler blocks the worker's thread.
@@ -62,9 +74,8 @@ impl WorkerInbox {
 
     /// Makes the worker start no further event.
     pub(crate) fn close(&self) {
-        let actor = self.shared.post(WorkerBatches::close);
-        // As in `post`.
-        let _ = actor.map(|actor| actor.cast(InboxReady));
+        let owner = self.shared.post(WorkerBatches::close);
+        owner.iter().for_each(|owner| owner.notify());
     }
 
     /// Reads or changes the worker's batches under the lock.
@@ -95,9 +106,9 @@ impl WorkerInbox {
         Some(now.saturating_sub(Duration::from_micros(since_us)))
     }
 
-    /// Makes the inbox accept batches for this actor.
-    pub(crate) fn worker_started(&self, actor: ActorRef<InboxReady>) {
-        self.shared.occupy(actor);
+    /// Makes the inbox accept batches for this worker.
+    pub(crate) fn worker_started(&self, owner: impl InboxOwner) {
+        self.shared.occupy(Arc::new(owner));
     }
 
     /// Takes back all events of a worker that has ended. Only the running event has failed, with

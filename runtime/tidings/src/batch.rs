@@ -15,8 +15,8 @@ use crate::cx::time;
 use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::Failure;
-use crate::headers;
 use crate::publish::Publisher;
+use tidings_node::headers;
 
 /// Several events of one type, in order. Use it for sinks that commit once per batch.
 ///

@@ -11,8 +11,8 @@ use tidings_types::seam::millis;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
-use crate::headers;
 use crate::publish::Publisher;
+use tidings_node::headers;
 
 /// Context of one delivery: event metadata, `emit` and the publisher.
 ///

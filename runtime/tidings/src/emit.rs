@@ -16,8 +16,8 @@ use tidings_types::seam::{Rng, SplitMix};
 use crate::context::ServiceContext;
 use crate::event::{Event, EventId};
 use crate::failure::Failure;
-use crate::headers;
 use crate::publish::{EncodedEvent, Publisher};
+use tidings_node::headers;
 
 /// The id of an event together with its source. Programs choose their ids independently of each other, so an id
 /// alone does not identify an event. Ids have no spaces.

@@ -10,7 +10,7 @@ use tidings_admin::Admin;
 use tidings_config::config::Config;
 use tidings_gateway::error_codes;
 use tidings_gateway::problem::Problem;
-use tidings_gateway::serve::{GatewayOptions, RunningGateway, serve, serve_instance};
+use tidings_gateway::serve::{GatewayOptions, RunningGateway, TlsFiles, serve, serve_instance};
 use tidings_node::handle::NodeHandle;
 use tokio::sync::oneshot;
 
@@ -67,9 +67,11 @@ impl Http {
     ) -> Result<Self> {
         let token = &config.http.token;
         let token = (!token.is_empty()).then(|| token.expose().to_owned());
+        let (certificate, key) = (config.http.tls_cert.clone(), config.http.tls_key.clone());
         let options = GatewayOptions {
             listen: config.http_address(),
             token,
+            tls: config.http.has_tls().then_some(TlsFiles { certificate, key }),
             routes_listen: config.http.routes_listen,
             drain_timeout: config.node.drain_timeout,
         };
@@ -86,6 +88,10 @@ impl Http {
 
     pub(crate) const fn addr(&self) -> SocketAddr {
         self.gateway.local_addr()
+    }
+
+    pub(crate) fn url(&self) -> String {
+        self.gateway.url()
     }
 
     pub(crate) const fn routes_addr(&self) -> Option<SocketAddr> {

@@ -109,8 +109,6 @@ pub mod publish;
 
 pub mod context;
 
-mod headers;
-
 mod emit;
 
 pub mod cx;

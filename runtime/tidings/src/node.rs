@@ -241,7 +241,7 @@ impl Node {
         let started = {
             let routes = running.routes_addr();
             let routes = routes.map_or_else(String::new, |at| format!("   routes: http://{at}"));
-            format!("listening: http://{}{routes}", running.addr())
+            format!("listening: {}{routes}", running.url())
         };
         #[cfg(not(feature = "http"))]
         let started = "started";
@@ -385,6 +385,12 @@ impl Running {
     #[cfg(feature = "http")]
     pub const fn addr(&self) -> SocketAddr {
         self.http.addr()
+    }
+
+    /// URL of that address: `http://…`, or `https://…` if `http.tls_cert` is set.
+    #[cfg(feature = "http")]
+    pub fn url(&self) -> String {
+        self.http.url()
     }
 
     /// Address on which this node admits instances, if `instances.listen` is set.

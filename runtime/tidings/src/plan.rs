@@ -8,9 +8,6 @@ use tidings_core::declaration::{Batching, Declaration, TenantLimit};
 use tidings_node::service::{BoxFuture, HandlerPolicy, TaskSpec};
 use tidings_types::event::kind_without_version;
 use tidings_types::layout::command::GroupStart;
-use tidings_types::limits::{
-    HANDLER_TIMEOUT_DEFAULT, RETRY_DELAY_MAX, RETRY_DELAY_MIN, WAIT_LIMIT_DEFAULT,
-};
 
 use crate::context::{Probes, ServiceContext};
 use crate::event::Event;
@@ -448,13 +445,7 @@ impl<S> Plan<S> {
 
 /// The options of a handler unless the plan sets others.
 pub(crate) fn default_policy() -> HandlerPolicy {
-    HandlerPolicy {
-        retry: Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).policy,
-        timeout: HANDLER_TIMEOUT_DEFAULT,
-        wait_limit: WAIT_LIMIT_DEFAULT,
-        on_max_attempts: OnMaxAttempts::DeadLetter,
-        reacts: true,
-    }
+    HandlerPolicy { reacts: true, ..HandlerPolicy::default() }
 }
 
 pub(crate) fn task_spec<F>(

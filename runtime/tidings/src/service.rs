@@ -19,10 +19,10 @@ use tidings_types::retry::RetryClass;
 
 use crate::context::{Probes, ServiceContext};
 use crate::failure::{Failure, FinalError};
-use crate::headers;
 use crate::mixed_batch::run_mixed_batch;
 use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan, default_policy};
 use crate::worker_context::WorkerContext;
+use tidings_node::headers;
 
 /// A microservice: a consumer group with its subscriptions, workers and handlers.
 ///

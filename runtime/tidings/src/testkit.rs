@@ -207,6 +207,7 @@ impl TestNodeBuilder {
             services_runtime: None,
             observer: Arc::<Recorder>::clone(&recorder),
             wall_ms,
+            timeout_factor: 1,
         };
         let core = TestCore::start(options).await;
         let core = core.unwrap_or_else(|error| panic!("node did not start: {error}"));

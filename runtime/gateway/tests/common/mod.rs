@@ -89,6 +89,7 @@ impl Served {
                 data: data.path().to_owned(),
                 services: if id == 1 { services.to_vec() } else { Vec::new() },
                 observer: Arc::<Recorder>::clone(&recorder),
+                timeout_factor: 5,
                 ..TestOptions::default()
             };
             let core = services_runtime.block_on(TestCore::start(options)).unwrap();
@@ -113,7 +114,8 @@ impl Served {
         let (end, ended) = oneshot::channel();
         let listen = "127.0.0.1:0".parse().unwrap();
         let (token, drain_timeout) = (token.map(str::to_owned), Duration::from_secs(10));
-        let options = GatewayOptions { listen, token, routes_listen: Some(listen), drain_timeout };
+        let options =
+            GatewayOptions { listen, token, tls: None, routes_listen: Some(listen), drain_timeout };
         let shutdown = async move { drop(ended.await) };
         let running = serve(options, Arc::clone(&admin), routes, shutdown).unwrap();
         let addr = running.local_addr();

@@ -174,6 +174,9 @@ impl PubSubActor {
                 let is_leader = state.process.leader() == Leader::This;
                 self.pass_on(from, id, request, self.shared.http.get().filter(|_| is_leader));
             }
+            PeerRequest::HttpForPeer(request) => {
+                self.pass_on(from, id, request, self.shared.http.get());
+            }
             PeerRequest::Admin(question) => {
                 self.pass_on(from, id, question, self.shared.admin.get())
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_core::retry::RetryPolicy;
+use tidings_types::limits::{HANDLER_TIMEOUT_DEFAULT, WAIT_LIMIT_DEFAULT};
 
 /// Retry, timeout and last resort for events of one type.
 #[derive(Clone, Copy, Debug)]
@@ -18,6 +19,18 @@ pub struct HandlerPolicy {
     pub on_max_attempts: OnMaxAttempts,
     /// Whether the handler takes events that are given up, to react before they become dead letters.
     pub reacts: bool,
+}
+
+impl Default for HandlerPolicy {
+    fn default() -> Self {
+        Self {
+            retry: RetryPolicy::default(),
+            timeout: HANDLER_TIMEOUT_DEFAULT,
+            wait_limit: WAIT_LIMIT_DEFAULT,
+            on_max_attempts: OnMaxAttempts::DeadLetter,
+            reacts: false,
+        }
+    }
 }
 
 /// The action after the last attempt.

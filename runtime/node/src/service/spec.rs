@@ -5,21 +5,18 @@ use std::future::ready;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tidings_core::declaration::Declaration;
-use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::GroupStart;
-use tidings_types::limits::HANDLER_TIMEOUT_DEFAULT;
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
 
 use crate::bridge_status::BridgeStatus;
 use crate::handle::NodeHandle;
 use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
-use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
+use crate::service::policy::{HandlerPolicy, PolicyLookup};
 use crate::service::worker_events::WorkerEvents;
 
 /// User code behind one worker. Each incarnation of a worker gets a new one.
@@ -107,13 +104,6 @@ pub struct ServiceSpec {
 impl ServiceSpec {
     /// A service without subscriptions and workers, which only runs a task.
     pub fn of_task(name: GroupName, task: TaskSpec) -> Self {
-        let policy = HandlerPolicy {
-            retry: RetryPolicy::default(),
-            timeout: HANDLER_TIMEOUT_DEFAULT,
-            wait_limit: Duration::MAX,
-            on_max_attempts: OnMaxAttempts::DeadLetter,
-            reacts: false,
-        };
         Self {
             group: name,
             topics: Vec::new(),
@@ -124,7 +114,7 @@ impl ServiceSpec {
             tasks: vec![task],
             strategy: Strategy::OneForOne,
             new_handler: Arc::new(|_| unreachable!("a service without workers has no handler")),
-            policy: Arc::new(move |_| policy),
+            policy: Arc::new(|_| HandlerPolicy::default()),
             bridge: None,
             pausing_topics: Vec::new(),
             source: None,

@@ -9,16 +9,16 @@ const ALWAYS_PROPAGATED: [&str; 3] = ["traceparent", "tracestate", "correlationi
 const RESERVED: [&str; 2] = [CAUSE, SOURCE];
 
 /// The headers that the publisher has set. Malformed headers count as none.
-pub(crate) fn all(delivery: &Delivery) -> impl Iterator<Item = (&str, &str)> {
+pub fn all(delivery: &Delivery) -> impl Iterator<Item = (&str, &str)> {
     headers::parse(delivery.event.headers()).unwrap_or_default().into_iter()
 }
 
 /// The first value of a header. The case of names does not matter, as in HTTP.
-pub(crate) fn find<'a>(delivery: &'a Delivery, name: &str) -> Option<&'a str> {
+pub fn find<'a>(delivery: &'a Delivery, name: &str) -> Option<&'a str> {
     all(delivery).find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
-pub(crate) fn is_reserved(name: &str) -> bool {
+pub fn is_reserved(name: &str) -> bool {
     RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
 ///
 /// # Errors
 /// If one of its own headers is reserved.
-pub(crate) fn of_emitted(
+pub fn of_emitted(
     own: &[(String, String)],
     cause: &Delivery,
     (group, propagated): (&str, &[&str]),

@@ -1,0 +1,225 @@
+//! Consumers in any language: `POST /v1/groups/{group}/lease` and `POST /v1/leases/{lease}`.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use tidings_api::EventInfo;
+use tidings_node::leases::{
+    EventOutcome, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome,
+};
+use tidings_types::name::TopicName;
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+use tokio::time::sleep;
+
+use crate::api::{Api, ApiResult, ok};
+use crate::caller::{Action, Caller};
+use crate::emit::Emitted;
+use crate::error_codes;
+use crate::limits::{
+    CREDENTIAL_CHECK_INTERVAL, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT, LEASE_WAIT_MS,
+    LEASE_WAIT_MS_DEFAULT,
+};
+use crate::params::{PathParams, group, null_as_default};
+use crate::problem::Problem;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LeaseBody {
+    topics: BTreeSet<TopicName>,
+    max_events: Option<u64>,
+    wait_ms: Option<u64>,
+    lease_ms: Option<u64>,
+}
+
+#[derive(Default, Serialize)]
+struct LeaseResponse<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_in_ms: Option<u64>,
+    events: Vec<EventResponse<'a>>,
+}
+
+#[derive(Serialize)]
+struct EventResponse<'a> {
+    topic: &'a str,
+    attempt: u32,
+    #[serde(flatten)]
+    event: EventInfo,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReportBody {
+    #[serde(default, deserialize_with = "null_as_default")]
+    outcomes: Vec<OutcomeBody>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OutcomeBody {
+    topic: TopicName,
+    offset: Offset,
+    outcome: OutcomeKind,
+    error: Option<String>,
+    delay_ms: Option<u64>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    emit: Vec<Box<RawValue>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum OutcomeKind {
+    Ack,
+    Retry,
+    DeadLetter,
+    Skip,
+}
+
+#[derive(Serialize)]
+struct ReportResponse {
+    open: usize,
+    expires_in_ms: u64,
+}
+
+pub(crate) async fn lease(
+    State(api): State<Api>,
+    PathParams(name): PathParams<String>,
+    request: Request,
+) -> ApiResult {
+    let (name, caller) = (group(name)?, Caller::of(request.extensions()));
+    let body: LeaseBody = api.read_json(request).await?;
+    let (terms, topics) = (body.terms()?, Vec::from_iter(body.topics));
+    let check = || caller.check(api.handle(), Action::Consume(name.clone(), topics.clone()));
+    let refusal = async {
+        loop {
+            sleep(CREDENTIAL_CHECK_INTERVAL).await;
+            if let Err(problem) = check().await {
+                return problem;
+            }
+        }
+    };
+    check().await?;
+    let leased = tokio::select! {
+        biased;
+        leased = api.leases().lease(&name, &topics, terms) => leased?,
+        problem = refusal, if matches!(caller, Caller::Service(_)) => return Err(problem),
+    };
+    let Some(lease) = leased else { return ok(&LeaseResponse::default()) };
+    // The credential or the topics of the group may have changed since the last check.
+    if let Err(problem) = check().await {
+        give_back(&api, &lease).await;
+        return Err(problem);
+    }
+    ok(&LeaseResponse {
+        lease: Some(lease.id.to_string()),
+        expires_in_ms: Some(millis(terms.duration)),
+        events: lease.events.iter().map(EventResponse::new).collect(),
+    })
+}
+
+/// Ends a lease that its client does not get.
+async fn give_back(api: &Api, lease: &Lease) {
+    let not_started = |event: &LeasedEvent| {
+        let (topic, offset) = (TopicName::new(&*event.topic).ok()?, event.delivery.offset);
+        Some(EventOutcome { topic, offset, outcome: Outcome::NotStarted })
+    };
+    // If this fails, the lease has expired already.
+    let _ =
+        api.leases().report(&lease.id, lease.events.iter().filter_map(not_started).collect()).await;
+}
+
+pub(crate) async fn report(
+    State(api): State<Api>,
+    PathParams(lease): PathParams<String>,
+    request: Request,
+) -> ApiResult {
+    let (lease, caller): (LeaseId, _) = (lease.parse()?, Caller::of(request.extensions()));
+    let ReportBody { outcomes: bodies } = api.read_json(request).await?;
+    let emits = bodies.iter().any(|body| !body.emit.is_empty());
+    let open = if emits { api.leases().open_events(&lease).await? } else { Vec::new() };
+    let mut outcomes = Vec::new();
+    for body in bodies {
+        let emitted = body.emitted(&api, &lease, &open)?;
+        for topic in emitted.topics() {
+            caller.check(api.handle(), Action::Publish(topic.clone())).await?;
+        }
+        let emitted = emitted.seal(&lease.group, api.publisher()).await?;
+        let OutcomeBody { topic, offset, outcome, error, delay_ms, .. } = body;
+        let error = error.unwrap_or_else(|| "the consumer gave no reason".to_owned());
+        let outcome = match outcome {
+            OutcomeKind::Ack => Outcome::Ack { emitted },
+            OutcomeKind::Retry => {
+                Outcome::Retry { error, delay: delay_ms.map(Duration::from_millis) }
+            }
+            OutcomeKind::DeadLetter => Outcome::DeadLetter { error },
+            OutcomeKind::Skip => Outcome::Skip { reason: error },
+        };
+        outcomes.push(EventOutcome { topic, offset, outcome });
+    }
+    let LeaseState { n_open, expires_in } = api.leases().report(&lease, outcomes).await?;
+    ok(&ReportResponse { open: n_open, expires_in_ms: millis(expires_in) })
+}
+
+impl LeaseBody {
+    fn terms(&self) -> Result<LeaseTerms, Problem> {
+        if self.topics.is_empty() {
+            return Err(Problem::new(
+                error_codes::WRONG_SHAPE,
+                "topics must name at least one topic",
+            ));
+        }
+        let n_events_max = within("max_events", self.max_events.unwrap_or(1), LEASE_EVENTS)?;
+        let wait_ms =
+            within("wait_ms", self.wait_ms.unwrap_or(LEASE_WAIT_MS_DEFAULT), LEASE_WAIT_MS)?;
+        let lease_ms = within("lease_ms", self.lease_ms.unwrap_or(LEASE_MS_DEFAULT), LEASE_MS)?;
+        let [wait, duration] = [wait_ms, lease_ms].map(Duration::from_millis);
+        Ok(LeaseTerms { n_events_max: n_events_max as usize, wait, duration })
+    }
+}
+
+fn within(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<u64, Problem> {
+    if range.contains(&value) {
+        return Ok(value);
+    }
+    let detail = format!("{field} is {value}; it must be {} to {}", range.start(), range.end());
+    Err(Problem::new(error_codes::WRONG_SHAPE, detail))
+}
+
+impl OutcomeBody {
+    /// Checks that the fields fit the outcome, and encodes the emitted events.
+    fn emitted(
+        &self,
+        api: &Api,
+        lease: &LeaseId,
+        open: &[LeasedEvent],
+    ) -> Result<Emitted, Problem> {
+        if self.delay_ms.is_some() && self.outcome != OutcomeKind::Retry {
+            return Err(Problem::new(error_codes::WRONG_SHAPE, "only a retry can have delay_ms"));
+        }
+        if !self.emit.is_empty() && self.outcome != OutcomeKind::Ack {
+            return Err(Problem::new(error_codes::WRONG_SHAPE, "only an ack can have emit"));
+        }
+        let mut emitted = Emitted::default();
+        for event in &self.emit {
+            let Some(cause) = open.iter().find(|it| it.is_at(&self.topic, self.offset)) else {
+                let (topic, offset) = (self.topic.clone(), self.offset);
+                return Err(LeaseError::NotInLease { topic, offset }.into());
+            };
+            emitted.push(event, (&lease.group, &cause.delivery), api.publisher())?;
+        }
+        Ok(emitted)
+    }
+}
+
+impl<'a> EventResponse<'a> {
+    fn new(LeasedEvent { topic, delivery }: &'a LeasedEvent) -> Self {
+        let event = EventInfo::new(delivery.offset, &delivery.event);
+        Self { topic, attempt: delivery.attempt, event }
+    }
+}

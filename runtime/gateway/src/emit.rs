@@ -1,0 +1,91 @@
+//! Encodes the events that a consumer emits with an ack, as a Rust handler would emit them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use tidings_core::worker_batches::Delivery;
+use tidings_node::headers::of_emitted;
+use tidings_node::publish::RawPublisher;
+use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::id::{ProducerId, Sequence};
+use tidings_types::layout::headers;
+use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::limits::{SCHEDULED_EVENTS_MAX, TRANSACTION_BYTES_MAX};
+use tidings_types::name::{GroupName, TopicName};
+
+use crate::error_codes;
+use crate::event_request::{json_problem, read_one};
+use crate::problem::Problem;
+
+/// The checked events of one ack.
+#[derive(Debug, Default)]
+pub(crate) struct Emitted {
+    /// One section for each topic, and another one for its scheduled events.
+    sections: BTreeMap<(TopicName, bool), RecordsBuilder>,
+}
+
+/// The field that an emitted event has in addition to a published event.
+#[derive(Deserialize)]
+struct Target {
+    topic: TopicName,
+}
+
+impl Emitted {
+    /// Adds an event that `group` emits while it handles `cause`.
+    pub(crate) fn push(
+        &mut self,
+        json: &RawValue,
+        (group, cause): (&GroupName, &Delivery),
+        publisher: &RawPublisher,
+    ) -> Result<(), Problem> {
+        let Target { topic } = serde_json::from_str(json.get()).map_err(|it| json_problem(&it))?;
+        let request = read_one(json.get().as_bytes())?;
+        let (now_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
+        let event = request.as_new(publisher.new_id(request.appended_ms(now_ms)?, &mut id), now_ms);
+        let own = headers::parse(event.headers).unwrap_or_default().into_iter();
+        let own: Vec<_> = own.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let headers = of_emitted(&own, cause, (group.as_str(), &[]))
+            .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
+        let event = NewEvent { headers: &headers, ..event };
+        event.check()?;
+
+        let is_scheduled = request.deliver_at.is_some();
+        if is_scheduled && publisher.is_schedule_full() {
+            let detail = format!("the limit of {SCHEDULED_EVENTS_MAX} scheduled events is reached");
+            return Err(Problem::new(error_codes::PUBLISH_REFUSED, detail));
+        }
+        let section = self.sections.entry((topic, is_scheduled));
+        let section = section.or_insert_with(|| RecordsBuilder::with_capacity(0));
+        if is_scheduled {
+            section.mark_scheduled();
+        }
+        section.push(&event);
+        let n_bytes: usize = self.sections.values().map(RecordsBuilder::n_bytes).sum();
+        if TRANSACTION_BYTES_MAX < n_bytes {
+            let detail = format!("{n_bytes} emitted bytes exceed {TRANSACTION_BYTES_MAX} bytes");
+            return Err(Problem::new(error_codes::BATCH_TOO_LARGE, detail));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicName> {
+        self.sections.keys().map(|(topic, _)| topic)
+    }
+
+    /// Finishes the sections, and creates the topics that do not exist.
+    pub(crate) async fn seal(
+        self,
+        group: &GroupName,
+        publisher: &RawPublisher,
+    ) -> Result<Vec<Bytes>, Problem> {
+        let mut sealed = Vec::new();
+        for ((name, _), section) in self.sections {
+            let topic = publisher.topic(&name).await?;
+            publisher.add_publisher(topic, group.as_str());
+            sealed.push(section.finish(topic, ProducerId::NONE, Sequence::new(0)));
+        }
+        Ok(sealed)
+    }
+}

@@ -1,0 +1,75 @@
+//! TLS for the HTTP API, with a certificate that can be renewed while the node runs.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+/// The files are read again for the first connection after this time.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The PEM files with which the gateway serves HTTPS.
+#[derive(Clone, Debug)]
+pub struct TlsFiles {
+    /// The certificate, followed by its intermediate certificates.
+    pub certificate: PathBuf,
+    /// The private key.
+    pub key: PathBuf,
+}
+
+/// The current certificate of the gateway.
+pub(crate) struct Tls {
+    files: TlsFiles,
+    /// With the time at which the files were last read.
+    current: Mutex<(TlsAcceptor, Instant)>,
+}
+
+impl Tls {
+    /// # Errors
+    /// The reason, with the names of the files.
+    pub(crate) fn load(files: TlsFiles) -> Result<Self, String> {
+        Ok(Self { current: Mutex::new((files.acceptor()?, Instant::now())), files })
+    }
+
+    /// The acceptor for a new connection. Invalid files, as in the middle of a renewal, change nothing.
+    pub(crate) fn acceptor(&self) -> TlsAcceptor {
+        let (acceptor, read_at) = &mut *self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if RELOAD_INTERVAL <= read_at.elapsed() {
+            *read_at = Instant::now();
+            match self.files.acceptor() {
+                Ok(renewed) => *acceptor = renewed,
+                Err(error) => tracing::warn!(error, "the HTTP API keeps its earlier certificate"),
+            }
+        }
+        acceptor.clone()
+    }
+}
+
+impl TlsFiles {
+    fn acceptor(&self) -> Result<TlsAcceptor, String> {
+        let (certificate, key) = (self.certificate.display(), self.key.display());
+        let chain = CertificateDer::pem_file_iter(&self.certificate).and_then(Iterator::collect);
+        let chain = chain.map_err(|error| format!("{certificate} (http.tls_cert): {error}"))?;
+        let secret = PrivateKeyDer::from_pem_file(&self.key)
+            .map_err(|error| format!("{key} (http.tls_key): {error}"))?;
+        let config = server_config(chain, secret)
+            .map_err(|error| format!("{certificate} with {key}: {error}"))?;
+        Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+}
+
+fn server_config(
+    chain: Vec<CertificateDer<'static>>,
+    secret: PrivateKeyDer<'static>,
+) -> Result<ServerConfig, Box<dyn Error>> {
+    let builder = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
+    Ok(builder.with_single_cert(chain, secret)?)
+}

@@ -1,0 +1,243 @@
+//! Consumers over HTTP get the order, retries and dead letters of a Rust service, within their credentials.
+
+use std::thread;
+
+use axum::Router;
+use serde_json::{Value, json};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::name::{GroupName, TopicName};
+
+use crate::common::{Answer, Served, pause};
+use crate::{EVENTS, served};
+
+const LEASE: &str = "/v1/groups/mail/lease";
+const GROUP: &str = "/v1/groups/mail";
+/// This lease outlasts every test.
+const ONE_EVENT: &str = r#"{"topics":["users"],"wait_ms":15000,"lease_ms":600000}"#;
+
+fn publish(node: &Served, keys: &[&str]) {
+    let event =
+        |key| json!({"type": "a.v1", "key": key, "data": 1, "headers": [["traceparent", "t"]]});
+    let lines: Vec<_> = keys.iter().map(|key| event(key).to_string()).collect();
+    assert_eq!(node.post_lines(EVENTS, &lines.join("\n")).status, 201);
+}
+
+/// The path for reports, and the offset and attempt of the only event.
+#[track_caller]
+fn leased(answer: &Answer) -> (String, (u64, u64)) {
+    let lease = answer.json();
+    assert_eq!(lease["events"].as_array().map(Vec::len), Some(1), "{lease}");
+    let number = |field: &str| lease["events"][0][field].as_u64().unwrap();
+    (
+        format!("/v1/leases/{}", lease["lease"].as_str().unwrap()),
+        (number("offset"), number("attempt")),
+    )
+}
+
+/// A report with one outcome, which has these fields in addition to its position.
+fn report(offset: u64, mut fields: Value) -> String {
+    (fields["topic"], fields["offset"]) = ("users".into(), offset.into());
+    json!({"outcomes": [fields]}).to_string()
+}
+
+fn ack(offset: u64) -> String {
+    report(offset, json!({"outcome": "ack"}))
+}
+
+#[track_caller]
+fn wait_for_group(node: &Served, field: &str, expected: &Value) {
+    let has_it = || node.get(GROUP).json()[field] == *expected;
+    assert!((0..6_000).any(|_| has_it() || pause()), "{field}: {}", node.get(GROUP).text());
+}
+
+/// Each step asks another node than the step before, so leases are reported at nodes that have not granted them.
+#[test]
+fn a_key_waits_for_the_outcome_of_its_earlier_event_at_every_node() {
+    let nodes = Served::start_cluster();
+    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&nodes[0], &["ann", "ann", "ann"]);
+    let (first, event) = leased(&nodes[0].post(LEASE, ONE_EVENT));
+    assert_eq!(event, (0, 1));
+    // The lease must outlast a change of the leader.
+    let successor = nodes.iter().map(|node| node.admin.node()).rfind(|it| !it.is_leader()).unwrap();
+    let transfer = || {
+        nodes
+            .iter()
+            .for_each(|node| node.admin.node().control().transfer_leadership(successor.id()));
+        pause()
+    };
+    assert!((0..6_000).any(|_| successor.is_leader() || transfer()));
+    wait_for_group(&nodes[1], "members", &json!(["n1"]));
+    let nothing = nodes[1].post(LEASE, r#"{"topics":["users"],"wait_ms":200}"#);
+    assert_eq!(nothing.json(), json!({"events": []}));
+
+    let retry = report(0, json!({"outcome": "retry", "error": "no mail server"}));
+    assert_eq!(nodes[1].post(&first, &retry).json()["open"], 0);
+    assert_eq!(nodes[2].post(&first, &ack(0)).code(), "T0312");
+    let (second, event) = leased(&nodes[2].post(LEASE, ONE_EVENT));
+    assert_eq!(event, (0, 2));
+    let emit = json!([{"topic": "mails", "type": "sent.v1", "key": "ann", "data": {"n": 1}}]);
+    assert_eq!(
+        nodes[0].post(&second, &report(0, json!({"outcome": "ack", "emit": emit}))).status,
+        200
+    );
+
+    for (offset, outcome) in [(1, "dead_letter"), (2, "skip")] {
+        let (lease, event) = leased(&nodes[1].post(LEASE, ONE_EVENT));
+        assert_eq!(event, (offset, 1));
+        let outcome = report(offset, json!({"outcome": outcome, "error": "no address"}));
+        assert_eq!(nodes[2].post(&lease, &outcome).status, 200);
+    }
+    wait_for_group(&nodes[0], "lag", &json!(0));
+    let dead = nodes[0].get("/v1/groups/mail/dead/users/1").json();
+    assert_eq!([&dead["reason"], &dead["message"]], ["fatal", "no address"]);
+    let cause = nodes[0].get(EVENTS).json()["events"][0]["id"].clone();
+    let mails = nodes[1].get("/v1/topics/mails/events").json();
+    assert_eq!((&mails["next"], &mails["events"][0]["data"]), (&json!(1), &json!({"n": 1})));
+    let headers = json!([["causationid", cause], ["source", "mail"], ["traceparent", "t"]]);
+    assert_eq!(mails["events"][0]["headers"], headers);
+}
+
+/// A lone node has no failure detector, and must still leave. The group must keep the types of Rust services.
+#[test]
+fn an_expired_lease_costs_an_attempt_and_a_node_without_clients_leaves() {
+    let node = Served::start_in_memory();
+    let create = Command::CreateGroup {
+        name: GroupName::new("mail").unwrap(),
+        topics: vec![TopicName::new("users").unwrap()],
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(vec!["b.v1".to_owned()]),
+    };
+    node.services_runtime.block_on(node.core.as_ref().unwrap().command(create)).unwrap();
+    assert_eq!(node.post("/v1/topics", r#"{"name":"orders"}"#).status, 201);
+    publish(&node, &["ann"]);
+    let short = r#"{"topics":["users","orders"],"wait_ms":15000,"lease_ms":1000}"#;
+    let (expired, _) = leased(&node.post(LEASE, short));
+    let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
+    assert_eq!(event, (0, 2));
+    assert_eq!(node.post(&expired, &ack(0)).code(), "T0312");
+    assert_eq!(node.get(GROUP).json()["state"], "running");
+    assert_eq!(node.post(&lease, &ack(0)).status, 200);
+
+    wait_for_group(&node, "members", &json!([]));
+    assert_eq!(node.get("/v1/services").json(), json!([]));
+    assert_eq!(node.get(GROUP).json()["types"][0]["type"], "b.v1");
+    publish(&node, &["bob"]);
+    let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
+    assert_eq!((event, node.post(&lease, &ack(1)).status), ((1, 1), 200));
+}
+
+#[test]
+fn bad_requests_change_nothing() {
+    let service = crate::obedient(tokio::sync::watch::channel(true).1);
+    let of_service = format!("/v1/groups/{}/lease", service.group);
+    let node = Served::start_with(vec![service], Router::new(), None);
+    node.post("/v1/topics", r#"{"name":"users"}"#);
+    for (path, body, code) in [
+        (LEASE, r#"{"topics":[]}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"max_events":33}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"wait_ms":30001}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"lease_ms":999}"#, "T0203"),
+        (LEASE, r#"{"topics":["users","nothing"]}"#, "T0122"),
+        (&of_service, ONE_EVENT, "T0307"),
+        ("/v1/groups/mail.n1/lease", ONE_EVENT, "T0307"),
+        ("/v1/leases/nothing", "{}", "T0312"),
+        ("/v1/leases/1.ab.mail", "{}", "T0312"),
+    ] {
+        assert_eq!(node.post(path, body).code(), code, "{path} {body}");
+    }
+    assert_eq!(node.get(GROUP).status, 404);
+
+    publish(&node, &["ann"]);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let good = json!({"topic": "users", "offset": 0, "outcome": "ack"});
+    for bad in [
+        json!({"outcomes": [good, {"topic": "users", "offset": 7, "outcome": "ack"}]}).to_string(),
+        json!({"outcomes": [good, good]}).to_string(),
+        report(0, json!({"outcome": "skip", "emit": [{"topic": "a", "type": "a", "data": 1}]})),
+        report(0, json!({"outcome": "ack", "emit": [{"topic": "a", "type": "a b", "data": 1}]})),
+        report(0, json!({"outcome": "ack", "delay_ms": 5})),
+    ] {
+        assert_eq!(node.post(&lease, &bad).status, 422, "{bad}");
+    }
+    assert_eq!(node.post(&lease, "{}").json(), json!({"open": 1, "expires_in_ms": 600_000}));
+    assert_eq!(node.post(&lease, &ack(0)).status, 200);
+}
+
+/// The gateway is told to end while a lease is open. It must still take the report, or the event would repeat.
+#[test]
+fn a_draining_node_ends_waiting_requests_and_takes_reports() {
+    let mut node = served();
+    publish(&node, &["ann"]);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| node.post(LEASE, ONE_EVENT));
+        wait_for_group(&node, "workers", &json!(2));
+        assert_eq!(node.post("/v1/nodes/n1/drain", "{}").status, 202);
+        assert_eq!(waiting.join().unwrap().code(), "T0126");
+    });
+    node.end();
+    assert_eq!(node.post(&lease, "{}").json()["open"], 1);
+    assert_eq!(node.post(&lease, &ack(0)).json()["open"], 0);
+    let group = GroupName::new("mail").unwrap();
+    let lag = || node.services_runtime.block_on(node.admin.group(&group)).unwrap().lag;
+    assert!((0..6_000).any(|_| lag() == 0 || pause()));
+}
+
+/// The nodes need no token, and the credential is created and revoked at another node than the client's.
+#[test]
+fn a_credential_allows_only_its_groups_and_topics_until_it_is_revoked() {
+    let nodes = Served::start_cluster();
+    for topic in ["users", "mails"] {
+        assert_eq!(nodes[0].post("/v1/topics", &json!({"name": topic}).to_string()).status, 201);
+    }
+    publish(&nodes[0], &["ann"]);
+    nodes[0].post("/v1/groups/audit/lease", r#"{"topics":["mails"],"wait_ms":0}"#);
+    let consume = json!({"mail": ["users"], "audit": ["users"]});
+    let create = json!({"name": "mail", "consume": consume, "publish": ["mails"]}).to_string();
+    let secret =
+        nodes[0].post("/v1/credentials", &create).json()["secret"].as_str().unwrap().to_owned();
+    let ask_with = |secret: &str, node: usize, (method, path): (&str, &str), body: &str| {
+        let headers =
+            format!("content-type: application/json\r\nauthorization: Bearer {secret}\r\n");
+        nodes[node].ask(method, path, &headers, body)
+    };
+    let post = |node, path: &str, body: &str| ask_with(&secret, node, ("POST", path), body);
+
+    let (lease, _) = leased(&post(1, LEASE, ONE_EVENT));
+    let event = r#"{"type":"a.v1","data":1}"#;
+    let emit = |topic| {
+        report(0, json!({"outcome": "ack", "emit": [{"topic": topic, "type": "a", "data": 1}]}))
+    };
+    for (route, body, reason) in [
+        (("POST", EVENTS), event, "may not publish to the topic users"),
+        (("POST", &lease), &emit("users"), "may not publish to the topic users"),
+        (("POST", LEASE), r#"{"topics":["mails"]}"#, "may not read the topic mails"),
+        (("POST", "/v1/groups/audit/lease"), ONE_EVENT, "may not read the topic mails"),
+        (("POST", "/v1/groups/other/lease"), ONE_EVENT, "may not join the group other"),
+        (("POST", "/v1/leases/1.ab.other"), "{}", "may not join the group other"),
+        (("GET", "/v1/groups/other"), "", "may not join the group other"),
+        (("DELETE", GROUP), "", "token of an operator"),
+        (("GET", EVENTS), "", "token of an operator"),
+        (("POST", "/v1/credentials"), &create, "token of an operator"),
+        (("GET", "/metrics"), "", "token of an operator"),
+    ] {
+        let refused = ask_with(&secret, 2, route, body);
+        assert!(refused.code() == "T0218" && refused.text().contains(reason), "{}", refused.text());
+    }
+    assert_eq!(post(2, "/v1/topics/mails/events", event).status, 201);
+    assert_eq!(post(2, &lease, &emit("mails")).status, 200);
+    assert!((0..3).all(|node| ask_with(&secret, node, ("GET", GROUP), "").status == 200));
+    for wrong in [format!("tidings:mail:{}", "0".repeat(64)), "tidings:mail".to_owned()] {
+        assert_eq!(ask_with(&wrong, 1, ("GET", GROUP), "").code(), "T0212");
+    }
+
+    wait_for_group(&nodes[0], "workers", &json!(0));
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| post(1, LEASE, ONE_EVENT));
+        wait_for_group(&nodes[0], "workers", &json!(1));
+        assert_eq!(nodes[0].ask("DELETE", "/v1/credentials/mail", "", "").status, 200);
+        assert_eq!(post(2, "/v1/topics/mails/events", event).code(), "T0212");
+        assert_eq!(waiting.join().unwrap().code(), "T0212");
+    });
+}

@@ -1,0 +1,183 @@
+//! Leases: consumers outside the process take the events of a group, and report their outcomes.
+//!
+//! ```text
+//!   client ── lease ──▶ any node ── "I have free workers" ──▶ leader
+//!          ◀─ events ──          ◀────────── Deliver ────────
+//!          ── report ─▶          ─────────── Report ────────▶
+//! ```
+//!
+//! The node that gets a request joins the group as an ordinary member, whose workers exist only while requests
+//! wait or leases are open. So order, retries, dead letters, drains and changes of the leader work as for a
+//! Rust service, and no event waits at a node without a client.
+
+mod request;
+
+mod lease_table;
+
+mod client_worker;
+
+mod group_task;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tidings_state::StateMachine;
+use tidings_types::effect::CommandReply;
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::limits::CALL_TIMEOUT;
+use tidings_types::name::{GroupName, TopicName};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
+
+use crate::error::CommandError;
+use crate::handle::NodeHandle;
+pub use crate::leases::request::{
+    EventOutcome, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome,
+    WAITING_REQUESTS_MAX,
+};
+use crate::leases::request::{Reply, Request};
+
+/// The requests that may be queued for the task of one group: at least one for each connection.
+const QUEUED_REQUESTS_MAX: usize = 4_096;
+
+/// The leases of one node. A node must have only one such value, which is cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Leases {
+    node: NodeHandle,
+    /// The groups that have clients here, each with the queue of its task.
+    groups: Arc<watch::Sender<BTreeMap<GroupName, Sender<Request>>>>,
+}
+
+impl Leases {
+    pub fn new(node: NodeHandle) -> Self {
+        Self { node, groups: Arc::default() }
+    }
+
+    /// Waits for events of a group, which is created or subscribed to the topics if necessary. Returns `None` if
+    /// no event came in time. The events can be of any topic that the group reads.
+    ///
+    /// # Errors
+    /// No event was leased.
+    pub async fn lease(
+        &self,
+        name: &GroupName,
+        topics: &[TopicName],
+        terms: LeaseTerms,
+    ) -> Result<Option<Lease>, LeaseError> {
+        if self.node.shared.is_draining() {
+            return Err(LeaseError::Draining);
+        }
+        if name.owner().is_some() || self.is_of_service(name) {
+            return Err(LeaseError::GroupOfService { group: name.clone() });
+        }
+        let group = self.subscribe(name, topics).await?;
+        let leased = self.ask(name, |reply| Request::Lease { group, terms, reply });
+        // Only a node that cannot join the group needs longer.
+        let leased = timeout(terms.wait + CALL_TIMEOUT, leased).await;
+        leased.unwrap_or(Err(CommandError::NotProposed.into()))
+    }
+
+    /// The events of a lease of this node that have no outcome yet.
+    ///
+    /// # Errors
+    /// [`LeaseError::Ended`] if this node has no such lease.
+    pub async fn open_events(&self, lease: &LeaseId) -> Result<Vec<LeasedEvent>, LeaseError> {
+        self.ask(&lease.group, |reply| Request::OpenEvents { number: lease.number, reply }).await
+    }
+
+    /// Takes outcomes, and extends a lease of this node. It returns before the outcomes are committed: the node
+    /// keeps them until then, also across a change of the leader.
+    ///
+    /// # Errors
+    /// No outcome was applied.
+    pub async fn report(
+        &self,
+        lease: &LeaseId,
+        outcomes: Vec<EventOutcome>,
+    ) -> Result<LeaseState, LeaseError> {
+        let number = lease.number;
+        self.ask(&lease.group, |reply| Request::Report { number, outcomes, reply }).await
+    }
+
+    /// Waits until a draining node has no open lease. Returns at once if the node does not drain.
+    pub async fn drained(&self) {
+        if self.node.shared.is_draining() {
+            // This fails only without a sender, and `self` has one.
+            let _ = self.groups.subscribe().wait_for(BTreeMap::is_empty).await;
+        }
+    }
+
+    fn is_of_service(&self, name: &GroupName) -> bool {
+        // The task of a group is listed here for longer than it is in the registry.
+        let groups = self.groups.borrow();
+        !groups.contains_key(name) && self.node.shared.registry.read(|all| all.contains_key(name))
+    }
+
+    async fn subscribe(
+        &self,
+        name: &GroupName,
+        topics: &[TopicName],
+    ) -> Result<GroupId, LeaseError> {
+        let node = &self.node;
+        let is_at_broker =
+            |it: &&TopicName| node.store().is_some_and(|s| s.address_of(it).is_some());
+        if let Some(topic) = topics.iter().find(is_at_broker) {
+            return Err(LeaseError::AtBroker { topic: topic.clone() });
+        }
+        let (name, topics) = (name.clone(), topics.to_vec());
+        let wanted = (name.clone(), topics.clone());
+        let found = node.read_state(move |state| subscribed(state, &wanted.0, &wanted.1));
+        if let Some(group) = found.await.map_err(CommandError::from)? {
+            return Ok(group);
+        }
+        node.catch_up().await?;
+        if let Some(topic) = topics.iter().find(|it| node.publisher.known_topic(it).is_none()) {
+            return Err(LeaseError::NoSuchTopic { topic: topic.clone() });
+        }
+        // A client takes every type, and the group must remember the types that Rust services have declared.
+        let (start, types) = (GroupStart::Earliest, DeclaredTypes::Add(Vec::new()));
+        match node.run(Command::CreateGroup { name, topics, start, types }).await? {
+            CommandReply::Group(group) => Ok(group),
+            _ => Err(CommandError::Unknown.into()),
+        }
+    }
+
+    async fn ask<T>(
+        &self,
+        name: &GroupName,
+        request: impl FnOnce(Reply<T>) -> Request,
+    ) -> Result<T, LeaseError> {
+        let (reply, result) = oneshot::channel();
+        let (request, mut queued) = (request(reply), Ok(()));
+        // Under the lock, so that the task cannot end between the lookup and the request.
+        self.groups.send_if_modified(|groups| {
+            if matches!(request, Request::Lease { .. }) {
+                groups.entry(name.clone()).or_insert_with(|| self.start_task(name));
+            }
+            queued = groups.get(name).map_or(Ok(()), |queue| queue.try_send(request).map_err(drop));
+            false
+        });
+        queued.map_err(|()| LeaseError::TooManyRequests { group: name.clone() })?;
+        // A request is dropped only if the node has no lease of the group.
+        result.await.unwrap_or(Err(LeaseError::Ended))
+    }
+
+    fn start_task(&self, name: &GroupName) -> Sender<Request> {
+        let (queue, requests) = channel(QUEUED_REQUESTS_MAX);
+        let (groups, own) = (Arc::clone(&self.groups), name.clone());
+        let try_end = move |requests: &Receiver<Request>| {
+            groups.send_if_modified(|groups| requests.is_empty() && groups.remove(&own).is_some())
+        };
+        self.node.core().spawn(group_task::run(self.node.clone(), name.clone(), requests, try_end));
+        queue
+    }
+}
+
+/// The id of a group, if it exists and reads all these topics.
+fn subscribed(state: &StateMachine, name: &GroupName, topics: &[TopicName]) -> Option<GroupId> {
+    let group = state.group(name)?.id;
+    let read: Vec<_> = state.group_topics(group)?.1.collect();
+    topics.iter().all(|it| state.topic_id(it).is_some_and(|id| read.contains(&id))).then_some(group)
+}
