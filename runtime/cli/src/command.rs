@@ -13,6 +13,8 @@ mod certs;
 
 mod config;
 
+mod consume;
+
 mod credential;
 
 mod dead;
@@ -100,6 +102,7 @@ pub(crate) enum Command {
     Publish(publish::Args),
     /// Print events of one or more topics, by default only new ones
     Tail(tail::Args),
+    Consume(consume::Args),
     /// Show where an event is stored and how each group handled it
     Event(event::Args),
     /// Topics: list, show, create
@@ -171,6 +174,7 @@ impl Command {
             Self::Attached(args) => detached::run_attached(args),
             Self::Publish(args) => wait_for(publish::run(context, args)),
             Self::Tail(args) => wait_for(tail::run(context, args)),
+            Self::Consume(args) => wait_for(consume::run(context, args)),
             Self::Event(args) => wait_for(event::run(context, args)),
             Self::Topic(command) => wait_for(topic::run(context, command)),
             Self::Group(command) => wait_for(group::run(context, command)),

@@ -1,0 +1,218 @@
+//! `tidings consume`: runs a command for each event of a consumer group, through the two routes for leases.
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::process::CommandExt;
+use std::pin::pin;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use tidings_client::{ClientError, JSON, NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_config::quantity::parse_duration;
+use tidings_types::layout::acks::cut_message;
+use tidings_types::seam::millis;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+/// The exit code that makes an event a dead letter: `EX_DATAERR` of `sysexits.h`.
+const EXIT_DEAD_LETTER: i32 = 65;
+/// How long one request waits for an event. A signal takes effect when the request has ended, because a
+/// cancelled request could lose a lease that is already on its way.
+const WAIT: Duration = Duration::from_secs(1);
+/// The pause before a failed request is sent again.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// This many heartbeats fit into one lease.
+const HEARTBEATS_PER_LEASE: u32 = 3;
+
+/// Run a command for each event of a consumer group
+///
+/// The command gets the event as one line of JSON on standard input. Exit code 0 acknowledges the event, and 65
+/// makes it a dead letter. After any other exit code it is retried, with the last line of standard error as its
+/// error. Start several consumers to handle several keys at once. After SIGTERM or Ctrl-C the running command
+/// finishes; a second signal leaves at once.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Name of the consumer group; it is created if it does not exist
+    group: String,
+    /// Topic that the group reads; can be repeated
+    #[arg(long = "topic", required = true, value_name = "TOPIC")]
+    topics: Vec<String>,
+    /// Time after which the event of a consumer that has died is retried
+    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = parse_duration)]
+    lease: Duration,
+    /// Stop after this many events
+    #[arg(short, long, value_name = "N")]
+    number: Option<u64>,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Leased {
+    #[serde(default)]
+    lease: String,
+    events: Vec<Box<RawValue>>,
+}
+
+#[derive(Deserialize)]
+struct Position {
+    topic: String,
+    offset: u64,
+}
+
+struct Consumer<'a> {
+    context: &'a Context,
+    client: NodeClient,
+    args: Args,
+}
+
+pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
+    let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    let mut n_left = args.number.unwrap_or(u64::MAX);
+    let consumer = Consumer { context, client: context.client()?, args };
+    let (mut last_error, mut is_stopping) = (String::new(), false);
+    context.output.hint("waiting for events; press Ctrl-C to stop");
+    while 0 < n_left && !is_stopping {
+        let mut turn = pin!(consumer.handle_next(&mut last_error));
+        n_left -= loop {
+            tokio::select! {
+                has_handled = &mut turn => break u64::from(has_handled?),
+                () = next_signal(&mut signals) => if std::mem::replace(&mut is_stopping, true) {
+                    context.output.hint("stopped at once; an unfinished event is retried");
+                    std::process::exit(0);
+                } else {
+                    context.output.hint("stopping after the current event");
+                },
+            }
+        };
+    }
+    Ok(())
+}
+
+async fn next_signal([terminate, interrupt]: &mut [Signal; 2]) {
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+}
+
+impl Consumer<'_> {
+    /// Asks for one event, and handles it. Returns whether there was one.
+    async fn handle_next(&self, last_error: &mut String) -> Result<bool, CliError> {
+        let Args { group, topics, lease, .. } = &self.args;
+        let body = json!({"topics": topics, "wait_ms": millis(WAIT), "lease_ms": millis(*lease)});
+        let path = format!("/v1/groups/{}/lease", segment(group));
+        let leased: Leased = match self.client.post(&path, JSON, body.to_string()).await {
+            Ok(leased) => leased,
+            Err(error) if is_temporary(&error) => {
+                if std::mem::replace(last_error, error.to_string()) != *last_error {
+                    self.context.output.hint(&format!("{error}; trying again"));
+                }
+                sleep(RETRY_DELAY).await;
+                return Ok(false);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        last_error.clear();
+        let Some(event) = leased.events.first() else { return Ok(false) };
+        self.handle(&format!("/v1/leases/{}", segment(&leased.lease)), event).await?;
+        Ok(true)
+    }
+
+    async fn handle(&self, lease: &str, event: &RawValue) -> Result<(), CliError> {
+        let Position { topic, offset } = serde_json::from_str(event.get()).map_err(|error| {
+            let server = self.client.url().to_owned();
+            ClientError::NotUnderstood { server, reason: error.to_string() }
+        })?;
+        // Line breaks in JSON are white space, because strings escape them.
+        let line = event.get().replace(['\n', '\r'], " ") + "\n";
+        let ended = tokio::select! {
+            ended = run_command(&self.args.command, line) => ended,
+            never = self.send_heartbeats(lease) => match never {},
+        };
+        let mut outcome = match &ended {
+            Ok((status, _)) if status.success() => json!({"outcome": "ack"}),
+            Ok((status, error)) if status.code() == Some(EXIT_DEAD_LETTER) => {
+                json!({"outcome": "dead_letter", "error": error})
+            }
+            Ok((_, error)) => json!({"outcome": "retry", "error": error}),
+            // The event is not the cause, so it keeps its attempts.
+            Err(error) => json!({"outcome": "retry", "error": error.to_string(), "delay_ms": 0}),
+        };
+        if let Some(fields) = outcome.as_object_mut() {
+            fields.insert("topic".to_owned(), topic.as_str().into());
+            fields.insert("offset".to_owned(), offset.into());
+        }
+        if let Err(error) = self.report(lease, &[outcome]).await {
+            self.context.output.hint(&format!("{topic}@{offset} may be delivered again: {error}"));
+        }
+        let program = self.args.command.first().cloned().unwrap_or_default();
+        let not_run = |error| format!("the command cannot be run: {error}");
+        ended
+            .map(drop)
+            .map_err(|error| CliError::File { path: program.into(), reason: not_run(error) })
+    }
+
+    async fn send_heartbeats(&self, lease: &str) -> std::convert::Infallible {
+        loop {
+            sleep(self.args.lease / HEARTBEATS_PER_LEASE).await;
+            // If the lease is lost, the report of the outcome says so.
+            let _ = self.report(lease, &[]).await;
+        }
+    }
+
+    /// Repeats a report until it arrives, or until the lease must have expired.
+    async fn report(&self, lease: &str, outcomes: &[Value]) -> Result<(), ClientError> {
+        let (body, began) = (json!({"outcomes": outcomes}).to_string(), Instant::now());
+        loop {
+            match self.client.post::<Value>(lease, JSON, body.clone()).await {
+                Err(error) if is_temporary(&error) && began.elapsed() < self.args.lease => {
+                    sleep(RETRY_DELAY).await;
+                }
+                reported => return reported.map(drop),
+            }
+        }
+    }
+}
+
+/// Whether the same request may succeed later, for example after the restart of a node.
+fn is_temporary(error: &ClientError) -> bool {
+    match error {
+        ClientError::Refused(problem) => problem.status == 429 || 500 <= problem.status,
+        ClientError::NotUnderstood { .. } => false,
+        _ => true,
+    }
+}
+
+/// Returns the exit status, and the last line of standard error or else the status as text.
+async fn run_command(words: &[String], input: String) -> io::Result<(ExitStatus, String)> {
+    let (program, arguments) = words.split_first().expect("the command is a required argument");
+    let mut command = Command::new(program);
+    // In a process group of its own, the command does not get the Ctrl-C that is meant for the consumer.
+    command.args(arguments).stdin(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+    let mut child = command.spawn()?;
+    let mut stdin = child.stdin.take().expect("it is piped");
+    // A command need not read its input.
+    drop(spawn_blocking(move || stdin.write_all(input.as_bytes())));
+    spawn_blocking(move || wait_for_exit(child)).await?
+}
+
+fn wait_for_exit(mut child: Child) -> io::Result<(ExitStatus, String)> {
+    let mut last_line = None;
+    for line in BufReader::new(child.stderr.take().expect("it is piped")).split(b'\n') {
+        let line = String::from_utf8_lossy(&line?).into_owned();
+        // The outcome does not depend on whether anybody reads these lines.
+        let _ = writeln!(io::stderr(), "{line}");
+        if !line.trim().is_empty() {
+            last_line = Some(cut_message(line.trim()).to_owned());
+        }
+    }
+    let status = child.wait()?;
+    Ok((status, last_line.unwrap_or_else(|| format!("the command ended with {status}"))))
+}
