@@ -24,6 +24,7 @@ mod harness;
 
 mod brokers;
 mod cluster;
+mod consumers;
 mod deployment;
 mod disk_faults;
 mod handlers;

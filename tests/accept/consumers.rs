@@ -1,0 +1,222 @@
+//! Consumers in other languages, and the HTTP API as their tools see it: with TLS, and with its OpenAPI document.
+//!
+//! The example in TypeScript needs Node.js 22.18, and the validator is `pip install openapi-spec-validator`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::harness::*;
+
+const N_KEYS: u64 = 20;
+
+/// An example service: its interpreter, its file and its group.
+type Example = (&'static str, &'static str, &'static str);
+
+const PYTHON: Example = ("python3", "services/welcome-python/welcome.py", "welcome-py");
+const TYPESCRIPT: Example = ("node", "services/welcome-typescript/welcome.mts", "welcome-ts");
+
+fn can_run_typescript() -> bool {
+    if !is_installed("node") {
+        return false;
+    }
+    let feature = Command::new("node").args(["-p", "process.features.typescript"]).text();
+    let can_run = feature.trim() == "strip";
+    if !can_run {
+        skip("this Node.js cannot run TypeScript; version 22.18 can");
+    }
+    can_run
+}
+
+/// The number of a sign-up is in its address.
+fn sign_up(n: u64) -> Value {
+    json!({"type": "user.signed_up.v1", "key": (n % N_KEYS).to_string(), "data": {"email": n.to_string()}})
+}
+
+fn welcomed(log: &Path) -> Vec<u64> {
+    text_of(log).lines().filter_map(|line| line.strip_prefix("welcome ")?.parse().ok()).collect()
+}
+
+/// Checks that each key has seen all its events in order. Only the latest event of a key may be repeated.
+#[track_caller]
+fn assert_complete_and_in_order(name: &str, handled: &[u64], n_events: u64) {
+    let (mut latest, mut n_out_of_order) = (BTreeMap::new(), 0);
+    for &n in handled {
+        let before = latest.insert(n % N_KEYS, n);
+        let is_next = before.map_or(n < N_KEYS, |before| n == before || n == before + N_KEYS);
+        n_out_of_order += u64::from(!is_next);
+    }
+    let n_missing = (0..n_events).filter(|n| !handled.contains(n)).count();
+    let n_repeats = handled.len() + n_missing - n_events as usize;
+    println!(
+        "{name}: {n_events} events, missing {n_missing}, out of order {n_out_of_order}, repeats {n_repeats}"
+    );
+    assert_eq!((n_missing, n_out_of_order), (0, 0));
+}
+
+/// Runs an example with a credential of its own, and kills it while it works on each portion of events.
+fn survives_kills(
+    nodes: &impl Cli,
+    urls: &str,
+    (interpreter, file, group): Example,
+    (n_kills, n_per_kill): (u64, u64),
+) {
+    let folder = Folder::new();
+    let log = folder.join("consumer.log");
+    let created = nodes.run(&format!("credential create {group} --consume {group}=users"));
+    let start = || {
+        let mut command = Command::new(interpreter);
+        command.arg(file).env("TIDINGS_CLIENT__SERVER", urls);
+        command.env("TIDINGS_CLIENT__TOKEN", created["secret"].as_str().unwrap());
+        Process::start(command, log.clone())
+    };
+    nodes.run("topic create users");
+    for first in (0..n_kills).map(|n_killed| n_killed * n_per_kill) {
+        nodes.publish_all("users", (first..first + n_per_kill).map(sign_up)).unwrap();
+        let n_due = welcomed(&log).len() + n_per_kill as usize / 4;
+        start().wait_until(secs(60), || n_due <= welcomed(&log).len());
+    }
+    let _consumer = start();
+    becomes(secs(120), json!(0), || nodes.run(&format!("group show {group}"))["lag"].clone());
+    assert_complete_and_in_order(group, &welcomed(&log), n_kills * n_per_kill);
+}
+
+fn node_with_sign_ups(n_events: u64) -> Node {
+    let node = Node::started(tidings("serve"));
+    node.run("topic create users");
+    node.post_events("users", (0..n_events).map(sign_up)).unwrap();
+    node
+}
+
+fn survives_one_kill(example: Example) {
+    let node = Node::started(tidings("serve"));
+    survives_kills(&node, &format!("http://127.0.0.1:{}", node.port), example, (1, 400));
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_python_example_survives_a_kill() {
+    if is_installed("python3") {
+        survives_one_kill(PYTHON);
+    }
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_typescript_example_survives_a_kill() {
+    if can_run_typescript() {
+        survives_one_kill(TYPESCRIPT);
+    }
+}
+
+mod release {
+    use super::*;
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn both_examples_survive_ten_kills_on_three_nodes() {
+        if !is_installed("python3") || !can_run_typescript() {
+            return;
+        }
+        for example in [PYTHON, TYPESCRIPT] {
+            let cluster = Cluster::started(&[RELAXED]);
+            survives_kills(&cluster, &cluster.at(&NODES).0.join(","), example, (10, 200));
+        }
+    }
+}
+
+/// `tidings consume` with a shell script, which runs in the folder of the node.
+fn consume(node: &Node, flags: &str, script: &str) -> Process {
+    let mut command = node.command(&format!("consume shell --topic users {flags} -- sh -c"));
+    command.arg(script).current_dir(node.folder.path());
+    Process::start(command, node.folder.join("consume.log"))
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_exit_code_of_a_command_is_its_outcome() {
+    let node = node_with_sign_ups(2);
+    let script = r#"read -r event; case $event in
+        *'"attempt":1,"offset":0,'*) exit 1;;
+        *'"offset":1,'*) echo first >&2; echo no address >&2; exit 65;;
+        *) echo "$event" >>handled;; esac"#;
+    assert!(consume(&node, "-n 3", script).wait(secs(60)).success());
+    node.wait_until_settled();
+    let handled: Value = serde_json::from_str(&text_of(node.folder.join("handled"))).unwrap();
+    assert_eq!([&handled["attempt"], &handled["data"]["email"]], [&json!(2), &json!("0")]);
+    assert_eq!(node.json("/v1/groups/shell/dead/users/1")["message"], "no address");
+}
+
+/// The command is held while first the node and then the consumer get SIGTERM. Nothing may be repeated.
+#[test]
+#[ignore = "acceptance"]
+fn restarts_of_the_node_and_of_the_consumer_repeat_nothing() {
+    let mut node = node_with_sign_ups(3);
+    let (started, open) = (node.folder.join("started"), node.folder.join("open"));
+    let n_started = || text_of(&started).lines().count();
+    let script =
+        "cat >>started; for _ in $(seq 3000); do rm open 2>/dev/null && exit; sleep 0.02; done";
+    let mut consumer = consume(&node, "", script);
+    consumer.wait_until(secs(60), || n_started() == 1);
+    signal(node.process().pid(), Signal::TERM);
+    becomes(secs(30), 503, || node.get("/readyz").unwrap().status);
+    std::fs::write(&open, "").unwrap();
+    assert!(node.process().wait(secs(30)).success());
+
+    node.start(tidings("serve"));
+    consumer.wait_until(secs(60), || n_started() == 2);
+    signal(consumer.pid(), Signal::TERM);
+    consumer.wait_until(secs(30), || {
+        text_of(node.folder.join("consume.log")).contains("stopping after")
+    });
+    std::fs::write(&open, "").unwrap();
+    assert!(consumer.wait(secs(30)).success());
+    becomes(secs(30), json!(1), || node.json("/v1/groups/shell")["lag"].clone());
+    assert_eq!(n_started(), 2);
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn heartbeats_keep_the_lease_of_a_slow_command() {
+    let node = node_with_sign_ups(1);
+    assert!(consume(&node, "-n 1 --lease 4s", "sleep 5").wait(secs(60)).success());
+    node.wait_until_settled();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_api_speaks_tls_to_clients_that_trust_its_certificate() {
+    let mut node = Node::new();
+    let [own, foreign] = ["own", "foreign"].map(|name| {
+        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let key = node.folder.write(&format!("{name}.key"), made.signing_key.serialize_pem());
+        (node.folder.write(&format!("{name}.crt"), made.cert.pem()), key)
+    });
+    let serve = |key: &Path| {
+        let mut command = tidings("serve");
+        command.env("TIDINGS_HTTP__TLS_CERT", &own.0).env("TIDINGS_HTTP__TLS_KEY", key);
+        command
+    };
+    assert_eq!(node.spawn(serve(&foreign.1)).wait(secs(30)).code(), EXIT_REFUSED);
+
+    let servers = Servers(vec![format!("https://127.0.0.1:{}", node.port)]);
+    let create = |authority: &Path| {
+        servers.command("topic create t").env("TIDINGS_CLIENT__CA_FILE", authority).try_text()
+    };
+    node.spawn(serve(&own.1)).wait_until(secs(60), || create(&own.0).is_ok());
+    assert_contains(&create(&foreign.0).unwrap_err(), "invalid peer certificate");
+    assert!(node.get("/livez").is_err(), "plain HTTP must not be answered");
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_openapi_document_is_valid() {
+    if is_installed("openapi-spec-validator") {
+        let node = Node::started(tidings("serve"));
+        let document = node.folder.write("openapi.json", node.text("/v1/openapi.json"));
+        Command::new("openapi-spec-validator").args(["--schema", "3.1"]).arg(document).text();
+    }
+}
