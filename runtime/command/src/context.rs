@@ -1,10 +1,10 @@
 //! The context that every command gets: global flags, output and configuration.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use tidings::node::Running;
 use tidings_client::NodeClient;
 use tidings_client::launcher::cluster::{Cluster, DEFAULT_DIR};
 use tidings_config::config::Config;
@@ -109,10 +109,12 @@ impl Context {
     }
 
     /// Output of a command that runs a node: the commands that it suggests must reach that node.
-    pub fn output_of_node(&self, addr: SocketAddr) -> Output {
-        let mut config = Config::default();
-        (config.http.address, config.http.port) = (addr.ip(), addr.port());
-        self.output_of_servers(&config.server_urls())
+    pub fn output_of_node(&self, running: &Running) -> Output {
+        let (addr, mut url) = (running.addr(), running.url());
+        if addr.ip().is_unspecified() {
+            url = url.replace(&addr.to_string(), &format!("127.0.0.1:{}", addr.port()));
+        }
+        self.output_of_servers(&[url])
     }
 
     /// Output of a command that starts nodes, with their URLs.

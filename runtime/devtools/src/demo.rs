@@ -95,7 +95,7 @@ async fn demo(context: &Context, args: Args, config: Config) -> Result<(), CliEr
     let node = tidings_users::add_to(node);
     let node = tidings_analytics::add_to(tidings_notifications::add_to(node));
     let (running, duration) = process::start(node).await?;
-    let output = &context.output_of_node(running.addr());
+    let output = &context.output_of_node(&running);
     welcome(output, &config, &running, duration, args.rate);
     if args.open {
         open_browser(output, &process::url(&running));

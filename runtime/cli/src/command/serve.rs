@@ -48,7 +48,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
             return Ok(());
         }
         let (url, ready_ms) = (process::url(&running), began.elapsed().as_millis() as u64);
-        let output = &context.output_of_node(running.addr());
+        let output = &context.output_of_node(&running);
         output.hint(&format!(
             "tidings {}   node {node}   data: {data_dir}\n  events   {url}/v1/topics     metrics  \
              {url}/metrics\nready in {ready_ms} ms.",
