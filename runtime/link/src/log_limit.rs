@@ -32,6 +32,12 @@ impl<K: Ord> LogLimit<K> {
     }
 }
 
+impl<K: Ord> Default for LogLimit<K> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -42,11 +48,5 @@ mod tests {
         assert!(limit.is_due(0));
         assert!(!limit.is_due(0));
         assert_eq!((0..1_000).filter(|line| limit.is_due(*line)).count(), LINES_MAX - 1);
-    }
-}
-
-impl<K: Ord> Default for LogLimit<K> {
-    fn default() -> Self {
-        Self::new()
     }
 }

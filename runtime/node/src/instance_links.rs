@@ -42,6 +42,7 @@ impl InstanceLink {
 
 /// The news of one link, for the PubSub actor. `Up` comes first and `Down` last.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent")]
 pub(crate) enum InstanceEvent {
     Up,
     /// The permit counts the bytes that wait in the actor's mailbox.

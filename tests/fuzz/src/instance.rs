@@ -86,6 +86,7 @@ pub fn run(bytes: &[u8]) {
 }
 
 /// Named inputs that reach each action, and a group with possible poison events.
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let id = Token::new(1);
     let checkpoint =
@@ -375,7 +376,7 @@ impl Attacker<'_> {
     }
 
     fn wait(&mut self) {
-        let (n_ticks, pings) = (self.byte() % 32, self.byte() % 2 == 0);
+        let (n_ticks, pings) = (self.byte() % 32, self.byte().is_multiple_of(2));
         (0..n_ticks).for_each(|_| self.tick(pings));
     }
 
@@ -385,7 +386,7 @@ impl Attacker<'_> {
     }
 
     fn break_link(&mut self) {
-        let comes_back = self.byte() % 2 == 0;
+        let comes_back = self.byte().is_multiple_of(2);
         self.platform.break_link(self.id, comes_back);
     }
 

@@ -284,7 +284,7 @@ mod tests {
     /// Runs one side. Its result has the messages that it has received.
     fn run(stream: DuplexStream) -> (Sender, JoinHandle<(End, Vec<Bytes>)>) {
         let (sender, outbound) = channel();
-        let running = tokio::spawn(async {
+        let running = tokio::runtime::Handle::current().spawn(async {
             let mut received = Vec::new();
             let receive = |body| {
                 received.push(body);

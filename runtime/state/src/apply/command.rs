@@ -23,6 +23,7 @@ use crate::subscription::Subscription;
 
 /// Applies a command section that starts at `at` in its entry's data. A refused command changes
 /// nothing.
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub(super) fn apply(
     state: &mut StateMachine,
     at: u32,
