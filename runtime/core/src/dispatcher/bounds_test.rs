@@ -1,11 +1,12 @@
 //! The limits of the dispatcher, each under the load that reaches it.
 
-use tidings_types::id::{TopicId, WorkerId};
+use tidings_types::id::{NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::{Command, DeadReason};
 use tidings_types::limits::{GROUP_DEAD_LETTERS_MAX, GROUP_IN_FLIGHT_EVENTS_MAX};
 
 use crate::backlog::WaitReason;
+use crate::declaration::Declaration;
 use crate::dispatcher::driver_test::World;
 use crate::output::{Notice, PauseReason};
 
@@ -161,4 +162,35 @@ fn transactions_that_cannot_be_published_become_dead_letters() {
     assert!(dead_letters.iter().all(|dead_letter| dead_letter.reason == DeadReason::Fatal));
     let view = world.state.groups().next().unwrap();
     assert_eq!(view.subscriptions[0].lag, 0);
+}
+
+/// Only a busy canary handles the type, so its events fill the cache. The next event must not be read, dropped
+/// for lack of room, and read again for ever.
+#[test]
+fn events_that_wait_for_a_canary_are_not_read_again_and_again() {
+    let mut world = World::with_nodes(7, 1, 2);
+    (world.is_strict, world.payload_bytes) = (false, 2_000);
+    world.set_pools(200_000, 10_000);
+    let (group, topic) = (world.groups[0], world.topics[0]);
+    for (node, event_type) in [(1, "t.v1"), (2, "old.v1")] {
+        let declaration =
+            Declaration { handled: Some([event_type.to_owned()].into()), ..Declaration::default() };
+        world.declare(NodeId::new(node), group, declaration);
+    }
+    world.lead();
+    world.heal();
+    world.transfer_all();
+    for key in 0..200 {
+        world.publish_keyed(topic, &[key.to_string()]);
+    }
+    for _ in 0..20 {
+        for _ in 0..1_000 {
+            world.reply_to_read(false);
+        }
+        assert!(world.reads.is_empty(), "the dispatcher keeps reading {:?}", world.reads);
+        world.transfer_all();
+        world.work_and_report(group, WorkerId::new(0));
+        world.transfer_all();
+    }
+    assert!(10 <= world.started.len(), "the canary has handled events");
 }

@@ -414,8 +414,12 @@ impl World {
     }
 
     fn service_up(&mut self, node: NodeId, group: GroupId) {
+        self.declare(node, group, Declaration::default());
+    }
+
+    pub(super) fn declare(&mut self, node: NodeId, group: GroupId, declaration: Declaration) {
         self.call_member(node, |process, now, out| {
-            process.member.service_up(now, group, Declaration::default(), out);
+            process.member.service_up(now, group, declaration, out);
         });
     }
 

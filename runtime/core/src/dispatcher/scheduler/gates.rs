@@ -75,7 +75,7 @@ impl Scheduler {
             return at(Queue::ReadyAt(found.member), order).filter(|_| is_accepted);
         }
         match (restriction, tracked.history().filter(|_| kind == AttemptKind::Retry)) {
-            (Some(it), _) if self.has_room_for(it, order) => at(Queue::ReadyFor(it), order),
+            (Some(it), _) if self.has_room_for(it, key, order) => at(Queue::ReadyFor(it), order),
             (Some(it), _) => at(Queue::Handler(it), order),
             // Other possible poison events wait for this event, so it goes first.
             (None, Some(history)) if 0 < history.n_crashes => at(Queue::Ready(kind), 0),
@@ -132,9 +132,14 @@ impl Scheduler {
     }
 
     /// Whether an event with this order may be ready for the members that accept its type.
-    fn has_room_for(&self, event_type: TypeId, order: u64) -> bool {
+    ///
+    /// The payloads of its own key do not count. The key was let in because there was room without them, and
+    /// would otherwise lose them and be let in again for ever.
+    fn has_room_for(&self, event_type: TypeId, key: KeyId, order: u64) -> bool {
         let (queues, ready) = (self.table.queues(), Queue::ReadyFor(event_type));
-        let has_room = queues.len(ready) < READY_FOR_TYPE_MAX && self.has_cache_room();
+        let n_bytes_max = self.budget.cache_bytes() + self.table.key(key).payload_bytes();
+        let has_room =
+            queues.len(ready) < READY_FOR_TYPE_MAX && self.events().cached().n_bytes < n_bytes_max;
         self.types.is_accepted(event_type)
             && (has_room || queues.last_rank(ready).is_none_or(|last| order <= last))
     }
