@@ -183,12 +183,12 @@ mod tests {
             [&MAGIC.to_le_bytes()[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
         };
         for len in [9, 12, 20, 56, 84] {
-            let refused = IdentityFile::decode(&with_format(5, len)).unwrap_err();
+            let refused = IdentityFile::decode(&with_format(6, len)).unwrap_err();
             assert!(matches!(refused, OpenError::DamagedFile { .. }), "{len}: {refused}");
         }
-        for (format, len) in [(1, 40), (2, 56), (3, 88), (4, 88), (6, 88)] {
+        for (format, len) in [(1, 40), (2, 56), (3, 88), (4, 88), (5, 88), (7, 88)] {
             let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();
-            assert!(matches!(refused, OpenError::OtherVersion { ours: 5, .. }), "{refused}");
+            assert!(matches!(refused, OpenError::OtherVersion { ours: 6, .. }), "{refused}");
         }
         for at in 0..bytes.len() {
             let mut other = bytes.clone();
