@@ -150,6 +150,24 @@ fn the_exit_code_of_a_command_is_its_outcome() {
     assert_eq!(node.json("/v1/groups/shell/dead/users/1")["message"], "no address");
 }
 
+/// The first command outlives its lease. The second leaves a process behind that keeps standard error open
+/// until the folder of the test is removed.
+#[test]
+#[ignore = "acceptance"]
+fn a_command_ends_with_its_lease_and_is_not_held_up_by_its_children() {
+    let mut node = node_with_sign_ups(1);
+    let script = r#"linger() { for _ in $(seq 1200); do [ -e started ] || break; sleep 0.1; done; }
+        if [ -e started ]; then linger & exit 0; fi
+        trap 'echo >signalled; exit 1' TERM; echo >started; linger"#;
+    let mut consumer = consume(&node, "--lease 6s", script);
+    consumer.wait_until(secs(60), || node.folder.join("started").exists());
+    signal(node.process().pid(), Signal::KILL);
+    node.process().wait(secs(30));
+    node.start(tidings("serve"));
+    consumer.wait_until(secs(60), || node.folder.join("signalled").exists());
+    becomes(secs(30), json!(0), || node.json("/v1/groups/shell")["lag"].clone());
+}
+
 /// The command is held while first the node and then the consumer get SIGTERM. Nothing may be repeated.
 #[test]
 #[ignore = "acceptance"]

@@ -2,10 +2,11 @@
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
-use std::pin::pin;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{ChildStderr, Command, ExitStatus, Stdio};
+use std::thread;
 use std::time::Duration;
 
+use rustix::process::{Pid, kill_process_group};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -16,8 +17,9 @@ use tidings_config::quantity::parse_duration;
 use tidings_types::layout::acks::cut_message;
 use tidings_types::seam::millis;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The exit code that makes an event a dead letter: `EX_DATAERR` of `sysexits.h`.
 const EXIT_DEAD_LETTER: i32 = 65;
@@ -26,6 +28,8 @@ const EXIT_DEAD_LETTER: i32 = 65;
 const WAIT: Duration = Duration::from_secs(1);
 /// The pause before a failed request is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How long standard error may stay open after the command has ended.
+const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
 /// This many heartbeats fit into one lease.
 const HEARTBEATS_PER_LEASE: u32 = 3;
 
@@ -34,7 +38,7 @@ const HEARTBEATS_PER_LEASE: u32 = 3;
 /// The command gets the event as one line of JSON on standard input. Exit code 0 acknowledges the event, and 65
 /// makes it a dead letter. After any other exit code it is retried, with the last line of standard error as its
 /// error. Start several consumers to handle several keys at once. After SIGTERM or Ctrl-C the running command
-/// finishes; a second signal leaves at once.
+/// finishes; a second signal ends it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Name of the consumer group; it is created if it does not exist
@@ -79,12 +83,14 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let (mut last_error, mut is_stopping) = (String::new(), false);
     context.output.hint("waiting for events; press Ctrl-C to stop");
     while 0 < n_left && !is_stopping {
-        let mut turn = pin!(consumer.handle_next(&mut last_error));
+        let mut turn = Box::pin(consumer.handle_next(&mut last_error));
         n_left -= loop {
             tokio::select! {
                 has_handled = &mut turn => break u64::from(has_handled?),
                 () = next_signal(&mut signals) => if std::mem::replace(&mut is_stopping, true) {
                     context.output.hint("stopped at once; an unfinished event is retried");
+                    // This signals the command. The runtime would wait for its threads.
+                    drop(turn);
                     std::process::exit(0);
                 } else {
                     context.output.hint("stopping after the current event");
@@ -134,7 +140,10 @@ impl Consumer<'_> {
         let line = event.get().replace(['\n', '\r'], " ") + "\n";
         let ended = tokio::select! {
             ended = run_command(&self.args.command, line) => ended,
-            never = self.send_heartbeats(lease) => match never {},
+            error = self.keep_lease(lease) => {
+                self.context.output.hint(&format!("{topic}@{offset} is delivered again, so its command gets SIGTERM: {error}"));
+                return Ok(());
+            }
         };
         let mut outcome = match &ended {
             Ok((status, _)) if status.success() => json!({"outcome": "ack"}),
@@ -159,11 +168,13 @@ impl Consumer<'_> {
             .map_err(|error| CliError::File { path: program.into(), reason: not_run(error) })
     }
 
-    async fn send_heartbeats(&self, lease: &str) -> std::convert::Infallible {
+    /// Sends heartbeats until the lease is lost.
+    async fn keep_lease(&self, lease: &str) -> ClientError {
         loop {
             sleep(self.args.lease / HEARTBEATS_PER_LEASE).await;
-            // If the lease is lost, the report of the outcome says so.
-            let _ = self.report(lease, &[]).await;
+            if let Err(error) = self.report(lease, &[]).await {
+                return error;
+            }
         }
     }
 
@@ -190,7 +201,8 @@ fn is_temporary(error: &ClientError) -> bool {
     }
 }
 
-/// Returns the exit status, and the last line of standard error or else the status as text.
+/// Returns the exit status, and the last line of standard error or else the status as text. If the future is
+/// dropped, the command gets SIGTERM: another consumer may have its event.
 async fn run_command(words: &[String], input: String) -> io::Result<(ExitStatus, String)> {
     let (program, arguments) = words.split_first().expect("the command is a required argument");
     let mut command = Command::new(program);
@@ -200,19 +212,38 @@ async fn run_command(words: &[String], input: String) -> io::Result<(ExitStatus,
     let mut stdin = child.stdin.take().expect("it is piped");
     // A command need not read its input.
     drop(spawn_blocking(move || stdin.write_all(input.as_bytes())));
-    spawn_blocking(move || wait_for_exit(child)).await?
+    let (stderr, (last_line, mut seen)) =
+        (child.stderr.take().expect("it is piped"), watch::channel(None));
+    // Not on the blocking pool, which the runtime waits for: a process that the command leaves behind can keep
+    // the pipe open.
+    thread::Builder::new().spawn(move || copy_errors(stderr, &last_line))?;
+    let mut running = RunningCommand(Some(Pid::from_child(&child)));
+    let status = spawn_blocking(move || child.wait()).await??;
+    running.0 = None;
+    let _ = timeout(LAST_LINES_WAIT, async { while seen.changed().await.is_ok() {} }).await;
+    let last_line = seen.borrow().clone();
+    Ok((status, last_line.unwrap_or_else(|| format!("the command ended with {status}"))))
 }
 
-fn wait_for_exit(mut child: Child) -> io::Result<(ExitStatus, String)> {
-    let mut last_line = None;
-    for line in BufReader::new(child.stderr.take().expect("it is piped")).split(b'\n') {
-        let line = String::from_utf8_lossy(&line?).into_owned();
+/// Signals the process group of a command when it is dropped, unless the command has ended.
+struct RunningCommand(Option<Pid>);
+
+impl Drop for RunningCommand {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // The command may have ended just now.
+            let _ = kill_process_group(group, rustix::process::Signal::TERM);
+        }
+    }
+}
+
+fn copy_errors(stderr: ChildStderr, last_line: &watch::Sender<Option<String>>) {
+    for line in BufReader::new(stderr).split(b'\n').map_while(Result::ok) {
+        let line = String::from_utf8_lossy(&line);
         // The outcome does not depend on whether anybody reads these lines.
         let _ = writeln!(io::stderr(), "{line}");
         if !line.trim().is_empty() {
-            last_line = Some(cut_message(line.trim()).to_owned());
+            last_line.send_replace(Some(cut_message(line.trim()).to_owned()));
         }
     }
-    let status = child.wait()?;
-    Ok((status, last_line.unwrap_or_else(|| format!("the command ended with {status}"))))
 }
