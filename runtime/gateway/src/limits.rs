@@ -52,6 +52,10 @@ pub const LEASE_WAIT_MS_DEFAULT: u64 = 20_000;
 pub const LEASE_MS: RangeInclusive<u64> = 1_000..=3_600_000;
 /// The default of that time.
 pub const LEASE_MS_DEFAULT: u64 = 30_000;
+/// The delay that a consumer can ask for before a retry: a day.
+pub const RETRY_DELAY_MS: RangeInclusive<u64> = 0..=86_400_000;
+/// The emitted events of one report. They inherit headers, so they can be much larger than the request.
+pub const REPORT_EMITTED_BYTES_MAX: usize = 4 << 20;
 /// How often the credential of a waiting request is checked again.
 pub const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -1,4 +1,4 @@
-//! Maps the ids of consumer groups to their names.
+//! Maps the ids of consumer groups to their names, and counts the removals of this process.
 
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
@@ -10,6 +10,7 @@ use tidings_types::name::GroupName;
 #[derive(Debug, Default)]
 pub(crate) struct GroupTable {
     names: RwLock<BTreeMap<GroupId, GroupName>>,
+    n_removals: RwLock<BTreeMap<GroupId, u64>>,
 }
 
 impl GroupTable {
@@ -22,6 +23,26 @@ impl GroupTable {
     /// Forgets a group that was removed.
     pub(crate) fn remove(&self, group: GroupId) {
         self.names.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        self.n_removals.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
+    }
+
+    /// This process was removed from a group, so the events that it holds no longer count.
+    pub(crate) fn count_removal(&self, group: GroupId) {
+        *self
+            .n_removals
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(group)
+            .or_default() += 1;
+    }
+
+    pub(crate) fn n_removals(&self, group: GroupId) -> u64 {
+        self.n_removals
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&group)
+            .copied()
+            .unwrap_or_default()
     }
 
     pub(crate) fn ids(&self) -> Vec<GroupId> {

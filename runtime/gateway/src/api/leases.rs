@@ -22,7 +22,7 @@ use crate::emit::Emitted;
 use crate::error_codes;
 use crate::limits::{
     CREDENTIAL_CHECK_INTERVAL, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT, LEASE_WAIT_MS,
-    LEASE_WAIT_MS_DEFAULT,
+    LEASE_WAIT_MS_DEFAULT, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS,
 };
 use crate::params::{PathParams, group, null_as_default};
 use crate::problem::Problem;
@@ -143,13 +143,20 @@ pub(crate) async fn report(
     let ReportBody { outcomes: bodies } = api.read_json(request).await?;
     let emits = bodies.iter().any(|body| !body.emit.is_empty());
     let open = if emits { api.leases().open_events(&lease).await? } else { Vec::new() };
-    let mut outcomes = Vec::new();
+    let (mut outcomes, mut n_emitted_bytes) = (Vec::new(), 0);
     for body in bodies {
         let emitted = body.emitted(&api, &lease, &open)?;
         for topic in emitted.topics() {
             caller.check(api.handle(), Action::Publish(topic.clone())).await?;
         }
         let emitted = emitted.seal(&lease.group, api.publisher()).await?;
+        n_emitted_bytes += emitted.iter().map(|section| section.len()).sum::<usize>();
+        if REPORT_EMITTED_BYTES_MAX < n_emitted_bytes {
+            let detail = format!(
+                "the emitted events exceed {REPORT_EMITTED_BYTES_MAX} bytes; send several reports"
+            );
+            return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
+        }
         let OutcomeBody { topic, offset, outcome, error, delay_ms, .. } = body;
         let error = error.unwrap_or_else(|| "the consumer gave no reason".to_owned());
         let outcome = match outcome {
@@ -202,6 +209,7 @@ impl OutcomeBody {
         if self.delay_ms.is_some() && self.outcome != OutcomeKind::Retry {
             return Err(Problem::new(error_codes::WRONG_SHAPE, "only a retry can have delay_ms"));
         }
+        within("delay_ms", self.delay_ms.unwrap_or_default(), RETRY_DELAY_MS)?;
         if !self.emit.is_empty() && self.outcome != OutcomeKind::Ack {
             return Err(Problem::new(error_codes::WRONG_SHAPE, "only an ack can have emit"));
         }

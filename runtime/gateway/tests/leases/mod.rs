@@ -241,3 +241,24 @@ fn a_credential_allows_only_its_groups_and_topics_until_it_is_revoked() {
         assert_eq!(waiting.join().unwrap().code(), "T0212");
     });
 }
+
+/// The leader removes a node that it has not heard from, and gives its events to other clients.
+#[test]
+fn a_removal_from_the_group_ends_the_leases_of_a_node() {
+    let nodes = Served::start_cluster();
+    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&nodes[0], &["ann"]);
+    let (lease, _) = leased(&nodes[0].post(LEASE, ONE_EVENT));
+    let too_late = report(0, json!({"outcome": "retry", "delay_ms": 86_400_001}));
+    assert_eq!(nodes[0].post(&lease, &too_late).status, 422);
+    let node = nodes[0].admin.node();
+    node.core().block_on(async {
+        let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
+        let (group, member, incarnation) = membership.unwrap();
+        node.run(Command::LeaveGroup { group, node: member, incarnation }).await.unwrap();
+    });
+    assert!(
+        (0..6_000).any(|_| nodes[0].post(&lease, r#"{"outcomes":[]}"#).status == 410 || pause())
+    );
+    assert_eq!(leased(&nodes[0].post(LEASE, ONE_EVENT)).1, (0, 1), "the event keeps its attempts");
+}

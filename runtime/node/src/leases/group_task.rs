@@ -74,6 +74,7 @@ async fn serve(
         node,
         name,
         group,
+        n_removals: node.shared.groups.n_removals(group),
         table: LeaseTable::new(),
         workers: BTreeMap::new(),
         doorbell,
@@ -117,6 +118,8 @@ struct GroupMember<'a> {
     node: &'a NodeHandle,
     name: &'a GroupName,
     group: GroupId,
+    /// The removals of this node from the group, as of the last step.
+    n_removals: u64,
     table: LeaseTable<Reply<Option<Lease>>, LeasedEvent>,
     workers: BTreeMap<WorkerId, ClientWorker>,
     doorbell: UnboundedSender<WorkerId>,
@@ -132,6 +135,7 @@ impl GroupMember<'_> {
         now: Duration,
     ) {
         let _guard = AbortOnPanic { actor: "leases" };
+        self.end_void_leases(now);
         self.expire(now);
         ready.for_each(|worker| self.offer(worker, now));
         request.into_iter().for_each(|request| self.take(request, now));
@@ -222,6 +226,19 @@ impl GroupMember<'_> {
     fn finish(&mut self, id: WorkerId, (event, outcome): (&LeasedEvent, Outcome), now: Duration) {
         self.busy_worker(id).finish(&event.delivery, outcome);
         self.offer(id, now);
+    }
+
+    /// After a removal from the group, other members get the leased events. Their clients must learn that.
+    fn end_void_leases(&mut self, now: Duration) {
+        let n_removals = self.node.shared.groups.n_removals(self.group);
+        if std::mem::replace(&mut self.n_removals, n_removals) == n_removals {
+            return;
+        }
+        while let Some(lease) = self.table.next_expired(Duration::MAX) {
+            for (id, event) in lease.events {
+                self.finish(id, (&event, Outcome::NotStarted), now);
+            }
+        }
     }
 
     fn expire(&mut self, now: Duration) {
