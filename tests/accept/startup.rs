@@ -67,9 +67,11 @@ fn a_second_process_with_the_id_of_a_node_does_no_harm() {
     let cluster = Cluster::started(&[RELAXED]);
     let settings = text_of(cluster.file("n2", "node.toml"));
     let port = format!("\nport = {}", line_after(&settings, "port = "));
+    let instances = format!("\nlisten = {}", line_after(&settings, "listen = "));
     let changes = [
         (&*address(&cluster, "n2"), &*format!("127.0.0.1:{}", free_port())),
         (&port, &format!("\nport = {}", free_port())),
+        (&instances, "\nlisten = \"\""),
         ("n2/data", "n2/second"),
     ];
     let mut second = start_as_n2(&cluster, &changes);
