@@ -7,6 +7,10 @@
 //! `nats-server` must be on the `PATH`. The program starts itself for every other role. `docs/comparison.md`
 //! describes the method and has the results.
 #![allow(clippy::print_stdout, reason = "the results are its output")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the main process has no runtime, and only waits for the others"
+)]
 
 mod at_nats;
 mod at_tidings;
