@@ -11,8 +11,8 @@ use crate::client::{self, Load, Meter, OUTSTANDING_MAX, PAYLOAD_BYTES, now_us};
 use crate::process::Result;
 
 const STREAM: &str = "bench";
-/// A new cluster needs seconds to elect its leader.
-const CREATE_ATTEMPTS: u32 = 100;
+/// A new cluster needs seconds to elect its leader, and a moment until every server knows of a stream.
+const ATTEMPTS: u32 = 100;
 
 async fn connect(servers: &str) -> Result<Context> {
     let options = async_nats::ConnectOptions::new().retry_on_initial_connect();
@@ -23,19 +23,24 @@ pub(crate) async fn create(servers: &str, num_replicas: usize) -> Result<()> {
     let mut context = connect(servers).await?;
     context.set_timeout(Duration::from_millis(500));
     let config = stream::Config { name: STREAM.to_owned(), num_replicas, ..Default::default() };
-    for _ in 0..CREATE_ATTEMPTS {
-        if context.create_stream(config.clone()).await.is_ok() {
-            println!("ready");
-            return Ok(());
+    retry(async || Ok(context.create_stream(config.clone()).await?)).await?;
+    println!("ready");
+    Ok(())
+}
+
+async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(value) = attempt().await {
+            return Ok(value);
         }
         sleep(Duration::from_millis(100)).await;
     }
-    Err("JetStream does not create the stream".into())
+    attempt().await
 }
 
 pub(crate) async fn publish(servers: &str, load: Load) -> Result<()> {
     let context = connect(servers).await?;
-    context.get_stream(STREAM).await?;
+    retry(async || Ok(context.get_stream(STREAM).await?)).await?;
     let submit = async |_| {
         let mut payload = now_us().to_le_bytes().to_vec();
         payload.resize(PAYLOAD_BYTES, b'x');
@@ -48,7 +53,10 @@ pub(crate) async fn publish(servers: &str, load: Load) -> Result<()> {
 pub(crate) async fn consume(servers: &str, group: &str, n_events: usize) -> Result<()> {
     let (durable_name, meter) = (Some(format!("g{group}")), Meter::new(n_events));
     let config = pull::Config { durable_name, max_ack_pending: 10_000, ..Default::default() };
-    let consumer = connect(servers).await?.create_consumer_on_stream(config, STREAM).await?;
+    let context = connect(servers).await?;
+    let consumer =
+        retry(async || Ok(context.create_consumer_on_stream(config.clone(), STREAM).await?))
+            .await?;
     let mut messages = consumer.stream().max_messages_per_batch(OUTSTANDING_MAX).messages().await?;
     println!("ready");
     while let Some(message) = messages.next().await.transpose()? {

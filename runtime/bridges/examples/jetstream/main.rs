@@ -1,7 +1,7 @@
 //! Compares tidings with NATS JetStream, with servers, publisher and consumers as separate processes.
 //!
 //! ```text
-//! cargo run --release -p tidings-bridges --features nats --example jetstream -- compare|fleet
+//! cargo run --release -p tidings-bridges --features nats --example jetstream -- compare [NODES] | fleet
 //! ```
 //!
 //! `nats-server` must be on the `PATH`. The program starts itself for every other role. `docs/comparison.md`
@@ -39,6 +39,7 @@ fn main() -> Result<()> {
     let runtime = tokio::runtime::Runtime::new;
     match *arguments {
         ["compare"] => [1, 3].into_iter().try_for_each(compare),
+        ["compare", n_nodes] => compare(n_nodes.parse()?),
         ["fleet"] => fleet(),
         ["node"] => runtime()?.block_on(at_tidings::node()),
         ["tidings", "publish", load] => runtime()?.block_on(at_tidings::publish(load.parse()?)),
