@@ -69,7 +69,7 @@ pub enum Input<R> {
     /// The link to another process is closed.
     LinkDown(NodeId),
     /// As [`Input::LinkDown`], but the other side has ended the connection without a goodbye, as the
-    /// operating system does for a process that has died.
+    /// operating system does for a process that has crashed.
     LinkBroken(NodeId),
     /// A message from another process.
     Message {

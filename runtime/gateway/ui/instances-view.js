@@ -1,4 +1,4 @@
-// Service instances: which version runs where, and what has failed last?
+// Service instances: the version, the host and the last error of each instance.
 
 import { h } from './dom.js';
 import { count, since } from './format.js';

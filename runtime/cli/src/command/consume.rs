@@ -46,7 +46,7 @@ pub(crate) struct Args {
     /// Topic that the group reads; can be repeated
     #[arg(long = "topic", required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Time after which the event of a consumer that has died is retried
+    /// Time after which the event of a consumer that has crashed is retried
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = parse_duration)]
     lease: Duration,
     /// Stop after this many events

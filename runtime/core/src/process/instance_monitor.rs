@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(super) struct InstanceMonitor {
     linked: BTreeSet<NodeId>,
-    /// The instances whose last link has ended as it does when their process dies.
+    /// The instances whose last link has ended without a goodbye, as after a crash.
     broken: BTreeSet<NodeId>,
     /// For how many checks in a row each open instance has had no link to this leader. Checks are counted
     /// instead of time, so that a leader which was suspended closes no instance.
@@ -62,7 +62,7 @@ impl InstanceMonitor {
     }
 
     /// Finds the instances that are [barred](Self::is_barred), and returns the commands that close silent
-    /// instances. They are repeated until they are applied.
+    /// instances. The commands are repeated until they are applied.
     pub(super) fn check(&mut self, now: Duration, state: &StateMachine) -> Vec<Command> {
         if now < self.check_at {
             return Vec::new();

@@ -82,7 +82,7 @@ impl<R> Process<R> {
     }
 
     /// A silent member is about to be removed from a group. If it has crashed, one of the events that it has
-    /// not reported may be the cause. The last report can have died with it, so all of them count.
+    /// not reported may be the cause. Its last report may be lost, so all of these events count.
     pub(super) fn report_crash_of(&mut self, member: NodeId, group: GroupId) {
         if self.instances.is_broken(member) {
             let events = self.dispatcher.unreported_events(group, member);

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A side that ends the connection on purpose says goodbye first. So an end without a goodbye tells that the
-//! process at the other side has probably died.
+//! process at the other side has probably crashed.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -3,7 +3,7 @@
 //! - Owns: the workers, and the [`LeaseTable`], which makes the decisions.
 //! - Receives from: HTTP requests, and the inboxes of its workers.
 //! - Supervised by: nothing. A panic aborts the process.
-//! - Loses when the process dies: its leases. Their events are delivered again.
+//! - Loses when the process crashes: its leases. Their events are delivered again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

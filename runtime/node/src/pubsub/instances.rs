@@ -67,7 +67,7 @@ impl PubSubActor {
         }
     }
 
-    /// An instance can send only these messages. The process authorizes the first kind.
+    /// An instance can send only these messages. The process authorizes each `PeerMessage::Process`.
     fn instance_message(
         &self,
         myself: &ActorRef<ToPubSub>,
