@@ -29,12 +29,12 @@ async function post(url: string, body: unknown) {
 for (let turn = Math.floor(Math.random() * nodes.length); ; ) {
   const node = nodes[turn % nodes.length];
   try {
-    const { lease, events } = await post(`${node}/v1/groups/welcome-ts/lease`, { topics: ["users"], max_events: 16, lease_ms: 5000 });
+    const { lease, events } = await post(`${node}/v1/groups/welcome-ts/lease`, { topics: ["users"], types: ["user.signed_up.v1"], max_events: 16, lease_ms: 5000 });
     // The events of one lease have different keys, so they may run at the same time.
     if (lease) await post(`${node}/v1/leases/${lease}`, { outcomes: await Promise.all(events.map(outcome)) });
   } catch (error) {
     // The node restarts, or the lease has ended. Events without an outcome come again.
-    console.error(String(error));
+    console.error(String(error), String((error as Error).cause ?? ""));
     turn += 1;
     await new Promise((resolve) => setTimeout(resolve, 1000));
   }

@@ -17,11 +17,12 @@ use crate::harness::{Cli, Folder, Process, eventually, secs, tidings};
 pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// A port that no other test gets. It stays free while its server is down, because it is below the
-/// ports that `tidings up` chooses and the ports that the system gives to clients.
+/// ports that `tidings up` chooses and the ports that the system gives to clients. It is above the
+/// ports that browsers and `fetch` refuse, such as 5060 and 6000.
 pub(crate) fn free_port() -> u16 {
     static N_TRIED: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id().wrapping_mul(499);
-    let next = || 2_000 + (first.wrapping_add(N_TRIED.fetch_add(1, Ordering::Relaxed)) % 5_000);
+    let next = || 7_600 + (first.wrapping_add(N_TRIED.fetch_add(1, Ordering::Relaxed)) % 2_400);
     let mut ports = std::iter::repeat_with(next).map(|port| port as u16);
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }

@@ -16,8 +16,9 @@ use crate::launcher::error::LaunchError;
 const STEP: u16 = 10;
 const PORTS_PER_NODE: u16 = 3;
 /// Where free ports are looked for. Systems give higher ports to outgoing connections, which could
-/// take the port of a node while it is down.
-const FREE_PORTS: Range<u16> = 10_000..32_000;
+/// take the port of a node while it is down. Browsers and `fetch` refuse some lower ports, of which
+/// 10,080 is the highest.
+const FREE_PORTS: Range<u16> = 10_100..32_000;
 /// Few ports are taken.
 const ATTEMPTS: usize = 100;
 
