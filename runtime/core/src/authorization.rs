@@ -28,7 +28,7 @@ use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, serv
 
 use crate::declaration::Declaration;
 use crate::message::{CommandFailure, Message};
-use crate::session::{BadMessage, ToLeader};
+use crate::session::{BadMessage, ResumeEvent, ToLeader};
 use crate::worker_batches::DeliveryResult;
 
 /// Longer durations in reports are cut, so that sums of them cannot overflow.
@@ -202,10 +202,9 @@ impl<'a> Principal<'a> {
                 }
                 for batch in &mut resume.batches {
                     self.check_involved(batch.group)?;
-                    let events = batch.events.iter_mut();
-                    self.censor_batch(
-                        events.filter_map(|it| Some((it.result.as_mut()?, it.attempt))),
-                    );
+                    for ResumeEvent { result, attempt, .. } in &mut batch.events {
+                        result.iter_mut().for_each(|result| self.censor(result, *attempt));
+                    }
                 }
                 Ok(())
             }
@@ -219,10 +218,8 @@ impl<'a> Principal<'a> {
                 report.duration = report.duration.min(DURATION_MAX);
                 for outcome in &mut report.outcomes {
                     outcome.duration = outcome.duration.min(DURATION_MAX);
+                    self.censor(&mut outcome.result, outcome.attempt);
                 }
-                self.censor_batch(
-                    report.outcomes.iter_mut().map(|it| (&mut it.result, it.attempt)),
-                );
                 self.check_involved(*group)
             }
             ToLeader::Received { .. } | ToLeader::Ping { .. } => Ok(()),
@@ -235,22 +232,6 @@ impl<'a> Principal<'a> {
         match self.state.has_joined(group, self.process.0) {
             Some(false) => Err(BadMessage::ForeignGroup { group }),
             Some(true) | None => Ok(()),
-        }
-    }
-
-    /// Takes the results of one batch in order, each with the number of its attempt. The worker has
-    /// continued after a success that is refused here. So the later results do not count: they could settle
-    /// a later event of the same key first.
-    fn censor_batch<'r>(&self, results: impl Iterator<Item = (&'r mut DeliveryResult, u32)>) {
-        let mut is_void = false;
-        for (result, attempt) in results {
-            if is_void {
-                *result = DeliveryResult::NotStarted;
-            } else {
-                let was_success = result.is_success();
-                self.censor(result, attempt);
-                is_void = was_success && !result.is_success();
-            }
         }
     }
 

@@ -354,6 +354,7 @@ impl Dispatcher {
     }
 
     fn remove_group(&mut self, group: GroupId) {
+        self.subscribers.values_mut().for_each(|groups| groups.retain(|of| *of != group));
         self.proposals.remove_group(group);
         if let Some(removed) = self.groups.remove(&group) {
             self.used = self.used - removed.scheduler.usage();
@@ -386,7 +387,6 @@ impl Dispatcher {
             &Effect::GroupRemoved { group } => {
                 self.remove_group(group);
                 self.dirty.retain(|dirty| *dirty != group);
-                self.subscribers.values_mut().for_each(|groups| groups.retain(|of| *of != group));
             }
             Effect::GroupChanged(snapshot) => self.apply_snapshot(snapshot),
             Effect::SeekApplied(snapshot) => self.restart_group(snapshot),

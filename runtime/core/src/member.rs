@@ -36,7 +36,8 @@ use std::time::Duration;
 
 use tidings_types::id::{GroupId, Incarnation, WorkerId};
 use tidings_types::limits::{
-    MEMBER_LEASE, MEMBER_RECEIVED_BYTES, PING_INTERVAL, RESUME_BYTES_MAX, RETURN_AFTER,
+    IDLE_PING_INTERVAL, MEMBER_LEASE, MEMBER_RECEIVED_BYTES, PING_INTERVAL, RESUME_BYTES_MAX,
+    RETURN_AFTER,
 };
 
 use crate::declaration::Declaration;
@@ -301,14 +302,14 @@ impl Member {
     }
 
     fn ping_if_due(&mut self, now: Duration) {
-        if self.timeout_factor.is_none() || self.session.is_none() {
+        let Some(timeout_factor) = self.timeout_factor.filter(|_| self.session.is_some()) else {
             return;
-        }
-        if self.next_ping_at <= now {
-            self.ping(now);
-        } else {
-            self.wake_before(self.next_ping_at);
-        }
+        };
+        let rests = |it: &Service| it.batches.is_empty() && it.drains_since.is_none();
+        let answered = self.lease_start.filter(|_| self.groups.values().all(rests));
+        let rests_until = answered.map(|sent| sent + IDLE_PING_INTERVAL * timeout_factor);
+        let due = self.next_ping_at.max(rests_until.unwrap_or_default());
+        if due <= now { self.ping(now) } else { self.wake_before(due) }
     }
 
     /// The reply confirms that the leader has received everything sent before.

@@ -94,7 +94,9 @@ pub enum Note {
     /// A group that this process serves no longer exists.
     GroupDeleted(GroupId),
     /// This instance may not join a group again, because its permissions have changed. It keeps trying.
-    RejoinForbidden(Forbidden),
+    RejoinForbidden(GroupId, Forbidden),
+    /// This process is a member again after a removal.
+    Rejoined(GroupId),
 }
 
 /// Information for logs, metrics and the delivery history.

@@ -24,7 +24,7 @@ use thiserror::Error;
 use tidings_types::id::{GroupId, Incarnation, TopicId, WorkerId};
 use tidings_types::limits::{
     DELIVERY_EVENTS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX,
-    INSTANCE_RESUME_BYTES_MAX, MESSAGE_BYTES_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
+    INSTANCE_RESUMES_BYTES_MAX, MESSAGE_BYTES_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
 
@@ -177,7 +177,9 @@ pub enum BadMessage {
     ResumeTooLarge,
     #[error("batch id exceeds the limit of {BATCHES_MAX}")]
     BatchIdTooLarge,
-    #[error("resume of an instance exceeds {INSTANCE_RESUME_BYTES_MAX} bytes")]
+    #[error(
+        "the resumes of all instances exceed {INSTANCE_RESUMES_BYTES_MAX} bytes, and this resume is the largest"
+    )]
     ResumeTooManyBytes,
     #[error("a batch must be a records section of the sender's producer")]
     InvalidSection,

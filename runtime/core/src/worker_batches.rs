@@ -13,6 +13,8 @@
 
 mod delivery;
 
+mod failed_keys;
+
 use std::collections::VecDeque;
 use std::mem;
 use std::time::Duration;
@@ -23,6 +25,7 @@ use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
 pub use crate::worker_batches::delivery::{Delivery, DeliveryResult, FinalError, Outcome};
+pub(crate) use crate::worker_batches::failed_keys::FailedKeys;
 
 /// Identifies a delivered batch. A member does not get an id again while it remembers the first
 /// batch.
@@ -81,8 +84,7 @@ pub struct WorkerBatches {
     running: VecDeque<RunningEvent>,
     /// Outcomes that are not reported yet.
     outcomes: Vec<Outcome>,
-    /// Key hashes of the events that have failed in this batch.
-    failed_keys: Vec<u64>,
+    failed_keys: FailedKeys,
     /// When the batch started, if it has.
     started_at: Option<Duration>,
     /// [`WorkerBatches::take_started`] has returned the batch.
@@ -119,7 +121,7 @@ impl WorkerBatches {
             return None;
         }
         while let Some(delivery) = self.rest.pop_front() {
-            if !self.failed_keys.contains(&delivery.event.key_hash) {
+            if !self.failed_keys.contains(delivery.event.key_hash) {
                 self.started_at.get_or_insert(now);
                 self.running.push_back(RunningEvent { delivery: delivery.clone(), since: now });
                 return Some(delivery);
@@ -132,7 +134,7 @@ impl WorkerBatches {
     /// The event that [`next`](Self::next) would start.
     pub fn peek(&self) -> Option<&Delivery> {
         let can_start =
-            |next: &&Delivery| !self.is_closed && !self.failed_keys.contains(&next.event.key_hash);
+            |next: &&Delivery| !self.is_closed && !self.failed_keys.contains(next.event.key_hash);
         let Some(running) = self.running.front() else { return self.rest.iter().find(can_start) };
         // An event that was given up is started alone, because it needs another kind of result.
         let is_given_up = |delivery: &Delivery| delivery.given_up.is_some();
@@ -172,16 +174,10 @@ impl WorkerBatches {
     ///
     /// # Panics
     /// If no event is running.
-    pub fn finish(&mut self, result: DeliveryResult, now: Duration) {
+    pub fn finish(&mut self, mut result: DeliveryResult, now: Duration) {
         let RunningEvent { delivery, since } =
             self.running.pop_front().expect("the caller has started an event");
-        let key_hash = delivery.event.key_hash;
-        let has_key_failed = self.failed_keys.contains(&key_hash);
-        let result = if has_key_failed { DeliveryResult::NotStarted } else { result };
-        // An event that was not started comes again, too, and must not be overtaken.
-        if !result.is_success() && !has_key_failed {
-            self.failed_keys.push(key_hash);
-        }
+        self.failed_keys.keep_order(delivery.event.key_hash, &mut result);
         self.outcomes.push(Outcome::new(&delivery, result, now.saturating_sub(since)));
     }
 
@@ -236,7 +232,7 @@ impl WorkerBatches {
             duration: now.saturating_sub(self.started_at.unwrap_or(now)),
         };
         if report.is_last {
-            self.failed_keys.clear();
+            self.failed_keys = FailedKeys::default();
             (self.batch, self.started_at, self.is_taken) = (None, None, false);
         }
         Some(report)

@@ -113,6 +113,10 @@ enum Op {
         start: GroupStart,
         types: DeclaredTypes,
     },
+    Unsubscribe {
+        group: u32,
+        topic: u32,
+    },
     ForgetType {
         group: u32,
         event_type: String,
@@ -256,6 +260,7 @@ fn other() -> impl Strategy<Value = Op> {
         1 => (0_u8..4).prop_map(|name| Op::CreateTopic { name }),
         2 => (0_u8..3, topics, start, declared_types())
             .prop_map(|(name, topics, start, types)| Op::CreateGroup { name, topics, start, types }),
+        1 => (group_number(), topic_number()).prop_map(|(group, topic)| Op::Unsubscribe { group, topic }),
         1 => (group_number(), event_type())
             .prop_map(|(group, event_type)| Op::ForgetType { group, event_type }),
         4 => (member.clone(), prop_oneof![2 => Just(0), 2 => Just(1), 1 => 2_u32..4])
@@ -294,7 +299,16 @@ fn op() -> impl Strategy<Value = Op> {
 fn entry() -> impl Strategy<Value = (u64, Vec<Op>, bool)> {
     let step = prop_oneof![20 => 0_u64..1_000, 1 => 3_599_000_u64..3_602_000];
     let ops = prop::collection::vec(op(), 0..5);
-    (step, prop_oneof![9 => ops, 1 => sweep()], any::<bool>())
+    (step, prop_oneof![36 => ops, 4 => sweep(), 1 => wind_down()], any::<bool>())
+}
+
+/// Removes every member of a group and then a subscription, which random operations rarely do.
+fn wind_down() -> impl Strategy<Value = Vec<Op>> {
+    (1_u32..3, 1_u32..3).prop_map(|(group, topic)| {
+        let members = (1..4).flat_map(|node| (1..4).map(move |incarnation| (node, incarnation)));
+        let leave = |(node, incarnation)| Op::Leave { group, node, incarnation };
+        members.map(leave).chain([Op::Unsubscribe { group, topic }]).collect()
+    })
 }
 
 /// Settles nearly everything and purges up to the last checkpoint, which random operations rarely
@@ -449,6 +463,9 @@ fn command(op: Op, model: &Model) -> Command {
             Command::Seek { group, topic, to: Offset::new(to) }
         }
         Op::CreateTopic { name } => Command::CreateTopic { name: topic_name(name) },
+        Op::Unsubscribe { group, topic } => {
+            Command::Unsubscribe { group: GroupId::new(group), topic: TopicId::new(topic) }
+        }
         Op::ForgetType { group, event_type } => {
             Command::ForgetType { group: GroupId::new(group), event_type }
         }
@@ -628,7 +645,7 @@ fn compare_doctored(
 }
 
 /// All kinds of effects, with the reason if something was refused.
-const KINDS: [&str; 44] = [
+const KINDS: [&str; 45] = [
     "Accepted",
     "BatchReply ResultExpired",
     "BatchReply Malformed",
@@ -641,6 +658,7 @@ const KINDS: [&str; 44] = [
     "CommandApplied Done",
     "CommandApplied Group",
     "CommandApplied GroupInUse",
+    "CommandApplied HasDeadLetters",
     "CommandApplied OutdatedJoin",
     "CommandApplied Malformed",
     "CommandApplied NoSuchDeadLetter",

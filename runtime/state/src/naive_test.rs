@@ -374,6 +374,7 @@ impl Model {
             Command::CreateGroup { name, topics, start, types } => {
                 Ok(CommandReply::Group(self.create_group(name, topics, start, types)))
             }
+            Command::Unsubscribe { group, topic } => self.unsubscribe(group, topic),
             Command::ForgetType { group, event_type } => self.forget_type(group, event_type),
             Command::JoinGroup { group, node, incarnation } => {
                 self.join(group, node, incarnation, 0)
@@ -682,6 +683,26 @@ impl Model {
         }
         found.is_removed = true;
         self.effects.push(Effect::GroupRemoved { group });
+        Ok(CommandReply::Done)
+    }
+
+    fn unsubscribe(&mut self, group: GroupId, topic: TopicId) -> Result<CommandReply, Refused> {
+        let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
+        if !found.members.is_empty() {
+            return Err(Refused::GroupInUse { group });
+        }
+        if found.dead.keys().any(|event_ref| event_ref.0 == topic)
+            || found.redriven.iter().any(|dead_letter| dead_letter.topic == topic)
+        {
+            return Err(Refused::HasDeadLetters);
+        }
+        found.starts.remove(&topic).ok_or(Refused::NoSuchTopic { topic })?;
+        found.settled.retain(|event_ref| event_ref.0 != topic);
+        found.poison_events.retain(|event_ref, _| event_ref.0 != topic);
+        found.failed.retain(|event_ref, _| event_ref.0 != topic);
+        found.next_epoch();
+        let snapshot = self.snapshot(group, &self.groups[group.get() as usize - 1]);
+        self.effects.push(Effect::SeekApplied(snapshot));
         Ok(CommandReply::Done)
     }
 

@@ -40,6 +40,11 @@ pub struct Verifier {
 }
 
 impl Credential {
+    /// A credential with its first secret. `issued_ms` is the wall time, in milliseconds since 1970.
+    pub const fn new(permissions: Permissions, verifier: Verifier, issued_ms: u64) -> Self {
+        Self { permissions, verifier, issued_ms, previous: None }
+    }
+
     /// The verifiers of the secrets that are valid at this wall time.
     pub fn verifiers(&self, wall_ms: u64) -> impl Iterator<Item = Verifier> {
         let previous = self.previous.filter(|previous| wall_ms < previous.expires_ms);
@@ -92,6 +97,11 @@ impl Permissions {
 pub struct TopicPattern(String);
 
 impl TopicPattern {
+    /// The topic, unless the pattern is a prefix.
+    pub fn name(&self) -> Option<TopicName> {
+        TopicName::new(self.0.clone()).ok()
+    }
+
     /// No pattern matches the copy of a topic that a broker stores.
     pub fn matches(&self, topic: &TopicName) -> bool {
         let name = topic.as_str();

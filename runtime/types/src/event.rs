@@ -118,7 +118,8 @@ pub fn kind_without_version(kind: &str) -> &str {
     }
 }
 
-fn is_word(word: &str) -> bool {
+/// Whether the text can be the id or the type of an event.
+pub fn is_word(word: &str) -> bool {
     (1..=ID_BYTES_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_graphic())
 }
 

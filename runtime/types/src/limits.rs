@@ -295,6 +295,9 @@ pub const MEMBER_LEASE: Duration = Duration::from_millis(700);
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of a member's pings, and of the leader's check for missing pings.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval of the pings of a member that holds no events, as long as they get replies. Pings are most of the
+/// work of a leader with many idle instances.
+pub const IDLE_PING_INTERVAL: Duration = Duration::from_millis(200);
 /// If the leader's check for missing pings is delayed by more than this, the leader itself was
 /// suspended. It then cannot tell which members were silent.
 pub const CHECK_DELAYED_AFTER: Duration = Duration::from_millis(300);
@@ -312,7 +315,7 @@ const _: () = assert!(
     "leases granted by a former leader must expire before the next leader removes a member"
 );
 const _: () = assert!(
-    3 * PING_INTERVAL.as_millis() <= MEMBER_LEASE.as_millis() - PING_INTERVAL.as_millis(),
+    3 * PING_INTERVAL.as_millis() <= MEMBER_LEASE.as_millis() - IDLE_PING_INTERVAL.as_millis(),
     "a lease must outlast a few lost pings"
 );
 const _: () = assert!(
@@ -375,8 +378,8 @@ pub const INSTANCE_SILENT_MAX: Duration = Duration::from_secs(60);
 pub const INSTANCE_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes of the messages of one instance that wait for the PubSub actor of a node.
 pub const INSTANCE_INBOUND_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
-/// Bytes of the events and results in the resume of one instance.
-pub const INSTANCE_RESUME_BYTES_MAX: usize = 128 * MIB;
+/// Bytes of the events and results in the unfinished resumes of all instances together.
+pub const INSTANCE_RESUMES_BYTES_MAX: usize = 128 * MIB;
 
 // Timeouts and restarts: every wait ends.
 
@@ -387,7 +390,7 @@ pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a stopping node waits for running handlers.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node that has stopped its own handlers waits for the handlers of other nodes that are
-/// shutting down too.
+/// shutting down too, at least.
 pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Restarts of one child within [`RESTART_WINDOW`]; its next crash stops the service.
 pub const RESTARTS_MAX: u32 = 5;

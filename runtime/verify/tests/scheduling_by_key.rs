@@ -212,6 +212,16 @@ fn i08_an_overruled_dead_letter_releases_nothing() {
     }
 }
 
+#[test]
+fn i10_a_crash_before_the_publish_hides_no_attempt() {
+    let mut story = begin(|run| (run.first_instance, run.attempts_max) = (Some(4), 9));
+    story.seen.push(HistoryEvent::Down { node: 4, in_flight: 0 });
+    store(&mut story, FIRST, KEY);
+    attempt(&mut story, FIRST, KEY, 1, Again);
+    attempt(&mut story, FIRST, KEY, 3, Done);
+    story.breaks(&[I10]);
+}
+
 /// An instance can crash before it starts an event that it got alone. Nobody knows that, so the attempt
 /// counts. The crash of a node hides no attempt.
 #[test]

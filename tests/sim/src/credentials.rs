@@ -29,8 +29,7 @@ pub(crate) fn create_credential(plan: &Plan, at: usize, now_us: u64) -> Command 
     let mut key = [0; 32];
     key.iter_mut().zip(now_us.to_le_bytes()).for_each(|(to, byte)| *to = byte);
     let verifier = Verifier { stored_key: key, server_key: key };
-    let credential =
-        Credential { permissions: permissions(plan, 0), verifier, issued_ms: 0, previous: None };
+    let credential = Credential::new(permissions(plan, 0), verifier, 0);
     Command::ChangeCredential {
         name: credential_name(at),
         change: CredentialChange::Create(credential),

@@ -40,7 +40,7 @@ use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::output::{Notice, PauseReason};
 use crate::session::{BadMessage, ToMember};
 use crate::task::ReadResult;
-use crate::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
+use crate::worker_batches::{BatchId, BatchReport, DeliveryResult, FailedKeys, Outcome};
 
 /// Events that are scanned at least before the next delivery, so that batches can be full.
 const SCAN_STEP_EVENTS: usize = 256;
@@ -386,7 +386,8 @@ impl GroupDispatcher {
         let session = step.sessions.get(&members.get(member).node).expect("it can take events");
         let (group, batch) = (step.group, session.batch_id(step.batch_ids.next()));
         let events = ids.iter().copied().map(Some).collect();
-        scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported: 0 });
+        let (n_reported, failed_keys) = (0, FailedKeys::default());
+        scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported, failed_keys });
         members.send(member, ToMember::Deliver { group, batch, deliveries, redriven }, step);
     }
 
@@ -410,7 +411,10 @@ impl GroupDispatcher {
             speed.batch_ended(ended.len(), report.duration);
         }
         for (id, outcome) in ended.into_iter().zip(&mut report.outcomes) {
-            id.into_iter().for_each(|id| self.apply_result(id, &mut outcome.result, step));
+            if let Some(id) = id {
+                self.scheduler.keep_order(id, &mut outcome.result);
+                self.apply_result(id, &mut outcome.result, step);
+            }
         }
         returned.into_iter().for_each(|id| self.scheduler.requeue(id));
         self.notify_outcomes((member_idx, worker), report.outcomes, step);

@@ -12,7 +12,7 @@ use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::tracked_events::{BatchPosition, TrackedEvents, TrackedId};
 use crate::session::{BadMessage, Positions};
-use crate::worker_batches::{BatchId, BatchReport};
+use crate::worker_batches::{BatchId, BatchReport, FailedKeys};
 
 /// A batch at a member.
 #[derive(Debug)]
@@ -24,6 +24,7 @@ pub(super) struct SentBatch {
     pub(super) events: Vec<Option<TrackedId>>,
     /// The first `n_reported` events have an outcome.
     pub(super) n_reported: usize,
+    pub(super) failed_keys: FailedKeys,
 }
 
 #[derive(Debug)]
@@ -164,6 +165,11 @@ impl InFlightBatches {
         self.reporting.retain(|&(of, _), _| of != member);
         self.running.remove(&member);
         returned
+    }
+
+    /// The keys that have failed in the batch of an event.
+    pub(super) fn failed_keys(&mut self, position: BatchPosition) -> &mut FailedKeys {
+        &mut self.get_mut(position.batch_idx()).sent.failed_keys
     }
 
     /// The outcome at this position is committed or stale.

@@ -120,9 +120,10 @@ impl LogScan {
         self.subscriptions.values().map(SubscriptionReader::n_unread).sum()
     }
 
-    /// Whether the group subscribes to the topic and the event exists.
-    pub(super) fn has(&self, topic: TopicId, offset: Offset) -> bool {
-        self.subscriptions.get(&topic).is_some_and(|subscription| subscription.has(offset))
+    /// Whether the event certainly does not exist. Nothing is known of a topic that the group does not read,
+    /// or no longer reads.
+    pub(super) fn is_beyond_end(&self, topic: TopicId, offset: Offset) -> bool {
+        self.subscriptions.get(&topic).is_some_and(|subscription| !subscription.has(offset))
     }
 
     /// The scan will skip these events.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, NodeId};
-use tidings_types::limits::{INSTANCE_RESUME_BYTES_MAX, RESUME_BATCHES_MAX};
+use tidings_types::limits::{INSTANCE_RESUMES_BYTES_MAX, RESUME_BATCHES_MAX};
 
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
@@ -124,7 +124,7 @@ impl Dispatcher {
         }
         let member_session = self.member_sessions.entry(member).or_default();
         if usize::try_from(part.part_idx) != Ok(member_session.parts.len()) {
-            member_session.parts.clear();
+            self.disconnect(member, session);
             self.outbox.send(member, session, ToMember::RequestResume);
             return Ok(());
         }
@@ -133,13 +133,10 @@ impl Dispatcher {
             return Err(BadMessage::ResumeTooLarge);
         }
         member_session.n_bytes += part.n_bytes();
-        if member.is_instance() && INSTANCE_RESUME_BYTES_MAX < member_session.n_bytes {
-            return Err(BadMessage::ResumeTooManyBytes);
-        }
         let is_last = part.is_last;
         member_session.parts.push(part);
         if !is_last {
-            return Ok(());
+            return self.limit_unfinished_resumes(member);
         }
         let parts = std::mem::take(&mut member_session.parts);
         let batch_base =
@@ -148,6 +145,23 @@ impl Dispatcher {
         let resumes = self.split_by_group(parts)?;
         self.sessions.insert(member, Session { id: session, unreceived_bytes: 0, batch_base });
         self.resume_groups(member, resumes);
+        Ok(())
+    }
+
+    /// Drops the largest unfinished resume of an instance if all of them together are too large. So no instance
+    /// can keep a smaller resume from its end. The next part of the dropped resume makes its member start again.
+    fn limit_unfinished_resumes(&mut self, sender: NodeId) -> Result<(), BadMessage> {
+        let unfinished = self.member_sessions.iter();
+        let unfinished = unfinished.filter(|(id, it)| id.is_instance() && !it.parts.is_empty());
+        let sizes = unfinished.map(|(&id, it)| (it.n_bytes, id, it.session));
+        let n_bytes: usize = sizes.clone().map(|(n_bytes, ..)| n_bytes).sum();
+        match sizes.max().filter(|_| INSTANCE_RESUMES_BYTES_MAX < n_bytes) {
+            Some((_, largest, _)) if largest == sender => {
+                return Err(BadMessage::ResumeTooManyBytes);
+            }
+            Some((_, largest, session)) => self.disconnect(largest, session),
+            None => {}
+        }
         Ok(())
     }
 

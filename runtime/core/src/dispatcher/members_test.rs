@@ -8,14 +8,16 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, PoisonEvent};
 use tidings_types::limits::{
-    DELIVERY_EVENTS_MAX, ENTRY_BYTES_MAX, GROUP_WORKERS_MAX, MEMBER_TIMEOUT,
-    POISON_EVENT_ALONE_MAX, POISON_EVENT_RESTART_WAIT, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
+    DELIVERY_EVENTS_MAX, ENTRY_BYTES_MAX, GROUP_WORKERS_MAX, INSTANCE_RESUMES_BYTES_MAX,
+    MEMBER_TIMEOUT, POISON_EVENT_ALONE_MAX, POISON_EVENT_RESTART_WAIT, RESUME_BATCHES_MAX,
+    RESUME_EVENTS_MAX,
 };
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::declaration::Declaration;
 use crate::dispatcher::driver_test::{NODE, World};
+use crate::dispatcher::tracked_events::Stage;
 use crate::session::{
     BATCHES_MAX, BadMessage, MemberService, Resume, ResumeBatch, ResumeEvent, SessionId, ToLeader,
     ToMember,
@@ -586,7 +588,8 @@ fn impossible_resumes_are_refused() {
     assert_eq!(send(1, vec![resume_batch(deleted, topic, 0, 1)]), None);
     let is_no_event = |why| matches!(why, Some(BadMessage::NoSuchEvent { .. }));
     assert!(is_no_event(send(1, vec![resume_batch(group, topic, 10, 1)])));
-    assert!(is_no_event(send(1, vec![resume_batch(group, TopicId::new(77), 0, 1)])));
+    let unsubscribed = TopicId::new(77);
+    assert_eq!(send(1, vec![resume_batch(group, unsubscribed, 0, 1)]), None);
     let too_many = send(GROUP_WORKERS_MAX + 1, vec![]);
     assert!(matches!(too_many, Some(BadMessage::TooManyWorkers { .. })));
     let twice = send(1, vec![valid.clone(), resume_batch(group, topic, 1, 2), valid.clone()]);
@@ -661,6 +664,72 @@ fn forged_resumes_do_not_bring_the_backlog_into_memory() {
         assert_eq!(peer.send(vec![resume(group, 1, batches)]), None);
     }
     assert_eq!(peer.world.dispatcher.groups[&group].scheduler.events().len(), RESUME_EVENTS_MAX);
+}
+
+/// Instances start resumes and never finish them. Together they must stay within the limit, and the largest
+/// must give way.
+#[test]
+fn unfinished_resumes_of_all_instances_share_one_limit() {
+    let mut peer = InvalidPeer::new();
+    let (group, topic, now) = (peer.world.groups[0], peer.world.topics[0], peer.world.clocks());
+    let mut batch = ResumeBatch { n_reported: 1, ..resume_batch(group, topic, 0, 1) };
+    let tenth = vec![0; INSTANCE_RESUMES_BYTES_MAX / 10].into();
+    batch.events[0].result = Some(DeliveryResult::DoneEmitting(vec![tenth]));
+    let dispatcher = &mut peer.world.dispatcher;
+    let mut send = |instance, part_idx| {
+        let part = Resume { batches: vec![batch.clone()], part_idx, ..Resume::default() };
+        let session = SessionId { incarnation: Incarnation::new(1), number: 1 };
+        let sender = (NodeId::instance(instance), session);
+        dispatcher.member_message(now, sender, ToLeader::Resume(part))?;
+        Ok(dispatcher.member_sessions.values().map(|it| it.parts.len()).sum())
+    };
+    (0..6).for_each(|part_idx| drop(send(1, part_idx)));
+    (0..2).for_each(|part_idx| drop(send(2, part_idx)));
+    assert_eq!(send(2, 2), Ok(9));
+    assert_eq!(send(2, 3), Ok(4), "the resume of the first instance is dropped");
+    (4..9).for_each(|part_idx| drop(send(2, part_idx)));
+    assert_eq!(send(2, 9), Err(BadMessage::ResumeTooManyBytes));
+}
+
+/// The leader has turned the success of an event into a failure, because its emitted events are forbidden. The
+/// worker does not know that, and has handled the next event of the key. That event must come again, too.
+#[test]
+fn success_after_a_refused_event_of_its_key_does_not_count() {
+    let failure = DeliveryResult::Retry {
+        after: Duration::from_secs(1),
+        class: FailureClass::Error,
+        message: "refused".to_owned(),
+    };
+    let results = [failure, DeliveryResult::Done];
+    for n_in_resume in 0..=results.len() {
+        let (mut world, group, topic) = paused_world(1);
+        world.publish_keyed(topic, &["k", "k"]);
+        let mut batch = resume_batch(group, topic, 0, 1);
+        let second = ResumeEvent { position: 1, offset: Offset::new(1), ..batch.events[0].clone() };
+        batch.events.push(second);
+        (batch.n_events, batch.n_reported) = (2, n_in_resume as u32);
+        let mut reports = Vec::new();
+        for (event, result) in batch.events.iter_mut().zip(results.clone()) {
+            if event.position < batch.n_reported {
+                event.result = Some(result);
+                continue;
+            }
+            let ResumeEvent { offset, epoch, attempt, .. } = *event;
+            let (duration, is_last) = (Duration::ZERO, event.position == 1);
+            let outcomes = vec![Outcome { topic, offset, epoch, attempt, result, duration }];
+            let report =
+                BatchReport { batch: batch.batch, outcomes, n_returned: 0, is_last, duration };
+            reports.push(ToLeader::Report { group, worker: batch.worker, report });
+        }
+        let (now, dispatcher) = (world.clocks(), &mut world.dispatcher);
+        let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
+        for message in [resume(group, 1, vec![batch])].into_iter().chain(reports) {
+            dispatcher.member_message(now, (NODE, session), message).unwrap();
+        }
+        let scheduler = &dispatcher.groups[&group].scheduler;
+        let stage = |at| scheduler.get(scheduler.find((topic, Offset::new(at))).unwrap()).stage();
+        assert_eq!([stage(0), stage(1)], [Stage::Failing, Stage::Waiting], "{n_in_resume}");
+    }
 }
 
 /// The leader keeps a place for each position of a batch, so a resume must count also the positions that it

@@ -27,7 +27,7 @@ use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::session::{BadMessage, MemberService, Positions, ResumeBatch, ResumeEvent, ToMember};
-use crate::worker_batches::{DeliveryResult, Outcome};
+use crate::worker_batches::{DeliveryResult, FailedKeys, Outcome};
 
 /// The part of a member's resume that concerns one group.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl GroupResume {
             }
             n_events += batch.events.len();
             for &ResumeEvent { topic, offset, .. } in &batch.events {
-                if !scan.has(topic, offset) {
+                if scan.is_beyond_end(topic, offset) {
                     return Err(BadMessage::NoSuchEvent { group, topic, offset });
                 }
             }
@@ -110,7 +110,11 @@ impl GroupDispatcher {
         let taken_keys: BTreeSet<_> =
             resumed.events.iter().filter(is_taken).map(|event| event.key_hash).collect();
         let is_retry = resumed.events.first().is_some_and(|event| 1 < event.attempt);
-        for event in resumed.events {
+        let mut failed_keys = FailedKeys::default();
+        for mut event in resumed.events {
+            if let Some(result) = &mut event.result {
+                failed_keys.keep_order(event.key_hash, result);
+            }
             let action = match event.result {
                 None if taken_keys.contains(&event.key_hash) => ResumeAction::Stale,
                 _ => self.match_event(&event, member, &events),
@@ -132,7 +136,8 @@ impl GroupDispatcher {
         if is_recalled || events.iter().any(Option::is_some) {
             let kind = if is_retry { AttemptKind::Retry } else { AttemptKind::First };
             let n_reported = resumed.n_reported as usize;
-            self.scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported });
+            let sent = SentBatch { id: batch, member, kind, events, n_reported, failed_keys };
+            self.scheduler.add_batch(sent);
         }
         if is_recalled {
             self.members.send(member, ToMember::Recall { group, batch }, step);

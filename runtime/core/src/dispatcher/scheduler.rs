@@ -37,7 +37,7 @@ use crate::dispatcher::tenants::Tenants;
 use crate::dispatcher::token_bucket::TokenBucket;
 use crate::dispatcher::tracked_events::{Stage, TrackedEvent, TrackedEvents, TrackedId};
 use crate::session::{BadMessage, Positions};
-use crate::worker_batches::{BatchId, BatchReport};
+use crate::worker_batches::{BatchId, BatchReport, DeliveryResult};
 
 pub(super) use batch::BatchSize;
 
@@ -240,6 +240,14 @@ impl Scheduler {
         report: &BatchReport,
     ) -> Result<Option<Reported>, BadMessage> {
         self.batches.report(member, report, &self.table.events)
+    }
+
+    /// Takes the result of an event in flight; see [`FailedKeys`](crate::worker_batches::FailedKeys). A worker
+    /// applies the same rule, but it does not know which of its successes the leader has refused.
+    pub(super) fn keep_order(&mut self, id: TrackedId, result: &mut DeliveryResult) {
+        let (key_hash, position) = (self.key_hash(id), self.get(id).position);
+        let position = position.expect("an event in flight is in a batch");
+        self.batches.failed_keys(position).keep_order(key_hash, result);
     }
 
     /// All events at a member return without an attempt. Outcomes that it has reported stay valid.

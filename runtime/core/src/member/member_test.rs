@@ -169,6 +169,21 @@ fn lease_runs_from_when_the_ping_was_sent() {
     assert_eq!(Member::alone(Incarnation::new(1)).lease_end(), Duration::MAX);
 }
 
+#[test]
+fn an_idle_member_pings_less_often_as_long_as_it_gets_replies() {
+    let mut harness = Harness::new();
+    let pings = |harness: &mut Harness, n_intervals| {
+        let sent = START + n_intervals * PING_INTERVAL;
+        harness.wake(sent).sent.contains(&ToLeader::Ping { sent })
+    };
+    harness.receive(START, ToMember::Pong { sent: START });
+    assert_eq!([1, 2, 3].map(|n| pings(&mut harness, n)), [false, true, true]);
+    let sent = START + 3 * PING_INTERVAL;
+    harness.receive(sent, ToMember::Pong { sent });
+    harness.deliver(1, &[0]);
+    assert!(pings(&mut harness, 4), "it holds an event");
+}
+
 /// A service whose join is confirmed while the process is stopping must get no events. One service
 /// is running when the process drains, another service starts, the first service starts again, and
 /// a new leader is found.

@@ -231,6 +231,7 @@ impl<R> Process<R> {
         match self.memberships.replied(group, token, &result, now.mono) {
             JoinOutcome::Up { declaration, reply } => {
                 self.work.push_back(Work::Joined(group, declaration));
+                out.extend(reply.is_none().then_some(Output::Note(Note::Rejoined(group))));
                 if self.drain != Drain::No {
                     self.memberships.leave(group);
                 }
@@ -242,8 +243,9 @@ impl<R> Process<R> {
             JoinOutcome::Refused(reply) => out.push(Output::Reply { reply, result }),
             JoinOutcome::Deleted => out.push(Output::Note(Note::GroupDeleted(group))),
             JoinOutcome::Forbidden(forbidden) => {
-                out.push(Output::Note(Note::RejoinForbidden(forbidden)))
+                out.push(Output::Note(Note::RejoinForbidden(group, forbidden)))
             }
+            JoinOutcome::Rejoined => out.push(Output::Note(Note::Rejoined(group))),
             JoinOutcome::Nothing => {}
         }
     }

@@ -60,7 +60,9 @@ enum State {
 pub(crate) enum JoinOutcome<R> {
     /// Joined for the first time, or after its handlers were blocked: its workers may take events.
     Up { declaration: Declaration, reply: Option<R> },
-    /// Joined again after a removal, or not joined yet.
+    /// Joined again after a removal.
+    Rejoined,
+    /// Not joined yet.
     Nothing,
     /// The process was removed without knowing it. It must drop the events of the group before it
     /// joins again.
@@ -237,7 +239,7 @@ impl<R> GroupMemberships<R> {
                 if std::mem::take(&mut membership.is_down) || reply.is_some() {
                     JoinOutcome::Up { declaration: membership.declaration.clone(), reply }
                 } else {
-                    JoinOutcome::Nothing
+                    JoinOutcome::Rejoined
                 }
             }
             &Err(CommandFailure::Refused(Refused::OutdatedJoin { n_removals }))

@@ -86,6 +86,7 @@ pub(super) fn apply(
         Command::Purge { index } => purge::purge(state, index, &[], effects),
         Command::PurgePast { index, groups } => purge::purge(state, index, &groups, effects),
         Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
+        Command::Unsubscribe { group, topic } => purge::unsubscribe(state, (group, topic), effects),
         Command::RemoveTopic { topic } => purge::remove_topic(state, topic, effects),
         Command::Schedule { records } => {
             schedule_records(state, last_sections(at, body, &[records]), effects)

@@ -1,4 +1,4 @@
-//! Purges the log, and removes groups and topics.
+//! Purges the log, and removes groups, subscriptions and topics.
 
 use std::sync::Arc;
 
@@ -65,6 +65,25 @@ pub(super) fn remove_group(
         assert!(found.is_sound(topics, quota), "the other groups need no more quota than before");
     }
     effects.push(Effect::GroupRemoved { group });
+    Ok(CommandReply::Done)
+}
+
+pub(super) fn unsubscribe(
+    state: &mut StateMachine,
+    (group, topic): (GroupId, TopicId),
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let found = group_mut(&mut state.groups, group)?;
+    if !found.members.is_empty() {
+        return Err(Refused::GroupInUse { group });
+    }
+    if 0 < found.dead_letters.n_from(topic, Offset::ZERO) {
+        return Err(Refused::HasDeadLetters);
+    }
+    // The seek releases the quota of the subscription's failures.
+    found.seek((topic, state.topics.end(topic)), &state.topics, &mut state.quota)?;
+    found.subscriptions.remove(&topic);
+    effects.push(Effect::SeekApplied(found.snapshot(group, &state.topics)));
     Ok(CommandReply::Done)
 }
 

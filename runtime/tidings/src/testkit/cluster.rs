@@ -207,12 +207,7 @@ impl TestCluster {
         let (secret, issued_ms) = (Secret::generate(name), self.any().handle().wall_ms());
         let (permissions, verifier) = (permissions(consume, publish), secret.verifier());
         let credential = TestCredential::new(secret);
-        let create = CredentialChange::Create(Credential {
-            permissions,
-            verifier,
-            issued_ms,
-            previous: None,
-        });
+        let create = CredentialChange::Create(Credential::new(permissions, verifier, issued_ms));
         self.change_credential(&credential, create).await;
         credential
     }

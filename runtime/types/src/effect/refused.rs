@@ -111,7 +111,7 @@ pub enum Refused {
     /// An operator's outcome of an event was refused.
     #[error(transparent)]
     Outcome(OutcomeRefused),
-    #[error("cannot remove the group: a node runs it; stop its service and try again after 10 s")]
+    #[error("the group has members; stop its service and try again after 10 s")]
     GroupInUse { group: GroupId },
     #[error("cannot remove the topic: groups read it; `tidings topic show` lists them")]
     TopicInUse { topic: TopicId, group: GroupId },
@@ -161,6 +161,8 @@ pub enum Refused {
          `replay_on_start()` or `from_now()` in the plan"
     )]
     HistoryPurged { topic: TopicName, start: Offset },
+    #[error("the group has dead letters of this topic; redrive or discard them first")]
+    HasDeadLetters,
 }
 
 impl From<Forbidden> for Refused {
@@ -204,6 +206,7 @@ impl Refused {
             | Self::HistoryPurged { .. }
             | Self::NotOnlyPayload
             | Self::GroupInUse { .. }
+            | Self::HasDeadLetters
             | Self::TopicInUse { .. }
             | Self::Malformed => RetryClass::Never,
         }

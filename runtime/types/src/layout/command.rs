@@ -160,6 +160,9 @@ pub enum Command {
     /// Deletes all records of an instance. It must not start events any more: it has stopped, or its
     /// lease has expired.
     CloseInstance { instance: NodeId, incarnation: Incarnation },
+    /// Deletes the position of a group on a topic. Refused while the group has members, or dead letters of
+    /// that topic.
+    Unsubscribe { group: GroupId, topic: TopicId },
 }
 
 /// A change to one credential. The order is persisted.

@@ -147,6 +147,7 @@ fn purges() -> impl Strategy<Value = Command> {
         (topic(), any::<bool>()).prop_map(|(topic, drops)| Command::SetDrops { topic, drops }),
         group().prop_map(|group| Command::RemoveGroup { group }),
         topic().prop_map(|topic| Command::RemoveTopic { topic }),
+        (group(), topic()).prop_map(|(group, topic)| Command::Unsubscribe { group, topic }),
     ]
 }
 
@@ -280,6 +281,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::ChangeCredential { .. } => 23,
         Command::OpenInstance { .. } => 24,
         Command::CloseInstance { .. } => 25,
+        Command::Unsubscribe { .. } => 26,
     }
 }
 

@@ -107,8 +107,10 @@ fn wrong(
 ) -> Option<&'static str> {
     let attempt = handling.attempt;
     let n_hidden = |after: usize| n_hidden_attempts(facts, after, handling.line);
+    let published = published_at(facts, Some(handling.event));
     let n_crashes = || {
-        facts.chain(handling.prev).filter(|earlier| is_crash(earlier)).count() as u32 + n_hidden(0)
+        facts.chain(handling.prev).filter(|earlier| is_crash(earlier)).count() as u32
+            + n_hidden(published)
     };
     let n_counted = || {
         attempt.saturating_sub(uncounted.bounds(facts.about(handling), attempt, handling.line).1)
@@ -120,7 +122,7 @@ fn wrong(
     let Some(before) = facts.chain(handling.prev).next() else {
         // A batch that is cut off also costs an attempt of events whose handler had not started.
         let first_max = if facts.run.is_some_and(|run| run.has_batches) { 2 } else { 1 };
-        return (attempt == 0 || first_max < attempt && first_max + n_hidden(0) < attempt)
+        return (attempt == 0 || first_max < attempt && first_max + n_hidden(published) < attempt)
             .then_some("the first is 1");
     };
     if before.attempt < attempt {
@@ -138,7 +140,8 @@ fn wrong(
             (false, _) => {
                 let is_counted = |earlier: &&Handling| has_failed(facts, earlier, handling.line);
                 let n_counted = facts.chain(handling.prev).filter(is_counted).count();
-                (n_counted as u32 + n_hidden(0) + 1 < attempt).then_some("it skips a number")
+                (n_counted as u32 + n_hidden(published) + 1 < attempt)
+                    .then_some("it skips a number")
             }
             (true, false) => (n_hidden(before.line) == 0)
                 .then_some("no attempt with the number before it failed"),
@@ -160,6 +163,12 @@ fn n_hidden_attempts(facts: &Facts<'_>, after: usize, before: usize) -> u32 {
     let Some(first) = facts.run.and_then(|run| run.first_instance) else { return 0 };
     let ends = facts.cuts.down.range(first..).flat_map(|(_, lines)| lines);
     ends.filter(|line| (after..before).contains(*line)).take(CONVICTED_BY - 1).count() as u32
+}
+
+/// The line of the first call that published an event. No earlier crash can have used one of its attempts.
+fn published_at(facts: &Facts<'_>, event: Option<usize>) -> usize {
+    let call = event.and_then(|event| facts.sent.get(event)?.call);
+    call.and_then(|call| facts.calls.get(call)).map_or(0, |call| call.line)
 }
 
 /// Whether its worker or process ended.
@@ -192,7 +201,7 @@ fn dead_letter(
     let Some(slot) = place.and_then(|place| subscription.event_facts.get(place)) else { return };
     let handlings = || facts.chain(slot.last);
     let n_crashes = handlings().filter(|handling| is_crash(handling)).count();
-    let n_hidden = n_hidden_attempts(facts, 0, at);
+    let n_hidden = n_hidden_attempts(facts, published_at(facts, facts.event(*event)), at);
     let max = facts.attempts_max();
     let (n_fewest, n_most) = uncounted.bounds((*group, *topic, *offset), *attempts, at);
     let (counted_min, counted_max) =

@@ -42,7 +42,8 @@ impl Simulation {
             Note::RemovedFromGroup(group) => {
                 self.trace.line(self.now_us, || format!("{id} was removed from {group}"));
             }
-            Note::RejoinForbidden(forbidden) => {
+            Note::Rejoined(_) => {}
+            Note::RejoinForbidden(_, forbidden) => {
                 self.trace.line(self.now_us, || format!("{id} cannot join again: {forbidden}"));
             }
             Note::OutcomesDropped => unreachable!("simulated handlers emit little"),

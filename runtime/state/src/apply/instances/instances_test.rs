@@ -34,8 +34,7 @@ fn change(change: CredentialChange) -> Command {
 
 fn with_credential() -> StateMachine {
     let (mut state, permissions) = (StateMachine::new(), Permissions::default());
-    let credential =
-        Credential { permissions, verifier: verifier(1), issued_ms: 0, previous: None };
+    let credential = Credential::new(permissions, verifier(1), 0);
     run(&mut state, change(CredentialChange::Create(credential))).unwrap();
     state
 }

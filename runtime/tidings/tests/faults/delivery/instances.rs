@@ -1,6 +1,8 @@
 //! Services that run as instances keep the promises of services on nodes, within their permissions.
 
 use tidings::testkit::{TestCluster, TestCredential, TestInstance};
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::Command;
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::retry::RetryClass;
 
@@ -190,7 +192,8 @@ async fn a_partition_blames_no_event_and_only_a_long_one_ends_the_instance() {
     let successor = platform.start::<Plain>().await;
     assert_eq!(successor.name(), instance.name(), "the id is free again");
     instance.reconnect();
-    assert!(instance.refused().await.to_string().contains("has closed this instance"));
+    let refusal = tokio::time::timeout(60.secs(), instance.refused()).await.unwrap();
+    assert!(refusal.to_string().contains("has closed this instance"));
     platform.publish_round(1, 0).await;
     platform.cluster.wait_until_settled(GROUP).await;
 }
@@ -234,9 +237,23 @@ async fn a_withdrawn_permission_applies_to_the_next_message() {
     let n_calls = platform.calls.of("key").len();
     sleep(60.secs()).await;
     assert_eq!(platform.calls.of("key").len(), n_calls, "the instance has left the group");
+    assert!(instance.not_ready().is_some_and(|why| why.contains("jobs cannot start")));
     platform.cluster.set_permissions(&platform.credential, &["jobs=jobs"], &["audits"]).await;
     platform.cluster.wait_until_settled(GROUP).await;
     assert_eq!(platform.node().published::<NewTopic>().await.len(), 2);
+    assert_eq!(instance.not_ready(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_whose_group_was_deleted_is_not_ready() {
+    let platform = Platform::new(&[]).await;
+    let instance = platform.start::<Plain>().await;
+    instance.isolate();
+    let remove = Command::RemoveGroup { group: GroupId::new(1) };
+    sleep(5.secs()).await;
+    platform.node().handle().run(remove).await.expect("the group has no members");
+    instance.reconnect();
+    until(|| instance.not_ready().is_some_and(|why| why.contains("its group was deleted"))).await;
 }
 
 #[tokio::test(start_paused = true)]
