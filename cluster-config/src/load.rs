@@ -16,12 +16,16 @@ use crate::validate::{validate, validate_bridges, validate_instance, validate_no
 /// Stands for the node's name in paths.
 const NODE_PLACEHOLDER: &str = "{node}";
 
+/// The settings that make a process a service instance.
+pub const INSTANCE_KEYS: [&str; 3] = ["connect", "credential", "credential_file"];
+
 /// The configuration file and the flags of a command.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     file: Option<PathBuf>,
     flags: Vec<Setting>,
     is_client: bool,
+    is_never_instance: bool,
 }
 
 impl Options {
@@ -34,6 +38,12 @@ impl Options {
     #[must_use]
     pub fn for_client(self) -> Self {
         Self { is_client: true, ..self }
+    }
+
+    /// For a command that always runs a node. It ignores [`INSTANCE_KEYS`], which a shell may export for services.
+    #[must_use]
+    pub fn never_instance(self) -> Self {
+        Self { is_never_instance: true, ..self }
     }
 
     /// Sets a key, if there is a value. It overrides all other sources.
@@ -110,6 +120,7 @@ pub fn load_from(
     let mut settings = file.map(from_file).transpose()?.unwrap_or_default();
     settings.extend(from_variables(variables)?);
     settings.extend(options.flags.iter().cloned());
+    settings.retain(|it| !(options.is_never_instance && INSTANCE_KEYS.contains(&it.key.as_str())));
     let mut loaded = merge(settings)?;
     resolve(&mut loaded);
 
@@ -190,6 +201,15 @@ mod tests {
 
     fn complaint(options: &Options, pairs: &[(&str, &str)]) -> String {
         load_from(options, &variables(pairs)).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn a_command_that_runs_a_node_ignores_the_settings_of_instances() {
+        let exported = variables(&[("TIDINGS_CONNECT", "a:1"), ("TIDINGS_CREDENTIAL", "secret")]);
+        let is_instance = |options| load_from(&options, &exported).unwrap().config.is_instance();
+        assert!(
+            is_instance(Options::default()) && !is_instance(Options::default().never_instance())
+        );
     }
 
     /// Later sources override earlier ones, key by key, and the origin is remembered.

@@ -108,7 +108,7 @@ pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> 
         (!config.credential.is_empty(), !config.credential_file.as_os_str().is_empty());
     if !config.is_instance() {
         // Otherwise a deployment that has lost one variable would silently start a bus of its own.
-        let reason = "is needed with a credential; without both, this process would be a node";
+        let reason = "is needed with a credential; set TIDINGS_CONNECT, or neither to run a node";
         return (has_value || has_file)
             .then(|| ("connect", reason.to_owned()))
             .into_iter()

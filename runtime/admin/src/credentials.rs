@@ -49,7 +49,7 @@ impl Admin {
     ) -> Result<IssuedCredential, FindError> {
         let secret = Secret::generate(name.clone());
         let (verifier, issued_ms) = (secret.verifier(), self.node.wall_ms());
-        let credential = Credential { permissions, verifier, issued_ms, previous: None };
+        let credential = Credential::new(permissions, verifier, issued_ms);
         self.change_credential(name, CredentialChange::Create(credential)).await?;
         Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })
     }

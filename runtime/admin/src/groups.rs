@@ -15,7 +15,7 @@ use tidings_state::{DeadLetterLimit, GroupView, StateMachine, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
-use tidings_types::name::{GroupName, service_of};
+use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::warn;
@@ -97,6 +97,32 @@ impl Admin {
             self.node.run(Command::RemoveGroup { group: id }).await?;
         } else if is_in_use {
             return Err(CommandError::Refused(Refused::GroupInUse { group: id }).into());
+        }
+        Ok(info)
+    }
+
+    /// Makes a group without members stop reading a topic. Its unsettled events of that topic are never
+    /// delivered, and no longer hold back retention. Returns the subscription as it was.
+    ///
+    /// # Errors
+    /// If the group does not exist, does not read the topic, has members or has dead letters of the topic, or the
+    /// command fails.
+    pub async fn unsubscribe(
+        &self,
+        name: &GroupName,
+        topic: &TopicName,
+        dry_run: bool,
+    ) -> Result<SubscriptionInfo, FindError> {
+        let (found, topic_id) = (self.find_group(name).await?, self.find_topic(topic).await?.1);
+        let (group, is_in_use) = (found.id, !found.members.is_empty());
+        let mut subscriptions = self.describe(found).await?.subscriptions.into_iter();
+        let info = subscriptions.find(|it| it.topic == topic.as_str());
+        let what = format!("subscription of {name} to {topic}");
+        let info = info.ok_or(FindError::NotFound { what })?;
+        if !dry_run {
+            self.node.run(Command::Unsubscribe { group, topic: topic_id }).await?;
+        } else if is_in_use {
+            return Err(CommandError::Refused(Refused::GroupInUse { group }).into());
         }
         Ok(info)
     }

@@ -27,8 +27,6 @@ const OPEN: [&str; 3] = ["/livez", "/readyz", "/startupz"];
 /// The files of the dashboard, which contain no data. A browser cannot send a token with its first
 /// request.
 const DASHBOARD: &str = "/ui";
-/// The secret of every credential begins with this text.
-const CREDENTIAL_PREFIX: &[u8] = b"tidings:";
 
 /// The bearer token that requests must send.
 #[derive(Clone)]
@@ -72,7 +70,7 @@ impl AccessControl {
         let is_token = |token: &Token, shown| bool::from(token.0.as_bytes().ct_eq(shown));
         match (&self.token, shown) {
             (Some(token), Ok(shown)) if is_token(token, shown) => Ok(Caller::Operator),
-            (_, Ok(shown)) if shown.starts_with(CREDENTIAL_PREFIX) => {
+            (_, Ok(shown)) if shown.starts_with(Secret::PREFIX.as_bytes()) => {
                 let secret = String::from_utf8_lossy(shown).parse::<Secret>();
                 let malformed = |error| Problem::new(error_codes::NO_TOKEN, format!("{error}"));
                 secret.map(Caller::Service).map_err(malformed)

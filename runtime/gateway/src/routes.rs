@@ -40,6 +40,7 @@ fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
         ),
         ("/v1/groups", Leader, get(groups::list)),
         ("/v1/groups/{group}", Leader, get(groups::show).delete(groups::remove)),
+        ("/v1/groups/{group}/topics/{topic}", Leader, delete(groups::unsubscribe)),
         ("/v1/groups/{group}/dead", UpToDateNode, get(dead_letters::list_of)),
         ("/v1/groups/{group}/dead/redrive", UpToDateNode, post(dead_letters::redrive)),
         ("/v1/groups/{group}/dead/discard", UpToDateNode, post(dead_letters::discard)),

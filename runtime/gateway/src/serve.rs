@@ -26,11 +26,12 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use thiserror::Error;
 use tidings_admin::Admin;
+use tidings_link::bind_socket;
 use tidings_node::handle::NodeHandle;
 use tidings_resources::descriptors::{HTTP, is_exhausted};
 use tidings_types::backoff::Backoff;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -215,11 +216,7 @@ fn checked_token(options: &GatewayOptions) -> Result<Option<Token>, BindError> {
 /// Listens, and returns the address with its port.
 fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), BindError> {
     let try_listen = || {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        // A restarted node must get its port back while old connections are in TIME_WAIT.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        let listener = socket.listen(BACKLOG)?;
+        let listener = bind_socket(address)?.listen(BACKLOG)?;
         let local_addr = listener.local_addr()?;
         Ok((listener, local_addr))
     };

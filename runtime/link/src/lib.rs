@@ -50,6 +50,8 @@ mod session;
 
 mod network;
 
+mod socket;
+
 mod dial;
 
 mod keeper;
@@ -63,3 +65,4 @@ pub mod instances;
 pub use carrier::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
 pub use links::Links;
 pub use options::{LinkError, LinkOptions};
+pub use socket::bind_socket;

@@ -25,6 +25,7 @@ use crate::options::{LinkError, LinkOptions};
 use crate::peers::{Addresses, NewPeer, Peers};
 use crate::remote;
 use crate::session::Sessions;
+use crate::socket::bind_socket;
 
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 128;
@@ -229,28 +230,20 @@ async fn bind(address: &str) -> io::Result<TcpSocket> {
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     let Some(resolved) = resolved else {
         let port = port.ok_or(io::Error::new(io::ErrorKind::InvalidInput, "no port"))?;
-        let all = bind_at((Ipv6Addr::UNSPECIFIED, port).into());
-        return all.or_else(|_| bind_at((Ipv4Addr::UNSPECIFIED, port).into()));
+        let all = bind_socket((Ipv6Addr::UNSPECIFIED, port).into());
+        return all.or_else(|_| bind_socket((Ipv4Addr::UNSPECIFIED, port).into()));
     };
-    match bind_at(resolved) {
+    match bind_socket(resolved) {
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             let all: IpAddr = match resolved {
                 SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                 SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
             };
             info!(address, "cluster address is not local; listening on all interfaces");
-            bind_at((all, resolved.port()).into())
+            bind_socket((all, resolved.port()).into())
         }
         result => result,
     }
-}
-
-fn bind_at(address: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // Else a restarted node would have to wait for its old connections to expire.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    Ok(socket)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -7,8 +7,9 @@ use tidings_types::backoff::Backoff;
 use tidings_types::name::GroupName;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
+use tokio::join;
 use tokio::time::sleep;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::handle::NodeHandle;
 use crate::instance_question::{InstanceReport, Program, Question};
@@ -20,15 +21,28 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs until the instance stops.
 pub(crate) async fn run(instance: NodeHandle, program: Program) {
+    let mut has_warned = false;
     while instance.commands.pubsub.get_status() < ActorStatus::Stopping {
+        has_warned = has_warned || warn_of_unreached_nodes(&instance);
         let report = report(&instance, program.clone());
         let interval = if report.is_ready { INTERVAL } else { STARTING_INTERVAL };
-        let reported = instance.ask::<()>(&Question::Report(Box::new(report))).await;
-        if let Err(error) = reported.and(instance.refresh_view(&[]).await) {
+        // Both questions leave together, so that they wake the leader only once.
+        let report = Question::Report(Box::new(report));
+        let (reported, refreshed) = join!(instance.ask::<()>(&report), instance.refresh_view(&[]));
+        if let Err(error) = reported.and(refreshed) {
             debug!(%error, "heartbeat failed");
         }
         sleep(interval).await;
     }
+}
+
+/// Returns whether there are such nodes. Operators see the warning as the last error of the instance.
+fn warn_of_unreached_nodes(instance: &NodeHandle) -> bool {
+    let (uplink, uptime) = (instance.shared.uplink.as_ref(), instance.reports().uptime());
+    let Some(warning) = uplink.and_then(|it| it.unreached_nodes(uptime)) else { return false };
+    warn!("{warning}");
+    instance.shared.note_error(warning);
+    true
 }
 
 fn report(instance: &NodeHandle, program: Program) -> InstanceReport {

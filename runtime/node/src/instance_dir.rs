@@ -17,11 +17,13 @@ const ID_FILE: &str = "INSTANCE";
 const LOCK_FILE: &str = "LOCK";
 /// Only the directory of a node has this file.
 const NODE_FILE: &str = "IDENTITY";
+const TEMPORARY_PREFIX: &str = "tidings-instance-";
 
 /// Where the services of an instance keep data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataDir {
-    /// It starts empty, and is deleted when the instance stops. An instance also runs if it cannot be created.
+    /// It starts empty, and is deleted when the instance stops, or after a crash by the next instance on the
+    /// machine. An instance also runs if it cannot be created.
     Temporary(PathBuf),
     /// It outlives the instance, and one instance uses it at a time.
     Durable(PathBuf),
@@ -58,7 +60,7 @@ impl DataDir {
     /// # Panics
     /// If the system has no random numbers.
     pub fn temporary() -> Self {
-        Self::Temporary(std::env::temp_dir().join(format!("tidings-instance-{:016x}", random())))
+        Self::Temporary(std::env::temp_dir().join(format!("{TEMPORARY_PREFIX}{:016x}", random())))
     }
 
     pub fn path(&self) -> &Path {
@@ -69,9 +71,9 @@ impl DataDir {
     pub(crate) fn open(self) -> Result<OpenDataDir, DataDirError> {
         let dir = self.path().to_owned();
         if matches!(self, Self::Temporary(_)) {
+            dir.parent().into_iter().for_each(remove_abandoned);
             // The file system may be read-only. A service that needs the directory then reports the error.
-            let _ = DirBuilder::new().mode(0o700).create(dir);
-            return Ok(OpenDataDir { dir: self, _lock: None });
+            return Ok(OpenDataDir { _lock: create_temporary(&dir).ok(), dir: self });
         }
         if dir.join(NODE_FILE).exists() {
             return Err(DataDirError::OfNode { dir });
@@ -110,6 +112,32 @@ impl Drop for OpenDataDir {
         if let DataDir::Temporary(dir) = &self.dir {
             // It may never have been created.
             let _ = fs::remove_dir_all(dir);
+        }
+    }
+}
+
+/// Returns the lock of the directory. The lock file gets its name only when it is locked, so that no other
+/// instance takes the directory for abandoned.
+fn create_temporary(dir: &Path) -> io::Result<File> {
+    DirBuilder::new().mode(0o700).create(dir)?;
+    let unfinished = dir.join(LOCK_FILE).with_extension("tmp");
+    let lock = File::create(&unfinished)?;
+    lock.lock()?;
+    fs::rename(unfinished, dir.join(LOCK_FILE))?;
+    Ok(lock)
+}
+
+/// Deletes the temporary directories of instances that have crashed. Otherwise a crash loop would fill the disk
+/// with read models.
+fn remove_abandoned(parent: &Path) {
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let lock = entry.path().join(LOCK_FILE);
+        let is_abandoned = entry.file_name().to_string_lossy().starts_with(TEMPORARY_PREFIX)
+            && lock.is_file()
+            && File::open(lock).is_ok_and(|lock| lock.try_lock().is_ok());
+        if is_abandoned {
+            // Another instance may be deleting it, too.
+            let _ = fs::remove_dir_all(entry.path());
         }
     }
 }
@@ -172,5 +200,18 @@ mod tests {
         assert_eq!(open.owner(CLUSTER, instance).unwrap(), instance.into());
         drop(open);
         assert!(!dir.path().exists());
+    }
+
+    #[test]
+    fn the_next_instance_deletes_the_temporary_directory_of_a_crashed_instance() {
+        let parent = tempfile::tempdir().unwrap();
+        let [running, crashed, next] =
+            [1, 2, 3].map(|n| parent.path().join(format!("{TEMPORARY_PREFIX}{n}")));
+        let durable = parent.path().join("data");
+        drop(DataDir::Durable(durable.clone()).open().unwrap());
+        let _running = DataDir::Temporary(running.clone()).open().unwrap();
+        drop(create_temporary(&crashed).unwrap());
+        let _next = DataDir::Temporary(next).open().unwrap();
+        assert_eq!([running, crashed, durable].map(|dir| dir.exists()), [true, false, true]);
     }
 }

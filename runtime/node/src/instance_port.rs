@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_link::bind_socket;
 use tidings_link::instances::{
     Acceptor, Admission, Applicant, Connection, Greeting, HandshakeError, Refusal, channel,
 };
@@ -19,7 +20,7 @@ use tidings_types::credential::Verifier;
 use tidings_types::effect::Refused;
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{CALL_TIMEOUT, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX};
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
@@ -41,11 +42,7 @@ const MESSAGE_BYTES_MIN: usize = INSTANCE_INBOUND_BYTES_MAX / 256;
 
 /// Must be called on the runtime that runs [`accept`].
 pub(crate) fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // A restarted node must get its port back while old connections are in TIME_WAIT.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
+    bind_socket(address)?.listen(BACKLOG)
 }
 
 /// Serves the port until the task is aborted.
@@ -112,10 +109,7 @@ async fn decide(
     if let Ok(admitted) = look_up(node, applicant).await {
         return Ok(admitted);
     }
-    // A lone node has applied its last entries only once it leads.
-    if node.catch_up().await.is_err() || (node.shared.carrier.is_none() && !node.is_leader()) {
-        return Err(Refusal::NoLeader);
-    }
+    node.catch_up().await.map_err(|_| Refusal::NoLeader)?;
     match look_up(node, applicant).await {
         Err(Refusal::Closed) if !applicant.is_open => {}
         decision => return decision,

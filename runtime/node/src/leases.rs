@@ -9,6 +9,9 @@
 //! The node that gets a request joins the group as an ordinary member, whose workers exist only while requests
 //! wait or leases are open. So order, retries, dead letters, drains and changes of the leader work as for a
 //! Rust service, and no event waits at a node without a client.
+//!
+//! During a deploy, an old client must not skip the events of a new client. So the group remembers the topics and
+//! types of all its clients, and a client that knows fewer is refused.
 
 mod request;
 
@@ -34,8 +37,8 @@ use tokio::time::timeout;
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
 pub use crate::leases::request::{
-    EventOutcome, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome,
-    WAITING_REQUESTS_MAX,
+    EventOutcome, Interest, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent,
+    Outcome, WAITING_REQUESTS_MAX,
 };
 use crate::leases::request::{Reply, Request};
 
@@ -56,14 +59,14 @@ impl Leases {
     }
 
     /// Waits for events of a group, which is created or subscribed to the topics if necessary. Returns `None` if
-    /// no event came in time. The events can be of any topic that the group reads.
+    /// no event came in time. The events can also be of types that no client has named.
     ///
     /// # Errors
     /// No event was leased.
     pub async fn lease(
         &self,
         name: &GroupName,
-        topics: &[TopicName],
+        interest: &Interest,
         terms: LeaseTerms,
     ) -> Result<Option<Lease>, LeaseError> {
         if self.node.shared.is_draining() {
@@ -72,11 +75,34 @@ impl Leases {
         if name.owner().is_some() || self.is_of_service(name) {
             return Err(LeaseError::GroupOfService { group: name.clone() });
         }
-        let group = self.subscribe(name, topics).await?;
+        let group = self.subscribe(name, interest).await?;
         let leased = self.ask(name, |reply| Request::Lease { group, terms, reply });
         // Only a node that cannot join the group needs longer.
         let leased = timeout(terms.wait + CALL_TIMEOUT, leased).await;
-        leased.unwrap_or(Err(CommandError::NotProposed.into()))
+        let Some(lease) = leased.map_err(|_| CommandError::NotProposed)?? else { return Ok(None) };
+        if lease.events.iter().all(|event| interest.includes(event)) {
+            return Ok(Some(lease));
+        }
+        // A newer client may have come while this request waited.
+        let checking = async {
+            self.node.catch_up().await?;
+            self.check(name, interest).await
+        };
+        if let Err(error) = checking.await {
+            self.give_back(&lease).await;
+            return Err(error);
+        }
+        Ok(Some(lease))
+    }
+
+    /// Ends a lease that its client does not get. Its events lose no attempt.
+    pub async fn give_back(&self, lease: &Lease) {
+        let not_started = |event: &LeasedEvent| {
+            let (topic, offset) = (TopicName::new(&*event.topic).ok()?, event.delivery.offset);
+            Some(EventOutcome { topic, offset, outcome: Outcome::NotStarted })
+        };
+        // If this fails, the lease has expired already.
+        let _ = self.report(&lease.id, lease.events.iter().filter_map(not_started).collect()).await;
     }
 
     /// The events of a lease of this node that have no outcome yet.
@@ -118,30 +144,40 @@ impl Leases {
     async fn subscribe(
         &self,
         name: &GroupName,
-        topics: &[TopicName],
+        interest: &Interest,
     ) -> Result<GroupId, LeaseError> {
-        let node = &self.node;
+        let (node, Interest { topics, types }) = (&self.node, interest);
         let is_at_broker =
             |it: &&TopicName| node.store().is_some_and(|s| s.address_of(it).is_some());
         if let Some(topic) = topics.iter().find(is_at_broker) {
             return Err(LeaseError::AtBroker { topic: topic.clone() });
         }
-        let (name, topics) = (name.clone(), topics.to_vec());
-        let wanted = (name.clone(), topics.clone());
-        let found = node.read_state(move |state| subscribed(state, &wanted.0, &wanted.1));
-        if let Some(group) = found.await.map_err(CommandError::from)? {
+        if let Ok(Some(group)) = self.check(name, interest).await {
             return Ok(group);
         }
         node.catch_up().await?;
         if let Some(topic) = topics.iter().find(|it| node.publisher.known_topic(it).is_none()) {
             return Err(LeaseError::NoSuchTopic { topic: topic.clone() });
         }
-        // A client takes every type, and the group must remember the types that Rust services have declared.
-        let (start, types) = (GroupStart::Earliest, DeclaredTypes::Add(Vec::new()));
+        self.check(name, interest).await?;
+        let (name, topics) = (name.clone(), topics.iter().cloned().collect());
+        let (start, types) =
+            (GroupStart::Earliest, DeclaredTypes::Add(types.iter().cloned().collect()));
         match node.run(Command::CreateGroup { name, topics, start, types }).await? {
             CommandReply::Group(group) => Ok(group),
             _ => Err(CommandError::Unknown.into()),
         }
+    }
+
+    /// See [`compare`].
+    async fn check(
+        &self,
+        name: &GroupName,
+        interest: &Interest,
+    ) -> Result<Option<GroupId>, LeaseError> {
+        let (name, interest) = (name.clone(), interest.clone());
+        let compared = self.node.read_state(move |state| compare(state, name, &interest));
+        compared.await.map_err(CommandError::from)?
     }
 
     async fn ask<T>(
@@ -175,9 +211,23 @@ impl Leases {
     }
 }
 
-/// The id of a group, if it exists and reads all these topics.
-fn subscribed(state: &StateMachine, name: &GroupName, topics: &[TopicName]) -> Option<GroupId> {
-    let group = state.group(name)?.id;
-    let read: Vec<_> = state.group_topics(group)?.1.collect();
-    topics.iter().all(|it| state.topic_id(it).is_some_and(|id| read.contains(&id))).then_some(group)
+/// The id of the group, if it has exactly the client's topics and types. `None` if the client knows more.
+///
+/// # Errors
+/// If the group has a topic or a type that the client does not know.
+fn compare(
+    state: &StateMachine,
+    group: GroupName,
+    interest: &Interest,
+) -> Result<Option<GroupId>, LeaseError> {
+    let Some(found) = state.group(&group) else { return Ok(None) };
+    let mut topics = found.subscriptions.iter().filter_map(|it| state.topic_name(it.topic));
+    if let Some(topic) = topics.find(|topic| !interest.topics.contains(*topic)) {
+        return Err(LeaseError::UnknownTopic { group, topic: topic.clone() });
+    }
+    if let Some(event_type) = found.types.iter().find(|it| !interest.types.contains(*it)) {
+        return Err(LeaseError::UnknownType { group, event_type: event_type.clone() });
+    }
+    let sizes = (found.subscriptions.len(), found.types.len());
+    Ok((sizes == (interest.topics.len(), interest.types.len())).then_some(found.id))
 }

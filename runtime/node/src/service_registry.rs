@@ -80,6 +80,8 @@ pub(crate) struct ServiceStatus {
     /// Time of the last change of state, by the node's clock.
     pub(crate) since: Duration,
     pub(crate) reason: Option<String>,
+    /// Its workers run, but the cluster does not let it back into its group: the state that operators see, and why.
+    pub(crate) exclusion: Option<(ServiceState, String)>,
     /// A broadcast service of an instance has not handled the events from before its start yet.
     pub(crate) is_catching_up: bool,
     pub(crate) n_workers: u32,
@@ -101,6 +103,7 @@ impl ServiceStatus {
             state,
             since,
             reason,
+            exclusion: None,
             is_catching_up: false,
             n_workers,
             n_restarts: 0,
@@ -108,6 +111,14 @@ impl ServiceStatus {
             kinds: None,
             ignored: BTreeSet::new(),
             children: Vec::new(),
+        }
+    }
+
+    /// The state and its reason, as operators and probes see them.
+    pub(crate) fn shown(&self) -> (ServiceState, Option<&str>) {
+        match &self.exclusion {
+            Some((state, reason)) if self.state == ServiceState::Running => (*state, Some(reason)),
+            _ => (self.state, self.reason.as_deref()),
         }
     }
 

@@ -43,6 +43,8 @@ const REDIAL_LATER: Duration = Duration::from_secs(1);
 /// After this time without a leader, addresses that have a link are dialled too: they may lead to further nodes.
 /// An election takes less, and must not start a flood of handshakes.
 const REDIAL_LINKED_AFTER: Duration = Duration::from_secs(2);
+/// After this time without a link to one of the nodes, a load balancer would probably have led to it.
+const UNREACHED_AFTER: Duration = Duration::from_secs(15);
 /// Dials of one address that run at the same time. A dial into a cut network must not delay the next one.
 const DIALS_PER_ADDRESS_MAX: usize = 4;
 
@@ -138,6 +140,8 @@ struct Links {
     claimed: BTreeSet<NodeId>,
     /// Why the last attempt has failed, by name or address.
     problems: BTreeMap<String, String>,
+    /// The nodes that have had a link.
+    met: BTreeSet<NodeId>,
     is_stopping: bool,
 }
 
@@ -219,6 +223,20 @@ impl Uplink {
         let failed =
             links.problems.iter().map(|(address, problem)| format!("{address}: {problem}"));
         missing.into_iter().chain(failed).collect::<Vec<_>>().join("; ")
+    }
+
+    /// A warning if the addresses seem to leave out a node: they all answer, and none has ever led to it.
+    pub(crate) fn unreached_nodes(&self, uptime: Duration) -> Option<String> {
+        let links = self.lock();
+        let unreached: Vec<_> =
+            links.nodes.difference(&links.met).map(ToString::to_string).collect();
+        (UNREACHED_AFTER <= uptime && !unreached.is_empty() && links.problems.is_empty()).then(|| {
+            format!(
+                "no address in TIDINGS_CONNECT has led to {}; this instance cannot work while one of these \
+                 nodes leads, so the addresses must reach all nodes",
+                unreached.join(", ")
+            )
+        })
     }
 
     /// Says goodbye on all links, and dials no more. [`Self::run`] then ends.
@@ -378,6 +396,7 @@ impl Uplink {
                 return;
             }
             links.up.insert(node, (address, sender));
+            links.met.insert(node);
             links.problems.remove(&address.to_string());
         }
         // This fails only if the instance is stopping.

@@ -49,46 +49,54 @@ fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
     by_credential.into_iter().map(describe).collect()
 }
 
+/// A service that does not run in some instances of one credential. The reports of another credential are kept
+/// apart, because any instance can claim that it tries to start any service.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct IdleService<'a> {
+    service: &'a str,
+    has_stopped: bool,
+    credential: &'a str,
+}
+
 /// One problem for each service that has stopped, and one for each service that cannot start.
 fn idle_services(instances: &[&InstanceInfo], groups: &[GroupInfo]) -> Vec<ProblemInfo> {
-    let mut found = BTreeMap::<(&str, bool), (&String, Vec<&str>)>::new();
+    let mut found = BTreeMap::<_, (&str, Vec<&str>)>::new();
     for instance in instances.iter().filter(|it| it.state != InstanceState::Draining) {
-        for service in
-            instance.services.iter().filter(|it| matches!(&*it.state, "starting" | "stopped"))
+        for it in instance.services.iter().filter(|it| matches!(&*it.state, "starting" | "stopped"))
         {
-            let Some(reason) = &service.reason else { continue };
-            let cause = (service_of(&service.group).0, service.state == "stopped");
-            found.entry(cause).or_insert((reason, Vec::new())).1.push(&instance.id);
+            let Some(reason) = &it.reason else { continue };
+            let (service, has_stopped) = (service_of(&it.group).0, it.state == "stopped");
+            let idle = IdleService { service, has_stopped, credential: &instance.credential };
+            found.entry(idle).or_insert((reason, Vec::new())).1.push(&instance.id);
         }
     }
-    let describe =
-        |((service, has_stopped), (reason, ids)): ((&str, bool), (&String, Vec<&str>))| {
-            let (kind, verb, advice) = match has_stopped {
-                true => (
-                    "instance_stopped",
-                    "has stopped",
-                    "Fix the cause, then restart these instances.",
-                ),
-                false => (
-                    "instance_cannot_start",
-                    "cannot start",
-                    "The instances retry until the cause is fixed.",
-                ),
-            };
-            let is_running = groups.iter().any(|it| it.service == service && it.state == "running");
-            let (severity, consequence) = match is_running {
-                true => (3, "The service still runs elsewhere."),
-                false => (4, "Its events wait, and none is lost."),
-            };
-            ProblemInfo {
-                detail: format!("{consequence} {advice}"),
-                error: Some(reason.clone()),
-                service: Some(service.to_owned()),
-                command: COMMAND.to_owned(),
-                ..problem(severity, kind, format!("{service} {verb} on {}", names(&ids)))
+    found.into_iter().map(|(idle, (reason, ids))| idle.problem(reason, &ids, groups)).collect()
+}
+
+impl IdleService<'_> {
+    fn problem(&self, reason: &str, ids: &[&str], groups: &[GroupInfo]) -> ProblemInfo {
+        let &Self { service, has_stopped, credential } = self;
+        let (kind, verb, advice) = match has_stopped {
+            true => ("instance_stopped", "has stopped", "Fix the cause, then restart them."),
+            false => {
+                ("instance_cannot_start", "cannot start", "They retry until the cause is fixed.")
             }
         };
-    found.into_iter().map(describe).collect()
+        let is_running = groups.iter().any(|it| it.service == service && it.state == "running");
+        let (severity, consequence) = match is_running {
+            true => (3, "The service still runs elsewhere."),
+            false => (4, "Its events wait, and none is lost."),
+        };
+        ProblemInfo {
+            detail: format!(
+                "{consequence} These instances use the credential {credential}. {advice}"
+            ),
+            error: Some(reason.to_owned()),
+            service: Some(service.to_owned()),
+            command: COMMAND.to_owned(),
+            ..problem(severity, kind, format!("{service} {verb} on {}", names(ids)))
+        }
+    }
 }
 
 /// Instances work only while they have a link to the leader, and any node can become the leader.

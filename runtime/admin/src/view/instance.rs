@@ -76,13 +76,19 @@ impl OpenInstance {
         let report = link.as_ref().and_then(|link| link.report.as_deref()).unwrap_or(&no_report);
         let InstanceReport { program, last_error, .. } = report;
         let services = report.services.iter().take(SERVICES_MAX);
+        let (is_revoked, permissions) = (permissions.is_none(), permissions.unwrap_or_default());
+        // Of another group, an instance may only say that it waits for its permission.
+        let is_credible = |(group, service): &(GroupName, ServiceSummary)| {
+            permissions.may_join(group) || service.state == "starting"
+        };
         let services: Vec<_> = services
             .filter_map(|(group, it)| Some((GroupName::new(group).ok()?, checked_service(it))))
+            .filter(is_credible)
             .collect();
         let info = InstanceInfo {
             id: id.to_string(),
             credential: credential.to_string(),
-            is_revoked: permissions.is_none(),
+            is_revoked,
             program: name(&program.name),
             version: name(&program.version),
             host: name(&program.host),
@@ -95,7 +101,6 @@ impl OpenInstance {
             last_error: last_error.as_ref().map(|error| message(&error.message)),
             last_error_at: last_error.as_ref().map(|error| time_text(error.at_ms)),
         };
-        let permissions = permissions.unwrap_or_default();
         let allowed = services.into_iter().filter(|(group, _)| permissions.may_join(group));
         let mut services: BTreeMap<_, _> =
             allowed.map(|(group, it)| (group.to_string(), it)).collect();
@@ -214,7 +219,8 @@ mod tests {
             "program": {"version": "1\u{1b}[2J", "host": "é".repeat(5_000)},
             "services": {
                 "billing": {"state": "up", "workers": u32::MAX, "blocked_by": blocked_by},
-                "mail": {"state": "stopped", "reason": "a\nb"},
+                "audit": {"state": "starting", "reason": "a\nb"},
+                "mail": {"state": "stopped", "reason": "forged"},
                 "No Name": {},
             },
             "publishers": {"invoices": ["billing", "<b>"], "orders": ["billing"]},
@@ -222,7 +228,7 @@ mod tests {
         assert_eq!(info.version, r"1\u{1b}[2J");
         assert_eq!(info.host, "é".repeat(NAME_CHARS_MAX) + "…");
         let reasons: Vec<_> = info.services.iter().map(|it| it.reason.as_deref()).collect();
-        assert_eq!(reasons, [None, Some(r"a\nb")]);
+        assert_eq!(reasons, [Some(r"a\nb"), None]);
         assert_eq!(services.keys().collect::<Vec<_>>(), ["billing"]);
         let ServiceSummary { state, workers, blocked_by, .. } = &services["billing"];
         assert_eq!((state.as_str(), *workers, blocked_by), ("starting", COUNT_MAX, &None));

@@ -66,8 +66,7 @@ async fn create_credential(node: &Running) -> Result<Secret> {
         permissions.consume.insert(GroupName::new(group)?, permissions.publish.clone());
     }
     let secret = Secret::generate(name.clone());
-    let credential =
-        Credential { permissions, verifier: secret.verifier(), issued_ms: 0, previous: None };
+    let credential = Credential::new(permissions, secret.verifier(), 0);
     node.handle()
         .run(Command::ChangeCredential { name, change: CredentialChange::Create(credential) })
         .await?;

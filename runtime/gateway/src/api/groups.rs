@@ -11,7 +11,7 @@ use crate::api::dead_letters::{EventRef, event_positions, wrong_shape};
 use crate::api::{Api, ApiResult, ok};
 use crate::error_codes;
 use crate::limits::DEAD_LETTERS_MAX;
-use crate::params::{DryRun, PathParams, QueryParams, group, null_as_default};
+use crate::params::{DryRun, PathParams, QueryParams, group, null_as_default, topic};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
@@ -33,6 +33,15 @@ pub(crate) async fn remove(
     QueryParams(DryRun { dry_run }): QueryParams<DryRun>,
 ) -> ApiResult {
     ok(&api.admin().remove_group(&group(name)?, dry_run).await?)
+}
+
+/// Makes a group without members stop reading a topic.
+pub(crate) async fn unsubscribe(
+    State(api): State<Api>,
+    PathParams((name, topic_name)): PathParams<(String, String)>,
+    QueryParams(DryRun { dry_run }): QueryParams<DryRun>,
+) -> ApiResult {
+    ok(&api.admin().unsubscribe(&group(name)?, &topic(topic_name)?, dry_run).await?)
 }
 
 /// Stops delivery to a group until it is resumed.

@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_api::EventInfo;
 use tidings_node::leases::{
-    EventOutcome, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome,
+    EventOutcome, Interest, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome,
 };
+use tidings_types::event::is_word;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
@@ -31,6 +32,8 @@ use crate::problem::Problem;
 #[serde(deny_unknown_fields)]
 struct LeaseBody {
     topics: BTreeSet<TopicName>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    types: BTreeSet<String>,
     max_events: Option<u64>,
     wait_ms: Option<u64>,
     lease_ms: Option<u64>,
@@ -94,7 +97,8 @@ pub(crate) async fn lease(
 ) -> ApiResult {
     let (name, caller) = (group(name)?, Caller::of(request.extensions()));
     let body: LeaseBody = api.read_json(request).await?;
-    let (terms, topics) = (body.terms()?, Vec::from_iter(body.topics));
+    let (terms, topics) = (body.terms()?, Vec::from_iter(body.topics.clone()));
+    let interest = Interest { topics: body.topics, types: body.types };
     let check = || caller.check(api.handle(), Action::Consume(name.clone(), topics.clone()));
     let refusal = async {
         loop {
@@ -107,13 +111,13 @@ pub(crate) async fn lease(
     check().await?;
     let leased = tokio::select! {
         biased;
-        leased = api.leases().lease(&name, &topics, terms) => leased?,
+        leased = api.leases().lease(&name, &interest, terms) => leased?,
         problem = refusal, if matches!(caller, Caller::Service(_)) => return Err(problem),
     };
     let Some(lease) = leased else { return ok(&LeaseResponse::default()) };
     // The credential or the topics of the group may have changed since the last check.
     if let Err(problem) = check().await {
-        give_back(&api, &lease).await;
+        api.leases().give_back(&lease).await;
         return Err(problem);
     }
     ok(&LeaseResponse {
@@ -121,17 +125,6 @@ pub(crate) async fn lease(
         expires_in_ms: Some(millis(terms.duration)),
         events: lease.events.iter().map(EventResponse::new).collect(),
     })
-}
-
-/// Ends a lease that its client does not get.
-async fn give_back(api: &Api, lease: &Lease) {
-    let not_started = |event: &LeasedEvent| {
-        let (topic, offset) = (TopicName::new(&*event.topic).ok()?, event.delivery.offset);
-        Some(EventOutcome { topic, offset, outcome: Outcome::NotStarted })
-    };
-    // If this fails, the lease has expired already.
-    let _ =
-        api.leases().report(&lease.id, lease.events.iter().filter_map(not_started).collect()).await;
 }
 
 pub(crate) async fn report(
@@ -180,6 +173,10 @@ impl LeaseBody {
                 error_codes::WRONG_SHAPE,
                 "topics must name at least one topic",
             ));
+        }
+        if let Some(kind) = self.types.iter().find(|kind| !is_word(kind)) {
+            let detail = format!("types has {kind:?}, which is no type such as user.signed_up.v1");
+            return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
         }
         let n_events_max = within("max_events", self.max_events.unwrap_or(1), LEASE_EVENTS)?;
         let wait_ms =

@@ -4,8 +4,8 @@ use std::thread;
 
 use axum::Router;
 use serde_json::{Value, json};
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::layout::command::Command;
+use tidings_types::name::GroupName;
 
 use crate::common::{Answer, Served, pause};
 use crate::{EVENTS, served};
@@ -98,20 +98,13 @@ fn a_key_waits_for_the_outcome_of_its_earlier_event_at_every_node() {
     assert_eq!(mails["events"][0]["headers"], headers);
 }
 
-/// A lone node has no failure detector, and must still leave. The group must keep the types of Rust services.
+/// A lone node has no failure detector, and must still leave.
 #[test]
 fn an_expired_lease_costs_an_attempt_and_a_node_without_clients_leaves() {
     let node = Served::start_in_memory();
-    let create = Command::CreateGroup {
-        name: GroupName::new("mail").unwrap(),
-        topics: vec![TopicName::new("users").unwrap()],
-        start: GroupStart::Earliest,
-        types: DeclaredTypes::Add(vec!["b.v1".to_owned()]),
-    };
-    node.services_runtime.block_on(node.core.as_ref().unwrap().command(create)).unwrap();
-    assert_eq!(node.post("/v1/topics", r#"{"name":"orders"}"#).status, 201);
+    assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     publish(&node, &["ann"]);
-    let short = r#"{"topics":["users","orders"],"wait_ms":15000,"lease_ms":1000}"#;
+    let short = r#"{"topics":["users"],"wait_ms":15000,"lease_ms":1000}"#;
     let (expired, _) = leased(&node.post(LEASE, short));
     let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
     assert_eq!(event, (0, 2));
@@ -121,10 +114,70 @@ fn an_expired_lease_costs_an_attempt_and_a_node_without_clients_leaves() {
 
     wait_for_group(&node, "members", &json!([]));
     assert_eq!(node.get("/v1/services").json(), json!([]));
-    assert_eq!(node.get(GROUP).json()["types"][0]["type"], "b.v1");
     publish(&node, &["bob"]);
     let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
     assert_eq!((event, node.post(&lease, &ack(1)).status), ((1, 1), 200));
+}
+
+/// The old client waits at one node while the new client comes at another. The old client would skip the new
+/// events, so it must be refused until an operator accepts the rollback.
+#[test]
+fn a_client_that_lacks_a_topic_or_a_type_of_its_group_gets_no_events() {
+    let nodes = Served::start_cluster();
+    for topic in ["users", "orders"] {
+        assert_eq!(nodes[0].post("/v1/topics", &json!({"name": topic}).to_string()).status, 201);
+    }
+    let old = r#"{"topics":["users"],"types":["old.v1"],"wait_ms":30000}"#;
+    let new = |wait_ms: u64| {
+        let (topics, types) = (["users", "orders"], ["old.v1", "a.v1"]);
+        json!({"topics": topics, "types": types, "wait_ms": wait_ms}).to_string()
+    };
+    let refusal = |answer: Answer| {
+        assert_eq!(answer.status, 409, "{}", answer.text());
+        answer.json()["detail"].as_str().unwrap().to_owned()
+    };
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| nodes[0].post(LEASE, old));
+        wait_for_group(&nodes[1], "members", &json!(["n1"]));
+        assert_eq!(nodes[1].post(LEASE, &new(0)).status, 200);
+        publish(&nodes[1], &["ann"]);
+        assert!(refusal(waiting.join().unwrap()).contains("also reads the topic orders"));
+    });
+    let (lease, event) = leased(&nodes[1].post(LEASE, &new(15_000)));
+    assert_eq!((event, nodes[1].post(&lease, &ack(0)).status), ((0, 1), 200));
+
+    wait_for_group(&nodes[2], "members", &json!([]));
+    assert_eq!(
+        nodes[2].ask("DELETE", "/v1/groups/mail/topics/orders", "", "").json()["topic"],
+        "orders"
+    );
+    assert!(refusal(nodes[0].post(LEASE, old)).contains("handles the type \"a.v1\""));
+    assert!(refusal(nodes[0].post(LEASE, ONE_EVENT)).contains("handles the type"));
+    assert_eq!(nodes[2].post("/v1/groups/mail/forget", r#"{"type":"a.v1"}"#).status, 200);
+    publish(&nodes[1], &["bob"]);
+    assert_eq!(leased(&nodes[0].post(LEASE, old)).1, (1, 1));
+}
+
+/// The group is deleted while the node is away from it, and the next request creates it again.
+#[test]
+fn a_node_with_clients_follows_a_group_that_is_created_again() {
+    let served = Served::start_in_memory();
+    assert_eq!(served.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&served, &["ann"]);
+    let (lease, _) = leased(&served.post(LEASE, ONE_EVENT));
+    let node = served.admin.node();
+    node.core().block_on(async {
+        let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
+        let (group, member, incarnation) = membership.unwrap();
+        // The node joins again soon after each removal.
+        let leave = Command::LeaveGroup { group, node: member, incarnation };
+        while tokio::join!(node.run(leave.clone()), node.run(Command::RemoveGroup { group }))
+            .1
+            .is_err()
+        {}
+    });
+    assert_eq!(leased(&served.post(LEASE, ONE_EVENT)).1, (0, 1));
+    assert_eq!(served.post(&lease, &ack(0)).code(), "T0312");
 }
 
 #[test]
@@ -135,6 +188,7 @@ fn bad_requests_change_nothing() {
     node.post("/v1/topics", r#"{"name":"users"}"#);
     for (path, body, code) in [
         (LEASE, r#"{"topics":[]}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"types":[""]}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"max_events":33}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"wait_ms":30001}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"lease_ms":999}"#, "T0203"),
@@ -253,6 +307,7 @@ fn a_removal_from_the_group_ends_the_leases_of_a_node() {
     assert_eq!(nodes[0].post(&lease, &too_late).status, 422);
     let node = nodes[0].admin.node();
     node.core().block_on(async {
+        node.catch_up().await.unwrap();
         let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
         let (group, member, incarnation) = membership.unwrap();
         node.run(Command::LeaveGroup { group, node: member, incarnation }).await.unwrap();

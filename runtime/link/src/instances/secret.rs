@@ -12,9 +12,6 @@ use aws_lc_rs::{hmac, rand};
 use tidings_types::credential::Verifier;
 use tidings_types::name::CredentialName;
 
-/// Lets secret scanners recognise the text of a secret.
-const PREFIX: &str = "tidings:";
-
 pub(super) type Key = [u8; 32];
 
 /// A credential's name and secret. Its text is `tidings:NAME:` and 64 hexadecimal digits.
@@ -33,6 +30,9 @@ pub struct Secret {
 pub struct BadSecret;
 
 impl Secret {
+    /// The text of every secret begins with it, so that the HTTP API and secret scanners recognise a secret.
+    pub const PREFIX: &str = "tidings:";
+
     /// Makes a new secret.
     ///
     /// # Panics
@@ -49,7 +49,7 @@ impl Secret {
 
     /// The text, which must not be logged.
     pub fn expose(&self) -> String {
-        self.bytes.iter().fold(format!("{PREFIX}{}:", self.name), |mut text, byte| {
+        self.bytes.iter().fold(format!("{}{}:", Self::PREFIX, self.name), |mut text, byte| {
             write!(text, "{byte:02x}").expect("a string takes any text");
             text
         })
@@ -95,7 +95,7 @@ impl FromStr for Secret {
 
     /// White space around the text is ignored, because files end in a line break.
     fn from_str(text: &str) -> Result<Self, BadSecret> {
-        let parts = text.trim().strip_prefix(PREFIX).and_then(|rest| rest.split_once(':'));
+        let parts = text.trim().strip_prefix(Self::PREFIX).and_then(|rest| rest.split_once(':'));
         let (name, digits) = parts.ok_or(BadSecret)?;
         let digits: Option<Vec<_>> = digits.chars().map(|digit| digit.to_digit(16)).collect();
         let digits = digits.ok_or(BadSecret)?;

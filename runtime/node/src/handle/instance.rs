@@ -11,7 +11,7 @@ use crate::error::CommandError;
 use crate::handle::{NodeHandle, RETRY_INTERVAL};
 use crate::instance_question::{ClusterView, QUESTION_BYTES_MAX, Question};
 use crate::peer_message::{PeerReply, PeerRequest};
-use crate::service_registry::ServiceState;
+use crate::service_registry::{ServiceState, ServiceStatus};
 
 impl NodeHandle {
     /// Renews the ids of the topics that the instance knows, and learns the ids of these further topics.
@@ -72,26 +72,25 @@ impl NodeHandle {
                 CheckInfo { ok, is_degraded: ok, ..check("leader", problem, "") }
             }
         };
-        let starting = shared.registry.read(|services| {
-            let (group, service) = services
-                .iter()
-                .find(|(_, it)| it.state == ServiceState::Starting || it.is_catching_up)?;
-            Some(match service.state {
-                ServiceState::Starting => format!("{group} is starting"),
-                _ => format!("{group} is building its read model"),
+        let first = |describe: fn(&ServiceStatus) -> Option<String>| {
+            shared.registry.read(|services| {
+                services.iter().find_map(|(group, it)| Some(format!("{group} {}", describe(it)?)))
             })
+        };
+        let starting = first(|service| match service.shown() {
+            (ServiceState::Starting, _) => Some("is starting".to_owned()),
+            _ => service.is_catching_up.then(|| "is building its read model".to_owned()),
         });
         // A refusal lasts until an operator acts, so a launcher need not wait for its end.
-        let refused = shared.registry.read(|services| {
-            let mut starting = services.iter().filter(|(_, it)| it.state == ServiceState::Starting);
-            starting.find_map(|(group, service)| {
-                Some(format!("{group} cannot start: {}", service.reason.as_ref()?))
-            })
+        let refused = first(|service| match service.shown() {
+            (ServiceState::Starting, reason) => Some(format!("cannot start: {}", reason?)),
+            _ => None,
         });
-        let stopped = shared.registry.read(|services| {
-            let (group, service) =
-                services.iter().find(|(_, it)| it.state == ServiceState::Stopped)?;
-            Some(format!("{group} has stopped: {}", service.reason.as_deref().unwrap_or_default()))
+        let stopped = first(|service| match service.shown() {
+            (ServiceState::Stopped, reason) => {
+                Some(format!("has stopped: {}", reason.unwrap_or_default()))
+            }
+            _ => None,
         });
         let blockage = shared.lock_blockage().clone();
         let blocked = (SERVICES_SILENT_MAX <= blockage.silent)

@@ -41,16 +41,18 @@ pub(super) async fn run(
     mut requests: Receiver<Request>,
     try_end: impl Fn(&Receiver<Request>) -> bool,
 ) {
-    while !try_end(&requests) {
+    let mut taken = None;
+    while taken.is_some() || !try_end(&requests) {
+        let request = if taken.is_some() { taken.take() } else { requests.recv().await };
         // Any other request concerns a lease that has ended, and learns this from the dropped reply.
-        let Some(Request::Lease { group, terms, reply }) = requests.recv().await else { continue };
+        let Some(Request::Lease { group, terms, reply }) = request else { continue };
         if reply.is_closed() {
             continue;
         }
         match node.commands.join_group(group, Declaration::default()).await {
             Ok(_) => {
                 let first = Request::Lease { group, terms, reply };
-                serve(&node, (&name, group), first, &mut requests).await;
+                taken = serve(&node, (&name, group), first, &mut requests).await;
             }
             Err(error) => drop(reply.send(Err(error.into()))),
         }
@@ -58,12 +60,14 @@ pub(super) async fn run(
     }
 }
 
+/// Returns the request that has ended it, if the group was deleted and this request is for a new group of the same
+/// name.
 async fn serve(
     node: &NodeHandle,
     (name, group): (&GroupName, GroupId),
     first: Request,
     requests: &mut Receiver<Request>,
-) {
+) -> Option<Request> {
     let mut status = ServiceStatus::starting(0, Strategy::OneForOne, node.now());
     status.set_started(node.now());
     // There is nothing to restart: the clients are the handlers.
@@ -83,6 +87,10 @@ async fn serve(
     let (mut request, mut ready, mut used_at) = (Some(first), Vec::new(), node.now());
     loop {
         let now = node.now();
+        if matches!(request, Some(Request::Lease { group: newer, .. }) if group < newer) {
+            member.close(now);
+            break;
+        }
         member.step(request.take(), ready.drain(..), now);
         if !member.table.is_empty() {
             used_at = now;
@@ -98,6 +106,7 @@ async fn serve(
     }
     node.shared.registry.remove(name);
     info!(group = %name, "leaving the group: this node serves no more consumers over HTTP");
+    request
 }
 
 async fn leave(node: &NodeHandle, group: GroupId) {
@@ -231,9 +240,22 @@ impl GroupMember<'_> {
     /// After a removal from the group, other members get the leased events. Their clients must learn that.
     fn end_void_leases(&mut self, now: Duration) {
         let n_removals = self.node.shared.groups.n_removals(self.group);
-        if std::mem::replace(&mut self.n_removals, n_removals) == n_removals {
-            return;
+        if std::mem::replace(&mut self.n_removals, n_removals) != n_removals {
+            self.end_leases(now);
         }
+    }
+
+    /// Ends all requests, leases and workers.
+    fn close(&mut self, now: Duration) {
+        self.table
+            .end_waits(now, |_| true)
+            .into_iter()
+            .for_each(|reply| drop(reply.send(Ok(None))));
+        self.end_leases(now);
+        std::mem::take(&mut self.workers).into_values().for_each(|worker| worker.stop(self.node));
+    }
+
+    fn end_leases(&mut self, now: Duration) {
         while let Some(lease) = self.table.next_expired(Duration::MAX) {
             for (id, event) in lease.events {
                 self.finish(id, (&event, Outcome::NotStarted), now);

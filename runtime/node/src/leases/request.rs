@@ -1,5 +1,6 @@
 //! The requests of consumers that lease events, and their results.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -16,6 +17,14 @@ use crate::error::CommandError;
 
 /// The most lease requests of one group that wait at one node.
 pub const WAITING_REQUESTS_MAX: usize = 256;
+
+/// The topics and event types that a client knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interest {
+    pub topics: BTreeSet<TopicName>,
+    /// The types that it handles or skips on purpose, each with its version. Empty if it has not named any.
+    pub types: BTreeSet<String>,
+}
 
 /// The terms on which a client asks for events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +102,16 @@ pub enum LeaseError {
     AtBroker { topic: TopicName },
     #[error("the group {group} belongs to a Rust service or a bridge; choose another name")]
     GroupOfService { group: GroupName },
+    #[error(
+        "the group {group} also reads the topic {topic}, whose events this client would skip; name it in \
+         `topics`, or run `tidings group unsubscribe {group} --topic {topic}` if no version needs it"
+    )]
+    UnknownTopic { group: GroupName, topic: TopicName },
+    #[error(
+        "another version or service of the group {group} handles the type {event_type:?}, which this client \
+         would skip; name it in `types`, or run `tidings group forget` if no version needs it"
+    )]
+    UnknownType { group: GroupName, event_type: String },
     #[error("{WAITING_REQUESTS_MAX} requests of the group {group} already wait at this node")]
     TooManyRequests { group: GroupName },
     #[error("this node is draining and leases no more events; ask another node")]
@@ -113,6 +132,13 @@ pub(super) enum Request {
     Lease { group: GroupId, terms: LeaseTerms, reply: Reply<Option<Lease>> },
     OpenEvents { number: u128, reply: Reply<Vec<LeasedEvent>> },
     Report { number: u128, outcomes: Vec<EventOutcome>, reply: Reply<LeaseState> },
+}
+
+impl Interest {
+    pub(super) fn includes(&self, event: &LeasedEvent) -> bool {
+        self.topics.iter().any(|topic| topic.as_str() == event.topic)
+            && (self.types.is_empty() || self.types.contains(event.delivery.event.kind()))
+    }
 }
 
 impl LeasedEvent {
