@@ -31,7 +31,7 @@ def post(url, **body):
 node = random.choice(NODES)
 while True:
     try:
-        lease = post(f"{node}/v1/groups/welcome-py/lease", topics=["users"], lease_ms=5000)
+        lease = post(f"{node}/v1/groups/welcome-py/lease", topics=["users"], types=["user.signed_up.v1"], lease_ms=5000)
         for event in lease["events"]:
             post(f"{node}/v1/leases/{lease['lease']}", outcomes=[outcome(event)])
     except (OSError, http.client.HTTPException) as error:

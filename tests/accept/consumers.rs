@@ -126,6 +126,23 @@ mod release {
             survives_kills(&cluster, &cluster.at(&NODES).0.join(","), example, (10, 200));
         }
     }
+
+    /// The idle nodes must stay until the node with the lease has committed its outcome.
+    #[test]
+    #[ignore = "acceptance"]
+    fn a_stop_of_all_nodes_waits_for_a_slow_consumer() {
+        let cluster = Cluster::started(&[RELAXED]);
+        cluster.run("topic create users");
+        cluster.publish_all("users", (0..1).map(sign_up)).unwrap();
+        let mut command = cluster.command("consume slow --topic users -n 1 -- sh -c");
+        command.arg("echo >started; sleep 5");
+        let mut consumer = Process::start(command, cluster.folder.join("consume.log"));
+        consumer.wait_until(secs(60), || cluster.folder.join("started").exists());
+        cluster.run("down");
+        assert!(consumer.wait(secs(30)).success());
+        cluster.run("up");
+        assert_eq!(cluster.run("group show slow")["lag"], 0);
+    }
 }
 
 /// `tidings consume` with a shell script, which runs in the folder of the node.
@@ -200,7 +217,7 @@ fn restarts_of_the_node_and_of_the_consumer_repeat_nothing() {
 #[ignore = "acceptance"]
 fn heartbeats_keep_the_lease_of_a_slow_command() {
     let node = node_with_sign_ups(1);
-    assert!(consume(&node, "-n 1 --lease 4s", "sleep 5").wait(secs(60)).success());
+    assert!(consume(&node, "-n 1 --lease 9s", "sleep 10").wait(secs(60)).success());
     node.wait_until_settled();
 }
 

@@ -8,7 +8,7 @@ use tidings_client::{Connection, JSON};
 
 use crate::harness::{
     Cli, Cluster, RELAXED, RUNTIME, Run, assert_contains, becomes, number, program_beside_binary,
-    secs,
+    secs, text_of,
 };
 
 const FILE: &str = "tidings.project.toml";
@@ -165,9 +165,51 @@ fn mistakes_are_explained_and_a_changed_file_is_applied() {
     assert!(!cluster.file("credentials", "greeter").exists());
 }
 
+/// A consumer over HTTP gets the nodes and its secret from the launcher, and is scaled like an instance.
+#[test]
+#[ignore = "acceptance"]
+fn a_project_runs_clients_of_the_http_api() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let command =
+        "['tidings', 'consume', 'audit', '--topic', 'orders', '--', 'sh', '-c', 'cat >>seen']";
+    let service =
+        format!("protocol = 'http'\ncommand = {command}\nconsume = {{ audit = ['orders'] }}");
+    cluster.folder.write(FILE, format!("nodes = 1\n[services.audit]\n{service}"));
+    cluster.run("up --port 0");
+    cluster.run("scale audit=2");
+    wait_for_states(&cluster, &["audit.1 ready", "audit.2 ready"]);
+    cluster.run("restart audit");
+    let order = |n| json!({"type": "order.placed.v1", "data": n});
+    cluster.publish_all("orders", (0..3).map(order)).unwrap();
+    becomes(secs(60), 3, || text_of(cluster.folder.join("seen")).lines().count());
+    let before = pids(&cluster, "audit.1");
+    cluster.run("up");
+    assert_eq!(pids(&cluster, "audit"), before);
+}
+
 /// The shortest retention is one minute.
 mod manual {
     use super::*;
+
+    /// The new version runs, and never becomes ready.
+    #[test]
+    #[ignore = "it waits twice for a minute"]
+    fn a_second_up_does_not_spread_a_broken_version() {
+        let cluster = Cluster::new(&[RELAXED]);
+        let write = |command: &str| {
+            let service =
+                format!("instances = 2\ncommand = {command}\nconsume = {{ welcome = ['users'] }}");
+            cluster.folder.write(FILE, format!("nodes = 1\n[services.greeter]\n{service}"));
+        };
+        write(&format!("[{:?}]", program_beside_binary("welcome")));
+        cluster.run("up --port 0");
+        let before = pids(&cluster, "greeter.2");
+        write("['sleep', '600']");
+        for _ in 0..2 {
+            assert_contains(&failure(&cluster, "up"), "greeter.1 is not ready");
+            assert_eq!(pids(&cluster, "greeter.2"), before);
+        }
+    }
 
     /// The log no longer has the first sign-up, so only the data directories can know it.
     #[test]

@@ -136,24 +136,30 @@ fn guarantees_hold_during_rolling_restarts() {
     relaxed("--nodes 3 --for 20s --rate 300 --kill-every 0s --restart-rolling 5s").text();
 }
 
-/// A busy machine can delay faults until the load has ended. That makes a run inconclusive, but the faults
-/// still happen, and no guarantee may be violated.
-#[test]
-#[ignore = "acceptance"]
-fn guarantees_hold_for_the_instances_of_a_project() {
-    let project = WelcomeProject::new();
-    let faults = "--seed 35 --for 12s --kill-every 4s --partition-every 4s --scale-every 5s";
-    let mut command = relaxed(&format!("{} {} {faults}", project.flag(), project.deploy_flag()));
-    let output = command.output().unwrap();
-    let report: Value =
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    println!("{report}");
-    assert_ne!(report["verdict"], "fail");
-    for reason in report["inconclusive"].as_array().unwrap() {
-        assert_contains(reason.as_str().unwrap(), "acknowledged");
-    }
-    assert!(0 < number(&report["delivered"]) && project.has_run_second_version());
-    for parts in [["kill", "instance"].as_slice(), &["cut"], &["scaling"]] {
-        assert!(0 < n_faults(&report, parts), "no fault {parts:?}");
+/// The ports of its spare instances stay unbound for a long time, so another run could take them.
+mod alone {
+    use super::*;
+
+    /// A busy machine can delay faults until the load has ended. That makes a run inconclusive, but the faults
+    /// still happen, and no guarantee may be violated.
+    #[test]
+    #[ignore = "acceptance"]
+    fn guarantees_hold_for_the_instances_of_a_project() {
+        let project = WelcomeProject::new();
+        let faults = "--seed 35 --for 12s --kill-every 4s --partition-every 4s --scale-every 5s";
+        let mut command =
+            relaxed(&format!("{} {} {faults}", project.flag(), project.deploy_flag()));
+        let output = command.output().unwrap();
+        let report: Value =
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        println!("{report}");
+        assert_ne!(report["verdict"], "fail");
+        for reason in report["inconclusive"].as_array().unwrap() {
+            assert_contains(reason.as_str().unwrap(), "acknowledged");
+        }
+        assert!(0 < number(&report["delivered"]) && project.has_run_second_version());
+        for parts in [["kill", "instance"].as_slice(), &["cut"], &["scaling"]] {
+            assert!(0 < n_faults(&report, parts), "no fault {parts:?}");
+        }
     }
 }

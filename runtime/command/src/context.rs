@@ -7,7 +7,7 @@ use clap::Args;
 use tidings::node::Running;
 use tidings_client::NodeClient;
 use tidings_client::launcher::cluster::{Cluster, DEFAULT_DIR};
-use tidings_config::config::Config;
+use tidings_config::config::{Config, Secret};
 use tidings_config::load;
 use tidings_config::load::{Loaded, Options};
 use tidings_config::origin::Origin;
@@ -146,9 +146,27 @@ impl Context {
     /// The client for the cluster of `tidings up` in this directory, if no other node is
     /// configured.
     pub fn client_of(&self, dir: &Path) -> Result<NodeClient, CliError> {
-        let (client, output) = (NodeClient::new(&self.client_config(dir)?), self.output.clone());
-        Ok(client
-            .on_switch(move |error, url| output.hint(&format!("{error}; asked {url} instead"))))
+        Ok(self.client_with(&self.client_config(dir)?))
+    }
+
+    /// The client of a command that acts for a service. It prefers the credential of the service to the token of
+    /// an operator, unless `client.token` is set.
+    pub fn client_of_service(&self) -> Result<NodeClient, CliError> {
+        let mut config = self.client_config(Path::new(DEFAULT_DIR))?;
+        if self.load()?.origin("client.token") == Origin::Default {
+            if !config.credential.is_empty() {
+                config.client.token = config.credential.clone();
+            } else if !config.credential_file.as_os_str().is_empty() {
+                config.client.token = Secret::new(read_token(config.credential_file.clone())?);
+            }
+        }
+        Ok(self.client_with(&config))
+    }
+
+    fn client_with(&self, config: &Config) -> NodeClient {
+        let output = self.output.clone();
+        NodeClient::new(config)
+            .on_switch(move |error, url| output.hint(&format!("{error}; asked {url} instead")))
     }
 
     /// The cluster that `tidings up` started here, if client commands talk to it.

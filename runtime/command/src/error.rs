@@ -125,6 +125,9 @@ impl From<LaunchError> for CliError {
             }
             LaunchError::NoFreePorts { .. } => ("T0616", "choose ports with --port".into()),
             LaunchError::NotSignalled { .. } => ("T0615", "it may belong to another user".into()),
+            LaunchError::ChildLeft { log, .. } => {
+                ("T0615", format!("`fuser {}` names the process; end it", log.display()))
+            }
             LaunchError::NotKilled { .. } => {
                 ("T0615", "its disk may not respond; try again later".into())
             }

@@ -67,7 +67,7 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     if let Some(story) = args.story {
         return process::run(story::run(context, story));
     }
-    let loaded = load(context.node_options(&args.flags))?;
+    let loaded = load(context.node_options(&args.flags).never_instance())?;
     process::start_logging(&loaded, "warn")?;
     if args.nodes > 1 {
         return process::run(cluster::run(context, args, loaded.config));

@@ -88,6 +88,12 @@ pub(super) fn tell_step(output: &Output, step: Step<'_>) {
     output.hint(&match step {
         Step::Stopped(stopped) => format!("stopped {}: {}", stopped.name, how_stopped(stopped)),
         Step::Ready(name, after) => format!("{name} is ready after {:.1} s", after.as_secs_f64()),
+        Step::PermissionsReplaced(name) => {
+            format!("the credential {name} now has exactly the permissions of the project file")
+        }
+        Step::SecretReplaced(name) => {
+            format!("the credential {name} has a new secret, and its old secret is no longer valid")
+        }
         Step::Revoked(name) => {
             format!("revoked the credential {name}, because the project has no such service")
         }

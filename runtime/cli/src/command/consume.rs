@@ -39,6 +39,8 @@ const HEARTBEATS_PER_LEASE: u32 = 3;
 /// makes it a dead letter. After any other exit code it is retried, with the last line of standard error as its
 /// error. Start several consumers to handle several keys at once. After SIGTERM or Ctrl-C the running command
 /// finishes; a second signal ends it.
+///
+/// It sends the credential in TIDINGS_CLIENT__TOKEN, TIDINGS_CREDENTIAL or TIDINGS_CREDENTIAL_FILE.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Name of the consumer group; it is created if it does not exist
@@ -46,6 +48,10 @@ pub(crate) struct Args {
     /// Topic that the group reads; can be repeated
     #[arg(long = "topic", required = true, value_name = "TOPIC")]
     topics: Vec<String>,
+    /// Event type that the command knows; can be repeated. After a newer consumer has named a further type or
+    /// topic, this one is refused instead of getting events that it does not know
+    #[arg(long = "type", value_name = "TYPE")]
+    types: Vec<String>,
     /// Time after which the event of a consumer that has crashed is retried
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = parse_duration)]
     lease: Duration,
@@ -79,7 +85,7 @@ struct Consumer<'a> {
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let mut n_left = args.number.unwrap_or(u64::MAX);
-    let consumer = Consumer { context, client: context.client()?, args };
+    let consumer = Consumer { context, client: context.client_of_service()?, args };
     let (mut last_error, mut is_stopping) = (String::new(), false);
     context.output.hint("waiting for events; press Ctrl-C to stop");
     while 0 < n_left && !is_stopping {
@@ -111,8 +117,8 @@ async fn next_signal([terminate, interrupt]: &mut [Signal; 2]) {
 impl Consumer<'_> {
     /// Asks for one event, and handles it. Returns whether there was one.
     async fn handle_next(&self, last_error: &mut String) -> Result<bool, CliError> {
-        let Args { group, topics, lease, .. } = &self.args;
-        let body = json!({"topics": topics, "wait_ms": millis(WAIT), "lease_ms": millis(*lease)});
+        let Args { group, topics, types, lease, .. } = &self.args;
+        let body = json!({"topics": topics, "types": types, "wait_ms": millis(WAIT), "lease_ms": millis(*lease)});
         let path = format!("/v1/groups/{}/lease", segment(group));
         let leased: Leased = match self.client.post(&path, JSON, body.to_string()).await {
             Ok(leased) => leased,

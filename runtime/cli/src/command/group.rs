@@ -50,6 +50,17 @@ pub(crate) enum Command {
     },
     /// Forget an event type that no running node handles; its events are acknowledged unhandled
     Forget(group_forget::Args),
+    /// Stop reading a topic, for example after a rollback; the group must have no members
+    Unsubscribe {
+        /// Name of the group
+        group: String,
+        /// Name of the topic
+        #[arg(long)]
+        topic: String,
+        /// Only show how many events would never be delivered
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Remove a group that no node runs, with its positions and dead letters
     Rm {
         /// Name of the group
@@ -70,8 +81,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         selection: EventArgs,
     },
-    /// Give one event up: it becomes a dead letter now, also while it is retried or runs. Events of
-    /// its key no longer wait for it
+    /// Give one event up: it becomes a dead letter now, also while it is retried or runs. Later
+    /// events of its key wait only until a running attempt has ended
     DeadLetter {
         /// Name of the group
         group: String,
@@ -143,6 +154,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&format!("tidings group show {group}")]);
         }
         Command::Forget(args) => group_forget::run(&client, output, args).await?,
+        Command::Unsubscribe { group, topic, dry_run } => {
+            unsubscribe(&client, output, (&group, &topic), dry_run).await?
+        }
         Command::Rm { group, dry_run } => remove(&client, output, &group, dry_run).await?,
         Command::Seek { group, topic, to, dry_run } => {
             let path = format!("/v1/groups/{}/seek", segment(&group));
@@ -183,6 +197,22 @@ async fn remove(
         format!("group {} with {lag} and {dead_letters} {}", group.name, removed(dry_run))
     })?;
     output.next(&["tidings group ls"]);
+    Ok(())
+}
+
+async fn unsubscribe(
+    client: &NodeClient,
+    output: &Output,
+    (group, topic): (&str, &str),
+    dry_run: bool,
+) -> Result<(), CliError> {
+    let path = format!("/v1/groups/{}/topics/{}?dry_run={dry_run}", segment(group), segment(topic));
+    let subscription: SubscriptionInfo = client.delete(&path).await?;
+    output.one(&subscription, |subscription| {
+        let lag = count_noun(subscription.lag, "unsettled event");
+        format!("subscription of {group} to {topic} with {lag} {}", removed(dry_run))
+    })?;
+    output.next(&[&format!("tidings group show {group}")]);
     Ok(())
 }
 

@@ -29,7 +29,7 @@ struct Ready {
 }
 
 pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let loaded = load(context.node_options(&args.flags))?;
+    let loaded = load(context.node_options(&args.flags).never_instance())?;
     process::start_logging(&loaded, "info")?;
     process::run(async {
         let config = with_port_for_instances(loaded);
@@ -54,9 +54,11 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
              {url}/metrics\nready in {ready_ms} ms.",
             env!("CARGO_PKG_VERSION"),
         ));
-        if let Some(address) = running.instances_addr() {
-            output.hint(&format!("services connect with TIDINGS_CONNECT={address}"));
-        }
+        output.hint(&match running.instances_addr() {
+            Some(address) => format!("services connect with TIDINGS_CONNECT={address}"),
+            None => "it admits no service instances; TIDINGS_INSTANCES__LISTEN=HOST:PORT does"
+                .to_owned(),
+        });
         if context.own_cluster().is_some() {
             output
                 .hint("it is not part of the cluster in this directory, which `tidings ps` shows");

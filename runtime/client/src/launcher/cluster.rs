@@ -155,12 +155,16 @@ impl Cluster {
         self.file.ports.values().map(|port| ports::instances_address(*port).to_string()).collect()
     }
 
+    /// The URLs of the nodes, with commas.
+    pub(crate) fn servers(&self) -> String {
+        let configs: Vec<_> = self.nodes().iter().filter_map(|node| node.config().ok()).collect();
+        configs.iter().flat_map(Config::server_urls).collect::<Vec<_>>().join(",")
+    }
+
     /// A client of these nodes, whichever server the user has configured.
     pub(crate) fn client(&self) -> Result<NodeClient, LaunchError> {
-        let configs: Vec<_> = self.nodes().iter().filter_map(|node| node.config().ok()).collect();
-        let urls: Vec<_> = configs.iter().flat_map(Config::server_urls).collect();
         let mut config = self.settings_for_new_node()?;
-        config.client.server = urls.join(",");
+        config.client.server = self.servers();
         Ok(NodeClient::new(&config))
     }
 

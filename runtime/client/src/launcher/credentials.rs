@@ -12,6 +12,13 @@ use crate::launcher::files::{make_private_dir, removed, write_private_file};
 use crate::launcher::project::ProjectService;
 use crate::node_client::NodeClient;
 
+/// The settings of an existing credential that [`provide`] has replaced.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Replaced {
+    pub permissions: bool,
+    pub secret: bool,
+}
+
 /// Creates the credential of a service, or gives it the permissions of the project file. Afterwards,
 /// `file` has its secret, with mode 0600. If the file was lost, the credential is rotated.
 ///
@@ -21,20 +28,25 @@ pub async fn provide(
     client: &NodeClient,
     service: &ProjectService,
     file: &Path,
-) -> Result<(), LaunchError> {
-    let (name, permissions) = (&service.name, &service.permissions);
+) -> Result<Replaced, LaunchError> {
+    let (name, permissions, mut replaced) =
+        (&service.name, &service.permissions, Replaced::default());
     let issued = match client.create_credential(name, permissions).await {
         Err(ClientError::Refused(problem)) if problem.status == 409 => {
-            client.set_permissions(name, permissions).await?;
-            if file.exists() {
-                return Ok(());
+            replaced.permissions = client.credential(name).await?.permissions != *permissions;
+            if replaced.permissions {
+                client.set_permissions(name, permissions).await?;
+            }
+            replaced.secret = !file.exists();
+            if !replaced.secret {
+                return Ok(replaced);
             }
             client.rotate_credential(name, Duration::ZERO).await?
         }
         issued => issued?,
     };
     file.parent().map_or(Ok(()), make_private_dir)?;
-    write_private_file(file, &issued.secret)
+    write_private_file(file, &issued.secret).map(|()| replaced)
 }
 
 /// Revokes a credential if it exists, and deletes the file with its secret.

@@ -93,7 +93,9 @@ impl Daemon {
         let log = File::options().create(true).append(true).open(&log_path).map_err(failed)?;
         // The process inherits the lock with its output, and so holds it until it ends.
         if log.try_lock().is_err() {
-            return Ok(launch);
+            let left =
+                LaunchError::ChildLeft { name: launch.daemon.name.clone(), log: log_path.clone() };
+            return if launch.daemon.process().is_some() { Ok(launch) } else { Err(left) };
         }
         let own =
             env::current_exe().map_err(|error| LaunchError::file(OWN_NAME.as_ref(), error))?;

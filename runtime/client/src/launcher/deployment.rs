@@ -1,13 +1,17 @@
 //! Starts, scales and restarts the instances of a project, on the nodes of a cluster.
 
 use std::collections::BTreeSet;
-use std::slice;
 use std::time::{Duration, Instant};
+use std::{fs, slice};
 
+use serde::de::IgnoredAny;
+use serde_json::json;
 use tidings_config::load::{Options, load, load_from};
+use tidings_types::credential::TopicPattern;
 use tidings_types::limits::DRAIN_TIMEOUT;
 use tidings_types::name::CredentialName;
 
+use crate::connection::JSON;
 use crate::launcher::cluster::Cluster;
 use crate::launcher::daemon::{Launch, Stopped};
 use crate::launcher::error::LaunchError;
@@ -15,15 +19,15 @@ use crate::launcher::files::{absolute, file_names};
 use crate::launcher::instance::{self, Instance, StartRecord};
 use crate::launcher::name::InstanceName;
 use crate::launcher::process::NodeCommand;
-use crate::launcher::project::{Placement, Project, ProjectService};
-use crate::launcher::readiness::failed_check;
+use crate::launcher::project::{Placement, Project, ProjectService, Protocol};
+use crate::launcher::readiness::{GROUPS_CHECK, failed_check};
 use crate::launcher::{credentials, ports};
 
 /// Longer than the time after which an instance gives up its search for a node.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The check of `/readyz` that fails if the cluster refuses a group.
-const GROUPS_CHECK: &str = "groups";
+/// A program without probes counts as ready once it has run for this time.
+const RUNNING_MIN: Duration = Duration::from_secs(1);
 
 /// A project on a cluster whose nodes run.
 pub struct Deployment<'a> {
@@ -39,6 +43,10 @@ pub enum Step<'a> {
     Stopped(&'a Stopped),
     /// The instance has become ready, this long after its start.
     Ready(&'a InstanceName, Duration),
+    /// The credential had other permissions than the project file.
+    PermissionsReplaced(&'a CredentialName),
+    /// The credential existed, and the launcher did not have its secret.
+    SecretReplaced(&'a CredentialName),
     /// The service is no longer in the project file.
     Revoked(&'a CredentialName),
 }
@@ -47,19 +55,19 @@ impl Deployment<'_> {
     /// Makes credentials and instances match the project file. Running instances stay untouched,
     /// unless they are surplus or their settings have changed.
     pub async fn apply(&self) -> Result<(), LaunchError> {
-        let (mut surplus, mut outdated) = (Vec::new(), Vec::new());
+        let (mut surplus, mut kept) = (Vec::new(), Vec::new());
         for instance in self.cluster.instances()? {
             let InstanceName { service, number } = &instance.name;
             let record = instance.record()?;
             match self.project.service(service.as_str()) {
                 // Its new port may be the old port of another instance, so all of them stop first.
-                Ok(service) if service.port_of(*number).is_some_and(|it| it != record.port) => {
+                Ok(service)
+                    if service.port_of(*number).is_some_and(|it| Some(it) != record.port) =>
+                {
                     surplus.push(instance);
                 }
                 Ok(service) if *number <= service.n_instances => {
-                    if instance.is_running() && self.command(&instance, record.port)?.1 != record {
-                        outdated.push(instance);
-                    }
+                    kept.push((instance, record));
                 }
                 _ => surplus.push(instance),
             }
@@ -68,10 +76,21 @@ impl Deployment<'_> {
         self.withdraw_unused_credentials().await?;
         let mut wanted = Vec::new();
         for service in &self.project.services {
+            self.create_topics(service).await?;
             self.provide_credential(service).await?;
             wanted.extend(self.first_instances(service, service.n_instances));
         }
+        let (mut current, mut outdated) = (Vec::new(), Vec::new());
+        for (instance, record) in kept.into_iter().filter(|(instance, _)| instance.is_running()) {
+            let has_port = self.service_of(&instance)?.protocol == Protocol::Instance;
+            let is_current = has_port == record.port.is_some()
+                && self.command(&instance, record.port)?.1 == record;
+            if is_current { current.push(instance) } else { outdated.push(instance) }
+        }
         self.start_missing(&wanted).await?;
+        // An earlier `up` may have left a new version that is not ready. It must not replace further instances.
+        current.retain(|it| outdated.iter().any(|other| other.name.service == it.name.service));
+        self.wait_for_running(&current).await?;
         self.replace_in_turn(&outdated).await
     }
 
@@ -105,7 +124,11 @@ impl Deployment<'_> {
             instances.iter().cloned().partition(Instance::is_running);
         self.prepare_all(&stopped).await?;
         self.start_missing(&stopped).await?;
-        for instance in &running {
+        self.wait_for_running(&running).await
+    }
+
+    async fn wait_for_running(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        for instance in instances {
             self.wait_until_ready(instance, instance.daemon().resumed(), Instant::now()).await?;
         }
         Ok(())
@@ -131,12 +154,33 @@ impl Deployment<'_> {
     /// Finds a missing program or an unreachable cluster before any instance is stopped.
     async fn prepare(&self, service: &ProjectService) -> Result<(), LaunchError> {
         service.check_program()?;
+        self.create_topics(service).await?;
         self.provide_credential(service).await
+    }
+
+    /// An instance creates the topics of its groups, and a client of the HTTP API does not.
+    async fn create_topics(&self, service: &ProjectService) -> Result<(), LaunchError> {
+        if service.protocol == Protocol::Instance {
+            return Ok(());
+        }
+        let client = self.cluster.client()?;
+        for name in service.permissions.consume.values().flatten().filter_map(TopicPattern::name) {
+            let body = json!({ "name": name }).to_string();
+            client.post::<IgnoredAny>("/v1/topics", JSON, body).await?;
+        }
+        Ok(())
     }
 
     async fn provide_credential(&self, service: &ProjectService) -> Result<(), LaunchError> {
         let file = self.cluster.credentials_dir().join(service.name.as_str());
-        credentials::provide(&self.cluster.client()?, service, &file).await
+        let replaced = credentials::provide(&self.cluster.client()?, service, &file).await?;
+        if replaced.permissions {
+            (self.on_step)(Step::PermissionsReplaced(&service.name));
+        }
+        if replaced.secret {
+            (self.on_step)(Step::SecretReplaced(&service.name));
+        }
+        Ok(())
     }
 
     async fn withdraw_unused_credentials(&self) -> Result<(), LaunchError> {
@@ -174,7 +218,9 @@ impl Deployment<'_> {
     async fn start_missing(&self, instances: &[Instance]) -> Result<(), LaunchError> {
         let (began, mut launches) = (Instant::now(), Vec::new());
         for instance in instances.iter().filter(|instance| !instance.is_running()) {
-            let (command, record) = self.command(instance, self.choose_port(instance)?)?;
+            let has_port = self.service_of(instance)?.protocol == Protocol::Instance;
+            let port = has_port.then(|| self.choose_port(instance)).transpose()?;
+            let (command, record) = self.command(instance, port)?;
             instance.write_record(&record)?;
             launches.push((instance, instance.daemon().start(command)?));
         }
@@ -193,31 +239,38 @@ impl Deployment<'_> {
             let in_use = |cause| LaunchError::InstancePortInUse { instance, port, cause };
             return ports::listen(port).map(|_| port).map_err(in_use);
         }
-        let last = instance.record().ok().map(|record| record.port);
+        let last = instance.record().ok().and_then(|record| record.port);
         if let Some(port) = last.filter(|port| ports::listen(*port).is_ok()) {
             return Ok(port);
         }
         // An instance that is starting has not opened its port yet.
         let records = self.cluster.instances()?.into_iter().map(|other| other.record());
-        let taken = records.map(|record| Ok(record?.port));
+        let taken = records.filter_map(|record| record.map(|it| it.port).transpose());
         ports::choose_except(&taken.collect::<Result<Vec<_>, LaunchError>>()?)
     }
 
+    /// A client of the HTTP API has no port.
     fn command(
         &self,
         instance: &Instance,
-        port: u16,
+        port: Option<u16>,
     ) -> Result<(NodeCommand, StartRecord), LaunchError> {
         let (service, daemon) = (self.service_of(instance)?, instance.daemon());
-        let command = service.command(Placement {
-            connect: &self.cluster.instances_addresses(),
-            credential_file: &absolute(
-                &self.cluster.credentials_dir().join(service.name.as_str()),
-            )?,
-            port,
-            data_dir: &absolute(&daemon.data_dir())?,
-            log: &daemon.log_file(),
-        });
+        let file = absolute(&self.cluster.credentials_dir().join(service.name.as_str()))?;
+        let command = match port {
+            Some(port) => service.command(Placement {
+                connect: &self.cluster.instances_addresses(),
+                credential_file: &file,
+                port,
+                data_dir: &absolute(&daemon.data_dir())?,
+                log: &daemon.log_file(),
+            }),
+            None => {
+                let secret =
+                    fs::read_to_string(&file).map_err(|it| LaunchError::file(&file, it))?;
+                service.http_command(&self.cluster.servers(), secret.trim(), &daemon.log_file())
+            }
+        };
         let record = StartRecord {
             port,
             drain_timeout: drain_timeout(service),
@@ -243,7 +296,15 @@ impl Deployment<'_> {
                 let log = launch.quoted_log();
                 return Err(LaunchError::InstanceEnded { dir, instance: name, status, log });
             }
-            let Some(check) = failed_check(port).await else {
+            let check = match port {
+                Some(port) => failed_check(port).await,
+                None if RUNNING_MIN <= began.elapsed() => None,
+                None => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+            };
+            let Some(check) = check else {
                 (self.on_step)(Step::Ready(&name, began.elapsed()));
                 return Ok(());
             };

@@ -43,6 +43,8 @@ pub enum LaunchError {
     NotSignalled { name: ProcessName, pid: Pid, cause: io::Error },
     #[error("{name} still runs {waited:?} after SIGKILL, as process {pid}")]
     NotKilled { name: ProcessName, pid: Pid, waited: Duration },
+    #[error("{name} has ended, but a process that it started still has {} open", log.display())]
+    ChildLeft { name: ProcessName, log: PathBuf },
     /// `log` has the last lines of the node's log, each after a line break.
     #[error("{node} did not start: `{program}` ended with {status}{log}")]
     NotStarted { dir: PathBuf, node: NodeId, program: String, status: ExitStatus, log: String },

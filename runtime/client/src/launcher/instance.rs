@@ -5,6 +5,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use tidings_types::limits::DRAIN_TIMEOUT;
 
 use crate::launcher::daemon::{Daemon, Stopped, stop_all};
 use crate::launcher::error::LaunchError;
@@ -26,8 +27,8 @@ pub struct Instance {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StartRecord {
-    /// The HTTP port on 127.0.0.1.
-    pub(crate) port: u16,
+    /// The HTTP port on 127.0.0.1. A client of the HTTP API has none.
+    pub(crate) port: Option<u16>,
     pub(crate) drain_timeout: Duration,
     pub(crate) program: PathBuf,
     pub(crate) arguments: Vec<String>,
@@ -82,6 +83,7 @@ impl Instance {
 
 /// Stops these instances gracefully, all at once.
 pub async fn stop(instances: &[Instance]) -> Result<Vec<Stopped>, LaunchError> {
-    let daemons = instances.iter().map(|it| Ok((it.daemon(), it.record()?.drain_timeout)));
-    stop_all(&daemons.collect::<Result<Vec<_>, LaunchError>>()?).await
+    // A damaged record must not keep any instance running.
+    let drain_timeout = |it: &Instance| it.record().map_or(DRAIN_TIMEOUT, |it| it.drain_timeout);
+    stop_all(&instances.iter().map(|it| (it.daemon(), drain_timeout(it))).collect::<Vec<_>>()).await
 }

@@ -20,15 +20,19 @@ use crate::launcher::process::NodeCommand;
 /// `tidings up` looks for this file in the current directory.
 pub const DEFAULT_FILE: &str = "tidings.project.toml";
 /// The launcher decides these settings of an instance, or they are only for nodes.
-const RESERVED_KEYS: [&str; 7] = [
+const RESERVED_KEYS: [&str; 9] = [
     "connect",
     "credential",
     "credential_file",
     "http.port",
+    "http.tls_cert",
+    "http.tls_key",
     "node.data_dir",
     "cluster.nodes",
     "instances.listen",
 ];
+/// The operator's tokens, which a service must not inherit.
+const TOKEN_KEYS: [&str; 2] = ["http.token", "client.token"];
 
 /// A valid project file.
 #[derive(Clone, Debug)]
@@ -51,6 +55,7 @@ pub struct ProjectService {
     pub arguments: Vec<String>,
     /// The directory of the project file, in which the program starts.
     pub work_dir: PathBuf,
+    pub protocol: Protocol,
     pub n_instances: u16,
     pub permissions: Permissions,
     /// Further environment variables.
@@ -59,6 +64,17 @@ pub struct ProjectService {
     pub first_port: Option<u16>,
     /// Whether each instance has a data directory that outlives its process.
     pub has_data_dir: bool,
+}
+
+/// How a program talks to the nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Protocol {
+    /// It is built on `Node::from_env()`, and runs as a service instance.
+    #[default]
+    Instance,
+    /// It is a client of the HTTP API, and has no probes.
+    Http,
 }
 
 /// The settings of one instance that the project file does not decide.
@@ -87,6 +103,8 @@ struct ProjectFile {
 #[serde(deny_unknown_fields)]
 struct ServiceTable {
     command: Vec<String>,
+    #[serde(default)]
+    protocol: Protocol,
     instances: Option<u16>,
     #[serde(default)]
     consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
@@ -188,13 +206,8 @@ impl ProjectService {
 
     /// The command line of one instance. The caller may change its program and add variables.
     pub fn command(&self, place: Placement<'_>) -> NodeCommand {
-        let mut command = NodeCommand::new(&self.program, &self.arguments, place.log);
-        command.work_dir = Some(self.work_dir.clone());
-        // The caller's file of settings is meant for nodes.
-        command.hidden_variables = vec!["TIDINGS_CONFIG".to_owned()];
-        command.hidden_variables.extend(RESERVED_KEYS.map(variable));
-        command.variables.extend(self.env.clone());
-        let command = command
+        let command = self
+            .bare_command(place.log)
             .setting("connect", place.connect.join(","))
             .setting("credential_file", place.credential_file.display())
             .setting("http.port", place.port);
@@ -204,8 +217,24 @@ impl ProjectService {
         }
     }
 
+    /// The command line of a client of the HTTP API. `servers` has the URLs of the nodes, with commas.
+    pub(crate) fn http_command(&self, servers: &str, secret: &str, log: &Path) -> NodeCommand {
+        self.bare_command(log).setting("client.server", servers).setting("client.token", secret)
+    }
+
+    fn bare_command(&self, log: &Path) -> NodeCommand {
+        let mut command = NodeCommand::new(&self.program, &self.arguments, log);
+        command.work_dir = Some(self.work_dir.clone());
+        // The caller's file of settings is meant for nodes.
+        command.hidden_variables = vec!["TIDINGS_CONFIG".to_owned()];
+        command.hidden_variables.extend(RESERVED_KEYS.into_iter().chain(TOKEN_KEYS).map(variable));
+        command.variables.extend(self.env.clone());
+        command
+    }
+
     fn new(name: CredentialName, table: ServiceTable, dir: &Path) -> Result<Self, String> {
-        let ServiceTable { command, instances, consume, publish, env, port, data_dir } = table;
+        let ServiceTable { command, protocol, instances, consume, publish, env, port, data_dir } =
+            table;
         if name.as_str().contains('.') || name.as_str().parse::<NodeId>().is_ok() {
             return Err("the name of a service must not have a dot, or look like n1".to_owned());
         }
@@ -215,8 +244,12 @@ impl ProjectService {
         if let Some(name) = RESERVED_KEYS.map(variable).iter().find(|it| env.contains_key(*it)) {
             return Err(format!("`env` must not set {name}, because tidings decides it"));
         }
+        if protocol == Protocol::Http && (port.is_some() || data_dir) {
+            return Err("`port` and `data_dir` do not apply to the protocol \"http\"".to_owned());
+        }
         let service = Self {
             name,
+            protocol,
             program: if program.contains('/') { dir.join(program) } else { program.into() },
             arguments: arguments.to_vec(),
             work_dir: dir.to_owned(),
@@ -263,6 +296,7 @@ mod tests {
             ("[services.'a.b']\ncommand = ['a']".to_owned(), "must not have a dot"),
             (service("replicas = 2"), "line 3"),
             (service("publish = ['Orders']"), "line 3"),
+            (service("protocol = 'http'\nport = 80"), "do not apply"),
             (service("instances = 251"), "limit of 250"),
             (service("instances = 2\nport = 65535"), "not enough ports"),
             (service("env = { TIDINGS_HTTP__PORT = '1' }"), "must not set TIDINGS_HTTP__PORT"),

@@ -23,6 +23,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const VOTING_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the other nodes may take to notice that a node is back.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The check of `/readyz` that fails if the cluster refuses a group of an instance.
+pub const GROUPS_CHECK: &str = "groups";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -86,10 +88,12 @@ impl ProcessReport {
     /// Asks the instance, if it runs.
     pub async fn of_instance(instance: &Instance) -> Result<Self, LaunchError> {
         let port = instance.record()?.port;
-        let report = Self::unasked(&instance.daemon(), format!("http://127.0.0.1:{port}"));
+        let url = port.map_or("-".to_owned(), |port| format!("http://127.0.0.1:{port}"));
+        let report = Self::unasked(&instance.daemon(), url);
         if report.state != ProcessState::NotReady {
             return Ok(report);
         }
+        let Some(port) = port else { return Ok(report.answered(None)) };
         Ok(report.answered(failed_check(port).await.as_ref().map(describe)))
     }
 
@@ -204,7 +208,7 @@ async fn status(node: &ClusterNode) -> Result<StatusInfo, LaunchError> {
 }
 
 /// The first check that fails for the instance at this HTTP port. `None` means that it is ready.
-pub(crate) async fn failed_check(port: u16) -> Option<CheckInfo> {
+pub async fn failed_check(port: u16) -> Option<CheckInfo> {
     #[derive(Deserialize)]
     struct Readiness {
         checks: Vec<CheckInfo>,

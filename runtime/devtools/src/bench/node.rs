@@ -55,7 +55,7 @@ impl BenchNode {
         args: BenchLocation,
         handlers: Option<&Handlers>,
     ) -> Result<Self, CliError> {
-        let loaded = load(context.node_options(&NodeFlags::default()))?;
+        let loaded = load(context.node_options(&NodeFlags::default()).never_instance())?;
         process::start_logging(&loaded, LOG_LEVEL)?;
         let (dir, n_nodes) = (Dir::new(args.data), args.nodes);
         let mut config: Config = loaded.config;

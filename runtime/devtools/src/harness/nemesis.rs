@@ -14,6 +14,7 @@ use tidings::api::StatusInfo;
 use tidings_admin::handler_journal::now_us;
 use tidings_client::Connection;
 use tidings_client::launcher::process::{NodeCommand, NodeProcess};
+use tidings_client::launcher::readiness::{GROUPS_CHECK, failed_check};
 use tidings_verify::history::{HistoryEvent, Installed};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -79,6 +80,8 @@ pub(super) enum NodeFailure {
     Ended { name: String, status: std::process::ExitStatus },
     #[error("{0} did not become ready within {READY_TIMEOUT:?}")]
     NotReady(String),
+    #[error("{name} is refused: {reason}")]
+    Refused { name: String, reason: String },
     #[error("{0} was still running {TERMINATE_TIMEOUT:?} after SIGTERM")]
     NotStopped(String),
 }
@@ -156,9 +159,12 @@ impl Nemesis {
         let port = self.node(node).setup.port;
         let deadline = Instant::now() + READY_TIMEOUT;
         while Instant::now() < deadline {
-            if Connection::local(port).is_node_ready().await {
+            let Some(check) = failed_check(port).await else {
                 self.journal.ready(node, port);
                 return Ok(());
+            };
+            if check.check == GROUPS_CHECK {
+                return Err(NodeFailure::Refused { name: self.name(node), reason: check.detail });
             }
             self.check_running()?;
             sleep(READY_POLL_INTERVAL).await;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use tidings_client::launcher::project::{Project, ProjectService};
+use tidings_client::launcher::project::{Project, ProjectService, Protocol};
 use tidings_command::error::CliError;
 use tidings_types::credential::Permissions;
 use tidings_types::name::{CredentialName, GroupName};
@@ -36,8 +36,10 @@ pub(super) fn deployments(
     new_versions: &[NewVersion],
     is_scaled: bool,
 ) -> Result<Vec<Deployment>, CliError> {
-    if project.services.iter().all(|service| service.n_instances == 0) {
-        let reason = "it needs a service with at least one instance".to_owned();
+    // Only instances tell the journal of their handlers.
+    let services = project.services.iter().filter(|it| it.protocol == Protocol::Instance);
+    if services.clone().all(|service| service.n_instances == 0) {
+        let reason = "it needs a service with at least one instance, and not over HTTP".to_owned();
         return Err(CliError::File { path: project.file.clone(), reason });
     }
     let mut new_programs = BTreeMap::new();
@@ -53,7 +55,7 @@ pub(super) fn deployments(
         let new_program = new_programs.remove(&service.name);
         Ok(Deployment { new_program, ..deployment(service.clone(), is_scaled) })
     };
-    project.services.iter().map(checked).collect()
+    services.map(checked).collect()
 }
 
 /// One service with the command line that runs the test services.
@@ -71,6 +73,7 @@ pub(super) fn of_test_services(
         program: program.into(),
         arguments: arguments.to_vec(),
         work_dir: ".".into(),
+        protocol: Protocol::Instance,
         n_instances,
         permissions: Permissions { consume: consume.into(), ..Permissions::default() },
         env: BTreeMap::new(),
