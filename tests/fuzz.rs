@@ -106,6 +106,7 @@ twins!(
     frame 100,
     checkpoint 100,
     index 100,
+    port 500,
     // This target runs a whole leader, so the search for new inputs is left to libFuzzer.
     instance 100 seed 1,
 );

@@ -33,3 +33,5 @@ pub mod replica;
 pub mod platform;
 
 pub mod instance;
+
+pub mod port;

@@ -263,12 +263,7 @@ fn setup() -> Vec<Command> {
         let permissions =
             Permissions { consume: [(group.clone(), patterns())].into(), publish: patterns() };
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
-        let change = CredentialChange::Create(Credential {
-            permissions,
-            verifier,
-            issued_ms: 0,
-            previous: None,
-        });
+        let change = CredentialChange::Create(Credential::new(permissions, verifier, 0));
         let topics =
             topics.iter().map(|topic| TopicName::new(*topic).expect("the name is valid")).collect();
         commands.push(Command::CreateGroup {

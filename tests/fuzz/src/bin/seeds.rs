@@ -20,6 +20,9 @@ fn main() {
     for (name, bytes) in tidings_fuzz::instance::seeds() {
         put("instance", name, &bytes);
     }
+    for (name, bytes) in tidings_fuzz::port::seeds() {
+        put("port", name, &bytes);
+    }
 }
 
 fn put(target: &str, name: &str, bytes: &[u8]) {
