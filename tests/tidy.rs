@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 20] = [
+const LAYERS: [(&str, &str); 21] = [
     ("runtime/types", "tidings-types"),
     ("runtime/api", "tidings-api"),
     ("cluster-config", "tidings-config"),
@@ -17,6 +17,7 @@ const LAYERS: [(&str, &str); 20] = [
     ("runtime/log", "tidings-log"),
     ("runtime/state", "tidings-state"),
     ("runtime/replica", "tidings-replica"),
+    ("runtime/backup", "tidings-backup"),
     ("runtime/core", "tidings-core"),
     ("runtime/link", "tidings-link"),
     ("runtime/node", "tidings-node"),

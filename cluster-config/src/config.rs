@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::id::NodeId;
-use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT};
+use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT};
 
 use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
@@ -70,6 +70,9 @@ pub struct NodeConfig {
     /// of a partition.
     #[serde(with = "value")]
     pub drain_timeout: Duration,
+    /// How often the node checks all its files for damage.
+    #[serde(with = "value")]
+    pub scrub_interval: Duration,
 }
 
 /// The nodes that start together, and how they know each other.
@@ -187,7 +190,7 @@ pub struct RetentionConfig {
     /// Older events may be deleted.
     #[serde(with = "value")]
     pub age: Duration,
-    /// The oldest events beyond this size may be deleted; 0: no limit.
+    /// Bytes of settled events that the topics without settings of their own share; 0: no limit.
     #[serde(with = "value")]
     pub bytes: u64,
     /// A group without a member for this time no longer holds back its events.
@@ -370,7 +373,12 @@ impl Config {
 impl Default for NodeConfig {
     fn default() -> Self {
         let data_dir = PathBuf::from(".tidings");
-        Self { id: NodeId::new(1), data_dir, drain_timeout: DRAIN_TIMEOUT }
+        Self {
+            id: NodeId::new(1),
+            data_dir,
+            drain_timeout: DRAIN_TIMEOUT,
+            scrub_interval: SCRUB_INTERVAL_DEFAULT,
+        }
     }
 }
 

@@ -104,6 +104,11 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Formats a size for people, such as `1.5 GiB`.
+pub fn show_rounded_size(bytes: u64) -> String {
+    ByteSize(bytes).display().iec().to_string()
+}
+
 /// Formats a size exactly, in the unit with the smallest number.
 pub fn show_size(bytes: u64) -> String {
     let divides =

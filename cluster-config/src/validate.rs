@@ -17,8 +17,9 @@ const RETENTION_AGE_MIN: Duration = Duration::from_secs(60);
 const PARTITIONS_MAX: u16 = 256;
 /// A group caches waiting events in an eighth of the pool, and the largest event must fit there.
 const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
-/// Only whole segments are deleted, and never the last two.
-const RETENTION_BYTES_MIN: u64 = 4 * SEGMENT_BYTES;
+/// The log is purged in steps of about a segment, so a smaller limit would save no space.
+const RETENTION_BYTES_MIN: u64 = SEGMENT_BYTES;
+const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const BRIDGE_NAME_BYTES_MAX: usize = 32;
 /// The limit for names at the broker. Positions that contain these names are ids of events.
 const REMOTE_NAME_BYTES_MAX: usize = 200;
@@ -26,6 +27,7 @@ const REMOTE_NAME_BYTES_MAX: usize = 200;
 const SCHEMES: [&str; 5] = ["nats", "tls", "kafka", "amqp", "amqps"];
 
 /// All violated rules, each with the key to change.
+#[expect(clippy::too_many_lines, reason = "one check for each rule")]
 pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     let mut wrong = Vec::new();
     let mut check = |key, holds: bool, reason: String| {
@@ -63,6 +65,11 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         config.delivery.bytes >= DELIVERY_BYTES_MIN,
         too_small(config.delivery.bytes, DELIVERY_BYTES_MIN),
     );
+    check(
+        "node.scrub_interval",
+        config.node.scrub_interval >= SCRUB_INTERVAL_MIN,
+        too_short(config.node.scrub_interval, SCRUB_INTERVAL_MIN),
+    );
     let retention = &config.retention;
     check(
         "retention.age",
@@ -72,7 +79,7 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     check(
         "retention.bytes",
         retention.bytes == 0 || retention.bytes >= RETENTION_BYTES_MIN,
-        too_small(retention.bytes, RETENTION_BYTES_MIN) + ", four segments",
+        too_small(retention.bytes, RETENTION_BYTES_MIN) + ", one segment",
     );
     check(
         "log.level",

@@ -117,8 +117,13 @@ fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
     let load = SignUps::start(&node, RATE / 4);
     // Acks, transactions and dead letters continue only if there is a prepared segment.
     wait_until(secs(60), || node.data.join("log/0000000000000001.seg").exists());
-    // The services may need some space for their own files. A segment needs more.
-    disk.iter().for_each(|disk| disk.fill(65 << 20));
+    if let Some(disk) = &disk {
+        // The services may need some space for their own files. A segment and the reserve need more.
+        disk.fill(20 << 20);
+        // The node notices that when it prepares the next segment.
+        node.run("topic create t");
+        eventually(secs(30), || node.publish_megabytes(1).err().ok_or("the disk is not full yet"));
+    }
 
     let is_refused = |it: &Request| it.outcome == Outcome::Refused(503, DISK_IS_FULL.to_owned());
     let refused = load.wait_for(secs(30), is_refused);
@@ -134,7 +139,7 @@ fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
     assert_nothing_is_lost(node, &requests);
 }
 
-/// A node notices a full disk when it prepares a segment: after 8 MiB, and again after 40 MiB.
+/// A node notices a full disk when it prepares a segment: in a small log, after every 8 MiB.
 #[test]
 #[ignore = "acceptance"]
 fn three_nodes_store_events_with_one_full_disk_and_refuse_them_with_two() {

@@ -22,6 +22,7 @@
 
 mod harness;
 
+mod backup;
 mod brokers;
 mod cluster;
 mod consumers;

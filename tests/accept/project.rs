@@ -213,16 +213,13 @@ mod manual {
 
     /// The log no longer has the first sign-up, so only the data directories can know it.
     #[test]
-    #[ignore = "it waits for a purge"]
-    fn read_models_survive_a_restart_after_a_purge() {
+    #[ignore = "it waits until an event has expired"]
+    fn read_models_survive_a_restart_after_a_trim() {
         let cluster = Cluster::new(&[RELAXED, ("TIDINGS_RETENTION__AGE", "1m")]);
         cluster.folder.write(FILE, example_project());
         cluster.run("up -n 1 --port 0");
         let first = sign_up(&cluster, "users.1");
         wait_until_counted(&cluster, 1);
-        // The log is purged up to a checkpoint, which follows 128 MiB of events.
-        cluster.run("topic create t");
-        cluster.publish_megabytes(140).unwrap();
         becomes(secs(180), 1, || number(&cluster.run("topic show users")["start"]));
 
         cluster.run("restart users");

@@ -55,14 +55,14 @@ impl Admin {
     /// nodes show a node without an admin as not responding. `recorder` must be the node's
     /// [observer](tidings_node::node::NodeOptions::observer).
     pub fn start(node: &NodeHandle, recorder: Arc<Recorder>) -> Arc<Self> {
-        let NodeReport { data_dir, retention, .. } = node.reports().node();
+        let NodeReport { data_dir, .. } = node.reports().node();
         let admin = Arc::new(Self {
             node: node.clone(),
             reader: node.reader(),
             reports: node.reports(),
             control: node.control(),
             is_launched: is_launched(&data_dir),
-            idle_group_retention: retention.idle_group,
+            idle_group_retention: node.reports().retention().idle_group,
             peer_views: Mutex::default(),
             history: Mutex::default(),
             problem_log: Mutex::default(),

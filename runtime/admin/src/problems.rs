@@ -21,6 +21,7 @@ mod group;
 mod instance;
 pub(crate) mod log;
 pub(crate) mod node;
+pub(crate) mod retention;
 pub(crate) mod text;
 
 /// All problems, the most severe first.
@@ -61,9 +62,13 @@ pub(crate) fn problems(
         problems.push(problem);
     }
     problems.extend(bridges.iter().flat_map(notes_on_bridge));
-    // Stable, so that the order does not change from second to second.
-    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    sort(&mut problems);
     problems
+}
+
+/// Puts the most severe problems first. The sort is stable, so that the order does not change from second to second.
+pub(crate) fn sort(problems: &mut [ProblemInfo]) {
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
 }
 
 fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
@@ -75,7 +80,8 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
         problems.push(ProblemInfo {
             detail: format!(
                 "{majority}, and a majority of {} is required. Stored events are safe; \
-                 publishers get an error and can retry.",
+                 publishers get an error and can retry. Only if these nodes are lost for good, \
+                 `tidings node recover` makes a new cluster from the data of one survivor.",
                 majority.n_needed
             ),
             command: start_command(&voters),

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_api::{CheckInfo, HistoryInfo, IncidentInfo, OverviewInfo, StatusInfo};
+use tidings_api::{
+    CheckInfo, GroupInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, StatusInfo,
+};
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
 use tidings_node::error::CallError;
+use tidings_node::observer::IncidentKind;
 use tidings_node::reports::{BlockedThreads, NodeReport};
 use tidings_replica::Replica;
 use tidings_state::{GroupView, StateMachine, TopicView};
@@ -19,13 +22,15 @@ use crate::admin::Admin;
 use crate::bridges::{bridge_check, merge_bridges};
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
-use crate::problems::problems;
+use crate::problems::{problems, retention, sort};
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
 use crate::view::{ClusterView, VIEW_TIMEOUT, role_text, space_text};
 
 /// How often a node looks for problems while no client asks.
 const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long it is a problem that a group has started after deleted events.
+const MISSED_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 impl Admin {
     /// The readiness checks of this node. Does not wait.
@@ -113,7 +118,9 @@ impl Admin {
         let (nodes, groups) = (view.nodes(), self.group_infos(groups, &view).await?);
         let bridges = merge_bridges(view.bridges(), &groups);
         let instances = view.instances();
-        let problems = problems(&nodes, &instances, &groups, &bridges);
+        let mut problems = problems(&nodes, &instances, &groups, &bridges);
+        problems.extend(self.retention_problems(&groups).await?);
+        sort(&mut problems);
         lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
         Ok(OverviewInfo {
             time_ms: self.node.wall_ms(),
@@ -124,6 +131,25 @@ impl Admin {
             bridges,
             instances,
         })
+    }
+
+    async fn retention_problems(
+        &self,
+        groups: &[GroupInfo],
+    ) -> Result<Vec<ProblemInfo>, CallError> {
+        let (cluster, now_ms) = (self.reports.retention(), self.node.cluster_ms());
+        let held = self.node.read_state(move |state| state.held_back(&cluster, now_ms)).await?;
+        let group = |name: &str| groups.iter().find(|group| group.name == name);
+        let held = held.iter().filter_map(|held| {
+            let topic = self.reader.topic_text(held.topic);
+            Some(retention::held_back(held, &topic, group(&self.reports.group_text(held.group))?))
+        });
+        let since_ms = self.node.wall_ms().saturating_sub(millis(MISSED_SHOWN_FOR));
+        let missed =
+            self.recorder.incidents.newest_of_each_group(IncidentKind::EventsMissed, since_ms);
+        let missed =
+            missed.into_iter().filter_map(|(name, it)| Some(retention::missed(it, group(&name)?)));
+        Ok(held.chain(missed).collect())
     }
 
     /// The last hour, since this node was started.

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use tidings_api::TopicInfo;
+use tidings_api::{RetentionInfo, TopicChangeInfo, TopicInfo};
+use tidings_config::quantity::show_duration;
 use tidings_node::error::{CallError, CommandError};
 use tidings_state::{GroupView, StateMachine, TopicView};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::TopicName;
+use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 
 use crate::admin::Admin;
 use crate::error::FindError;
@@ -44,14 +46,36 @@ impl Admin {
         Ok(matches!(reply, CommandReply::Topic { is_new: true, .. }))
     }
 
-    /// Sets whether retention deletes events of the topic that a group has not settled.
+    /// Changes the retention settings of a topic, unless this is a dry run.
     ///
     /// # Errors
     /// If the topic does not exist, or the command fails.
-    pub async fn set_drops(&self, name: &TopicName, drops: bool) -> Result<TopicInfo, FindError> {
-        let (_, topic, _) = self.find_topic(name).await?;
-        self.node.run(Command::SetDrops { topic, drops }).await?;
-        self.topic(name).await
+    pub async fn change_retention(
+        &self,
+        name: &TopicName,
+        change: impl FnOnce(&mut TopicRetention),
+        dry_run: bool,
+    ) -> Result<TopicChangeInfo, FindError> {
+        let (info, topic, _) = self.find_topic(name).await?;
+        let mut retention = self.reader.topic(name).await?.retention;
+        change(&mut retention);
+        let (cluster, now_ms) = (self.reports.retention(), self.node.cluster_ms());
+        let query =
+            move |state: &StateMachine| state.expired_with((topic, retention), &cluster, now_ms);
+        let expired = self.node.read_state(query).await?;
+        if !dry_run {
+            self.node.run(Command::SetRetention { topic, retention }).await?;
+        }
+        let topic = TopicInfo {
+            retention: retention_info(&retention, &cluster),
+            overrun: overrun_text(&retention),
+            ..info
+        };
+        Ok(TopicChangeInfo {
+            topic,
+            expired_events: expired.n_events,
+            expired_bytes: expired.n_bytes,
+        })
     }
 
     /// Removes a topic that no group reads. Returns its last description.
@@ -105,7 +129,7 @@ impl Admin {
                 }
             }
         }
-        let now = self.node.now();
+        let (now, cluster) = (self.node.now(), self.reports.retention());
         let history = lock(&self.history);
         let published = |topic: &TopicView| history.published(now, topic.id, topic.end.get());
         let info = |(topic, published_per_second): (TopicView, f64)| TopicInfo {
@@ -113,13 +137,29 @@ impl Admin {
             start: topic.start.get(),
             end: topic.end.get(),
             broker: self.reader.address_of(&topic.name).map(str::to_owned),
-            overrun: if topic.drops { "drop" } else { "keep" }.to_owned(),
+            bytes: topic.n_bytes,
+            retention: retention_info(&topic.retention, &cluster),
+            overrun: overrun_text(&topic.retention),
             groups: readers.remove(topic.name.as_str()).unwrap_or_default(),
             publishers: view.publishers(topic.name.as_str()),
             published_per_second,
         };
         self.shown_topics(topics, published).into_iter().map(info).collect()
     }
+}
+
+fn retention_info(own: &TopicRetention, cluster: &Retention) -> RetentionInfo {
+    let age = own.age.unwrap_or(cluster.age);
+    RetentionInfo {
+        age: if age == FOREVER { "forever".to_owned() } else { show_duration(age) },
+        is_default_age: own.age.is_none(),
+        bytes: own.bytes,
+        shared_bytes: (own.shares_bytes() && cluster.bytes != 0).then_some(cluster.bytes),
+    }
+}
+
+fn overrun_text(retention: &TopicRetention) -> String {
+    if retention.drops { "drop" } else { "keep" }.to_owned()
 }
 
 /// The groups that read a topic under this name.

@@ -108,7 +108,8 @@ pub struct IncidentInfo {
     /// RFC 3339.
     pub time: String,
     /// `node_started`, `crash`, `service_stopped`, `service_restarted`, `delivery_paused`,
-    /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable` or `instance_lost`.
+    /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable`, `instance_lost` or
+    /// `events_missed`.
     pub kind: String,
     /// The node that noticed it.
     pub node: String,

@@ -37,4 +37,4 @@ pub use groups::{
 pub use instances::{InstanceInfo, InstanceServiceInfo, InstanceState};
 pub use services::{ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
 pub use text::{printable, shell_quote, time_text};
-pub use topics::TopicInfo;
+pub use topics::{RetentionInfo, TopicChangeInfo, TopicInfo};

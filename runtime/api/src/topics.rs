@@ -10,6 +10,12 @@ pub struct TopicInfo {
     pub start: u64,
     /// The offset of the next event.
     pub end: u64,
+    /// Size of the retained events in bytes.
+    #[serde(default)]
+    pub bytes: u64,
+    /// How long the topic keeps events.
+    #[serde(default)]
+    pub retention: RetentionInfo,
     /// Address of the broker that stores the topic. Then the topic has no offsets here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
@@ -25,4 +31,27 @@ pub struct TopicInfo {
     /// Over about 10 s.
     #[serde(default)]
     pub published_per_second: f64,
+}
+
+/// The limits by which retention deletes the oldest events of a topic.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionInfo {
+    /// A duration such as `7d`, or `forever`.
+    pub age: String,
+    /// Whether `age` is the setting `retention.age`, and not a setting of the topic.
+    pub is_default_age: bool,
+    /// The topic's own limit in bytes.
+    pub bytes: Option<u64>,
+    /// The setting `retention.bytes`, if the topic shares that limit with other topics.
+    pub shared_bytes: Option<u64>,
+}
+
+/// A topic with new settings, and the events that these settings delete at once.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TopicChangeInfo {
+    #[serde(flatten)]
+    pub topic: TopicInfo,
+    pub expired_events: u64,
+    /// Their size in bytes.
+    pub expired_bytes: u64,
 }

@@ -7,6 +7,12 @@ mod event_text;
 
 mod cluster_flags;
 
+mod backup_text;
+
+mod new_directory;
+
+mod backup;
+
 mod bridge;
 
 mod certs;
@@ -41,9 +47,13 @@ mod logs;
 
 mod ps;
 
+mod recover;
+
 mod node;
 
 mod publish;
+
+mod restore;
 
 mod scale;
 
@@ -105,7 +115,7 @@ pub(crate) enum Command {
     Consume(consume::Args),
     /// Show where an event is stored and how each group handled it
     Event(event::Args),
-    /// Topics: list, show, create
+    /// Topics: list, show, create, set retention
     #[command(subcommand, visible_alias = "t")]
     Topic(topic::Command),
     /// Consumer groups: list, show, pause, seek
@@ -114,7 +124,7 @@ pub(crate) enum Command {
     /// Services of a node, with their workers and tasks
     #[command(subcommand, visible_alias = "s")]
     Service(service::Command),
-    /// Nodes of the cluster: list, add, replace, drain, remove
+    /// Nodes of the cluster: list, add, replace, drain, remove, recover
     #[command(subcommand, visible_alias = "n")]
     Node(node::Command),
     /// Service instances, which run services and store no events: list
@@ -132,6 +142,8 @@ pub(crate) enum Command {
     /// Events that are published later: list, cancel
     #[command(subcommand)]
     Scheduled(scheduled::Command),
+    Backup(backup::Args),
+    Restore(restore::Args),
     /// Show node status
     Status(status::Args),
     #[cfg(feature = "devtools")]
@@ -185,6 +197,8 @@ impl Command {
             Self::Bridge(command) => wait_for(bridge::run(context, command)),
             Self::Dead(command) => wait_for(dead::run(context, command)),
             Self::Scheduled(command) => wait_for(scheduled::run(context, command)),
+            Self::Backup(args) => backup::run(context, args),
+            Self::Restore(args) => restore::run(context, args),
             Self::Status(args) => wait_for(status::run(context, args)),
             #[cfg(feature = "devtools")]
             Self::Verify(args) => verify::run(context, args),

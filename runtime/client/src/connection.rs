@@ -14,6 +14,7 @@ use hyper::{Method, Request, Uri};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tidings_config::config::Secret;
+use tidings_types::limits::CHECKPOINT_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -27,6 +28,8 @@ use crate::tls;
 pub const JSON: &str = "application/json";
 /// Content type of several events, one per line.
 pub const NDJSON: &str = "application/x-ndjson";
+/// Content type of the parts of a backup.
+pub(crate) const BINARY: &str = "application/octet-stream";
 
 /// Longer than the timeouts of the node, which then reports an unknown outcome itself.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,6 +37,8 @@ const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node closes a connection that has been idle for 120 s. A request at that moment would be lost.
 const IDLE_MAX: Duration = Duration::from_secs(90);
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The largest binary response is the state of a backup.
+const BINARY_BYTES_MAX: usize = CHECKPOINT_BYTES_MAX + RESPONSE_BYTES_MAX;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -63,7 +68,7 @@ pub struct Response {
     /// The URL of the node.
     pub server: String,
     pub status: u16,
-    /// At most 64 MiB.
+    /// At most 64 MiB, unless it is a part of a backup.
     pub body: Bytes,
 }
 
@@ -202,7 +207,9 @@ impl Connection {
             if was_sent { self.lost(&error) } else { self.unreachable(&error) }
         })?;
         let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+        let is_binary = response.headers().get(CONTENT_TYPE).is_some_and(|it| it == BINARY);
+        let n_bytes_max = if is_binary { BINARY_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+        let body = Limited::new(response.into_body(), n_bytes_max).collect().await;
         let body = body.map_err(|error| self.lost(error.as_ref()))?.to_bytes();
         Ok(Response { server: self.url.clone(), status, body })
     }

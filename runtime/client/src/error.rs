@@ -39,6 +39,8 @@ pub struct Problem {
     pub help: Option<String>,
     /// Line of the request with the error, from 1.
     pub line: Option<u64>,
+    /// The first retained offset, if the requested events are deleted.
+    pub start: Option<u64>,
 }
 
 impl ClientError {

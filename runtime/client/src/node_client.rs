@@ -14,7 +14,7 @@ use hyper::body::Bytes;
 use serde::de::DeserializeOwned;
 use tidings_config::config::{Config, Secret};
 
-use crate::connection::{Call, Connection, JSON, NDJSON, Response};
+use crate::connection::{BINARY, Call, Connection, JSON, NDJSON, Response};
 use crate::error::ClientError;
 
 /// A node that does not answer a probe for this long is skipped.
@@ -84,6 +84,11 @@ impl NodeClient {
     /// Requests one JSON value per line.
     pub async fn lines<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ClientError> {
         self.send(Call { method: Method::GET, path, accept: NDJSON, body: None }).await?.lines()
+    }
+
+    /// Requests binary data.
+    pub async fn bytes(&self, path: &str) -> Result<Bytes, ClientError> {
+        Ok(self.send(Call { method: Method::GET, path, accept: BINARY, body: None }).await?.body)
     }
 
     /// Posts a body of this content type and expects JSON.

@@ -409,6 +409,8 @@ impl Dispatcher {
             | Effect::CommandApplied { .. }
             | Effect::Checkpoint
             | Effect::Lost { .. }
+            | Effect::Missed { .. }
+            | Effect::RetentionChanged
             | Effect::TopicRemoved { .. }
             | Effect::Purge { .. } => {}
         }

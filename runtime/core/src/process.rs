@@ -273,8 +273,8 @@ impl<R> Process<R> {
     /// When [`Input::Wake`] is needed, by the monotonic clock.
     pub fn wake_at(&self) -> Duration {
         let replica = self.replica.as_deref().and_then(Replica::wake_at);
-        let others =
-            [replica, self.producer.wake_at(), self.sender.overdue_at()].into_iter().flatten();
+        let send_at = self.sender.send_at().filter(|_| !self.is_stopping);
+        let others = [replica, self.producer.wake_at(), send_at].into_iter().flatten();
         others.fold(self.tick_at.min(self.wake_at), Duration::min)
     }
 
@@ -325,9 +325,7 @@ impl<R> Process<R> {
                 self.step_replica(now, ReplicaInput::Persisted(written), out);
             }
             Input::TaskDone(result) => match result.0 {
-                Done::Replica(input) | Done::Written { input, .. } => {
-                    self.step_replica(now, input, out)
-                }
+                Done::Replica(input, _) => self.step_replica(now, input, out),
                 Done::EventsRead(read, result) => {
                     self.work.push_back(Work::EventsRead(read, result))
                 }

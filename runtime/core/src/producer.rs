@@ -38,8 +38,9 @@ use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::records::{RecordsBuilder, renumber};
 use tidings_types::limits::{
-    PRODUCER_BATCHES_IN_FLIGHT, PRODUCER_BATCHES_IN_FLIGHT_MAX, PRODUCER_IDLE_MAX,
-    PUBLISH_REFUSED_PAUSE, PUBLISH_RESEND_AFTER, PUBLISH_RESEND_AFTER_MAX, PUBLISH_TIMEOUT,
+    PIPELINE_INTERVAL, PRODUCER_BATCHES_IN_FLIGHT, PRODUCER_BATCHES_IN_FLIGHT_MAX,
+    PRODUCER_BYTES_IN_FLIGHT, PRODUCER_IDLE_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_RESEND_AFTER,
+    PUBLISH_RESEND_AFTER_MAX, PUBLISH_TIMEOUT,
 };
 use tidings_types::seam::Rng;
 use tidings_types::sync::{BatchCell, NextBatch, Permit, SealedBatch};
@@ -78,6 +79,8 @@ pub struct Producer<R> {
     is_renewing: bool,
     /// Sent batches without a reply: numbered batches first, each in the order of sending.
     in_flight: VecDeque<ProducerBatch>,
+    /// When the newest batch was sent.
+    sent_at: Duration,
     has_leader: bool,
     n_proposals: u64,
     /// After a refusal nothing is proposed before this time.
@@ -105,6 +108,7 @@ impl<R: Rng> Producer<R> {
             is_known: false,
             is_renewing: false,
             in_flight: VecDeque::new(),
+            sent_at: Duration::ZERO,
             has_leader: false,
             n_proposals: 0,
             paused_until: Duration::ZERO,
@@ -135,17 +139,20 @@ impl<R: Rng> Producer<R> {
         self.published.drain(..)
     }
 
-    /// Whether the open batch should be sent now. Otherwise it should grow.
+    /// When the open batch should be sent, unless something else happens before. Until then it should grow.
     ///
-    /// To be called again after each step, and at [`PUBLISH_TIMEOUT`] after the batch was opened: a
-    /// batch that has waited so long is sent to fail.
-    pub(crate) fn can_send(&self, next: &NextBatch, now: Duration) -> bool {
-        if next.opened + PUBLISH_TIMEOUT <= now {
-            return true;
+    /// To be called again after each step. A batch that has waited for [`PUBLISH_TIMEOUT`] is sent to fail.
+    pub(crate) fn send_at(&self, next: &NextBatch, now: Duration) -> Duration {
+        let has_room = self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX
+            && self.in_flight.iter().map(|batch| batch.n_bytes).sum::<usize>()
+                < PRODUCER_BYTES_IN_FLIGHT;
+        if !(has_room && self.can_propose(now) && self.has_free_number()) {
+            next.opened + PUBLISH_TIMEOUT
+        } else if next.is_full || self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT {
+            now
+        } else {
+            self.sent_at + PIPELINE_INTERVAL
         }
-        let n_in_flight_max =
-            if next.is_full { PRODUCER_BATCHES_IN_FLIGHT_MAX } else { PRODUCER_BATCHES_IN_FLIGHT };
-        self.can_propose(now) && self.in_flight.len() < n_in_flight_max && self.has_free_number()
     }
 
     /// Sends a batch. Its deadline counts from the time when its first event was added.
@@ -157,9 +164,10 @@ impl<R: Rng> Producer<R> {
         let batch = ProducerBatch::new(topic, batch);
         assert!(
             self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX || batch.deadline <= now,
-            "a batch is sent only when `can_send` allows it"
+            "a batch is sent only when `send_at` allows it"
         );
         self.in_flight.push_back(batch);
+        self.sent_at = now;
         self.advance(now);
     }
 
@@ -415,6 +423,7 @@ fn new_producer(rng: &mut impl Rng) -> ProducerId {
 #[derive(Debug)]
 struct ProducerBatch {
     topic: TopicId,
+    n_bytes: usize,
     /// `None` once the callers have their result.
     callers: Option<Callers>,
     /// The batch's callers get a result by then.
@@ -451,6 +460,7 @@ impl ProducerBatch {
         let SealedBatch { builder, cell, permit, opened, .. } = sealed;
         Self {
             topic,
+            n_bytes: builder.n_bytes(),
             callers: Some(Callers { cell, permit, opened }),
             deadline: opened + PUBLISH_TIMEOUT,
             number: None,

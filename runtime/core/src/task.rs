@@ -1,11 +1,8 @@
 //! Tasks: disk work that a process requests and its driver runs on another thread.
 
-use std::io;
-
-use bytes::Bytes;
 use tidings_log::disk::Disk;
-use tidings_log::{Block, Checkpoint, Reader, checkpoint};
-use tidings_replica::{self as replica, DiskTask};
+use tidings_log::{Block, Reader};
+use tidings_replica::{self as replica, DiskTask, Written};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::Event;
 use tidings_types::offset::Offset;
@@ -14,7 +11,7 @@ use tracing::error;
 /// A piece of disk work. No two tasks of one kind run at the same time, except for reads of events.
 #[derive(Debug)]
 pub enum Task {
-    /// Write a checkpoint or a snapshot, or read for a follower.
+    /// Write a checkpoint, a snapshot or the archive, or read for a follower.
     Replica(DiskTask),
     /// Read events for a group that is behind the events in memory.
     ReadEvents(EventRead),
@@ -50,12 +47,7 @@ pub struct TaskResult(pub(crate) Done);
 
 #[derive(Debug)]
 pub(crate) enum Done {
-    Replica(replica::Input),
-    /// A checkpoint or snapshot was written, or was not, with the reason.
-    Written {
-        input: replica::Input,
-        error: Option<String>,
-    },
+    Replica(replica::Input, Option<Written>),
     EventsRead(EventRead, ReadResult),
     ScheduledRead(ReadScheduled),
 }
@@ -73,16 +65,18 @@ impl TaskResult {
     pub const fn is_ok(&self) -> bool {
         !matches!(
             self.0,
-            Done::Written { error: Some(_), .. }
+            Done::Replica(_, Some(Written::Checkpoint(Err(_)) | Written::Archive(Err(_))))
                 | Done::EventsRead(_, ReadResult::Failed(_))
                 | Done::ScheduledRead(ReadScheduled { has_failed: true, .. })
         )
     }
 
-    /// Whether a checkpoint or snapshot was written, or the error. `None` for the other tasks.
-    pub fn checkpoint_written(&self) -> Option<Result<(), &str>> {
-        let Done::Written { error, .. } = &self.0 else { return None };
-        Some(error.as_deref().map_or(Ok(()), Err))
+    /// The outcome of a task that writes.
+    pub const fn written(&self) -> Option<&Written> {
+        match &self.0 {
+            Done::Replica(_, written) => written.as_ref(),
+            Done::EventsRead(..) | Done::ScheduledRead(_) => None,
+        }
     }
 }
 
@@ -91,7 +85,10 @@ impl Task {
     /// reader logs and remembers every read that fails because of damage.
     pub fn run(self, disk: &dyn Disk, reader: &Reader) -> TaskResult {
         TaskResult(match self {
-            Self::Replica(task) => run_for_replica(task, disk, reader),
+            Self::Replica(task) => {
+                let (input, written) = task.run(disk, reader);
+                Done::Replica(input, written)
+            }
             Self::ReadEvents(read) => {
                 let result = match reader.read_disk(read.topic, read.from, read.max_bytes) {
                     Ok(blocks) if blocks.is_empty() => ReadResult::End,
@@ -102,40 +99,6 @@ impl Task {
             }
             Self::ReadScheduled(events) => Done::ScheduledRead(read_scheduled(reader, &events)),
         })
-    }
-}
-
-fn run_for_replica(task: DiskTask, disk: &dyn Disk, reader: &Reader) -> Done {
-    match task {
-        DiskTask::WriteCheckpoint { index, term, consensus, state, local, keep } => {
-            let made = Checkpoint { index, term, consensus, state: state.encode(), local };
-            let written = checkpoint::write_keeping(disk, &made, &keep);
-            let done = written.map(|()| replica::Input::CheckpointWritten { index });
-            written_or(done, replica::Input::CheckpointFailed { index })
-        }
-        DiskTask::WriteSnapshot { checkpoint: snapshot } => {
-            let index = snapshot.index;
-            let written = checkpoint::write_installed(disk, &snapshot);
-            let done = written.map(|digest| replica::Input::SnapshotWritten { index, digest });
-            written_or(done, replica::Input::SnapshotFailed { index })
-        }
-        DiskTask::ReadEntries { first, max_bytes } => {
-            let entries = reader.read_entries(first, max_bytes).unwrap_or_default();
-            Done::Replica(replica::Input::EntriesRead(entries))
-        }
-        DiskTask::ReadCheckpoint { index, at, max_bytes } => {
-            let part = reader.read_snapshot(index, at, max_bytes);
-            let (bytes, total) =
-                part.map_or((None, 0), |(bytes, total)| (Some(Bytes::from(bytes)), total));
-            Done::Replica(replica::Input::CheckpointRead { index, at, bytes, total })
-        }
-    }
-}
-
-fn written_or(done: io::Result<replica::Input>, failed: replica::Input) -> Done {
-    match done {
-        Ok(input) => Done::Written { input, error: None },
-        Err(error) => Done::Written { input: failed, error: Some(error.to_string()) },
     }
 }
 

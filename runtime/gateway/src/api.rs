@@ -18,6 +18,8 @@ use crate::live::Live;
 use crate::params::demand_json;
 use crate::problem::Problem;
 
+pub(crate) mod backup;
+
 pub(crate) mod bridges;
 
 pub(crate) mod cluster;

@@ -5,8 +5,8 @@ use axum::http::Uri;
 use axum::routing::{MethodRouter, delete, get, post, put};
 
 use crate::api::{
-    Api, bridges, cluster, credentials, dead_letters, events, groups, leases, openapi, probes,
-    publish, scheduled, services, topics,
+    Api, backup, bridges, cluster, credentials, dead_letters, events, groups, leases, openapi,
+    probes, publish, scheduled, services, topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
@@ -77,6 +77,8 @@ fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
         ("/v1/bridges", AnyNode, get(bridges::list)),
         ("/v1/scheduled", UpToDateNode, get(scheduled::list)),
         ("/v1/scheduled/{id}", UpToDateNode, delete(scheduled::cancel)),
+        ("/v1/backup/state", UpToDateNode, get(backup::state)),
+        ("/v1/backup/events", UpToDateNode, get(backup::events)),
         ("/v1/problems/{code}", AnyNode, get(probes::problem)),
         ("/v1/openapi.json", AnyNode, get(openapi::document)),
         ("/ui", AnyNode, get(ui::redirect)),

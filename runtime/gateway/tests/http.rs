@@ -691,8 +691,8 @@ fn unused_groups_and_topics_are_removed() {
 }
 
 /// A read of purged events must be answered with 410 and the offset to go on from, and must never
-/// be skipped in silence; a reader that names no offset gets the remaining events. We purge behind
-/// a checkpoint, as retention does.
+/// be skipped in silence; a reader that names no offset gets the remaining events. The log still has
+/// the deleted events.
 #[test]
 fn purged_events_are_gone_and_said_to_be() {
     let served = Served::start_in_memory();
@@ -703,14 +703,12 @@ fn purged_events_are_gone_and_said_to_be() {
     };
     (0..3).for_each(publish);
     let core = served.core.as_ref().unwrap();
-    served.services_runtime.block_on(core.command(Command::Checkpoint)).unwrap();
-    (3..5).for_each(publish);
-    let index = served.services_runtime.block_on(core.checkpoints())[0];
     assert_eq!(
         served.get(&format!("{EVENTS}?from=0")).json()["events"].as_array().unwrap().len(),
-        5
+        3
     );
-    served.services_runtime.block_on(core.command(Command::Purge { index })).unwrap();
+    served.services_runtime.block_on(core.trim());
+    (3..5).for_each(publish);
 
     for from in 0..3 {
         let gone = served.get(&format!("{EVENTS}?from={from}"));

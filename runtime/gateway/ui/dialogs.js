@@ -1,7 +1,7 @@
 // Commands and their dialogs. Each dialog shows the command that does the same.
 
 import { h } from './dom.js';
-import { command, count, eventLink, position, quote } from './format.js';
+import { bytes, command, count, eventLink, position, quote } from './format.js';
 import { JsonText, stringify } from './json.js';
 import { hasJson, PayloadDraft } from './payload.js';
 import { refresh, request, state, topicNamed, update } from './store.js';
@@ -279,6 +279,79 @@ export function openSeek(group) {
       buttons('Move', { isDisabled: !form.effect || Boolean(form.effect.problem) }),
     ),
   );
+  check();
+}
+
+/** A size in the largest unit that keeps it exact, as the node reads it. */
+function exactSize(n) {
+  const units = { TiB: 2 ** 40, GiB: 2 ** 30, GB: 1e9, MiB: 2 ** 20, MB: 1e6, B: 1 };
+  const [name, unit] = Object.entries(units).find(([, size]) => n % size === 0);
+  return `${n / unit}${name}`;
+}
+
+/** Changes how long and how much a topic keeps. The node previews the result. */
+export function openRetention({ name, retention }) {
+  const form = {
+    age: retention.is_default_age ? '' : retention.age,
+    bytes: retention.bytes === null ? '' : exactSize(retention.bytes),
+    effect: null,
+  };
+  const path = `/v1/topics/${name}`;
+  const body = () => ({ age: form.age.trim() || 'default', bytes: form.bytes.trim() || 'default' });
+  const check = async () => {
+    const asked = stringify(body());
+    form.effect = null;
+    update();
+    const effect = await request('PUT', `${path}?dry_run=true`, body()).catch((problem) => ({
+      problem,
+    }));
+    if (asked === stringify(body())) form.effect = effect;
+    update();
+  };
+  const field = (label, key, placeholder) => {
+    const oninput = (event) => {
+      form[key] = event.target.value;
+      check();
+    };
+    return h('label', label, h('input', { value: form[key], placeholder, oninput }));
+  };
+  const effectText = ({ problem, expired_events: events, expired_bytes: size }) =>
+    problem?.detail ??
+    (events
+      ? `Deletes ${count(events, 'event')} (${bytes(size)}) now. This cannot be undone.`
+      : 'Deletes no event now.');
+  const onsubmit = onSubmit(() =>
+    run(
+      () => request('PUT', path, body()),
+      () => `The retention of ${name} is changed.`,
+    ),
+  );
+  openDialog(() => {
+    const { effect } = form;
+    const isBad = Boolean(effect?.expired_events);
+    return h(
+      'form',
+      { onsubmit },
+      h('h2', `Retention of ${name}`),
+      h(
+        'div.fields',
+        field('Age, such as 30d or forever', 'age', 'default'),
+        field('Size, such as 10GiB', 'bytes', 'default'),
+      ),
+      h(
+        'p',
+        { class: effect?.problem || isBad ? 'warn' : '' },
+        effect ? effectText(effect) : 'Counting…',
+      ),
+      h(
+        'code.command',
+        command(
+          `tidings topic set ${name} --age ${quote(body().age)} --bytes ${quote(body().bytes)}`,
+        ),
+      ),
+      buttons('Change', { isBad, isDisabled: !effect || Boolean(effect.problem) }),
+    );
+  });
   check();
 }
 

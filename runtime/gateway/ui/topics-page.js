@@ -2,8 +2,8 @@
 
 import { chart } from './chart.js';
 import { h } from './dom.js';
-import { openPublish } from './dialogs.js';
-import { brief, clock, count, eventLink, number, rate, short } from './format.js';
+import { openPublish, openRetention } from './dialogs.js';
+import { brief, bytes, clock, count, eventLink, number, rate, short } from './format.js';
 import { clientName } from './map-view.js';
 import { payloadLine } from './payload.js';
 import { colour, get, request, services, state, stateOf, topicNamed, update } from './store.js';
@@ -62,6 +62,8 @@ export function topicsPage() {
               h('th.number', 'Rate'),
               h('th.wide-only', 'Last hour'),
               h('th.number', 'Events'),
+              h('th.number.wide-only', 'Size'),
+              h('th.wide-only', 'Kept'),
               h('th.wide-only', 'Published by'),
               h('th.fill', 'Subscribers'),
             ),
@@ -89,6 +91,8 @@ export function topicsPage() {
                 h('td.number', rate(topic.published_per_second)),
                 h('td.wide-only', chart(past[topic.name])),
                 h('td.number', number(topic.end - topic.start)),
+                h('td.number.wide-only', bytes(topic.bytes)),
+                h('td.soft.wide-only', kept(topic.retention)),
                 h('td.soft.wide-only', topic.publishers.map(clientName).join(', ') || '–'),
                 h('td.fill', subscribers(topic)),
               ),
@@ -107,6 +111,13 @@ export function topicsPage() {
         )
       : null,
   );
+}
+
+/** The limits of a topic; the first one that is reached deletes events. */
+function kept({ age, bytes: own, shared_bytes: shared }) {
+  const time = age === 'forever' ? age : `for ${age}`;
+  if (own !== null) return `${time}, up to ${bytes(own)}`;
+  return shared === null ? time : `${time}, in ${bytes(shared)} with other topics`;
 }
 
 const subscribers = (topic) =>
@@ -151,10 +162,11 @@ export function topicPage(name) {
       h('h1', name),
       h(
         'span.soft',
-        `${rate(topic.published_per_second)}, ${count(topic.end - topic.start, 'event')}`,
+        `${rate(topic.published_per_second)}, ${count(topic.end - topic.start, 'event')}, ${bytes(topic.bytes)}, kept ${kept(topic.retention)}`,
       ),
       h(
         'div.actions',
+        h('button.button', { onclick: () => openRetention(topic) }, 'Change retention'),
         h('button.button', { onclick: () => openPublish(name) }, 'Publish an event'),
       ),
     ),

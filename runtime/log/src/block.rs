@@ -18,6 +18,11 @@ pub struct Block {
 }
 
 impl Block {
+    /// The offset after its last event.
+    pub fn end(&self) -> Offset {
+        self.offset_range.first.plus(self.offset_range.n_events.into())
+    }
+
     /// The event at this offset. `None` if it is not in this block.
     pub fn event(&self, offset: Offset) -> Option<Event> {
         let idx = offset.get().checked_sub(self.offset_range.first.get())?;

@@ -5,11 +5,15 @@ use std::fmt;
 use tidings_types::id::Incarnation;
 use tidings_types::offset::{LogIndex, Position};
 
+use crate::archive_file::ArchiveFile;
+use crate::archive_index::{self, ArchiveIndex};
+use crate::damage_marker;
 use crate::directory_scan::{DirectoryScan, LogEnd, read_segment, scan};
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::identity::{Identity, TailCut};
 use crate::recovery::plan_recovery;
+use crate::small_file;
 
 /// Result of checking a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +86,7 @@ impl fmt::Display for Diagnosis {
     }
 }
 
-/// Checks a directory and reads every frame. A start reads only the last segment.
+/// Checks a directory and reads every frame and archive file. A start reads only the last segment.
 pub fn check(disk: &dyn Disk) -> LogReport {
     let mut report = LogReport {
         identity: None,
@@ -101,6 +105,7 @@ pub fn check(disk: &dyn Disk) -> LogReport {
 }
 
 fn inspect(disk: &dyn Disk, report: &mut LogReport) -> Result<(), OpenError> {
+    damage_marker::check(disk)?;
     let mut scan = scan(disk)?;
     report.identity = scan.identity.as_ref().map(|file| file.identity);
     report.tail_cut = scan.identity.as_ref().and_then(|file| file.tail_cut);
@@ -118,7 +123,18 @@ fn inspect(disk: &dyn Disk, report: &mut LogReport) -> Result<(), OpenError> {
     let result = read_segments(disk, &scan, &log_end, &mut report.segments);
     let plan = plan_recovery(disk, &scan.used, &log_end)?;
     report.checkpoint = plan.start.checkpoint.map(|checkpoint| checkpoint.index);
-    result
+    result.and_then(|()| read_archive(disk))
+}
+
+fn read_archive(disk: &dyn Disk) -> Result<(), OpenError> {
+    let failed = |source| OpenError::Io { what: "reading the archive".to_owned(), source };
+    for name in ArchiveIndex::read(disk).map_err(failed)?.files.iter() {
+        let file = archive_index::path(&name);
+        let bytes = small_file::read(disk, &file).map_err(failed)?.unwrap_or_default();
+        ArchiveFile::verify(name, bytes.into())
+            .map_err(|it| OpenError::DamagedFile { file, why: it.why })?;
+    }
+    Ok(())
 }
 
 /// Reads all segments, even after an error. Returns the first error.

@@ -6,11 +6,12 @@ use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::block::{Block, TailRead};
-use crate::checkpoint::{self, Origin};
+use crate::checkpoint;
 use crate::damage::Read;
 use crate::entry::Entry;
 use crate::error::ReadError;
 use crate::reader::Reader;
+use crate::verify::checkpoint_failed;
 
 impl Reader {
     /// Reads from disk, blocking. The first block contains the event at `from`, even if it exceeds
@@ -115,7 +116,11 @@ impl Reader {
     /// # Errors
     /// If the failed reads cannot be loaded or saved. The next call tries again.
     pub fn recheck_damage(&self) -> io::Result<()> {
-        self.shared.failed_reads.recheck(&*self.shared.disk, |read| match read {
+        self.shared.failed_reads.recheck(&*self.shared.disk, |read| self.repeat(read))
+    }
+
+    pub(crate) fn repeat(&self, read: Read) -> Result<(), ReadError> {
+        match read {
             Read::Events { topic, from, max_bytes } => {
                 self.events_on_disk(topic, from, max_bytes).map(drop)
             }
@@ -125,10 +130,13 @@ impl Reader {
             Read::Entries { first, max_bytes } => self.entries_on_disk(first, max_bytes).map(drop),
             Read::Checkpoint { index } if index < self.shared.purged() => Ok(()),
             Read::Checkpoint { index } => self.verify_checkpoint(index),
-        })
+            Read::ArchiveFile { name } => self.verify_archive_file(name),
+            Read::Frames { from } => self.verify_frames(from).map(drop),
+            Read::Retained { topic, end } => self.verify_retained(topic, end),
+        }
     }
 
-    fn checked<T>(
+    pub(crate) fn checked<T>(
         &self,
         read: Read,
         run: impl FnOnce() -> Result<T, ReadError>,
@@ -139,6 +147,7 @@ impl Reader {
             // A purge removes files while they are being read.
             let is_purged = match read {
                 Read::Checkpoint { index } => index < self.shared.purged(),
+                Read::ArchiveFile { .. } | Read::Retained { .. } => false,
                 _ => oldest_before != oldest_segment(),
             };
             if !is_purged {
@@ -146,20 +155,4 @@ impl Reader {
             }
         })
     }
-
-    /// Verifies the file that [`checkpoint::read_part`] reads.
-    fn verify_checkpoint(&self, index: LogIndex) -> Result<(), ReadError> {
-        let disk = &*self.shared.disk;
-        let all = checkpoint::list(disk).map_err(checkpoint_failed(index))?;
-        let origin =
-            [Origin::Own, Origin::Installed].into_iter().find(|&it| all.contains(&(index, it)));
-        let damaged = |why| ReadError::DamagedCheckpoint { index, why };
-        let origin = origin.ok_or(damaged("its file is missing"))?;
-        let found = checkpoint::read(disk, index, origin).map_err(checkpoint_failed(index))?;
-        found.map(drop).ok_or(damaged("checksum does not match"))
-    }
-}
-
-fn checkpoint_failed(index: LogIndex) -> impl FnOnce(io::Error) -> ReadError {
-    move |source| ReadError::Io { what: format!("reading checkpoint {index}"), source }
 }

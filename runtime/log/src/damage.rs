@@ -11,8 +11,9 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rustix::io::Errno;
 use tidings_types::id::TopicId;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{LogIndex, Offset, Position};
 
+use crate::archive_name::ArchiveName;
 use crate::disk::Disk;
 use crate::error::ReadError;
 use crate::small_file;
@@ -23,12 +24,15 @@ const FILE: &str = "UNREADABLE";
 const READS_MAX: usize = 8;
 
 /// A read of the disk, with everything that is needed to repeat it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Read {
     Events { topic: TopicId, from: Offset, max_bytes: usize },
     StoredSince { topic: TopicId, since_ms: u64 },
     Entries { first: LogIndex, max_bytes: usize },
     Checkpoint { index: LogIndex },
+    ArchiveFile { name: ArchiveName },
+    Frames { from: Position },
+    Retained { topic: TopicId, end: Offset },
 }
 
 impl fmt::Display for Read {
@@ -40,12 +44,15 @@ impl fmt::Display for Read {
             Self::StoredSince { topic, since_ms } => write!(f, "since {} {since_ms}", topic.get()),
             Self::Entries { first, max_bytes } => write!(f, "entries {} {max_bytes}", first.get()),
             Self::Checkpoint { index } => write!(f, "checkpoint {}", index.get()),
+            Self::ArchiveFile { name } => write!(f, "archive {name}"),
+            Self::Frames { from } => write!(f, "frames {from}"),
+            Self::Retained { topic, end } => write!(f, "retained {} {end}", topic.get()),
         }
     }
 }
 
 impl Read {
-    fn parse(line: &str) -> Option<Self> {
+    pub(crate) fn parse(line: &str) -> Option<Self> {
         let index = |text: &str| text.parse().ok().map(LogIndex::new);
         Some(match *line.split(' ').collect::<Vec<_>>() {
             ["events", topic, from, max_bytes] => Self::Events {
@@ -61,6 +68,12 @@ impl Read {
                 Self::Entries { first: index(first)?, max_bytes: max_bytes.parse().ok()? }
             }
             ["checkpoint", at] => Self::Checkpoint { index: index(at)? },
+            ["archive", name] => Self::ArchiveFile { name: name.parse().ok()? },
+            ["frames", from] => Self::Frames { from: Position::new(from.parse().ok()?) },
+            ["retained", topic, end] => Self::Retained {
+                topic: TopicId::new(topic.parse().ok()?),
+                end: Offset::new(end.parse().ok()?),
+            },
             _ => return None,
         })
     }
@@ -143,7 +156,9 @@ fn is_damage(error: &ReadError) -> bool {
     match error {
         ReadError::Damaged { .. }
         | ReadError::DamagedIndex { .. }
-        | ReadError::DamagedCheckpoint { .. } => true,
+        | ReadError::DamagedCheckpoint { .. }
+        | ReadError::DamagedArchive { .. }
+        | ReadError::Missing { .. } => true,
         ReadError::Purged { .. } => false,
         ReadError::Io { source, .. } => !matches!(
             Errno::from_io_error(source),
@@ -188,9 +203,17 @@ mod tests {
         let (first, max_bytes) = (LogIndex::new(7), 9);
         let events = Read::Events { topic: TopicId::new(3), from: Offset::new(5), max_bytes };
         let since = Read::StoredSince { topic: TopicId::new(3), since_ms: 5 };
-        for read in
-            [events, since, Read::Entries { first, max_bytes }, Read::Checkpoint { index: first }]
-        {
+        let name = "0003-000000000005-000000000009-7-64-00000000000000ab.events".parse().unwrap();
+        let retained = Read::Retained { topic: TopicId::new(3), end: Offset::new(5) };
+        for read in [
+            events,
+            since,
+            Read::Entries { first, max_bytes },
+            Read::Checkpoint { index: first },
+            Read::ArchiveFile { name },
+            Read::Frames { from: Position::new(8) },
+            retained,
+        ] {
             assert_eq!(Read::parse(&read.to_string()), Some(read));
         }
     }

@@ -13,6 +13,9 @@ use crate::small_file;
 /// Located next to IDENTITY. Contains the reason as text.
 pub(crate) const FILE: &str = "DAMAGED";
 
+/// Located next to IDENTITY while a restore fills the directory.
+pub(crate) const RESTORING: &str = "RESTORING";
+
 /// Makes every later start refuse this directory. The node must be replaced by a node with a new
 /// id.
 ///
@@ -26,9 +29,12 @@ pub fn mark(disk: &dyn Disk, why: &str) -> io::Result<()> {
     })
 }
 
-/// Refuses a marked directory.
+/// Refuses a marked directory, and a directory whose restore has not ended.
 pub(crate) fn check(disk: &dyn Disk) -> Result<(), OpenError> {
-    let reading = |source| OpenError::Io { what: format!("reading {FILE}"), source };
+    let reading = |source| OpenError::Io { what: "reading a marker".to_owned(), source };
+    if small_file::read(disk, RESTORING).map_err(reading)?.is_some() {
+        return Err(OpenError::RestoreInterrupted);
+    }
     let Some(why) = small_file::read(disk, FILE).map_err(reading)? else { return Ok(()) };
     // The marking process may have been killed before its sync. A read-only disk cannot sync.
     if let Err(error) = disk.sync_dir("") {

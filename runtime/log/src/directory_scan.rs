@@ -22,8 +22,8 @@ use std::sync::Arc;
 use tidings_types::layout::frame::FrameKind;
 use tidings_types::offset::Position;
 
+use crate::archive_index;
 use crate::checkpoint;
-use crate::damage_marker;
 use crate::disk::{Disk, File};
 use crate::error::OpenError;
 use crate::frames::{Frame, Frames, SCAN_STEP_BYTES};
@@ -103,7 +103,6 @@ pub(crate) fn frames(disk: &dyn Disk, segment: Segment) -> Result<Frames, OpenEr
 }
 
 pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
-    damage_marker::check(disk)?;
     let identity = IdentityFile::read(disk)?;
     let reading = |source| OpenError::Io { what: "listing the segments".to_owned(), source };
     let names = disk.list(segment::DIR).map_err(reading)?;
@@ -151,7 +150,7 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
 /// mean that it was lost. A new node next to an old checkpoint would acknowledge entries and then
 /// be refused at its next start.
 fn check_fresh(disk: &dyn Disk) -> Result<(), OpenError> {
-    for beside in [segment::DIR, checkpoint::DIR] {
+    for beside in [segment::DIR, checkpoint::DIR, archive_index::DIR] {
         let reading = |source| OpenError::Io { what: format!("reading {beside}"), source };
         if !disk.list(beside).map_err(reading)?.is_empty() {
             return Err(OpenError::MissingFile { file: identity::FILE.to_owned(), beside });

@@ -80,4 +80,13 @@ pub trait File: Send + Sync {
 
     /// Length of the file.
     fn len_bytes(&self) -> io::Result<u64>;
+
+    /// Extends an empty file with reserved space that reads as zeros, without writing them. `false`: the file
+    /// system cannot do that, and the file is unchanged.
+    fn allocate(&self, _n_bytes: u64) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    /// Asks the system to forget its cached pages, so that the next reads come from the device.
+    fn drop_cache(&self) {}
 }

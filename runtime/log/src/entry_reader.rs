@@ -166,7 +166,7 @@ impl Reader {
         Ok(seen)
     }
 
-    fn frames(&self, segment: &Segment, step_bytes: usize) -> Result<Frames, ReadError> {
+    pub(crate) fn frames(&self, segment: &Segment, step_bytes: usize) -> Result<Frames, ReadError> {
         let file = self.shared.disk.open(&segment::path(segment.number));
         let file: Arc<_> = file.map_err(failed(segment.number))?;
         Ok(Frames::new(*segment, file, step_bytes))

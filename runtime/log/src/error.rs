@@ -7,14 +7,16 @@
 use std::io;
 
 use thiserror::Error;
-use tidings_types::id::{ClusterId, NodeId};
+use tidings_types::id::{ClusterId, NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset, Position};
 use tidings_types::retry::RetryClass;
 
+use crate::archive_name::ArchiveName;
+
 /// A node that goes back to an older copy forgets which entries it has acknowledged and for which
 /// node it has voted.
-const REPLACE: &str = "replace this node with one that has a new id. Go back to a backup of the \
-                       directory only if this is a lone node";
+const REPLACE: &str = "replace this node with one that has a new id. A lone node \
+                       needs a backup: `tidings restore`";
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, Error)]
@@ -70,6 +72,12 @@ pub enum OpenError {
          Replace it by a node with a new id"
     )]
     MustBeReplaced { why: String },
+    #[error(
+        "a restore into this directory was interrupted; delete the directory, and restore again"
+    )]
+    RestoreInterrupted,
+    #[error("the directory has no log; name the data directory of a node")]
+    NoLog,
     #[error("not enough disk space to start: {free} bytes free, {needed} needed; free some space")]
     NotEnoughSpace { free: u64, needed: u64 },
     #[error("{what} failed: {source}")]
@@ -94,6 +102,8 @@ impl OpenError {
             | Self::MissingCheckpoint { .. }
             | Self::DamagedFile { .. }
             | Self::MissingFile { .. }
+            | Self::RestoreInterrupted
+            | Self::NoLog
             | Self::MustBeReplaced { .. } => RetryClass::Never,
         }
     }
@@ -108,6 +118,10 @@ pub enum ReadError {
     DamagedIndex { segment: u64, why: &'static str },
     #[error("checkpoint {index} is damaged: {why}")]
     DamagedCheckpoint { index: LogIndex, why: &'static str },
+    #[error("archive/{name} is damaged: {why}")]
+    DamagedArchive { name: ArchiveName, why: String },
+    #[error("the archive lacks the events of {topic} from offset {first} to before {end}")]
+    Missing { topic: TopicId, first: Offset, end: Offset },
     #[error("offset {offset} was purged; the topic starts at {start}")]
     Purged { offset: Offset, start: Offset },
     #[error("{what} failed: {source}")]
@@ -118,9 +132,11 @@ impl ReadError {
     /// Whether the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::Damaged { .. } | Self::DamagedIndex { .. } | Self::DamagedCheckpoint { .. } => {
-                RetryClass::Never
-            }
+            Self::Damaged { .. }
+            | Self::DamagedIndex { .. }
+            | Self::DamagedCheckpoint { .. }
+            | Self::DamagedArchive { .. }
+            | Self::Missing { .. } => RetryClass::Never,
             Self::Purged { .. } => RetryClass::AfterRefresh,
             Self::Io { .. } => RetryClass::SameRequest,
         }

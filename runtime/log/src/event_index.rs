@@ -41,9 +41,7 @@ struct SegmentRun {
 
 /// Result of looking up an event.
 pub(crate) enum EventLocation {
-    /// The event was purged; the topic starts at this offset.
-    Purged(Offset),
-    /// There are no events at or after the offset.
+    /// No segment has the event.
     Nothing,
     /// The sections of its segment are in memory.
     Here(Arc<SectionIndex>),
@@ -122,11 +120,18 @@ impl EventIndex {
         }
         let runs = self.runs.get(&topic).map(Vec::as_slice).unwrap_or_default();
         let n_upto = runs.partition_point(|run| run.first <= from);
-        let Some(run) = n_upto.checked_sub(1).and_then(|idx| runs.get(idx)) else {
-            let start = runs.first().map_or(self.end(topic), |run| run.first);
-            return EventLocation::Purged(start);
-        };
-        self.location_of(run)
+        let run = n_upto.checked_sub(1).and_then(|idx| runs.get(idx));
+        run.map_or(EventLocation::Nothing, |run| self.location_of(run))
+    }
+
+    /// The first offset of the topic in the first segment that begins after this offset, or in any segment.
+    pub(crate) fn next_start(&self, topic: TopicId, after: Option<Offset>) -> Option<Offset> {
+        self.runs.get(&topic)?.iter().map(|run| run.first).find(|&first| after < Some(first))
+    }
+
+    /// The topics with events in the log.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = TopicId> {
+        self.runs.keys().copied()
     }
 
     /// The first segment with events of the topic that were stored at `since_ms` or later.

@@ -44,9 +44,7 @@ impl EventTail {
         if from < blocks.front()?.offset_range.first {
             return None;
         }
-        let end =
-            |block: &Block| block.offset_range.first.plus(u64::from(block.offset_range.n_events));
-        let start = blocks.partition_point(|block| end(block) <= from);
+        let start = blocks.partition_point(|block| block.end() <= from);
         let mut n_bytes = 0;
         let within = blocks.range(start..).take_while(|block| {
             let is_first = n_bytes == 0;

@@ -1,21 +1,18 @@
-//! Throttles the zero-filling of new segments, so that it does not delay the log's writes.
+//! Throttles the zero-filling of new segments, and ends it under load.
 //!
-//! Filling at full speed keeps the disk busy for a tenth of a second, and each fdatasync of the log
-//! waits for it. Therefore segments are filled in small steps with pauses, as long as the fill
-//! stays ahead of the space that is consumed meanwhile:
+//! A sync is faster in a range that was written before, because the file system has no metadata to commit. That
+//! matters for the latency under light load. Under heavy load, the zeros would only double the writes. So a
+//! segment is filled in small steps with pauses, as long as the fill stays ahead of the writer:
 //!
 //! ```text
 //!   space at the start of the fill ├──── consumed ────┤┄┄┄┄┄ left ┄┄┄┄┄┤
 //!   the new segment                ├───────── filled ─────────┤┄┄ to do ┄┄┤
-//!   throttled while                  consumed / space  ≤  filled / size / 2
+//!   ahead while                      consumed / space  ≤  filled / size / 2
 //! ```
 //!
-//! At that rate the segment is ready when half of the space is left. A fill that falls behind
-//! continues without pauses, and at full speed once half of the space is consumed. This needs no
-//! clock, because both sides grow with time.
-//!
-//! On a full disk nothing is published, so no space is consumed. Publishers are waiting then, so
-//! the fill runs at full speed.
+//! At that rate the segment is ready when half of the space is left. This needs no clock, because both sides grow
+//! with time. A fill that falls behind leaves the rest of its segment allocated. Only if the file system cannot
+//! allocate, it continues at full speed.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,8 +21,9 @@ use std::time::Duration;
 
 /// Size of a small step: less than a millisecond of disk time.
 pub(crate) const SMALL_STEP_BYTES: u64 = 256 << 10;
-/// Pause between small steps. The fill uses about 2 % of the disk time and writes 6 MiB/s.
-const PAUSE: Duration = Duration::from_millis(40);
+/// With these pauses between small steps, the fill uses about 2 % of the disk time and writes 6 MiB/s. A burst
+/// can use up small segments within one long pause.
+const PAUSES: [Duration; 4] = [Duration::from_millis(10); 4];
 
 /// State of the writer that a fill needs. It only controls the speed, so no memory ordering is
 /// required.
@@ -42,7 +40,7 @@ impl WriterGauge {
         self.space.store(n_bytes, Ordering::Relaxed);
     }
 
-    /// Sets whether publishing waits for a segment.
+    /// Sets whether writes or publishers wait for a segment.
     pub(crate) fn set_urgent(&self, is_urgent: bool) {
         self.is_urgent.store(is_urgent, Ordering::Relaxed);
     }
@@ -59,20 +57,20 @@ impl WriterGauge {
 
 /// Decides the speed of a fill, step by step.
 pub(crate) enum FillThrottle<'a> {
-    /// Full speed, because a caller is waiting.
+    /// The whole segment at full speed.
     Off,
     /// In the background of a writer, with the remaining bytes at the start of the fill.
     Background(&'a WriterGauge, u64),
 }
 
-/// Speed of a fill.
+/// The next step of a fill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillSpeed {
     Full,
-    /// Small steps without pauses.
-    SmallSteps,
-    /// Small steps with pauses.
+    /// A small step and a pause.
     Throttled,
+    /// The segment is needed as soon as possible.
+    Behind,
 }
 
 impl<'a> FillThrottle<'a> {
@@ -90,23 +88,18 @@ impl<'a> FillThrottle<'a> {
         if gauge.is_closing.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        if gauge.is_urgent.load(Ordering::Relaxed) {
-            return Ok(FillSpeed::Full);
-        }
-        let consumed = space.saturating_sub(gauge.space_left());
-        let is_ahead =
-            2 * u128::from(consumed) * u128::from(all) <= u128::from(space) * u128::from(done);
-        Ok(match () {
-            () if is_ahead => FillSpeed::Throttled,
-            () if 2 * consumed <= space => FillSpeed::SmallSteps,
-            () => FillSpeed::Full,
-        })
+        let consumed = u128::from(space.saturating_sub(gauge.space_left()));
+        let is_ahead = 2 * consumed * u128::from(all)
+            <= u128::from(space) * u128::from(done + SMALL_STEP_BYTES);
+        let is_urgent = gauge.is_urgent.load(Ordering::Relaxed);
+        Ok(if is_ahead && !is_urgent { FillSpeed::Throttled } else { FillSpeed::Behind })
     }
 
-    /// Pauses between two small steps.
-    pub(crate) fn pause() {
+    /// Pauses between two small steps, unless the fill falls behind meanwhile.
+    pub(crate) fn pause(&self, done: u64, all: u64) {
+        let is_ahead = |_: &Duration| matches!(self.speed(done, all), Ok(FillSpeed::Throttled));
         // This thread is never unparked, and waking early would be harmless.
-        thread::park_timeout(PAUSE);
+        PAUSES.into_iter().take_while(is_ahead).for_each(thread::park_timeout);
     }
 }
 
@@ -114,27 +107,25 @@ impl<'a> FillThrottle<'a> {
 mod tests {
     use super::*;
 
-    /// A fill must be slow while little space is consumed, and speed up before it would be too
-    /// late.
+    /// A fill must be slow while little space is consumed, and end before it would be too late.
     #[test]
     fn fill_stays_ahead_of_the_consumed_space() {
         let gauge = WriterGauge::default();
         gauge.set_space_left(1_000);
         let throttle = FillThrottle::background(&gauge);
-        let speed = |left, done| {
+        let speed = |left, n_steps| {
             gauge.set_space_left(left);
-            throttle.speed(done, 100).unwrap()
+            throttle.speed(n_steps * SMALL_STEP_BYTES, 100 * SMALL_STEP_BYTES).unwrap()
         };
-        assert_eq!(speed(1_000, 0), FillSpeed::Throttled);
-        assert_eq!(speed(950, 10), FillSpeed::Throttled);
-        assert_eq!(speed(949, 10), FillSpeed::SmallSteps);
-        assert_eq!(speed(499, 10), FillSpeed::Full);
-        assert_eq!(speed(500, 100), FillSpeed::Throttled);
-        assert_eq!(speed(0, 99), FillSpeed::Full);
+        assert_eq!(speed(995, 0), FillSpeed::Throttled);
+        assert_eq!(speed(950, 9), FillSpeed::Throttled);
+        assert_eq!(speed(949, 9), FillSpeed::Behind);
+        assert_eq!(speed(500, 99), FillSpeed::Throttled);
+        assert_eq!(speed(0, 99), FillSpeed::Behind);
         assert_eq!(FillThrottle::Off.speed(0, 100).unwrap(), FillSpeed::Full);
 
         gauge.set_urgent(true);
-        assert_eq!(speed(1_000, 0), FillSpeed::Full);
+        assert_eq!(speed(1_000, 0), FillSpeed::Behind);
         gauge.set_urgent(false);
         assert_eq!(speed(1_000, 0), FillSpeed::Throttled);
         gauge.close();

@@ -4,7 +4,7 @@
 //! [`open::open`] checks the data directory and returns three parts: the [`log::Log`] for the
 //! replica (no I/O), the [`writer::Writer`] for the thread that owns the files, and a
 //! [`replay::Replay`] of the entries to apply. Any number of [`reader::Reader`]s can be created
-//! from the log.
+//! from the log. Events that outlive their entries move to the [`Archive`].
 //!
 //! Boundaries:
 //! - Up to `segment`, no module knows Raft's rules, only bytes.
@@ -12,6 +12,8 @@
 //! - Only [`thread`] waits, and each of its waits has a timeout or ends with a message.
 
 // In reading order; each module uses only the modules above it.
+mod archive_name;
+
 pub mod error;
 
 pub mod disk;
@@ -22,7 +24,7 @@ pub mod entry;
 
 mod queue;
 
-mod small_file;
+pub mod small_file;
 
 pub mod identity;
 
@@ -48,6 +50,12 @@ mod event_index;
 
 pub mod block;
 
+mod archive_file;
+
+mod archive_set;
+
+mod archive_index;
+
 mod event_tail;
 
 mod damage;
@@ -58,7 +66,11 @@ pub mod reader;
 
 mod entry_reader;
 
+mod verify;
+
 mod checked_reads;
+
+mod scrub;
 
 mod terms;
 
@@ -67,6 +79,8 @@ pub mod write_job;
 pub mod log;
 
 mod maintenance;
+
+mod archive;
 
 mod segment_writer;
 
@@ -79,6 +93,8 @@ mod recovery;
 pub mod replay;
 
 pub mod open;
+
+mod restore;
 
 pub mod thread;
 
@@ -102,6 +118,14 @@ mod thread_test;
 #[cfg(test)]
 mod faults_test;
 
+#[cfg(test)]
+mod archive_test;
+
+pub use archive::Archive;
+pub use archive_file::ArchiveFile;
+pub use archive_index::TopicStarts;
+pub use archive_name::ArchiveName;
+pub use archive_set::ArchiveSet;
 pub use block::{Block, DiskSpace, TailRead};
 pub use checkpoint::Checkpoint;
 pub use disk::{Disk, MemoryDisk, RealDisk};
@@ -109,10 +133,12 @@ pub use entry::{Entry, HardState};
 pub use error::{OpenError, ReadError, WriteError};
 pub use identity::{Identity, TailCut};
 pub use log::Log;
-pub use open::{OpenedLog, open};
+pub use open::{OpenedLog, ReadOnlyLog, open, open_read_only};
 pub use options::LogOptions;
 pub use reader::Reader;
 pub use replay::Replay;
+pub use restore::Restore;
+pub use scrub::Scrubber;
 pub use thread::{WriterHandle, WriterThread};
 pub use write_job::{Persisted, WriteJob};
 pub use writer::Writer;

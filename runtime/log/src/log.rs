@@ -205,7 +205,8 @@ impl Log {
         }
     }
 
-    /// Deletes the entries up to the given entry. A durable checkpoint must cover them. Segments
+    /// Deletes the entries up to the given entry. A durable checkpoint must cover them, and the
+    /// [`Archive`](crate::Archive) must have their retained events. Segments
     /// without other entries are removed once the job is persisted.
     ///
     /// # Panics

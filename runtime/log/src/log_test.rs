@@ -341,7 +341,7 @@ fn freed_disk_space_ends_the_shortage() {
     assert_eq!(writer.space(), DiskSpace::Available);
 }
 
-/// A shortage must last until all wanted segments are prepared, and fills must run at full speed
+/// A shortage must last until all wanted segments are prepared, and fills must not pause
 /// meanwhile. The test frees the disk space step by step.
 #[test]
 fn shortage_ends_only_with_all_segments_prepared() {
@@ -358,7 +358,7 @@ fn shortage_ends_only_with_all_segments_prepared() {
             for task in writer.tasks() {
                 let shared = writer.shared().clone();
                 let throttle = FillThrottle::background(&shared.gauge);
-                let is_urgent = throttle.speed(0, 100).unwrap() == FillSpeed::Full;
+                let is_urgent = throttle.speed(0, 100).unwrap() == FillSpeed::Behind;
                 assert_eq!(is_urgent, writer.space() != DiskSpace::Available);
                 writer.done(task.run(&shared, &throttle).unwrap());
             }
@@ -392,16 +392,16 @@ fn segment_is_not_created_without_enough_disk_space() {
     let disk = MemoryDisk::new();
     let options = LogOptions { free_bytes_kept: 1000, ..LogOptions::small(SEGMENT) };
     let OpenedLog { mut writer, .. } = start_with(&disk, options).unwrap();
-    disk.set_free_bytes(SEGMENT + 999);
+    disk.set_free_bytes(2 * SEGMENT - 1);
     disk.fail_after(0);
     writer.prepare().unwrap();
     assert_eq!(writer.space(), DiskSpace::DeliveryPaused);
-    assert_eq!(disk.free_bytes().unwrap(), SEGMENT + 999);
+    assert_eq!(disk.free_bytes().unwrap(), 2 * SEGMENT - 1);
     disk.fail_after(u64::MAX);
-    disk.set_free_bytes(SEGMENT + 1000);
+    disk.set_free_bytes(2 * SEGMENT);
     writer.prepare().unwrap();
     assert_eq!(writer.space(), DiskSpace::PublishPaused);
-    assert_eq!(disk.free_bytes().unwrap(), 1000);
+    assert_eq!(disk.free_bytes().unwrap(), SEGMENT, "a purge can copy the events of a segment");
 }
 
 /// All jobs of a batch must share one fdatasync.

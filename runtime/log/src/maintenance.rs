@@ -34,6 +34,7 @@ pub(crate) enum MaintenanceResult {
     NoDescriptor,
     /// The task failed and was queued again for a later try.
     Later,
+    Removed,
     Done,
 }
 
@@ -127,5 +128,5 @@ fn remove(number: u64, shared: &Shared) -> Result<MaintenanceResult, WriteError>
         });
         synced.map_err(|source| WriteError::Io { what: format!("removing {path}"), source })?;
     }
-    Ok(MaintenanceResult::Done)
+    Ok(MaintenanceResult::Removed)
 }

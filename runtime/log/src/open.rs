@@ -13,7 +13,9 @@ use std::sync::Arc;
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::offset::{LogIndex, Position, Term};
 
+use crate::archive_index::{self, ArchiveIndex};
 use crate::checkpoint::{self, Checkpoint, Origin};
+use crate::damage_marker;
 use crate::directory_scan::{DirectoryScan, LogEnd, failed, frames, scan};
 use crate::disk::{Disk, File};
 use crate::entry::HardState;
@@ -50,6 +52,22 @@ pub struct OpenedLog {
     pub replay: Replay,
 }
 
+/// The log of a stopped node, which can only be read.
+pub struct ReadOnlyLog {
+    pub identity: Identity,
+    pub log: Log,
+    /// The state to start from.
+    pub checkpoint: Option<Checkpoint>,
+    /// The last durable hard state.
+    pub hard_state: HardState,
+    /// The entries after the checkpoint.
+    pub replay: Replay,
+    /// An unfinished write or a damaged last batch follows the last entry.
+    pub is_torn: bool,
+    /// Why the node must not start again, if it has halted or was removed.
+    pub halt_reason: Option<String>,
+}
+
 fn io_failed(what: &'static str) -> impl FnOnce(io::Error) -> OpenError {
     move |source| OpenError::Io { what: what.to_owned(), source }
 }
@@ -60,6 +78,34 @@ fn io_failed(what: &'static str) -> impl FnOnce(io::Error) -> OpenError {
 /// # Errors
 /// If the directory cannot be used; nothing in it is changed then.
 pub fn open(
+    disk: Arc<dyn Disk>,
+    options: LogOptions,
+    fresh: Identity,
+) -> Result<OpenedLog, OpenError> {
+    damage_marker::check(&*disk)?;
+    open_unmarked(disk, options, fresh)
+}
+
+/// Opens the log of a stopped node without changing its directory, also if that node must not start again.
+///
+/// # Errors
+/// If the directory has no log, or a start would refuse its files.
+pub fn open_read_only(disk: Arc<dyn Disk>) -> Result<ReadOnlyLog, OpenError> {
+    let halt_reason = match damage_marker::check(&*disk) {
+        Err(OpenError::MustBeReplaced { why }) => Some(why),
+        checked => checked.map(|()| None)?,
+    };
+    let mut scan = scan(&*disk)?;
+    let (file, log_end) = scan.identity.take().zip(scan.log_end.take()).ok_or(OpenError::NoLog)?;
+    let plan = plan_recovery(&*disk, &scan.used, &log_end)?;
+    let (log, replay, checkpoint, _) =
+        load(&disk, &LogOptions::default(), &file, (&scan, &log_end), plan)?;
+    let (identity, hard_state, is_torn) = (file.identity, log_end.head.hard_state, log_end.is_torn);
+    Ok(ReadOnlyLog { identity, log, checkpoint, hard_state, replay, is_torn, halt_reason })
+}
+
+/// [`open`], without a look at the markers.
+pub(crate) fn open_unmarked(
     disk: Arc<dyn Disk>,
     options: LogOptions,
     fresh: Identity,
@@ -165,8 +211,7 @@ fn create(
     let mut writer = Writer::new(WriterStart {
         shared: shared.clone(),
         identity: identity_file.clone(),
-        segment_bytes: options.segment_bytes,
-        free_bytes_kept: options.free_bytes_kept,
+        options: options.clone(),
         writer: SegmentWriter::new(segment, file, segment.first_frame()),
         head,
         entries: SegmentEntries::default(),
@@ -209,7 +254,7 @@ fn create(
 /// Syncs all file names that were found. A process that was killed between a rename and the sync of
 /// the directory leaves a name that a power failure would remove again.
 fn sync_dirs(disk: &dyn Disk) -> Result<(), OpenError> {
-    for dir in [segment::DIR, checkpoint::DIR] {
+    for dir in [segment::DIR, checkpoint::DIR, archive_index::DIR] {
         if !disk.list(dir).map_err(io_failed("listing a directory"))?.is_empty() {
             disk.sync_dir(dir).map_err(io_failed("syncing a directory"))?;
         }
@@ -238,17 +283,46 @@ fn reopen(
     let known = KnownEnd { segment: last.number, durable: log_end.cut };
     let identity = record_start(&*disk, &mut identity_file, known)?;
 
-    let newest = |segment: &Segment, earlier: &EarlierSegment| {
-        if log_end.is_replaced(segment) { LogIndex::ZERO } else { earlier.max_index() }
-    };
-    let RecoveryPlan { earlier, mut start, terms, entries } = plan;
+    let (log, replay, checkpoint, retained) =
+        load(&disk, options, &identity_file, (scan, &log_end), plan)?;
+    let LogEnd { mut head, entries, cut, .. } = log_end;
+    let (hard_state, purged) = (head.hard_state, head.purged);
+    head.incarnation = identity.incarnation;
+    let writer = Writer::new(WriterStart {
+        shared: log.reader().shared,
+        identity: identity_file,
+        options: options.clone(),
+        writer: SegmentWriter::new(last, file, cut),
+        head,
+        entries,
+        prepared,
+        retained,
+    });
+    Ok(OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay })
+}
+
+/// The log in memory, its entries after the checkpoint, that checkpoint, and the segments before the last one.
+type Loaded = (Log, Replay, Option<Checkpoint>, VecDeque<RetainedSegment>);
+
+/// Builds the indexes of an existing log. It only reads.
+fn load(
+    disk: &Arc<dyn Disk>,
+    options: &LogOptions,
+    identity_file: &IdentityFile,
+    (scan, log_end): (&DirectoryScan, &LogEnd),
+    RecoveryPlan { earlier, mut start, terms, entries }: RecoveryPlan,
+) -> Result<Loaded, OpenError> {
     let shared = Arc::new(Shared::new(disk.clone()));
-    shared.failed_reads.repaired.get_or_init(|| repaired_files(&*disk, &earlier, &start));
+    shared.set_durable(log_end.cut);
+    shared.failed_reads.repaired.get_or_init(|| repaired_files(&**disk, &earlier, &start));
+    shared.events().archive =
+        ArchiveIndex::read(&**disk).map_err(io_failed("listing the archive"))?;
     let segments: Vec<Segment> = scan.used.iter().map(|used| used.segment).collect();
     let (mut retained, mut closed) = (VecDeque::new(), VecDeque::new());
     for (segment, earlier) in segments.iter().zip(earlier) {
         let (number, size) = (segment.number, segment.size);
-        let max_index = newest(segment, &earlier);
+        let max_index =
+            if log_end.is_replaced(segment) { LogIndex::ZERO } else { earlier.max_index() };
         retained.push_back(RetainedSegment { number, size, max_index });
         let index = &mut shared.events().index;
         match earlier {
@@ -260,42 +334,25 @@ fn reopen(
             }
         }
     }
-    let LogEnd { mut head, entries: segment_entries, cut, .. } = log_end;
-    let sections = start.local.remove(&last.number).unwrap_or_default();
-    shared.events().index.add_segment(last, sections);
+    let last = *segments.last().expect("a log with an end has a last segment");
+    shared.events().index.add_segment(last, start.local.remove(&last.number).unwrap_or_default());
 
-    let (hard_state, purged) = (head.hard_state, head.purged);
-    head.incarnation = identity.incarnation;
-    let applied = start.checkpoint.as_ref().map_or(purged.0, |checkpoint| checkpoint.index);
-    let checkpoints = usable_checkpoints(&*disk, purged.0)?;
-    let entries = Arc::new(entries);
-    let replayed_bytes = entries.first().map_or(0, |&(_, first)| cut.since(first));
-    let writer = Writer::new(WriterStart {
-        shared: shared.clone(),
-        identity: identity_file.clone(),
-        segment_bytes: options.segment_bytes,
-        free_bytes_kept: options.free_bytes_kept,
-        writer: SegmentWriter::new(last, file, cut),
-        head,
-        entries: segment_entries,
-        prepared,
-        retained,
-    });
+    let (purged, entries) = (log_end.head.purged.0, Arc::new(entries));
+    let applied = start.checkpoint.as_ref().map_or(purged, |checkpoint| checkpoint.index);
     let log = Log::new(LogStart {
         shared,
         terms,
         applied,
         replayed: entries.clone(),
-        replayed_bytes,
+        replayed_bytes: entries.first().map_or(0, |&(_, first)| log_end.cut.since(first)),
         closed,
-        checkpoints,
+        checkpoints: usable_checkpoints(&**disk, purged)?,
         tail_bytes_max: options.tail_bytes_max,
-        first_voters: identity_file.first_voters,
+        first_voters: identity_file.first_voters.clone(),
         tail_cut: identity_file.tail_cut,
     });
-    let replay = Replay::new(disk, segments, entries, applied.next());
-    let checkpoint = start.checkpoint;
-    Ok(OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay })
+    let replay = Replay::new(disk.clone(), segments, entries, applied.next());
+    Ok((log, replay, start.checkpoint, retained))
 }
 
 /// The damaged checkpoints that the start drops, and the damaged index files that it builds again.

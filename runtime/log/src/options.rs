@@ -3,15 +3,15 @@
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::limits::{
     DISK_FREE_BYTES_MIN, FIRST_SEGMENT_BYTES, FREE_BYTES_KEPT, RECOVERY_ZERO_BYTES, SEGMENT_BYTES,
-    TAIL_BYTES_MAX,
+    SEGMENT_HEADER_BYTES, TAIL_BYTES_MAX,
 };
 
 /// Settings of a log. Tests use small sizes.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
-    /// Size of a segment file. Must be a multiple of 4 KiB and hold the largest frame.
+    /// Size of the largest segment file. Must be a multiple of 4 KiB.
     pub segment_bytes: u64,
-    /// Size of the first segment in a new directory.
+    /// Size of the segments of a small log. Must be a multiple of 4 KiB and hold the largest frame.
     pub first_segment_bytes: u64,
     /// Size of the newest entries that are kept in memory.
     pub tail_bytes_max: usize,
@@ -19,7 +19,7 @@ pub struct LogOptions {
     pub zero_bytes: u64,
     /// The log does not open with less free disk space.
     pub free_bytes_min: u64,
-    /// Disk space that must remain free after preparing a segment.
+    /// Disk space that must remain free after preparing a segment. Unless it is 0, a large log keeps more.
     pub free_bytes_kept: u64,
     /// If set, a directory of another cluster is rejected.
     pub expect_cluster: Option<ClusterId>,
@@ -45,6 +45,19 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
+    /// Size of the next segment of a log with this size: a quarter of it.
+    pub(crate) fn next_segment_bytes(&self, log_bytes: u64) -> u64 {
+        let quarter = (log_bytes / 4).next_multiple_of(SEGMENT_HEADER_BYTES);
+        quarter.max(self.first_segment_bytes).min(self.segment_bytes)
+    }
+
+    /// Disk space that must remain free beside a log with this size. A purge needs it for the events that it
+    /// copies to the archive, before it can free any space.
+    pub(crate) fn reserved_bytes(&self, log_bytes: u64) -> u64 {
+        let for_copies = self.next_segment_bytes(log_bytes).max(log_bytes / 16);
+        if self.free_bytes_kept == 0 { 0 } else { self.free_bytes_kept.max(for_copies) }
+    }
+
     /// Small segments, for tests and in-memory nodes.
     pub fn small(segment_bytes: u64) -> Self {
         Self {

@@ -1,5 +1,6 @@
-//! Reads events by topic and offset: the newest from memory, older events from disk.
+//! Reads events by topic and offset: the newest from memory, older events from the log or the archive.
 
+use std::io;
 use std::sync::Arc;
 
 use tidings_types::effect::OffsetRange;
@@ -10,6 +11,10 @@ use tidings_types::layout::records::Records;
 use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::{Offset, Position};
 
+use crate::archive_file::{self, ReadFrom};
+use crate::archive_index;
+use crate::archive_name::ArchiveName;
+use crate::archive_set::ArchiveSet;
 use crate::block::{Block, DiskSpace, TailRead};
 use crate::error::ReadError;
 use crate::event_index::EventLocation;
@@ -25,7 +30,7 @@ pub struct Reader {
     pub(crate) shared: Arc<Shared>,
 }
 
-fn failed(what: &'static str, number: u64) -> impl FnOnce(std::io::Error) -> ReadError {
+pub(crate) fn failed(what: &'static str, number: u64) -> impl FnOnce(io::Error) -> ReadError {
     move |source| ReadError::Io { what: format!("{what} of segment {number}"), source }
 }
 
@@ -38,7 +43,7 @@ impl Reader {
     /// exceeds `max_bytes`.
     pub fn read_tail(&self, topic: TopicId, from: Offset, max_bytes: usize) -> TailRead {
         let events = self.shared.events();
-        if events.index.end(topic) <= from {
+        if events.end(topic) <= from {
             return TailRead::End;
         }
         match events.tail.read(topic, from, max_bytes) {
@@ -54,14 +59,17 @@ impl Reader {
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<Block>, ReadError> {
-        let location = self.shared.events().index.locate(topic, from);
-        let sections = match location {
-            EventLocation::Nothing => return Ok(Vec::new()),
-            EventLocation::Purged(start) => return Err(ReadError::Purged { offset: from, start }),
-            EventLocation::Here(sections) => sections,
-            EventLocation::OnDisk(segment) => self.load(&segment)?,
+        let find = |files: &ArchiveSet| files.containing(topic, from);
+        let in_archive = |name| self.read_archive_file(name, ReadFrom::Offset(from), max_bytes);
+        // Events that are appended during the read are not missing.
+        let end = self.shared.events().end(topic);
+        let in_log = || match self.events_in_log(topic, from, max_bytes)? {
+            blocks if blocks.is_empty() => {
+                self.shared.events().gap_at(topic, from, end).map_or(Ok(blocks), Err)
+            }
+            blocks => Ok(blocks),
         };
-        self.blocks(topic, &sections.from(topic, from, max_bytes))
+        self.wherever(find, in_archive, in_log)
     }
 
     /// [`Reader::first_stored_since`], without noting damage.
@@ -70,21 +78,100 @@ impl Reader {
         topic: TopicId,
         since_ms: u64,
     ) -> Result<Option<Offset>, ReadError> {
-        let location = self.shared.events().index.locate_stored_since(topic, since_ms);
-        let sections = match location {
-            EventLocation::Nothing | EventLocation::Purged(_) => return Ok(None),
-            EventLocation::Here(sections) => sections,
-            EventLocation::OnDisk(segment) => self.load(&segment)?,
+        let find = |files: &ArchiveSet| {
+            files.of_topic(topic).iter().copied().find(|name| since_ms <= name.newest_stored_ms)
         };
-        Ok(sections.first_stored_since(topic, since_ms))
+        let in_archive = |name| {
+            let blocks = self.read_archive_file(name, ReadFrom::StoredSince(since_ms), 0)?;
+            Ok(blocks.first().map(|block| block.offset_range.first))
+        };
+        let in_log = || {
+            let location = self.shared.events().index.locate_stored_since(topic, since_ms);
+            Ok(self.sections(location)?.and_then(|it| it.first_stored_since(topic, since_ms)))
+        };
+        self.wherever(find, in_archive, in_log)
+    }
+
+    /// Reads from the archive file that `find` chooses, or else from the log. Events move to other files while
+    /// they are being read, so a failed read is repeated if the choice has changed.
+    fn wherever<T>(
+        &self,
+        find: impl Fn(&ArchiveSet) -> Option<ArchiveName>,
+        in_archive: impl Fn(ArchiveName) -> Result<T, ReadError>,
+        in_log: impl Fn() -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        let mut file = find(&self.shared.events().archive.files);
+        loop {
+            let result = file.map_or_else(&in_log, &in_archive);
+            if result.is_ok() {
+                return result;
+            }
+            let before = std::mem::replace(&mut file, find(&self.shared.events().archive.files));
+            if before == file {
+                return result;
+            }
+        }
+    }
+
+    fn read_archive_file(
+        &self,
+        name: ArchiveName,
+        from: ReadFrom,
+        max_bytes: usize,
+    ) -> Result<Vec<Block>, ReadError> {
+        let path = archive_index::path(&name);
+        let blocks = self
+            .shared
+            .disk
+            .open(&path)
+            .and_then(|file| archive_file::read(&*file, &name, from, max_bytes));
+        blocks.map_err(|source| match source.kind() {
+            io::ErrorKind::InvalidData => {
+                ReadError::DamagedArchive { name, why: source.to_string() }
+            }
+            _ => ReadError::Io { what: format!("reading {path}"), source },
+        })
+    }
+
+    /// Empty if the log does not have the event at `from`.
+    fn events_in_log(
+        &self,
+        topic: TopicId,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<Block>, ReadError> {
+        let location = self.shared.events().index.locate(topic, from);
+        let Some(sections) = self.sections(location)? else { return Ok(Vec::new()) };
+        let mut sections = sections.from(topic, from, max_bytes);
+        // A snapshot leaves a gap between the events before it and the events after it.
+        if let Some(after) = sections.first().filter(|it| from < it.first) {
+            let archived = self.shared.events().archive.files.next_start(topic, from);
+            return Err(ReadError::Purged {
+                offset: from,
+                start: archived.map_or(after.first, |it| it.min(after.first)),
+            });
+        }
+        sections
+            .truncate(sections.chunk_by(|a, b| a.end() == b.first).next().map_or(0, <[_]>::len));
+        self.blocks(topic, &sections)
+    }
+
+    fn sections(&self, location: EventLocation) -> Result<Option<Arc<SectionIndex>>, ReadError> {
+        match location {
+            EventLocation::Nothing => Ok(None),
+            EventLocation::Here(sections) => Ok(Some(sections)),
+            EventLocation::OnDisk(segment) => self.load(&segment).map(Some),
+        }
     }
 
     /// When the newest events were stored, in milliseconds of wall time; `None` without events.
     pub fn newest_stored_ms(&self) -> Option<u64> {
-        self.shared.events().index.newest_stored_ms()
+        let events = self.shared.events();
+        let archived = || events.archive.files.iter().map(|name| name.newest_stored_ms).max();
+        events.index.newest_stored_ms().or_else(archived)
     }
 
-    fn load(&self, segment: &Segment) -> Result<Arc<SectionIndex>, ReadError> {
+    pub(crate) fn load(&self, segment: &Segment) -> Result<Arc<SectionIndex>, ReadError> {
         let number = segment.number;
         let disk = &*self.shared.disk;
         let damaged = |why| {
@@ -113,8 +200,7 @@ impl Reader {
         let segment = self.shared.events().index.segment_at(first.position);
         let Some(segment) = segment else {
             // Purged after the lookup.
-            let start = self.shared.events().index.end(topic);
-            return Err(ReadError::Purged { offset: first.first, start });
+            return Ok(Vec::new());
         };
         let file = self.shared.disk.open(&segment::path(segment.number));
         let file = file.map_err(failed("opening the file", segment.number))?;
@@ -133,6 +219,11 @@ impl Reader {
         Ok(blocks)
     }
 
+    /// Bytes that can be written before another segment is needed.
+    pub fn prepared_bytes(&self) -> u64 {
+        self.shared.gauge.space_left()
+    }
+
     /// Whether the disk has space for more segments.
     pub fn space(&self) -> DiskSpace {
         self.shared.space()
@@ -149,9 +240,9 @@ impl Reader {
         is_full.then(|| self.shared.gauge.space_left())
     }
 
-    /// Size of the log on disk, without prepared segments.
+    /// Size of the log and the archive on disk, without prepared segments.
     pub fn log_bytes(&self) -> u64 {
-        self.shared.log_bytes()
+        self.shared.log_bytes() + self.shared.events().archive.files.n_bytes()
     }
 
     /// The log is durable up to this position.

@@ -8,7 +8,7 @@
 //!
 //! A segment covers the positions `first .. first + size`, including its header. The file offset of
 //! a frame is therefore its position minus `first`. A segment gets its final name only when it is
-//! complete: zero-filled, with a header, and durable. So a crash can never cause a truncated
+//! complete: allocated or zero-filled, with a header, and durable. So a crash can never cause a truncated
 //! segment or a segment without a valid header.
 
 use std::io::{self, IoSlice};
@@ -29,9 +29,6 @@ const HEADER_BYTES: usize = SEGMENT_HEADER_BYTES as usize;
 const FILL_BYTES: usize = 1 << 20;
 /// Size after which a fill is synced, so that the log's own syncs never wait for the whole fill.
 const FILL_SYNC_BYTES: u64 = 8 << 20;
-
-/// Maximum growth from one segment to the next.
-const SEGMENT_GROWTH: u64 = 4;
 
 /// The decoded header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,12 +75,6 @@ impl Segment {
     /// Position after the last byte.
     pub(crate) fn end(&self) -> Position {
         self.first.plus(self.size)
-    }
-
-    /// Size of the segment after this segment. Segments grow from a small first segment, so that
-    /// the next segment is ready in time.
-    pub(crate) fn next_size(&self, max: u64) -> u64 {
-        max.min(self.size * SEGMENT_GROWTH)
     }
 
     /// File offset of a position.
@@ -136,7 +127,7 @@ impl Segment {
         Ok(Self::decode(&bytes).unwrap_or(HeaderRead::Damaged))
     }
 
-    /// Creates the segment file: zero-filled, durable, under its final name. Replaces an unfinished
+    /// Creates the segment file: all zeros, durable, under its final name. Replaces an unfinished
     /// file.
     pub(crate) fn prepare(
         &self,
@@ -163,10 +154,15 @@ impl Segment {
         throttle: &FillThrottle<'_>,
     ) -> io::Result<Arc<dyn File>> {
         let file = disk.create(path)?;
+        let is_allocated = file.allocate(self.size)?;
         let mut done = 0;
         while done < self.size {
             let speed = throttle.speed(done, self.size)?;
-            let step = if speed == FillSpeed::Full { FILL_SYNC_BYTES } else { SMALL_STEP_BYTES };
+            let step = match speed {
+                FillSpeed::Throttled => SMALL_STEP_BYTES,
+                FillSpeed::Behind if is_allocated => break,
+                FillSpeed::Behind | FillSpeed::Full => FILL_SYNC_BYTES,
+            };
             let end = self.size.min(done + step);
             zero(&*file, done, end)?;
             done = end;
@@ -174,7 +170,7 @@ impl Segment {
                 file.sync()?;
             }
             if speed == FillSpeed::Throttled {
-                FillThrottle::pause();
+                throttle.pause(done, self.size);
             }
         }
         file.write_at(&mut [IoSlice::new(&self.encode())], 0)?;

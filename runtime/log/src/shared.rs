@@ -1,16 +1,19 @@
 //! State shared by the log, its writer and its readers.
 //!
-//! Index and tail have one lock, because a lookup needs both. It is only held for a few map
+//! Index, tail and archive have one lock, because a lookup needs all of them. It is only held for a few map
 //! operations, never during I/O. The atomics are independent of each other.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tidings_types::offset::{LogIndex, Position};
+use tidings_types::id::TopicId;
+use tidings_types::offset::{LogIndex, Offset, Position};
 
+use crate::archive_index::ArchiveIndex;
 use crate::block::DiskSpace;
 use crate::damage::FailedReads;
 use crate::disk::Disk;
+use crate::error::ReadError;
 use crate::event_index::EventIndex;
 use crate::event_tail::EventTail;
 use crate::fill_throttle::WriterGauge;
@@ -21,6 +24,25 @@ use crate::segment_entries::{ClosedSegment, SegmentScan};
 pub(crate) struct EventLookup {
     pub(crate) index: EventIndex,
     pub(crate) tail: EventTail,
+    pub(crate) archive: ArchiveIndex,
+}
+
+impl EventLookup {
+    /// The offset after the newest event of a topic.
+    pub(crate) fn end(&self, topic: TopicId) -> Offset {
+        let archived = self.archive.files.of_topic(topic).last().map(|name| name.end);
+        self.index.end(topic).max(archived.unwrap_or_default())
+    }
+
+    /// The error for an offset that was not found; `None` if the topic ends there.
+    pub(crate) fn gap_at(&self, topic: TopicId, offset: Offset, end: Offset) -> Option<ReadError> {
+        let later = [
+            self.index.next_start(topic, Some(offset)),
+            self.archive.files.next_start(topic, offset),
+        ];
+        let start = later.into_iter().flatten().fold(end, Offset::min);
+        (offset < end).then_some(ReadError::Purged { offset, start })
+    }
 }
 
 /// State shared by the log, its writer and its readers.
@@ -32,6 +54,8 @@ pub(crate) struct Shared {
     /// Cached scans of segments without an index file. This lock is held during disk reads, so only
     /// blocking reads may take it.
     scans: Mutex<Vec<SegmentScan>>,
+    /// Held while files of the archive are written or removed.
+    archive_writer: Mutex<()>,
     durable: AtomicU64,
     /// Index of the last purged entry.
     purged: AtomicU64,
@@ -55,6 +79,7 @@ impl Shared {
             events: Mutex::default(),
             index_queue: Mutex::default(),
             scans: Mutex::default(),
+            archive_writer: Mutex::default(),
             durable: AtomicU64::new(0),
             purged: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
@@ -71,6 +96,10 @@ impl Shared {
 
     pub(crate) fn scans(&self) -> MutexGuard<'_, Vec<SegmentScan>> {
         lock(&self.scans)
+    }
+
+    pub(crate) fn archive_writer(&self) -> MutexGuard<'_, ()> {
+        lock(&self.archive_writer)
     }
 
     pub(crate) fn queue_index_file(&self, closed: ClosedSegment) {

@@ -1,4 +1,4 @@
-//! Reads and atomically replaces small files.
+//! Reads and atomically replaces files that fit into memory.
 
 use std::io::{self, IoSlice};
 
@@ -8,12 +8,12 @@ use crate::disk::Disk;
 const TMP_SUFFIX: &str = ".tmp";
 
 /// Final name of an unfinished file; `None` if the file is complete.
-pub(crate) fn final_name(name: &str) -> Option<&str> {
+pub fn final_name(name: &str) -> Option<&str> {
     name.strip_suffix(TMP_SUFFIX)
 }
 
 /// Reads a file; `None` if it does not exist.
-pub(crate) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<Vec<u8>>> {
+pub fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<Vec<u8>>> {
     let file = match disk.open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -28,7 +28,7 @@ pub(crate) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<Vec<u8>>> {
 
 /// Removes a file and returns whether it existed. After a crash it may reappear unless the
 /// directory was synced.
-pub(crate) fn remove(disk: &dyn Disk, path: &str) -> io::Result<bool> {
+pub fn remove(disk: &dyn Disk, path: &str) -> io::Result<bool> {
     match disk.remove(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         removed => removed.map(|()| true),
@@ -36,13 +36,16 @@ pub(crate) fn remove(disk: &dyn Disk, path: &str) -> io::Result<bool> {
 }
 
 /// Replaces a file atomically: after a crash it is complete, either old or new.
-pub(crate) fn replace(disk: &dyn Disk, dir: &str, name: &str, parts: &[&[u8]]) -> io::Result<()> {
+pub fn replace(disk: &dyn Disk, dir: &str, name: &str, parts: &[&[u8]]) -> io::Result<()> {
     let path = if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") };
     let fresh = format!("{path}{TMP_SUFFIX}");
     let file = disk.create(&fresh)?;
     let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
-    file.write_at(&mut slices, 0)?;
-    file.sync()?;
+    if let Err(error) = file.write_at(&mut slices, 0).and_then(|()| file.sync()) {
+        // Other writes may be waiting for this disk space.
+        let _ = disk.remove(&fresh);
+        return Err(error);
+    }
     disk.rename(&fresh, &path)?;
     disk.sync_dir(dir)
 }

@@ -24,6 +24,7 @@ use crate::error::WriteError;
 use crate::fill_throttle::FillThrottle;
 use crate::identity::{IdentityFile, KnownEnd};
 use crate::maintenance::{MaintenanceResult, MaintenanceTask, check_free_space, is_no_space};
+use crate::options::LogOptions;
 use crate::queue::pop_front_if;
 use crate::section_index::SectionIndex;
 use crate::segment::Segment;
@@ -38,8 +39,7 @@ pub(crate) struct WriterStart {
     pub(crate) shared: Arc<Shared>,
     /// Written again when the known end of the log moves.
     pub(crate) identity: IdentityFile,
-    pub(crate) segment_bytes: u64,
-    pub(crate) free_bytes_kept: u64,
+    pub(crate) options: LogOptions,
     pub(crate) writer: SegmentWriter,
     pub(crate) head: SegmentHead,
     pub(crate) entries: SegmentEntries,
@@ -62,8 +62,7 @@ pub struct Writer {
     identity: IdentityFile,
     /// The segment that IDENTITY records as the end of the log; `None` if it must be written again.
     known_segment: Option<u64>,
-    segment_bytes: u64,
-    free_bytes_kept: u64,
+    options: LogOptions,
     writer: SegmentWriter,
     /// The state that the next segment's Head repeats.
     head: SegmentHead,
@@ -81,7 +80,8 @@ pub struct Writer {
     /// A maintenance task failed and waits for [`Writer::try_again`].
     has_to_wait: bool,
     retained: VecDeque<RetainedSegment>,
-    to_remove: Vec<u64>,
+    to_remove: VecDeque<u64>,
+    is_removing: bool,
 }
 
 impl Writer {
@@ -90,8 +90,7 @@ impl Writer {
             shared: start.shared,
             identity: start.identity,
             known_segment: Some(start.writer.segment().number),
-            segment_bytes: start.segment_bytes,
-            free_bytes_kept: start.free_bytes_kept,
+            options: start.options,
             writer: start.writer,
             head: start.head,
             segment_entries: start.entries,
@@ -103,13 +102,15 @@ impl Writer {
             is_full: false,
             has_to_wait: false,
             retained: start.retained,
-            to_remove: Vec::new(),
+            to_remove: VecDeque::new(),
+            is_removing: false,
         };
         writer.drop_purged();
         // Otherwise a node would accept entries until its first attempt to prepare a segment.
-        let next = writer.writer.segment().next_size(writer.segment_bytes);
-        writer.is_full = writer.prepared.is_empty()
-            && check_free_space(&*writer.shared.disk, next + writer.free_bytes_kept).is_err();
+        let (options, log_bytes) = (&writer.options, writer.log_bytes());
+        let needed = options.next_segment_bytes(log_bytes) + options.reserved_bytes(log_bytes);
+        writer.is_full =
+            writer.prepared.is_empty() && check_free_space(&*writer.shared.disk, needed).is_err();
         writer.update_shared();
         writer
     }
@@ -273,8 +274,12 @@ impl Writer {
             for task in self.tasks() {
                 let done = task.run(&self.shared, &FillThrottle::Off)?;
                 // A task that has to wait must not be repeated at once.
-                has_progress =
-                    matches!(done, MaintenanceResult::Prepared(..) | MaintenanceResult::Done);
+                has_progress = matches!(
+                    done,
+                    MaintenanceResult::Prepared(..)
+                        | MaintenanceResult::Removed
+                        | MaintenanceResult::Done
+                );
                 self.done(done);
             }
         }
@@ -294,20 +299,27 @@ impl Writer {
             let segment = Segment {
                 number: before.number + 1,
                 first: before.end(),
-                size: before.next_size(self.segment_bytes),
+                size: self.options.next_segment_bytes(self.log_bytes()),
                 salt: stamp.salt,
                 created_ms: stamp.created_ms,
                 cluster: before.cluster,
                 node: before.node,
             };
-            tasks.push(MaintenanceTask::Prepare { segment, free_bytes_kept: self.free_bytes_kept });
+            let free_bytes_kept = self.options.reserved_bytes(self.log_bytes());
+            tasks.push(MaintenanceTask::Prepare { segment, free_bytes_kept });
         }
         if !self.has_to_wait {
             tasks.extend(
                 self.shared.take_index_queue().into_iter().map(MaintenanceTask::WriteIndexFile),
             );
         }
-        tasks.extend(self.to_remove.drain(..).map(MaintenanceTask::Remove));
+        // One at a time: a purge can free hundreds of segments, and the next segment must not wait for that.
+        if !self.is_removing
+            && let Some(number) = self.to_remove.pop_front()
+        {
+            self.is_removing = true;
+            tasks.push(MaintenanceTask::Remove(number));
+        }
         tasks
     }
 
@@ -328,6 +340,8 @@ impl Writer {
                 self.has_to_wait = true;
             }
             MaintenanceResult::Later => self.has_to_wait = true,
+            // There may be space for a segment now.
+            MaintenanceResult::Removed => (self.is_removing, self.has_to_wait) = (false, false),
             MaintenanceResult::Done => {}
         }
         self.update_shared();
@@ -353,7 +367,7 @@ impl Writer {
         let purged = self.head.purged.0;
         let mut is_changed = false;
         while let Some(retained) = pop_front_if(&mut self.retained, |it| it.max_index <= purged) {
-            self.to_remove.push(retained.number);
+            self.to_remove.push_back(retained.number);
             is_changed = true;
         }
         if is_changed {
@@ -365,11 +379,14 @@ impl Writer {
         self.retained.front().map_or(self.writer.segment().number, |retained| retained.number)
     }
 
+    fn log_bytes(&self) -> u64 {
+        let retained: u64 = self.retained.iter().map(|retained| retained.size).sum();
+        retained + self.writer.segment().at(self.writer.end())
+    }
+
     fn update_shared(&self) {
         self.shared.set_durable(self.writer.durable());
-        let retained: u64 = self.retained.iter().map(|retained| retained.size).sum();
-        let open = self.writer.segment().at(self.writer.end());
-        self.shared.set_log_bytes(retained + open);
+        self.shared.set_log_bytes(self.log_bytes());
         let prepared: u64 = self.prepared.iter().map(|(segment, _)| segment.size).sum();
         self.shared.gauge.set_space_left(self.writer.space_left() + prepared);
         let space = match self.prepared.len() {
@@ -395,7 +412,7 @@ impl Writer {
     /// wait for a segment, on a full disk until there is space again.
     pub fn next_batch(&mut self, jobs: &mut VecDeque<WriteJob>) -> Option<Vec<WriteJob>> {
         // At most half a segment, so that a batch rarely needs two more segments.
-        let n_bytes_max = WRITE_BYTES_MAX.min(self.segment_bytes as usize / 2);
+        let n_bytes_max = WRITE_BYTES_MAX.min(self.writer.segment().size as usize / 2);
         let mut n_bytes = 0;
         let is_within_limit = |job: &&WriteJob| {
             let is_first = n_bytes == 0;
@@ -407,6 +424,9 @@ impl Writer {
             n_jobs = n_jobs.min(self.n_jobs_with_space(jobs));
         }
         self.needs_segment = n_jobs == 0 && !jobs.is_empty();
+        if self.needs_segment {
+            self.shared.gauge.set_urgent(true);
+        }
         (n_jobs > 0).then(|| jobs.drain(..n_jobs).collect())
     }
 

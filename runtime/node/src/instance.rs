@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_log::Identity;
-use tidings_state::Retention;
 use tidings_types::id::InstanceNonce;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::DRAIN_TIMEOUT;
 use tidings_types::name::GroupOwner;
+use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;

@@ -54,6 +54,7 @@ pub(crate) struct Metrics {
     pub(crate) fsync_seconds: Histogram,
     pub(crate) timer_delay_seconds: Histogram,
     pub(crate) log_bytes: Gauge,
+    pub(crate) scrubbed_at: Gauge,
     pub(crate) scheduled_events: Gauge,
     in_flight: Family<StageLabel, Gauge>,
     /// The part of `in_flight` that is admitted and not committed yet.
@@ -92,6 +93,7 @@ impl Metrics {
             fsync_seconds: duration_histogram(),
             timer_delay_seconds: duration_histogram(),
             log_bytes: Gauge::default(),
+            scrubbed_at: Gauge::default(),
             scheduled_events: Gauge::default(),
             publish_bytes: in_flight.get_or_create_owned(&StageLabel { stage: "publish" }),
             write_bytes: in_flight.get_or_create_owned(&StageLabel { stage: "write" }),
@@ -146,7 +148,12 @@ impl Metrics {
         r.register("commit_duration_seconds", text, self.commit_seconds.clone());
         let text = "One write of the log and its fdatasync";
         r.register("fsync_duration_seconds", text, self.fsync_seconds.clone());
-        r.register("log_bytes", "Bytes of the log on disk", self.log_bytes.clone());
+        r.register("log_bytes", "Bytes of the log and the archive on disk", self.log_bytes.clone());
+        r.register(
+            "scrub_timestamp_seconds",
+            "When all files were last checked",
+            self.scrubbed_at.clone(),
+        );
         let text = "Events that are appended to their topic later";
         r.register("scheduled_events", text, self.scheduled_events.clone());
         r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());

@@ -38,6 +38,7 @@ pub enum IncidentKind {
     NodeUnreachable,
     NodeReachable,
     InstanceLost,
+    EventsMissed,
 }
 
 impl IncidentKind {
@@ -55,6 +56,7 @@ impl IncidentKind {
             Self::NodeUnreachable => "node_unreachable",
             Self::NodeReachable => "node_reachable",
             Self::InstanceLost => "instance_lost",
+            Self::EventsMissed => "events_missed",
         }
     }
 }

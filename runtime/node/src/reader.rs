@@ -3,13 +3,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tidings_log::{Block, Reader, TailRead};
 use tidings_replica::Replica;
 use tidings_resources::descriptors::is_exhausted;
 use tidings_state::TopicView;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
-use tidings_types::limits::READ_STEP_BYTES;
+use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
 use tidings_types::name::{TopicName, TopicSource};
 use tidings_types::offset::Offset;
 
@@ -134,6 +135,12 @@ impl EventReader {
         let find = move |reader: &Reader| reader.first_stored_since(topic, since_ms);
         let first = self.read_from_disk(topic, find).await?;
         Ok(first.unwrap_or(events.end).clamp(events.start, events.end))
+    }
+
+    /// The first of these events as an archive file for a backup, with up to [`ARCHIVE_FILE_BYTES`].
+    pub async fn export(&self, topic: TopicId, events: Range<Offset>) -> Result<Bytes, ReadError> {
+        let export = move |reader: &Reader| reader.export(topic, events, ARCHIVE_FILE_BYTES);
+        Ok(self.read_from_disk(topic, export).await?.bytes().clone())
     }
 
     /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.

@@ -13,10 +13,10 @@ use tidings_core::Leader;
 use tidings_core::producer::OpenBatches;
 use tidings_link::Carrier;
 use tidings_log::{Disk, Identity, Reader};
-use tidings_state::Retention;
 use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::{GroupName, GroupOwner};
+use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -76,6 +76,8 @@ pub(crate) struct Shared {
     pub(crate) shortages: Arc<Shortages>,
     /// Why the last checkpoint or snapshot could not be written.
     pub(crate) checkpoint_error: Mutex<Option<String>>,
+    /// Why the last change of the archive has failed.
+    pub(crate) archive_error: Mutex<Option<String>>,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) metrics: Arc<Metrics>,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   leader: due ──▶ Checkpoint entry ──applied──▶ each replica: state cloned ──▶ written
-//!   Purge entry ──applied──▶ requested ──▶ purged up to the newest local checkpoint before it
+//!   Purge entry ──applied──▶ each replica: archived and purged, one local checkpoint after the other
 //! ```
 //!
 //! A log is purged only up to one of its own checkpoints, and that checkpoint is kept. A new
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use tidings_types::limits::{
     CHECKPOINT_EVERY_BYTES, CHECKPOINT_INTERVAL, CHECKPOINT_RETRY_AFTER, CHECKPOINTS_KEPT,
-    RETENTION_CHECK_INTERVAL,
+    PURGE_POINTS_MAX, RETENTION_CHECK_INTERVAL,
 };
 use tidings_types::offset::LogIndex;
 
@@ -38,15 +38,12 @@ pub(crate) struct CheckpointSchedule {
     made_at: Duration,
     /// Nothing is proposed before this time, because the last write has failed.
     paused_until: Duration,
-    requested_purge: Option<LogIndex>,
     /// The job of a purge that is not durable yet.
     purging: Option<u64>,
     /// Checkpoints that the current write keeps, besides the newest checkpoints.
     kept: Vec<LogIndex>,
-    /// When a leader last looked for a purge that is due.
+    /// When a leader last looked for a trim or a purge that is due.
     retention_checked_at: Option<Duration>,
-    /// The newest purge that it has proposed.
-    proposed_purge: LogIndex,
 }
 
 impl CheckpointSchedule {
@@ -57,15 +54,13 @@ impl CheckpointSchedule {
             is_proposed: false,
             made_at: now,
             paused_until: Duration::ZERO,
-            requested_purge: None,
             purging: None,
             kept: Vec::new(),
             retention_checked_at: None,
-            proposed_purge: LogIndex::ZERO,
         }
     }
 
-    /// Whether a leader must look for a purge that is due.
+    /// Whether a leader must look for a trim or a purge that is due.
     pub(crate) fn must_check_retention(&mut self, now: Duration) -> bool {
         let checked_at = self.retention_checked_at;
         let is_due = checked_at.is_none_or(|at| at + RETENTION_CHECK_INTERVAL <= now);
@@ -75,12 +70,9 @@ impl CheckpointSchedule {
         is_due
     }
 
-    /// Whether a leader must propose this purge. It proposes each only once, because the replica may
-    /// have no checkpoint for it.
-    pub(crate) fn must_propose_purge(&mut self, index: LogIndex) -> bool {
-        let is_new = self.proposed_purge < index;
-        self.proposed_purge = index.max(self.proposed_purge);
-        is_new
+    /// The next check of retention does not wait for its interval.
+    pub(crate) const fn check_retention_soon(&mut self) {
+        self.retention_checked_at = None;
     }
 
     /// Whether a leader must propose a checkpoint now. Returns `true` only once for each.
@@ -101,7 +93,7 @@ impl CheckpointSchedule {
     /// Leadership has ended, and the proposal with it.
     pub(crate) fn leadership_lost(&mut self) {
         self.is_proposed = false;
-        (self.retention_checked_at, self.proposed_purge) = (None, LogIndex::ZERO);
+        self.retention_checked_at = None;
     }
 
     /// A Checkpoint entry was applied. Returns whether this replica writes a checkpoint, whose
@@ -139,7 +131,6 @@ impl CheckpointSchedule {
     pub(crate) fn restored(&mut self, index: LogIndex, now: Duration) {
         self.durable.insert(index);
         self.made_at = now;
-        self.requested_purge = None;
     }
 
     /// The checkpoint could not be written.
@@ -148,11 +139,6 @@ impl CheckpointSchedule {
             self.writing = None;
             self.paused_until = now + CHECKPOINT_RETRY_AFTER;
         }
-    }
-
-    /// A Purge entry was applied.
-    pub(crate) fn request_purge(&mut self, index: LogIndex) {
-        self.requested_purge = self.requested_purge.max(Some(index));
     }
 
     /// The log is being purged by this job.
@@ -165,17 +151,22 @@ impl CheckpointSchedule {
         self.purging = self.purging.filter(|&purging| job < purging);
     }
 
-    /// Takes the index to purge up to, once that is safe. `None` if that much is already purged.
-    pub(crate) fn take_purge(&mut self, purged: LogIndex) -> Option<LogIndex> {
-        let wanted = self.requested_purge?;
-        // The new checkpoint may allow a later purge, and its write may delete the checkpoint that
-        // this purge would need.
-        if self.writing.is_some() {
-            return None;
-        }
-        self.requested_purge = None;
-        let best = self.durable.range(..=wanted).next_back().copied();
-        best.filter(|&best| purged < best)
+    /// The local checkpoints by which the log gets from its last purge to the wanted purge. In small steps, the
+    /// archive needs little more space than the log has freed.
+    pub(crate) fn purge_steps(
+        &self,
+        purged: LogIndex,
+        wanted: LogIndex,
+    ) -> impl Iterator<Item = LogIndex> {
+        let steps =
+            self.durable.range(purged.next()..).copied().take_while(move |&index| index <= wanted);
+        steps.take(PURGE_POINTS_MAX)
+    }
+
+    /// The index to purge up to next, once that is safe.
+    pub(crate) fn next_purge(&self, purged: LogIndex, wanted: LogIndex) -> Option<LogIndex> {
+        // The write of a new checkpoint may delete the checkpoint that this purge would need.
+        self.purge_steps(purged, wanted).next().filter(|_| self.writing.is_none())
     }
 }
 
@@ -194,14 +185,10 @@ mod tests {
         assert!(!checkpoints.is_due(index(11), 5, at(601)), "it is proposed already");
         assert!(checkpoints.start(index(12), Vec::new(), at(601)));
         assert!(!checkpoints.start(index(13), Vec::new(), at(602)), "one at a time");
-        checkpoints.request_purge(index(12));
-        let purged = LogIndex::ZERO;
-        assert_eq!(checkpoints.take_purge(purged), None, "not durable here");
+        let purged = index(10);
+        assert_eq!(checkpoints.next_purge(purged, index(12)), None, "not durable here");
         checkpoints.written(index(12), purged);
-        assert_eq!(
-            (checkpoints.take_purge(purged), checkpoints.take_purge(purged)),
-            (Some(index(12)), None)
-        );
+        assert_eq!(checkpoints.next_purge(purged, index(12)), Some(index(12)));
         assert!(checkpoints.is_due(index(14), CHECKPOINT_EVERY_BYTES, at(602)));
     }
 
@@ -214,11 +201,10 @@ mod tests {
         let mut checkpoints = CheckpointSchedule::new(&[index(10)], at(0));
         assert!(checkpoints.is_due(index(11), enough, at(1)));
         assert!(checkpoints.start(index(12), Vec::new(), at(1)));
-        checkpoints.request_purge(index(12));
         checkpoints.failed(index(11), at(2));
         assert!(!checkpoints.start(index(13), Vec::new(), at(2)), "an older checkpoint has failed");
         checkpoints.failed(index(12), at(5));
-        assert_eq!(checkpoints.take_purge(index(10)), None, "no newer one is durable");
+        assert_eq!(checkpoints.next_purge(index(10), index(12)), None, "no newer one is durable");
         assert!(!checkpoints.is_due(index(11), enough, at(64)), "the pause");
         assert!(checkpoints.is_due(index(11), enough, at(65)));
         assert!(checkpoints.start(index(14), Vec::new(), at(65)));
@@ -239,16 +225,18 @@ mod tests {
         let durable = [5, 10, 20, 30, 40].map(index);
         let mut checkpoints = CheckpointSchedule::new(&durable, Duration::ZERO);
         assert!(checkpoints.start(index(50), Vec::new(), Duration::ZERO));
-        checkpoints.request_purge(index(10));
-        assert_eq!(checkpoints.take_purge(index(5)), None, "checkpoint 10 is about to be deleted");
+        assert_eq!(
+            checkpoints.next_purge(index(5), index(10)),
+            None,
+            "checkpoint 10 is about to be deleted"
+        );
         checkpoints.written(index(50), index(5));
-        assert_eq!(checkpoints.take_purge(index(5)), None, "it was deleted");
+        assert_eq!(checkpoints.next_purge(index(5), index(10)), None, "it was deleted");
         assert!(checkpoints.start(index(60), Vec::new(), Duration::ZERO));
-        checkpoints.request_purge(index(50));
         checkpoints.failed(index(60), Duration::ZERO);
         assert_eq!(
-            checkpoints.take_purge(index(5)),
-            Some(index(50)),
+            checkpoints.next_purge(index(5), index(50)),
+            Some(index(20)),
             "when nothing is being written"
         );
     }
@@ -260,8 +248,7 @@ mod tests {
         let index = LogIndex::new;
         let durable = [10, 20, 30, 40].map(index);
         let mut checkpoints = CheckpointSchedule::new(&durable, Duration::ZERO);
-        checkpoints.request_purge(index(20));
-        assert_eq!(checkpoints.take_purge(index(10)), Some(index(20)));
+        assert_eq!(checkpoints.next_purge(index(10), index(20)), Some(index(20)));
         checkpoints.purge_started(7);
         checkpoints.persisted(6);
         assert!(
@@ -278,20 +265,17 @@ mod tests {
     fn purge_ends_at_a_checkpoint_that_is_kept() {
         let index = LogIndex::new;
         let mut checkpoints = CheckpointSchedule::new(&[index(10)], Duration::ZERO);
-        checkpoints.request_purge(index(20));
-        assert_eq!(
-            checkpoints.take_purge(LogIndex::ZERO),
-            Some(index(10)),
-            "there is no checkpoint 20 here"
-        );
-        checkpoints.request_purge(index(25));
-        assert_eq!(checkpoints.take_purge(index(10)), None);
+        let next = checkpoints.next_purge(LogIndex::ZERO, index(20));
+        assert_eq!(next, Some(index(10)), "there is no checkpoint 20 here");
+        assert_eq!(checkpoints.next_purge(index(10), index(25)), None);
         for at in 30..40 {
             checkpoints.written(index(at), index(10));
         }
-        checkpoints.request_purge(index(35));
-        assert_eq!(checkpoints.take_purge(index(10)), None, "it was deleted, and only 10 was kept");
-        checkpoints.request_purge(index(38));
-        assert_eq!(checkpoints.take_purge(index(10)), Some(index(38)));
+        assert_eq!(
+            checkpoints.next_purge(index(10), index(35)),
+            None,
+            "it was deleted, and only 10 was kept"
+        );
+        assert!(checkpoints.purge_steps(index(10), index(38)).eq([36, 37, 38].map(index)));
     }
 }

@@ -80,6 +80,8 @@ struct Follower {
     /// When the leader began to watch it.
     since: Duration,
     answered_at: Option<Duration>,
+    /// The round trip of the newest heartbeat that it has answered.
+    round_trip: Duration,
     /// Since when all round trips were too long, and the newest round trip.
     slow: Option<(Duration, Duration)>,
     /// The commit index at an earlier time, which it has not reached yet.
@@ -121,9 +123,15 @@ impl Followers {
         let follower = self.follower(of, now);
         follower.answered_at = Some(now);
         if let Some(round_trip) = sent.map(|sent| now.saturating_sub(sent)) {
+            follower.round_trip = round_trip;
             let since = follower.slow.map_or(now, |(since, _)| since);
             follower.slow = (round_trip_max < round_trip).then_some((since, round_trip));
         }
+    }
+
+    /// Whether the heartbeats of a follower take half the time that the timeouts allow.
+    pub(crate) fn is_delayed(&self, node: u64) -> bool {
+        self.all.get(&node).is_some_and(|it| self.timeouts.round_trip_max() / 2 < it.round_trip)
     }
 
     /// A follower has received this many bytes of a snapshot.

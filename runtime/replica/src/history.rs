@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 
 use bytes::BufMut;
 use raft::eraftpb::{Entry, EntryType, Message};
-use tidings_types::id::NodeId;
+use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::layout::entry::Checksum;
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Term};
@@ -81,6 +81,20 @@ impl History {
         voters.sort_unstable();
         let origin = Checksum::default().next(Default::default(), voters.as_flattened());
         self.origin = first_voters.contains(&node).then_some(origin);
+    }
+
+    /// The history of a new cluster whose log starts after this entry.
+    pub(crate) fn starting_at(position: (LogIndex, Term), cluster: ClusterId) -> Self {
+        let (first, term, id) = (
+            position.0.get(),
+            position.1.get(),
+            Checksum::default().next(position, &cluster.get()),
+        );
+        Self {
+            timelines: [Timeline { first, term, id }].into(),
+            applied: (first, id),
+            ..Self::default()
+        }
     }
 
     /// Continues with the history of a snapshot.

@@ -3,17 +3,18 @@
 //! Inputs and outputs contain no type of raft-rs, so that raft-rs can be replaced without a change
 //! in other crates.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
-use tidings_log::{Checkpoint, Entry, Persisted, WriteJob};
+use tidings_log::{ArchiveFile, Block, Checkpoint, Entry, Persisted, WriteJob};
 use tidings_state::StateMachine;
 use tidings_types::effect::{CommandReply, Effect, GroupSnapshot, Refused};
-use tidings_types::id::{NodeId, Token};
+use tidings_types::id::{NodeId, Token, TopicId};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::{ENTRY_BYTES_MAX, SHARD_UNCOMMITTED_BYTES_MAX};
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{LogIndex, Offset, Term};
 use tidings_types::retry::RetryClass;
 
 use crate::membership::MembershipChange;
@@ -76,6 +77,12 @@ pub enum Input {
     },
     /// The snapshot of [`DiskTask::WriteSnapshot`] could not be written. The leader sends it again.
     SnapshotFailed { index: LogIndex },
+    /// [`DiskTask::UpdateArchive`] has ended.
+    ArchiveUpdated { through: Option<LogIndex>, is_ok: bool },
+    /// The result of [`DiskTask::ReadEvents`]. `None` if the events cannot be read.
+    EventsRead(Option<ArchiveFile>),
+    /// [`DiskTask::StoreEvents`] has ended.
+    EventsStored { is_ok: bool },
     /// Transfers leadership to another voter, before this node stops. Proposals are refused
     /// meanwhile. [`Output::RoleChanged`] reports the success. After one election timeout the
     /// transfer is given up.
@@ -140,7 +147,8 @@ pub enum Output {
     Damaged(Damage),
 }
 
-/// Disk work that a replica requests. It runs on another thread, and its result is an [`Input`].
+/// Disk work that a replica requests. It runs on another thread, and its result is an [`Input`]; see
+/// [`DiskTask::run`].
 #[derive(Debug)]
 pub enum DiskTask {
     /// Read entries with `Reader::read_entries`, for a follower that is behind.
@@ -179,6 +187,14 @@ pub enum DiskTask {
     /// Write this snapshot with [`tidings_log::checkpoint::write_installed`].
     /// Reply with [`Input::SnapshotWritten`] or [`Input::SnapshotFailed`]. One snapshot at a time.
     WriteSnapshot { checkpoint: Checkpoint },
+    /// Call [`tidings_log::Archive::update`]. Reply with [`Input::ArchiveUpdated`]. One at a time.
+    UpdateArchive { through: Option<LogIndex> },
+    /// Read events of a snapshot with [`tidings_log::Reader::export`]. They return as [`Input::EventsRead`].
+    /// One read at a time.
+    ReadEvents { topic: TopicId, events: Range<Offset>, max_bytes: usize },
+    /// Add events of a snapshot with [`tidings_log::Archive::store`]. Reply with [`Input::EventsStored`]. One
+    /// at a time.
+    StoreEvents { blocks: Vec<Block> },
 }
 
 /// Why a proposal was refused before it reached the log.

@@ -13,6 +13,8 @@ mod membership_plan;
 
 mod interface;
 
+mod disk_task;
+
 mod cluster_clock;
 
 mod wire;
@@ -43,9 +45,13 @@ mod leader_lease;
 
 mod followers;
 
+mod send_window;
+
 mod ready;
 
 mod snapshot_sender;
+
+mod event_fetch;
 
 mod snapshot_receiver;
 
@@ -55,22 +61,31 @@ mod proposal_queue;
 
 mod checkpoint_schedule;
 
+mod archive_schedule;
+
 mod apply;
 
 mod open;
 
+mod new_cluster;
+
 mod status;
+
+mod state_export;
 
 mod replica;
 
 #[cfg(test)]
 mod support_test;
 
+pub use disk_task::Written;
 pub use followers::MemberStatus;
 pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
 pub use membership::{MembershipChange, MembershipStep};
 pub use membership_plan::RemovalRefused;
+pub use new_cluster::{apply_whole_log, first_checkpoint};
 pub use open::{OpenError, RecoveredLog};
 pub use options::{ReplicaOptions, TimeoutProfile};
 pub use replica::Replica;
+pub use state_export::StateExport;
 pub use status::{CommitMark, ReplicaStatus, Role};

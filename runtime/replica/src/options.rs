@@ -1,14 +1,13 @@
 //! Replica options: node id, timeouts and limits.
 
-use tidings_state::Retention;
 use tidings_types::id::NodeId;
-use tidings_types::limits::SHARD_UNCOMMITTED_BYTES_MAX;
+use tidings_types::limits::{SHARD_UNCOMMITTED_BYTES_MAX, TAIL_PINNED_BYTES_MAX};
+use tidings_types::retention::Retention;
 
 /// Maximum size of a Raft message, unless a single entry is larger.
-const MESSAGE_BYTES_MAX: u64 = 256 * 1024;
-/// Messages with entries that one follower has not acknowledged. Times their size, this is the
-/// credit of a link.
-const MESSAGES_IN_FLIGHT_MAX: usize = 4;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// Messages with entries that raft-rs may send to one follower in one step.
+pub(crate) const MESSAGES_AT_ONCE: usize = 4;
 /// Maximum size of the entries that are applied at once, so that a step stays short.
 const APPLY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
@@ -25,7 +24,7 @@ pub struct ReplicaOptions {
     /// [`SHARD_UNCOMMITTED_BYTES_MAX`], less if segments are small, because one entry may take all
     /// of it.
     pub uncommitted_bytes_max: usize,
-    /// When a leader purges the log.
+    /// Which events a leader deletes.
     pub retention: Retention,
 }
 
@@ -85,9 +84,9 @@ impl ReplicaOptions {
             max_election_tick: self.timeouts.election_ticks_end(),
             pre_vote: true,
             check_quorum: true,
-            max_size_per_msg: MESSAGE_BYTES_MAX,
-            max_inflight_msgs: MESSAGES_IN_FLIGHT_MAX,
-            max_uncommitted_size: SHARD_UNCOMMITTED_BYTES_MAX as u64,
+            max_size_per_msg: MESSAGE_BYTES_MAX as u64,
+            max_inflight_msgs: MESSAGES_AT_ONCE,
+            max_uncommitted_size: TAIL_PINNED_BYTES_MAX as u64,
             max_committed_size_per_ready: APPLY_BYTES_MAX,
             ..raft::Config::default()
         }

@@ -1,15 +1,16 @@
-//! Proposal queue: combines sections into entries, with at most two entries in flight.
+//! Proposal queue: combines sections into entries, and limits the entries in flight.
 //!
 //! ```text
-//!   admitted ──▶ queue ──▶ entry in flight (≤ 2) ──▶ applied: the proposers get their results
+//!   admitted ──▶ queue ──▶ entry in flight ──▶ applied: the proposers get their results
 //!                  │            │
 //!                  │            └ leadership ends: unknown
 //!                  └ leadership ends: refused, because they are certainly not in the log
 //! ```
 //!
-//! Entries need no timer: an entry is proposed as soon as fewer than two are in flight, with all
-//! sections that have arrived meanwhile. Only acks without other sections wait a little. The queue
-//! keeps its order, because the log accepts the batches of a producer only in sequence.
+//! An entry is proposed as soon as fewer than two are in flight, with all sections that have arrived
+//! meanwhile. If the replies take longer, a further entry follows each millisecond. Only acks without
+//! other sections wait longer. The queue keeps its order, because the log accepts the batches of a
+//! producer only in sequence.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,16 +22,18 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{
     ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES, SectionKind,
 };
-use tidings_types::limits::{ENTRIES_IN_FLIGHT_MAX, ENTRY_BYTES_MAX, OUTCOMES_DELAY_MAX};
+use tidings_types::limits::{
+    ENTRIES_IN_FLIGHT, ENTRIES_IN_FLIGHT_MAX, ENTRY_BYTES_MAX, OUTCOMES_DELAY_MAX,
+    PIPELINE_INTERVAL, SHARD_OUTCOMES_BYTES_MAX,
+};
 use tidings_types::offset::{LogIndex, Term};
 
 use crate::interface::{Output, Proposal, ProposeRefused};
 
 /// Sections of one entry. The entry header allows 65,535.
 const SECTIONS_MAX: usize = 8_192;
-/// Extra capacity for sections without events. Outcomes end deliveries, so publishers must not
-/// crowd them out.
-const OTHERS_BYTES_MAX: usize = 4 * ENTRY_BYTES_MAX;
+/// Events are accepted up to this size, however little space the log has prepared.
+const UNCOMMITTED_BYTES_MIN: usize = 4 * ENTRY_BYTES_MAX;
 
 /// The receiver of the result of a section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +84,10 @@ pub(crate) struct LostProposals {
 pub(crate) struct ProposalQueue {
     /// Limit of all waiting and proposed bytes. Above it events are refused.
     n_bytes_max: usize,
+    /// The limit that the prepared segments allow, which is lower in a small log.
+    n_bytes_prepared: usize,
+    /// When the newest entry was proposed.
+    sealed_at: Duration,
     queue: VecDeque<Queued>,
     queue_bytes: usize,
     in_flight: VecDeque<InFlightEntry>,
@@ -91,6 +98,8 @@ impl ProposalQueue {
     pub(crate) const fn new(n_bytes_max: usize) -> Self {
         Self {
             n_bytes_max,
+            n_bytes_prepared: usize::MAX,
+            sealed_at: Duration::ZERO,
             queue: VecDeque::new(),
             queue_bytes: 0,
             in_flight: VecDeque::new(),
@@ -100,6 +109,13 @@ impl ProposalQueue {
 
     pub(crate) const fn n_bytes_max(&self) -> usize {
         self.n_bytes_max
+    }
+
+    /// Accepted events get at most half of the prepared space. If the disk becomes full, the rest is for the
+    /// entries that free space.
+    pub(crate) fn fit_into(&mut self, prepared_bytes: u64) {
+        self.n_bytes_prepared =
+            usize::try_from(prepared_bytes / 2).unwrap_or(usize::MAX).max(UNCOMMITTED_BYTES_MIN);
     }
 
     /// Queues a proposal, or refuses it.
@@ -114,8 +130,10 @@ impl ProposalQueue {
             return Err(ProposeRefused::TooLarge { n_bytes });
         }
         let is_records = proposal.kind == SectionKind::Records;
-        let others_bytes_max = if is_records { 0 } else { OTHERS_BYTES_MAX };
-        if self.n_bytes_max + others_bytes_max < self.queue_bytes + self.in_flight_bytes + n_bytes {
+        let others_bytes_max = if is_records { 0 } else { SHARD_OUTCOMES_BYTES_MAX };
+        if self.n_bytes_max.min(self.n_bytes_prepared) + others_bytes_max
+            < self.queue_bytes + self.in_flight_bytes + n_bytes
+        {
             return Err(ProposeRefused::Busy);
         }
         if !has_disk_space(&proposal, space) {
@@ -154,12 +172,15 @@ impl ProposalQueue {
         let can_wait = self.queue.iter().all(|queued| queued.proposal.may_wait);
         let is_full = ENTRY_BYTES_MAX / 2 <= self.queue_bytes;
         let wait = if can_wait && !is_full { OUTCOMES_DELAY_MAX } else { Duration::ZERO };
-        Some(oldest.since + wait)
+        let is_paced = ENTRIES_IN_FLIGHT <= self.in_flight.len() && !is_full;
+        let earliest = if is_paced { self.sealed_at + PIPELINE_INTERVAL } else { Duration::ZERO };
+        Some(earliest.max(oldest.since + wait))
     }
 
     /// Takes the next entry, with all sections that fit.
     pub(crate) fn seal(&mut self, now: Duration) -> Option<SealedEntry> {
         self.ready_at().filter(|&at| at <= now)?;
+        self.sealed_at = now;
         let (mut n_sections, mut n_bytes) = (0, ENTRY_HEADER_BYTES);
         for queued in self.queue.iter().take(SECTIONS_MAX) {
             let with_it = n_bytes + section_bytes(&queued.proposal);
@@ -235,7 +256,11 @@ fn has_disk_space(proposal: &Proposal, space: DiskSpace) -> bool {
             proposal.kind == SectionKind::Command
                 && matches!(
                     command,
-                    Ok(Command::Purge { .. } | Command::PurgePast { .. } | Command::Checkpoint)
+                    Ok(Command::Purge { .. }
+                        | Command::Trim { .. }
+                        | Command::SetRetention { .. }
+                        | Command::RemoveTopic { .. }
+                        | Command::Checkpoint)
                 )
         }
     }
@@ -317,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_take_all_waiting_sections_and_two_are_in_flight() {
+    fn entries_take_all_waiting_sections() {
         let mut proposals = ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX);
         for token in 1..=3 {
             let batch = proposal(token, SectionKind::Records, ENTRY_BYTES_MAX / 2, false);
@@ -328,7 +353,6 @@ mod tests {
         // Two halves and their headers exceed an entry, so each goes alone.
         assert_eq!(append(&mut proposals, 1), [ReplyTo::Records(Token::new(1))]);
         assert_eq!(append(&mut proposals, 2), [ReplyTo::Records(Token::new(2))]);
-        assert!(proposals.seal(NOW).is_none(), "two are in flight");
         let first = proposals.applied(LogIndex::new(1), Term::new(1));
         assert_eq!(first, [ReplyTo::Records(Token::new(1))]);
         let both = [ReplyTo::Records(Token::new(3)), ReplyTo::Outcome(Token::new(4))];
@@ -340,6 +364,24 @@ mod tests {
         assert_eq!(lost.unknown.len(), 3);
         assert_eq!(lost.refused, [ReplyTo::Outcome(Token::new(5))]);
         assert_eq!((proposals.queue_bytes, proposals.in_flight_bytes), (0, 0));
+    }
+
+    #[test]
+    fn entries_beyond_the_second_one_follow_at_an_interval() {
+        let (mut proposals, mut now) = (ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX), NOW);
+        for number in 0..=ENTRIES_IN_FLIGHT_MAX {
+            let batch = proposal(number as u64, SectionKind::Records, 99, false);
+            proposals.admit(batch, DiskSpace::Available, now).unwrap();
+            now += if number < ENTRIES_IN_FLIGHT { Duration::ZERO } else { PIPELINE_INTERVAL };
+            assert_eq!(proposals.ready_at(), (number < ENTRIES_IN_FLIGHT_MAX).then_some(now));
+            if let Some(sealed) = proposals.seal(now) {
+                proposals.appended(
+                    (LogIndex::new(number as u64), Term::new(1)),
+                    99,
+                    sealed.recipients,
+                );
+            }
+        }
     }
 
     #[test]

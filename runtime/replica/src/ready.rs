@@ -36,6 +36,7 @@ use crate::leader_lease::LeaderLease;
 use crate::membership::is_lone_voter;
 use crate::options::{ReplicaOptions, TimeoutProfile};
 use crate::ready::pending_writes::{PendingWrite, PendingWrites};
+use crate::send_window::SendWindow;
 use crate::storage::RaftStorage;
 use crate::tail_recovery::{LogEnd, TailRecovery};
 use crate::wire::{self, DiskHealth};
@@ -78,6 +79,7 @@ pub(crate) struct Consensus {
     /// The latest report of each follower about its disk.
     disks: BTreeMap<u64, DiskHealth>,
     followers: Followers,
+    windows: BTreeMap<u64, SendWindow>,
     /// Ticks for which a damaged replica has put off its election.
     n_deferred_ticks: usize,
     is_reading: bool,
@@ -128,6 +130,7 @@ impl Consensus {
             acked: BTreeMap::new(),
             disks: BTreeMap::new(),
             followers: Followers::new(options.timeouts),
+            windows: BTreeMap::new(),
             n_deferred_ticks: 0,
             is_reading: false,
             wanted_snapshot: None,
@@ -276,6 +279,7 @@ impl Consensus {
         // Messages refer to the history, so it comes first.
         ready.entries().iter().for_each(|entry| self.raft.mut_store().history.append(entry));
         self.send(ready.take_messages(), out);
+        self.limit_windows();
         let mut messages = ready.take_persisted_messages();
         let committed = ready.take_committed_entries();
         let (number, must_sync) = (ready.number(), ready.must_sync());

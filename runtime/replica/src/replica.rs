@@ -20,15 +20,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
-use tidings_log::{DiskSpace, Reader, TailCut};
-use tidings_state::{Retention, ScheduledEvent, StateMachine};
+use tidings_log::{DiskSpace, Reader, TailCut, TopicStarts};
+use tidings_state::{ScheduledEvent, StateMachine};
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{NodeId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::TICK;
 use tidings_types::offset::{LogIndex, Offset, Term};
+use tidings_types::retention::Retention;
 
 use crate::apply::Applier;
+use crate::archive_schedule::ArchiveSchedule;
 use crate::checkpoint_schedule::CheckpointSchedule;
 use crate::cluster_clock::ClusterClock;
 use crate::followers::MemberStatus;
@@ -45,6 +47,9 @@ use crate::snapshot_wire;
 use crate::status::{CommitMark, ReplicaStatus, Role};
 use crate::wire;
 
+/// On a full disk, a checkpoint is proposed after this many bytes of log.
+const FULL_DISK_CHECKPOINT_BYTES: u64 = 4 << 20;
+
 /// One replica of the log and its state machine.
 pub struct Replica {
     node: NodeId,
@@ -52,6 +57,7 @@ pub struct Replica {
     applier: Applier,
     proposals: ProposalQueue,
     checkpoints: CheckpointSchedule,
+    archive: ArchiveSchedule,
     snapshots: SnapshotTransfers,
     clock: ClusterClock,
     retention: Retention,
@@ -92,6 +98,7 @@ impl Replica {
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max),
             checkpoints,
+            archive: ArchiveSchedule::default(),
             snapshots: SnapshotTransfers::default(),
             reader,
             elected: None,
@@ -101,6 +108,7 @@ impl Replica {
             damage: None,
             replies: Vec::new(),
         };
+        replica.trim_archive();
         replica.consensus.begin_step(now.mono);
         replica.consensus.settle_recovery(out);
         if replica.consensus.is_lone_voter() {
@@ -149,13 +157,19 @@ impl Replica {
                 self.snapshots.written(index, digest, &mut self.consensus);
             }
             Input::SnapshotFailed { index } => self.snapshots.write_failed(index),
+            Input::ArchiveUpdated { through, is_ok: true } => self.archive.updated(through),
+            Input::ArchiveUpdated { is_ok: false, .. } => self.archive.failed(now.mono),
+            Input::EventsRead(file) => self.snapshots.events_read(file, &mut self.consensus, out),
+            Input::EventsStored { is_ok } => {
+                self.snapshots.events_stored(is_ok, &self.consensus, out)
+            }
             Input::TransferLeadership { to } => self.consensus.transfer(to),
             Input::RecoverWithout(nodes) => self.consensus.recover_without(&nodes),
         }
         self.settle(now, out);
     }
 
-    /// When [`Input::Wake`] is needed: acks can wait for other sections until then.
+    /// When [`Input::Wake`] is needed: sections wait for further sections until then.
     pub fn wake_at(&self) -> Option<Duration> {
         self.proposals.ready_at().filter(|_| self.is_leader)
     }
@@ -284,6 +298,7 @@ impl Replica {
                 DiskSpace::Available if !self.consensus.has_space() => DiskSpace::PublishPaused,
                 space => space,
             };
+            self.proposals.fit_into(self.reader.prepared_bytes());
             match self.proposals.admit(proposal, space, now.mono) {
                 // Another node is about to lead.
                 Err(ProposeRefused::StorageFull) if self.consensus.has_space() => {
@@ -314,8 +329,8 @@ impl Replica {
             self.consensus.settle_recovery(out);
             self.settle_role(now, out);
             self.settle_change(out);
-            self.snapshots.settle(&mut self.consensus, out);
-            self.purge(out);
+            self.snapshots.settle(self.applier.state(), &mut self.consensus, out);
+            self.purge(now, out);
             self.consensus.read_entries(out);
             if !self.propose_entries(now, out) {
                 return;
@@ -332,6 +347,7 @@ impl Replica {
         let Some(last) = committed.last().map(|entry| LogIndex::new(entry.index)) else {
             return Ok(());
         };
+        let mut has_trimmed = false;
         for entry in committed {
             let position = (LogIndex::new(entry.index), Term::new(entry.term));
             let bad = Damage::BadEntry { index: position.0 };
@@ -339,11 +355,14 @@ impl Replica {
                 let log = self.consensus.log_mut();
                 let effects = self.applier.apply(position, &entry.data, log).map_err(|_| bad)?;
                 let wants_checkpoint = effects.contains(&Effect::Checkpoint);
-                for effect in effects {
-                    if let Effect::Purge { index } = effect {
-                        self.checkpoints.request_purge(*index);
-                    }
-                }
+                has_trimmed |= effects.iter().any(|effect| {
+                    matches!(
+                        effect,
+                        Effect::RetentionChanged
+                            | Effect::TopicRemoved { .. }
+                            | Effect::Purge { .. }
+                    )
+                });
                 let recipients = self.proposals.applied(position.0, position.1);
                 report_applied(recipients, effects, &mut self.replies);
                 self.change_applied(position, false);
@@ -357,6 +376,10 @@ impl Replica {
                 self.applier.apply(position, &Bytes::new(), log).map_err(|_| bad)?;
                 self.change_applied(position, is_valid);
             }
+        }
+        if has_trimmed {
+            self.trim_archive();
+            self.checkpoints.check_retention_soon();
         }
         self.consensus.applied(last);
         self.clock.observe(self.applier.state().ts_ms(), now);
@@ -376,12 +399,16 @@ impl Replica {
         if !self.is_leader {
             return false;
         }
-        let n_bytes = self.consensus.log().bytes_since_checkpoint();
+        let n_bytes = match self.consensus.log().bytes_since_checkpoint() {
+            // A purge needs a checkpoint, and the log of a small disk is too short for a regular one.
+            n_bytes if FULL_DISK_CHECKPOINT_BYTES <= n_bytes && self.is_disk_full() => u64::MAX,
+            n_bytes => n_bytes,
+        };
         if self.checkpoints.is_due(self.applier.changed(), n_bytes, now.mono) {
             self.proposals.admit_own(Command::Checkpoint, now.mono);
         }
         if self.is_purge_released() || self.checkpoints.must_check_retention(now.mono) {
-            self.propose_purge(now);
+            self.apply_retention(now);
         }
         let mut has_proposed = false;
         while let Some(sealed) = self.proposals.seal(now.mono) {
@@ -460,6 +487,7 @@ impl Replica {
         let state =
             self.snapshots.take_restored().expect("raft-rs accepts only a received snapshot");
         self.applier = Applier::new(state, term);
+        self.trim_archive();
         self.checkpoints.restored(index, now.mono);
         self.consensus.log_mut().checkpointed(index);
         let ts_ms = self.applier.state().ts_ms();
@@ -474,7 +502,8 @@ impl Replica {
         out: &mut Vec<Output>,
     ) {
         let (purged, _) = self.consensus.log().purged();
-        let keep: Vec<_> = self.applier.state().checkpoints().chain([purged]).collect();
+        let steps = self.checkpoints.purge_steps(purged, self.state().purged());
+        let keep: Vec<_> = self.state().checkpoints().chain([purged]).chain(steps).collect();
         if !self.checkpoints.start(index, keep.clone(), now.mono) {
             return;
         }
@@ -488,17 +517,37 @@ impl Replica {
         }));
     }
 
-    fn purge(&mut self, out: &mut Vec<Output>) {
-        // A follower that is getting this snapshot needs the entries after it next.
-        if self.snapshots.is_sending() {
-            return;
-        }
+    /// Tells the archive which events it need not keep.
+    fn trim_archive(&self) {
+        let starts = self.state().retained().map(|(topic, events)| (topic, events.start)).collect();
+        self.reader
+            .archive()
+            .trim(TopicStarts { starts, last_topic: self.state().last_topic_id() });
+    }
+
+    /// Takes the next step towards the purge that the state allows.
+    fn purge(&mut self, now: StepTime, out: &mut Vec<Output>) {
         let (purged, _) = self.consensus.log().purged();
-        if let Some(index) = self.checkpoints.take_purge(purged) {
+        // A follower that is getting this snapshot needs the entries after it next.
+        let next = self
+            .checkpoints
+            .next_purge(purged, self.state().purged())
+            .filter(|_| !self.snapshots.is_sending());
+        let is_free = |index| {
+            !self.consensus.is_needed_by_follower(index)
+                || self.reader.space() != DiskSpace::Available
+        };
+        if let Some(index) = next.filter(|&index| self.archive.covers(index) && is_free(index)) {
             let job = self.consensus.log_mut().purge(index);
             self.checkpoints.purge_started(job.id);
             self.consensus.write(job, out);
         }
+        let has_obsolete_files = self.reader.archive().has_obsolete_files();
+        out.extend(self.archive.start(next, has_obsolete_files, now.mono).map(Output::Run));
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.reader.space() != DiskSpace::Available || !self.consensus.has_space()
     }
 
     /// Whether a purge waited for scheduled events, and all of them are written again.
@@ -507,17 +556,17 @@ impl Replica {
         self.held_purge.is_some_and(is_free)
     }
 
-    /// Proposes the purge that is due, if there is one.
-    fn propose_purge(&mut self, now: StepTime) {
-        self.held_purge = None;
-        let (purged, _) = self.consensus.log().purged();
-        let now_ms = self.clock.read_ms(now);
-        let purge = self.applier.state().due_purge(&self.retention, now_ms, purged);
-        let Some((index, groups)) = purge else { return };
-        if self.applier.state().scheduled_before(index).next().is_some() {
-            self.held_purge = Some(index);
-        } else if self.checkpoints.must_propose_purge(index) {
-            self.proposals.admit_own(Command::PurgePast { index, groups }, now.mono);
+    /// Proposes the trim and the purge that are due.
+    fn apply_retention(&mut self, now: StepTime) {
+        let (state, retention, now_ms) =
+            (self.applier.state(), self.retention, self.clock.read_ms(now));
+        if !state.expired(&retention, now_ms).is_empty() {
+            self.proposals.admit_own(Command::Trim { retention }, now.mono);
+        }
+        let purge = state.due_purge(&retention, now_ms, self.is_disk_full());
+        self.held_purge = purge.filter(|&index| state.scheduled_before(index).next().is_some());
+        if let Some(index) = purge.filter(|_| self.held_purge.is_none()) {
+            self.proposals.admit_own(Command::Purge { index }, now.mono);
         }
     }
 

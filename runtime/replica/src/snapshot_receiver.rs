@@ -1,10 +1,10 @@
 //! Snapshot receiver: collects the parts of a snapshot, validates it, and installs it.
 //!
 //! ```text
-//!   parts in order ─▶ validated ─▶ WriteSnapshot ─▶ durable ─▶ accepted by raft-rs ─▶ Reset
+//!   parts in order ─▶ validated ─▶ events fetched ─▶ WriteSnapshot ─▶ accepted by raft-rs ─▶ Reset
 //! ```
 //!
-//! The replica changes nothing before raft-rs has accepted the snapshot. Until then a crash,
+//! Before raft-rs has accepted the snapshot, the replica only adds to its archive. Until then a crash,
 //! another leader or a damaged part only costs time.
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use tidings_log::{Checkpoint, checkpoint};
 use tidings_state::StateMachine;
 use tidings_types::offset::{LogIndex, Term};
 
+use crate::event_fetch::EventFetch;
 use crate::membership;
 use crate::storage::ConsensusState;
 
@@ -28,6 +29,7 @@ pub(crate) struct SnapshotReceiver {
 
 enum Phase {
     Collecting(Vec<u8>),
+    Fetching(SnapshotContents, Box<(Checkpoint, EventFetch)>),
     Installing(SnapshotContents),
     Installed(SnapshotContents, u64),
 }
@@ -60,23 +62,50 @@ impl SnapshotReceiver {
     pub(crate) fn n_received(&self) -> Option<u64> {
         match &self.phase {
             Phase::Collecting(bytes) => Some(bytes.len() as u64),
-            Phase::Installing(_) | Phase::Installed(..) => None,
+            Phase::Fetching(..) | Phase::Installing(_) | Phase::Installed(..) => None,
         }
     }
 
-    /// Adds a part, unless it leaves a gap. Returns the complete snapshot after the last part.
-    pub(crate) fn add_part(&mut self, at: u64, part: &Bytes) -> Result<Option<Checkpoint>, String> {
-        let Phase::Collecting(bytes) = &mut self.phase else { return Ok(None) };
+    /// Adds a part, unless it leaves a gap.
+    pub(crate) fn add_part(&mut self, at: u64, part: &Bytes) -> Result<(), String> {
+        let Phase::Collecting(bytes) = &mut self.phase else { return Ok(()) };
         if at != bytes.len() as u64 {
-            return Ok(None);
+            return Ok(());
         }
         bytes.extend_from_slice(part);
         if (bytes.len() as u64) < self.total {
-            return Ok(None);
+            return Ok(());
         }
         let (contents, checkpoint) = validate(self.position, &std::mem::take(bytes))?;
-        self.phase = Phase::Installing(contents);
-        Ok(Some(checkpoint))
+        let fetch = EventFetch::new(&contents.state);
+        self.phase = Phase::Fetching(contents, Box::new((checkpoint, fetch)));
+        Ok(())
+    }
+
+    /// Size of the checkpoint file.
+    pub(crate) const fn total(&self) -> u64 {
+        self.total
+    }
+
+    /// `None` unless the events of the snapshot are being fetched.
+    pub(crate) fn fetch(&mut self) -> Option<&mut EventFetch> {
+        match &mut self.phase {
+            Phase::Fetching(_, pending) => Some(&mut pending.1),
+            Phase::Collecting(_) | Phase::Installing(_) | Phase::Installed(..) => None,
+        }
+    }
+
+    /// The archive has all events. Returns the checkpoint, which must be written now.
+    pub(crate) fn fetched(&mut self) -> Option<Checkpoint> {
+        let (phase, checkpoint) =
+            match std::mem::replace(&mut self.phase, Phase::Collecting(Vec::new())) {
+                Phase::Fetching(contents, pending) => {
+                    (Phase::Installing(contents), Some(pending.0))
+                }
+                other => (other, None),
+            };
+        self.phase = phase;
+        checkpoint
     }
 
     pub(crate) fn installed(self, digest: u64) -> Self {
@@ -90,13 +119,15 @@ impl SnapshotReceiver {
     pub(crate) const fn digest(&self) -> Option<u64> {
         match self.phase {
             Phase::Installed(_, digest) => Some(digest),
-            Phase::Collecting(_) | Phase::Installing(_) => None,
+            Phase::Collecting(_) | Phase::Fetching(..) | Phase::Installing(_) => None,
         }
     }
 
     pub(crate) const fn contents(&self) -> Option<&SnapshotContents> {
         match &self.phase {
-            Phase::Installing(contents) | Phase::Installed(contents, _) => Some(contents),
+            Phase::Fetching(contents, _)
+            | Phase::Installing(contents)
+            | Phase::Installed(contents, _) => Some(contents),
             Phase::Collecting(_) => None,
         }
     }
@@ -104,7 +135,7 @@ impl SnapshotReceiver {
     pub(crate) fn into_contents(self) -> Option<SnapshotContents> {
         match self.phase {
             Phase::Installed(contents, _) => Some(contents),
-            Phase::Collecting(_) | Phase::Installing(_) => None,
+            Phase::Collecting(_) | Phase::Fetching(..) | Phase::Installing(_) => None,
         }
     }
 }

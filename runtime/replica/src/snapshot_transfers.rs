@@ -7,24 +7,30 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use tidings_log::ArchiveFile;
 use tidings_state::StateMachine;
 use tidings_types::id::NodeId;
-use tidings_types::offset::LogIndex;
+use tidings_types::offset::{LogIndex, Offset};
 
+use crate::event_fetch::{EventFetch, FetchStep};
 use crate::interface::{Damage, DiskTask, Output};
 use crate::ready::Consensus;
 use crate::snapshot_receiver::SnapshotReceiver;
 use crate::snapshot_sender::{SenderTick, SnapshotSender};
-use crate::snapshot_wire::{self, PART_BYTES_MAX, SnapshotMessage, SnapshotPayload};
+use crate::snapshot_wire::{
+    self, EVENTS_BYTES_MAX, PART_BYTES_MAX, SnapshotMessage, SnapshotPayload,
+};
 use crate::wire;
 
 /// The snapshots that are being sent and received.
 #[derive(Default)]
 pub(crate) struct SnapshotTransfers {
     sender: Option<SnapshotSender>,
-    /// A part is being read. It may belong to a transfer that was given up.
+    /// A part or events are being read. They may belong to a transfer that was given up.
     is_reading: bool,
     receiver: Option<SnapshotReceiver>,
+    /// Received events are being stored. They may belong to a transfer that was given up.
+    is_storing: bool,
     /// The peer and the snapshot of each failure that was logged. A transfer that fails is repeated
     /// ten times a second.
     logged: BTreeSet<(NodeId, LogIndex)>,
@@ -49,21 +55,63 @@ impl SnapshotTransfers {
     }
 
     /// Starts a transfer that raft-rs needs, drops a transfer that it no longer needs, and requests
-    /// the next part.
-    pub(crate) fn settle(&mut self, consensus: &mut Consensus, out: &mut Vec<Output>) {
+    /// the next part or events. `state` is the applied state of this replica.
+    pub(crate) fn settle(
+        &mut self,
+        state: &StateMachine,
+        consensus: &mut Consensus,
+        out: &mut Vec<Output>,
+    ) {
         if let Some((to, position)) = consensus.take_wanted_snapshot() {
             self.sender = Some(SnapshotSender::new(to, position));
         }
-        let Some(sender) = &self.sender else { return };
+        let Some(sender) = &mut self.sender else { return };
         if !consensus.awaits_snapshot(sender.to) {
             self.sender = None;
             consensus.snapshot_ended(None);
             return;
         }
-        let Some(at) = sender.next_read().filter(|_| !self.is_reading) else { return };
+        if self.is_reading {
+            return;
+        }
+        let task = if let Some((topic, events)) = sender.take_request() {
+            let start = state.retained_start(topic).unwrap_or(Offset::new(u64::MAX));
+            if events.start < start {
+                return out.push(to_follower(
+                    consensus,
+                    sender,
+                    0,
+                    SnapshotPayload::Trimmed { topic, start },
+                ));
+            }
+            DiskTask::ReadEvents { topic, events, max_bytes: EVENTS_BYTES_MAX }
+        } else if let Some(at) = sender.next_read() {
+            DiskTask::ReadCheckpoint { index: sender.position.0, at, max_bytes: PART_BYTES_MAX }
+        } else {
+            return;
+        };
         self.is_reading = true;
-        let (index, _) = sender.position;
-        out.push(Output::Run(DiskTask::ReadCheckpoint { index, at, max_bytes: PART_BYTES_MAX }));
+        out.push(Output::Run(task));
+    }
+
+    /// Requested events were read, or cannot be read.
+    pub(crate) fn events_read(
+        &mut self,
+        file: Option<ArchiveFile>,
+        consensus: &mut Consensus,
+        out: &mut Vec<Output>,
+    ) {
+        self.is_reading = false;
+        let Some(sender) = &self.sender else { return };
+        match file {
+            Some(file) => out.push(to_follower(
+                consensus,
+                sender,
+                0,
+                SnapshotPayload::Events(file.bytes().clone()),
+            )),
+            None => self.fail(consensus, "its events cannot be read"),
+        }
     }
 
     /// A part was read, or cannot be read.
@@ -115,25 +163,93 @@ impl SnapshotTransfers {
         if message.from != from || message.to != consensus.node() || from == consensus.node() {
             return Ok(());
         }
-        if let SnapshotPayload::Part { total, acked, ref bytes, is_voter } = message.payload {
-            consensus.check_snapshot_from(from, message.term, (is_voter, acked))?;
-            return self.receive_part(&message, total, bytes, consensus, out);
-        }
         let is_it = |sender: &&mut SnapshotSender| {
             sender.to == u64::from(from.get()) && sender.position == message.position
         };
-        if let Some(sender) = self.sender.as_mut().filter(is_it) {
-            match message.payload {
-                SnapshotPayload::Refused => {
-                    self.fail(consensus, "the follower refused the snapshot")
-                }
-                _ => {
-                    sender.received(message.at);
-                    consensus.snapshot_received(sender.to, message.at);
-                }
+        match (&message.payload, self.sender.as_mut().filter(is_it)) {
+            (&SnapshotPayload::Part { total, acked, ref bytes, is_voter }, _) => {
+                consensus.check_snapshot_from(from, message.term, (is_voter, acked))?;
+                return self.receive_part(&message, total, bytes, consensus, out);
             }
+            (&SnapshotPayload::Trimmed { topic, start }, _) => {
+                self.receive_answer(&message, |fetch| fetch.trimmed(topic, start), consensus, out);
+            }
+            (SnapshotPayload::Events(file), _) => match ArchiveFile::parse(file.clone()) {
+                Ok((_, blocks)) => {
+                    self.receive_answer(&message, |fetch| fetch.received(blocks), consensus, out)
+                }
+                Err(malformed) => tracing::warn!(%from, %malformed, "invalid message dropped"),
+            },
+            (SnapshotPayload::Refused, Some(_)) => {
+                self.fail(consensus, "the follower refused the snapshot")
+            }
+            (SnapshotPayload::Received, Some(sender)) => {
+                sender.received(message.at);
+                consensus.snapshot_received(sender.to, message.at);
+            }
+            (SnapshotPayload::Request { topic, events }, Some(sender)) => {
+                sender.requested((*topic, events.clone()));
+                consensus.snapshot_received(sender.to, message.at);
+            }
+            (_, None) => {}
         }
         Ok(())
+    }
+
+    /// Passes an answer of the leader to the fetch, and goes on if `take` accepts it.
+    fn receive_answer(
+        &mut self,
+        message: &SnapshotMessage,
+        take: impl FnOnce(&mut EventFetch) -> bool,
+        consensus: &Consensus,
+        out: &mut Vec<Output>,
+    ) {
+        let leader = (u64::from(message.from.get()), message.term);
+        let receiver = self
+            .receiver
+            .as_mut()
+            .filter(|it| (it.leader, it.position) == (leader, message.position));
+        if receiver.and_then(SnapshotReceiver::fetch).is_some_and(take) {
+            self.fetch(consensus, out);
+        }
+    }
+
+    /// Received events are in the archive. Otherwise the leader sends the snapshot again.
+    pub(crate) fn events_stored(
+        &mut self,
+        is_ok: bool,
+        consensus: &Consensus,
+        out: &mut Vec<Output>,
+    ) {
+        self.is_storing = false;
+        self.receiver.take_if(|receiver| !is_ok && receiver.fetch().is_some());
+        self.fetch(consensus, out);
+    }
+
+    /// Requests or stores the next events of the snapshot, or writes the snapshot after its last event.
+    fn fetch(&mut self, consensus: &Consensus, out: &mut Vec<Output>) {
+        let Some(receiver) = self.receiver.as_mut().filter(|_| !self.is_storing) else { return };
+        let ((leader, term), position, total) =
+            (receiver.leader, receiver.position, receiver.total());
+        let Some(fetch) = receiver.fetch() else { return };
+        match fetch.next_step(&consensus.log().reader().archive()) {
+            Some(FetchStep::Request(topic, events)) => {
+                let (from, to, at) =
+                    (consensus.node(), wire::node(leader), total + fetch.n_received_bytes());
+                let payload = SnapshotPayload::Request { topic, events };
+                let request = SnapshotMessage { from, to, term, position, at, payload };
+                out.push(Output::Send { to, bytes: snapshot_wire::encode(&request) });
+            }
+            Some(FetchStep::Store(blocks)) => {
+                self.is_storing = true;
+                out.push(Output::Run(DiskTask::StoreEvents { blocks }));
+            }
+            None => out.extend(
+                receiver
+                    .fetched()
+                    .map(|checkpoint| Output::Run(DiskTask::WriteSnapshot { checkpoint })),
+            ),
+        }
     }
 
     fn receive_part(
@@ -166,13 +282,10 @@ impl SnapshotTransfers {
         let added = receiver.add_part(message.at, bytes);
         let at = receiver.n_received().unwrap_or(total);
         let payload = match added {
-            Ok(complete) => {
+            Ok(()) => {
                 if let Some(contents) = receiver.contents() {
                     consensus.check_history_of(message.from, &contents.consensus)?;
                 }
-                out.extend(
-                    complete.map(|checkpoint| Output::Run(DiskTask::WriteSnapshot { checkpoint })),
-                );
                 SnapshotPayload::Received
             }
             Err(reason) => {
@@ -189,6 +302,7 @@ impl SnapshotTransfers {
         let (me, term) = (consensus.node(), message.term);
         let reply = SnapshotMessage { from: me, to: message.from, term, position, at, payload };
         out.push(Output::Send { to: message.from, bytes: snapshot_wire::encode(&reply) });
+        self.fetch(consensus, out);
         self.restore(consensus);
         Ok(())
     }
@@ -229,19 +343,18 @@ impl SnapshotTransfers {
 }
 
 fn part_message(consensus: &Consensus, sender: &SnapshotSender, at: u64, bytes: Bytes) -> Output {
-    let to = wire::node(sender.to);
-    let message = SnapshotMessage {
-        from: consensus.node(),
-        to,
-        term: consensus.term().get(),
-        position: sender.position,
-        at,
-        payload: SnapshotPayload::Part {
-            total: sender.total().unwrap_or_default(),
-            acked: consensus.acked(sender.to),
-            bytes,
-            is_voter: consensus.is_voter(sender.to),
-        },
-    };
+    let (total, acked) = (sender.total().unwrap_or_default(), consensus.acked(sender.to));
+    let is_voter = consensus.is_voter(sender.to);
+    to_follower(consensus, sender, at, SnapshotPayload::Part { total, acked, bytes, is_voter })
+}
+
+fn to_follower(
+    consensus: &Consensus,
+    sender: &SnapshotSender,
+    at: u64,
+    payload: SnapshotPayload,
+) -> Output {
+    let (from, to, term) = (consensus.node(), wire::node(sender.to), consensus.term().get());
+    let message = SnapshotMessage { from, to, term, position: sender.position, at, payload };
     Output::Send { to, bytes: snapshot_wire::encode(&message) }
 }

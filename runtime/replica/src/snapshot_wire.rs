@@ -1,30 +1,40 @@
-//! Snapshot messages: parts of a snapshot, and replies with the progress of the follower.
+//! Snapshot messages: parts of a snapshot, its retained events, and the replies of the follower.
 //!
 //! ```text
 //!    0 version u8   1 kind u8   2 flags u8   3 0 u8   4 from u32   8 to u32   12 shard u32
 //!   16 term u64    24 index u64   32 snapshot's term u64   40 at u64
-//!   48 a part only: size of the whole u64 · acknowledged u64 · bytes to the end
+//!   48 a part:     size of the whole u64 · acknowledged u64 · bytes to the end
+//!      a request:  topic u32 · first offset u64 · end offset u64
+//!      trimmed:    topic u32 · start u64
+//!      events:     an archive file
 //! ```
 //!
 //! A snapshot is a checkpoint file of the leader. Its own digest covers all of it, so the parts
-//! have no digest.
+//! have no digest. The follower then requests the events that the checkpoint retains.
+
+use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use tidings_types::id::NodeId;
+use tidings_types::id::{NodeId, TopicId};
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::limits::CHECKPOINT_BYTES_MAX;
-use tidings_types::offset::{LogIndex, Term};
+use tidings_types::offset::{LogIndex, Offset, Term};
 
 use crate::wire::{COUNT_MAX, FLAG_VOTER, SHARD, VERSION};
 
 /// Bytes of the file in one message. Few in tests, so that a small state takes many messages.
 pub(crate) const PART_BYTES_MAX: usize = if cfg!(test) { 1024 } else { 256 * 1024 };
+/// Bytes of events in one message, unless a single section is larger.
+pub(crate) const EVENTS_BYTES_MAX: usize = if cfg!(test) { 32 * 1024 } else { 1024 * 1024 };
 /// Maximum size of the file: the state, the membership and the local part of the leader.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = CHECKPOINT_BYTES_MAX as u64 + 32 * 1024 * 1024;
 
 const PART: u8 = 10;
 const RECEIVED: u8 = 11;
 const REFUSED: u8 = 12;
+const REQUEST: u8 = 13;
+const TRIMMED: u8 = 14;
+const EVENTS: u8 = 15;
 const HEADER_BYTES: usize = 48;
 
 /// A message about a snapshot.
@@ -36,7 +46,7 @@ pub(crate) struct SnapshotMessage {
     pub(crate) term: u64,
     /// Index and term of the snapshot.
     pub(crate) position: (LogIndex, Term),
-    /// Start of the part. In a reply, the next byte that the follower needs.
+    /// Start of the part. In a reply, the bytes that the follower has received.
     pub(crate) at: u64,
     pub(crate) payload: SnapshotPayload,
 }
@@ -57,11 +67,17 @@ pub(crate) enum SnapshotPayload {
     Received,
     /// From the follower: the snapshot is invalid.
     Refused,
+    /// From the follower: it has the whole file, and needs the first of these events.
+    Request { topic: TopicId, events: Range<Offset> },
+    /// From the leader: a committed entry has trimmed the topic's events before `start`.
+    Trimmed { topic: TopicId, start: Offset },
+    /// From the leader: an archive file with requested events.
+    Events(Bytes),
 }
 
 /// Whether this is a snapshot message, valid or not.
 pub(crate) fn is_snapshot_message(bytes: &[u8]) -> bool {
-    bytes.get(1).is_some_and(|kind| (PART..=REFUSED).contains(kind))
+    bytes.get(1).is_some_and(|kind| (PART..=EVENTS).contains(kind))
 }
 
 pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
@@ -70,6 +86,9 @@ pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
         SnapshotPayload::Part { .. } => (PART, 0),
         SnapshotPayload::Received => (RECEIVED, 0),
         SnapshotPayload::Refused => (REFUSED, 0),
+        SnapshotPayload::Request { .. } => (REQUEST, 0),
+        SnapshotPayload::Trimmed { .. } => (TRIMMED, 0),
+        SnapshotPayload::Events(_) => (EVENTS, 0),
     };
     let mut bytes = BytesMut::with_capacity(HEADER_BYTES);
     bytes.put_slice(&[VERSION, kind, flags, 0]);
@@ -80,10 +99,23 @@ pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
     bytes.put_u64_le(message.position.0.get());
     bytes.put_u64_le(message.position.1.get());
     bytes.put_u64_le(message.at);
-    if let SnapshotPayload::Part { total, acked, bytes: part, .. } = &message.payload {
-        bytes.put_u64_le(*total);
-        bytes.put_u64_le(*acked);
-        bytes.put_slice(part);
+    match &message.payload {
+        SnapshotPayload::Part { total, acked, bytes: part, .. } => {
+            bytes.put_u64_le(*total);
+            bytes.put_u64_le(*acked);
+            bytes.put_slice(part);
+        }
+        SnapshotPayload::Request { topic, events } => {
+            bytes.put_u32_le(topic.get());
+            bytes.put_u64_le(events.start.get());
+            bytes.put_u64_le(events.end.get());
+        }
+        SnapshotPayload::Trimmed { topic, start } => {
+            bytes.put_u32_le(topic.get());
+            bytes.put_u64_le(start.get());
+        }
+        SnapshotPayload::Events(file) => bytes.put_slice(file),
+        SnapshotPayload::Received | SnapshotPayload::Refused => {}
     }
     bytes.freeze()
 }
@@ -113,6 +145,18 @@ pub(crate) fn decode(bytes: Bytes) -> Result<SnapshotMessage, Malformed> {
         PART => take_part(&mut reader, at, flags & FLAG_VOTER != 0)?,
         RECEIVED => SnapshotPayload::Received,
         REFUSED => SnapshotPayload::Refused,
+        REQUEST => {
+            let topic = TopicId::new(reader.u32()?);
+            SnapshotPayload::Request {
+                topic,
+                events: Offset::new(reader.u64()?)..Offset::new(reader.u64()?),
+            }
+        }
+        TRIMMED => SnapshotPayload::Trimmed {
+            topic: TopicId::new(reader.u32()?),
+            start: Offset::new(reader.u64()?),
+        },
+        EVENTS => SnapshotPayload::Events(reader.bytes(reader.n_left())?),
         _ => return Err(reader.malformed("unknown kind")),
     };
     reader.end()?;
@@ -171,6 +215,17 @@ mod tests {
             assert_eq!((bytes.len(), bytes[1], bytes[2]), (HEADER_BYTES, kind, 0));
             assert!(is_snapshot_message(&bytes));
             assert_eq!(decode(bytes), Ok(reply));
+        }
+        let (topic, start) = (TopicId::new(3), Offset::new(4));
+        let request = SnapshotPayload::Request { topic, events: start..start.next() };
+        for payload in [
+            request,
+            SnapshotPayload::Trimmed { topic, start },
+            SnapshotPayload::Events("abc".into()),
+        ] {
+            let message = SnapshotMessage { payload, ..part() };
+            assert!(is_snapshot_message(&encode(&message)));
+            assert_eq!(decode(encode(&message)), Ok(message));
         }
     }
 

@@ -7,6 +7,8 @@ mod command;
 
 mod instances;
 
+mod new_cluster;
+
 mod purge;
 
 use std::sync::Arc;
@@ -79,11 +81,7 @@ impl StateMachine {
         }
         // After all sections: a purge deletes the entry with the events of all its sections.
         if effects.iter().skip(n_before).any(|effect| *effect == Effect::Checkpoint) {
-            let ends = self.topics.iter().map(|(topic, found)| (topic, found.end));
-            let scheduled = (self.schedule.end() != Offset::ZERO)
-                .then_some((TopicId::SCHEDULED, self.schedule.end()));
-            let ends = scheduled.into_iter().chain(ends).collect();
-            self.purge_points.add(index, ends, (self.ts_ms, self.log_bytes));
+            self.purge_points.add(self.purge_point());
         }
         Ok(())
     }
@@ -139,7 +137,10 @@ fn accept_records(
         state.topics.get(topic).ok_or(no_such_topic)?;
         Arc::make_mut(&mut state.schedule).add(records)
     } else {
-        state.topics.assign_offsets(topic, records.n_events).ok_or(no_such_topic)?
+        state
+            .topics
+            .assign_offsets(topic, (records.n_events, records.n_bytes()), state.ts_ms)
+            .ok_or(no_such_topic)?
     };
     let accepted = Accepted { offset_range, index: state.applied, at, records: section };
     effects.push(Effect::Accepted(accepted));

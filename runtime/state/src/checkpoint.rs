@@ -12,8 +12,9 @@ use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX,
     DEAD_LETTER_BYTES_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX,
     PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
-    SCHEDULED_EVENTS_MAX, TOPICS_MAX,
+    SCHEDULED_EVENTS_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
 };
+use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -26,7 +27,9 @@ const LENGTH_BYTES: usize = 8;
 /// A batch result: a variant and its fields.
 const ANSWER_BYTES: usize = 24;
 /// The end of a topic at a purge point.
-const END_BYTES: usize = 12;
+const END_BYTES: usize = 20;
+/// A span of a topic.
+const SPAN_BYTES: usize = 32;
 /// Upper bound of a record's numbers and lengths.
 const FIELDS_BYTES: usize = 64;
 /// An event that was read and is not settled: its gap in the cursor, and its failed attempts.
@@ -49,7 +52,11 @@ const _: () = assert!(
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
         + HANDLERS_FACTOR * SCHEDULED_EVENTS_MAX * (FIELDS_BYTES + ID_BYTES_MAX)
-        + TOPICS_MAX * (FIELDS_BYTES + NAME_BYTES_MAX + PURGE_POINTS_MAX * END_BYTES)
+        + TOPICS_MAX
+            * (2 * FIELDS_BYTES
+                + NAME_BYTES_MAX
+                + PURGE_POINTS_MAX * END_BYTES
+                + TOPIC_SPANS_MAX * SPAN_BYTES)
         + CREDENTIALS_MAX
             * (4 * FIELDS_BYTES + (1 + PERMISSIONS_MAX) * (2 * LENGTH_BYTES + NAME_BYTES_MAX))
         + INSTANCES_MAX * (FIELDS_BYTES + NAME_BYTES_MAX + INSTANCE_GROUPS_BUDGETED * MEMBER_BYTES)
@@ -85,13 +92,15 @@ impl StateMachine {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let unsound = |what| DecodeError::Unsound { what };
         let mut state: Self = codec::decode_checkpoint(bytes)?;
-        if !state.topics.restore() {
+        if !state.topics.restore(state.ts_ms) {
             return Err(unsound("topics"));
         }
         if !state.producers.restore() {
             return Err(unsound("producers"));
         }
-        if !state.purge_points.is_sound(&state.topics, state.applied) {
+        let first_point = state.checkpoints().next();
+        let starts_with_purge = state.purged == LogIndex::ZERO || first_point == Some(state.purged);
+        if !starts_with_purge || !state.purge_points.is_sound(&state.purge_point()) {
             return Err(unsound("checkpoints"));
         }
         let topics = &state.topics;
@@ -127,10 +136,15 @@ mod tests {
     use tidings_types::layout::entry::{EntryBuilder, SectionKind};
     use tidings_types::layout::records::RecordsBuilder;
     use tidings_types::name::{GroupName, TopicName};
-    use tidings_types::offset::{LogIndex, Offset};
+    use tidings_types::offset::Offset;
 
     use super::*;
     use crate::group::group_mut;
+    use crate::purge_points::PurgePoint;
+
+    fn add_event(state: &mut StateMachine) {
+        state.topics.assign_offsets(TopicId::new(1), (1, 99), state.ts_ms);
+    }
 
     fn sample() -> StateMachine {
         let create = Command::CreateGroup {
@@ -159,8 +173,8 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 104]);
-        assert_eq!(sample().digest(), 0x7bb6fa3457668198);
+        assert_eq!(StateMachine::new().encode(), [0; 112]);
+        assert_eq!(sample().digest(), 0xdf7227477ab4358e);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.
@@ -201,18 +215,19 @@ mod tests {
                 state.topics = Default::default();
             }),
             ("checkpoints", |state| {
-                state.purge_points.add(state.applied.next(), Vec::new(), (0, 0));
+                state
+                    .purge_points
+                    .add(PurgePoint { index: state.applied.next(), ..state.purge_point() });
             }),
             ("checkpoints", |state| {
-                let mut later = state.topics.clone();
-                later.assign_offsets(TopicId::new(1), 1);
-                state.purge_points.drop_before(state.applied.next());
-                let ends = later.iter().map(|(id, topic)| (id, topic.end)).collect();
-                state.purge_points.add(state.applied, ends, (0, 0));
+                let mut later = state.clone();
+                add_event(&mut later);
+                state.purge_points = Default::default();
+                state.purge_points.add(later.purge_point());
             }),
             // The group would wait for deleted events.
             ("groups", |state| {
-                state.topics.assign_offsets(TopicId::new(1), 1);
+                add_event(state);
                 state.topics.move_start(TopicId::new(1), Offset::new(1));
             }),
             ("group names", |state| {

@@ -1,23 +1,15 @@
-//! Faults that the state alone must handle: repeated, missing and delayed batches, and purges.
-
-use std::time::Duration;
+//! Faults that the state alone must handle: repeated, missing and delayed batches.
 
 use proptest::prelude::*;
-use tidings_types::effect::{BatchReply, CommandReply, Effect, OffsetRange, Refused};
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
-use tidings_types::layout::command::Command;
+use tidings_types::effect::{BatchReply, Effect, OffsetRange, Refused};
+use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::{PRODUCER_BATCHES_IN_FLIGHT_MAX, PRODUCER_RESULTS_KEPT};
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::Offset;
 
 use crate::naive_test::records;
-use crate::retention::Retention;
 use crate::state::StateMachine;
-use crate::support_test::{
-    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
-    with_events,
-};
-use crate::view::EventState;
+use crate::support_test::{TOPIC, apply, create_group, names};
 
 type Result<T> = std::result::Result<T, Refused>;
 
@@ -146,174 +138,4 @@ proptest! {
         }
         prop_assert_eq!(state.topic(TOPIC).unwrap().end, offset);
     }
-}
-
-fn checkpoint(state: &mut StateMachine) -> LogIndex {
-    command(state, Command::Checkpoint).unwrap();
-    state.applied()
-}
-
-fn purge(state: &mut StateMachine, index: LogIndex) -> Result<CommandReply> {
-    command(state, Command::Purge { index })
-}
-
-fn start(state: &StateMachine) -> u64 {
-    state.topic(TOPIC).unwrap().start.get()
-}
-
-/// A purge must never delete an event that a group has not settled, and must name that group. A
-/// refused purge changes nothing. The group first lags, then settles all events but one, then the
-/// last event too. A group that is created later starts at the earliest event.
-#[test]
-fn lagging_group_prevents_a_purge() {
-    let mut state = with_events(10);
-    let index = checkpoint(&mut state);
-    apply(&mut state, SectionKind::Records, &records(TOPIC, 5, ProducerId::NONE, Sequence::new(0)));
-    let pinned = |floor| {
-        let floor = Offset::new(floor);
-        Err(Refused::PurgePinned { group: GROUP, topic: TOPIC, floor })
-    };
-    assert_eq!(purge(&mut state, index), pinned(0));
-    ack(&mut state, 0, 4);
-    ack(&mut state, 5, 10);
-    let before = state.clone();
-    assert_eq!(purge(&mut state, index), pinned(4));
-    (state.applied, state.log_bytes) = (before.applied, before.log_bytes);
-    assert_eq!(state, before, "the refused purge changed the state");
-    let refused = purge(&mut state, LogIndex::new(1));
-    assert_eq!(refused, Err(Refused::NotACheckpoint { index: LogIndex::new(1) }));
-
-    // A restarted replica must refuse the same purge, or replicas would diverge.
-    let mut state = restarted(&state);
-    assert_eq!(purge(&mut state, index), pinned(4));
-    ack(&mut state, 4, 1);
-    assert_eq!(state.check_purge(index), Ok(()));
-    let purge_it = Command::Purge { index }.encode();
-    let effects = apply(&mut state, SectionKind::Command, &purge_it);
-    let done = Effect::CommandApplied { section: 0, reply: Ok(CommandReply::Done) };
-    assert_eq!(effects, [Effect::Purge { index }, done]);
-    assert_eq!((start(&state), state.topic(TOPIC).unwrap().end.get()), (10, 15));
-    assert_eq!(state.checkpoints().collect::<Vec<_>>(), [index]);
-
-    create_group(&mut state, "late", &names("topic", 1)).unwrap();
-    let late = state.groups().last().unwrap().subscriptions[0];
-    assert_eq!((late.floor.get(), late.lag), (10, 5));
-    assert_eq!(StateMachine::decode(&state.encode()), Ok(state));
-}
-
-/// A purge covers the whole Checkpoint entry. Events after the command in the same entry are
-/// deleted too, so they must also prevent the purge.
-#[test]
-fn events_after_the_command_in_its_entry_prevent_a_purge() {
-    let mut state = with_events(2);
-    ack(&mut state, 0, 2);
-    let mut builder = tidings_types::layout::entry::EntryBuilder::with_capacity(0);
-    builder.push(SectionKind::Command, &Command::Checkpoint.encode());
-    let section = records(TOPIC, 3, ProducerId::NONE, Sequence::new(0));
-    builder.push(SectionKind::Records, &section);
-    let (index, mut effects) = (state.applied().next(), Vec::new());
-    let data = builder.finish(NodeId::new(1), 9, 0);
-    state.apply(index, &data, &mut effects).unwrap();
-    let floor = Offset::new(2);
-    let pinned = Err(Refused::PurgePinned { group: GROUP, topic: TOPIC, floor });
-    assert_eq!(purge(&mut state, index), pinned);
-    ack(&mut state, 2, 3);
-    assert_eq!(purge(&mut state, index), Ok(CommandReply::Done));
-    assert_eq!(start(&state), 5);
-}
-
-/// Dead letters must survive a purge with their payload, and can still be listed, redriven and
-/// dead-lettered again. An event with failed attempts prevents a purge like any other.
-#[test]
-fn dead_letters_survive_a_purge() {
-    let mut state = with_events(4);
-    let dead_letter = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
-    add_dead_letter(&mut state, 2, &dead_letter);
-    ack(&mut state, 3, 1);
-    let index = checkpoint(&mut state);
-    let floor = Offset::ZERO;
-    let pinned = Err(Refused::PurgePinned { group: GROUP, topic: TOPIC, floor });
-    assert_eq!(purge(&mut state, index), pinned);
-    ack(&mut state, 0, 2);
-    assert_eq!(redrive(&mut state, 2), Ok(CommandReply::Redriven(1)));
-    assert_eq!(purge(&mut state, index), Ok(CommandReply::Done));
-    assert_eq!(start(&state), 4);
-
-    let mut state = restarted(&state);
-    let redriven = &state.group_snapshots()[0].redriven;
-    assert_eq!((redriven[0].offset, &redriven[0].records), (Offset::new(2), &dead_letter));
-    assert_eq!(event_state(&state, 2), EventState::Redriven);
-    assert!(matches!(
-        add_dead_letter(&mut state, 2, b""),
-        Effect::CommandApplied { reply: Err(_), .. }
-    ));
-    assert!(matches!(
-        add_dead_letter(&mut state, 2, &dead_letter),
-        Effect::Settled { dead: true, .. }
-    ));
-    assert_eq!(state.dead_letters(GROUP).next().unwrap().records, dead_letter);
-    assert_eq!(redrive(&mut state, 2), Ok(CommandReply::Redriven(1)));
-    ack(&mut state, 2, 1);
-    assert_eq!(event_state(&state, 2), EventState::Acked);
-}
-
-/// A purge may only name a Checkpoint entry, and every subscription of every group can prevent it.
-/// One of two groups lags on one of two topics.
-#[test]
-fn purge_checks_all_subscriptions_and_known_checkpoints() {
-    let mut state = StateMachine::new();
-    create_group(&mut state, "one", &names("topic", 2)).unwrap();
-    create_group(&mut state, "two", &names("topic", 2)).unwrap();
-    let not_one = state.applied();
-    let section = records(TopicId::new(2), 3, ProducerId::NONE, Sequence::new(0));
-    apply(&mut state, SectionKind::Records, &section);
-    let later: Vec<_> = (0..4).map(|_| checkpoint(&mut state)).collect();
-    assert_eq!(state.checkpoints().collect::<Vec<_>>(), later);
-    assert_eq!(purge(&mut state, not_one), Err(Refused::NotACheckpoint { index: not_one }));
-    let (group, topic, floor) = (GroupId::new(1), TopicId::new(2), Offset::ZERO);
-    let pinned = Refused::PurgePinned { group, topic, floor };
-    assert_eq!(purge(&mut state, later[1]), Err(pinned.clone()));
-    assert_eq!(
-        pinned.to_string(),
-        "cannot purge: group 1 has not settled topic 2 from offset 0 on"
-    );
-}
-
-/// Retention deletes old events and events beyond the size limit, but no event that a group has not
-/// settled, unless no node runs the group for long or the topic allows it.
-#[test]
-fn retention_deletes_only_what_it_may() {
-    let mut state = with_events(10);
-    let node = NodeId::new(1);
-    let join = Command::JoinGroup { group: GROUP, node, incarnation: Incarnation::new(1) };
-    command(&mut state, join).unwrap();
-    let index = checkpoint(&mut state);
-    let (age, idle_group) = (Duration::from_millis(100), Duration::from_millis(500));
-    let by_age = Retention { age, bytes: 0, idle_group };
-    let by_size = Retention { age: Duration::MAX, bytes: 100, idle_group };
-    let due = |state: &StateMachine, retention, after_ms| {
-        state.due_purge(retention, state.ts_ms() + after_ms, LogIndex::ZERO)
-    };
-    assert_eq!([due(&state, &by_age, 1_000), due(&state, &by_size, 1_000)], [None, None]);
-
-    let mut settled = state.clone();
-    ack(&mut settled, 0, 10);
-    assert_eq!(due(&settled, &by_age, 90), None, "too young");
-    assert_eq!(due(&settled, &by_age, 100), Some((index, vec![])));
-    assert_eq!(due(&settled, &by_size, 0), Some((index, vec![])));
-    assert_eq!(settled.due_purge(&by_size, 0, index), None, "that is done");
-
-    let mut dropped = state.clone();
-    command(&mut dropped, Command::SetDrops { topic: TOPIC, drops: true }).unwrap();
-    assert_eq!(due(&dropped, &by_size, 0), Some((index, vec![])));
-
-    let leave = Command::LeaveGroup { group: GROUP, node, incarnation: Incarnation::new(1) };
-    command(&mut state, leave).unwrap();
-    assert_eq!(due(&state, &by_size, 499), None, "it may come back");
-    assert_eq!(due(&state, &by_size, 500), Some((index, vec![GROUP])));
-    ack(&mut state, 3, 2);
-    let purge_it = Command::PurgePast { index, groups: vec![GROUP] }.encode();
-    let effects = apply(&mut state, SectionKind::Command, &purge_it);
-    assert!(effects.contains(&Effect::Lost { group: GROUP, topic: TOPIC, n_events: 8 }));
-    assert_eq!((start(&state), state.groups().next().unwrap().subscriptions[0].lag), (10, 0));
 }

@@ -17,7 +17,6 @@ use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::dead_letters::{DeadLetterView, DeadLetters};
-use crate::purge_points::offset_of;
 use crate::quota::Quota;
 use crate::subscription::Subscription;
 use crate::topics::Topics;
@@ -103,18 +102,16 @@ impl Group {
         self.epoch = GroupEpoch::new(self.epoch.get().wrapping_add(1));
     }
 
-    /// The subscriptions with unsettled events below these starts, which are sorted by topic.
-    pub(crate) fn behind(&self, starts: &[(TopicId, Offset)]) -> Vec<(TopicId, Offset)> {
+    /// The subscriptions with unsettled events below the new starts of their topics.
+    pub(crate) fn behind(
+        &self,
+        start_of: impl Fn(TopicId) -> Option<Offset>,
+    ) -> Vec<(TopicId, Offset)> {
         let subscriptions = self.subscriptions.iter().filter_map(|(&topic, subscription)| {
-            let start = offset_of(starts, topic)?;
+            let start = start_of(topic)?;
             (subscription.cursor().floor() < start).then_some((topic, start))
         });
         subscriptions.collect()
-    }
-
-    /// The ack floor on a topic.
-    pub(crate) fn floor(&self, topic: TopicId) -> Offset {
-        self.subscriptions.get(&topic).map_or(Offset::ZERO, |found| found.cursor().floor())
     }
 
     /// The unsettled events of a topic below `end`.

@@ -24,6 +24,8 @@ mod subscription;
 
 mod dead_letters;
 
+mod spans;
+
 mod topics;
 
 mod purge_points;
@@ -39,6 +41,8 @@ mod instances;
 mod state;
 
 mod retention;
+
+mod garbage;
 
 mod apply;
 
@@ -61,10 +65,13 @@ mod bounds_test;
 #[cfg(test)]
 mod faults_test;
 
+#[cfg(test)]
+mod retention_test;
+
 pub use checkpoint::DecodeError;
 pub use dead_letters::DeadLetterView;
 pub use instances::Instance;
-pub use retention::Retention;
+pub use retention::{Expired, HeldBack};
 pub use schedule::ScheduledEvent;
 pub use state::StateMachine;
 pub use view::{

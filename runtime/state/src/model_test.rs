@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
+use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -21,6 +22,7 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 
 use crate::dead_letters::DeadLetterView;
 use crate::naive_test::{Model, records};
@@ -140,13 +142,10 @@ enum Op {
     Purge {
         n_back: usize,
     },
-    PurgePast {
-        n_back: usize,
-        groups: Vec<u32>,
-    },
-    SetDrops {
+    Trim(Retention),
+    SetRetention {
         topic: u32,
-        drops: bool,
+        retention: TopicRetention,
     },
     RemoveGroup(u32),
     RemoveTopic(u32),
@@ -247,6 +246,10 @@ fn outcome() -> impl Strategy<Value = Op> {
     ]
 }
 
+fn age() -> impl Strategy<Value = Duration> {
+    prop::sample::select(vec![Duration::ZERO, Duration::from_secs(2), FOREVER])
+}
+
 fn other() -> impl Strategy<Value = Op> {
     let start =
         prop_oneof![Just(GroupStart::Earliest), Just(GroupStart::Now), Just(GroupStart::Replay)];
@@ -271,10 +274,11 @@ fn other() -> impl Strategy<Value = Op> {
         4 => prop::collection::vec(events, 0..8).prop_map(|events| Op::ReportCrash { events }),
         3 => Just(Op::Checkpoint),
         3 => (0_usize..6).prop_map(|n_back| Op::Purge { n_back }),
-        3 => (0_usize..6, prop::collection::vec(group_number(), 0..3))
-            .prop_map(|(n_back, groups)| Op::PurgePast { n_back, groups }),
-        1 => (topic_number(), any::<bool>())
-            .prop_map(|(topic, drops)| Op::SetDrops { topic, drops }),
+        3 => (age(), prop::sample::select(vec![Duration::ZERO, FOREVER]))
+            .prop_map(|(age, idle_group)| Op::Trim(Retention { age, bytes: 0, idle_group })),
+        1 => (topic_number(), prop::option::of(age()), any::<bool>()).prop_map(|(topic, age, drops)| {
+            Op::SetRetention { topic, retention: TopicRetention { age, bytes: None, drops } }
+        }),
         1 => group_number().prop_map(Op::RemoveGroup),
         1 => topic_number().prop_map(Op::RemoveTopic),
         1 => garbage.prop_map(|(kind, bytes)| Op::Garbage { kind, bytes }),
@@ -299,25 +303,45 @@ fn op() -> impl Strategy<Value = Op> {
 fn entry() -> impl Strategy<Value = (u64, Vec<Op>, bool)> {
     let step = prop_oneof![20 => 0_u64..1_000, 1 => 3_599_000_u64..3_602_000];
     let ops = prop::collection::vec(op(), 0..5);
-    (step, prop_oneof![36 => ops, 4 => sweep(), 1 => wind_down()], any::<bool>())
+    (
+        step,
+        prop_oneof![36 => ops, 4 => sweep(), 1 => wind_down(), 1 => Just(late_repeat())],
+        any::<bool>(),
+    )
 }
 
-/// Removes every member of a group and then a subscription, which random operations rarely do.
+/// Removes every member of a group, a subscription and a topic, which random operations rarely do.
 fn wind_down() -> impl Strategy<Value = Vec<Op>> {
     (1_u32..3, 1_u32..3).prop_map(|(group, topic)| {
         let members = (1..4).flat_map(|node| (1..4).map(move |incarnation| (node, incarnation)));
         let leave = |(node, incarnation)| Op::Leave { group, node, incarnation };
-        members.map(leave).chain([Op::Unsubscribe { group, topic }]).collect()
+        members
+            .map(leave)
+            .chain([
+                Op::Unsubscribe { group, topic },
+                Op::CreateTopic { name: 3 },
+                Op::RemoveTopic(3),
+            ])
+            .collect()
     })
 }
 
-/// Settles nearly everything and purges up to the last checkpoint, which random operations rarely
+/// Repeats a batch whose result is no longer stored. The topic does not exist, so these batches add no spans.
+fn late_repeat() -> Vec<Op> {
+    let batch = |behind| Op::Records { producer: 1, behind, topic: 9, n_events: 1 };
+    [3; 33].into_iter().chain([35, 36]).map(batch).collect()
+}
+
+/// Settles nearly everything, trims, and purges up to the last checkpoint, which random operations rarely
 /// do.
 fn sweep() -> impl Strategy<Value = Vec<Op>> {
     (0_u64..3, 0_usize..3).prop_map(|(n_left, n_back)| {
         let subscriptions = (1..3).flat_map(|group| (1..3).map(move |topic| (group, topic)));
         let finish = |(group, topic)| Op::Finish { group, topic, n_left };
-        subscriptions.map(finish).chain([Op::Purge { n_back }, Op::Checkpoint]).collect()
+        subscriptions
+            .map(finish)
+            .chain([Op::Trim(Retention::NONE), Op::Purge { n_back }, Op::Checkpoint])
+            .collect()
     })
 }
 
@@ -488,13 +512,12 @@ fn command(op: Op, model: &Model) -> Command {
         }
         Op::Checkpoint => Command::Checkpoint,
         Op::Purge { n_back } => Command::Purge { index: purge_point(n_back, model) },
-        Op::PurgePast { n_back, groups } => Command::PurgePast {
-            index: purge_point(n_back, model),
-            groups: groups.into_iter().map(GroupId::new).collect(),
-        },
+        Op::Trim(retention) => Command::Trim { retention },
         Op::RemoveGroup(group) => Command::RemoveGroup { group: GroupId::new(group) },
         Op::RemoveTopic(topic) => Command::RemoveTopic { topic: TopicId::new(topic) },
-        Op::SetDrops { topic, drops } => Command::SetDrops { topic: TopicId::new(topic), drops },
+        Op::SetRetention { topic, retention } => {
+            Command::SetRetention { topic: TopicId::new(topic), retention }
+        }
         other => panic!("{other:?} is not a command"),
     }
 }
@@ -646,7 +669,7 @@ fn compare_doctored(
 }
 
 /// All kinds of effects, with the reason if something was refused.
-const KINDS: [&str; 45] = [
+const KINDS: [&str; 46] = [
     "Accepted",
     "BatchReply ResultExpired",
     "BatchReply Malformed",
@@ -669,7 +692,6 @@ const KINDS: [&str; 45] = [
     "CommandApplied NoSuchType",
     "CommandApplied NotACheckpoint",
     "CommandApplied NotOnlyPayload",
-    "CommandApplied PurgePinned",
     "CommandApplied Redriven",
     "CommandApplied Retried",
     "CommandApplied StaleIncarnation",
@@ -685,7 +707,9 @@ const KINDS: [&str; 45] = [
     "OutcomeRefused NoSuchEvent",
     "OutcomeRefused StaleEpoch",
     "Paused",
+    "Missed",
     "Purge",
+    "RetentionChanged",
     "Redriven",
     "RetryNow",
     "SeekApplied",
@@ -727,7 +751,7 @@ fn random_entries_cause_every_kind_of_effect() {
         }
         n_purged += state.topics().filter(|topic| Offset::ZERO < topic.start).count();
     }
-    assert!(20 < n_purged, "too few purges deleted events: {n_purged}");
+    assert!(20 < n_purged, "too few trims deleted events: {n_purged}");
     assert!(5 < n_edited, "too few dead letters were edited: {n_edited}");
     let missing: Vec<_> = KINDS.iter().filter(|&&kind| !seen.contains_key(kind)).collect();
     assert!(missing.is_empty(), "never occurred: {missing:?}; seen: {seen:#?}");

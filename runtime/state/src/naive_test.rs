@@ -17,6 +17,7 @@ use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::PURGE_POINTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::retention::{Retention, TopicRetention};
 
 use crate::dead_letters::DeadLetterView;
 use crate::quota::DEAD_LETTER_OVERHEAD_BYTES;
@@ -34,13 +35,14 @@ pub(super) struct Model {
     topics: Vec<(TopicName, u64)>,
     /// The start of each topic that does not start at 0.
     topic_starts: BTreeMap<TopicId, u64>,
-    /// All Checkpoint entries, with the end of each topic and the number of scheduled events.
-    checkpoints: Vec<(LogIndex, Vec<u64>, usize)>,
+    /// All Checkpoint entries, with the number of scheduled events.
+    checkpoints: Vec<(LogIndex, usize)>,
     purged: LogIndex,
     /// All events that were ever scheduled: topic and id, until they are taken.
     scheduled: Vec<Option<(TopicId, String)>>,
-    /// Topics whose unsettled events may be deleted.
-    drops: BTreeSet<TopicId>,
+    retention: BTreeMap<TopicId, TopicRetention>,
+    /// The retained sections of all topics, each with its end, its size and its cluster time.
+    sections: Vec<(TopicId, u64, u64, u64)>,
     removed_topics: BTreeSet<TopicId>,
     producers: BTreeMap<ProducerId, Producer>,
     groups: Vec<Group>,
@@ -114,8 +116,7 @@ impl Model {
 
     pub(super) fn finish(&mut self) {
         if self.effects.contains(&Effect::Checkpoint) {
-            let ends = self.topics.iter().map(|topic| topic.1).collect();
-            self.checkpoints.push((self.index, ends, self.scheduled.len()));
+            self.checkpoints.push((self.index, self.scheduled.len()));
         }
     }
 
@@ -199,7 +200,7 @@ impl Model {
             Err(Refused::ProducerExpired)
         } else if number > next {
             Err(Refused::SequenceGap { sequence, expected: Sequence::new(next) })
-        } else if number + 8 < next {
+        } else if number + 32 < next {
             Err(Refused::ResultExpired { sequence })
         } else if number < next {
             self.producers[&producer].answers[number as usize].clone()
@@ -227,6 +228,12 @@ impl Model {
             self.scheduled.extend(ids.map(|id| Some((topic, id))));
         } else {
             self.topics[topic.get() as usize - 1].1 += u64::from(n_events);
+            self.sections.push((
+                topic,
+                end + u64::from(n_events),
+                section.len() as u64,
+                self.ts_ms,
+            ));
         }
         let topic = records.log_topic();
         let offset_range = OffsetRange { topic, first: Offset::new(end), n_events };
@@ -418,9 +425,9 @@ impl Model {
                 self.effects.push(Effect::Checkpoint);
                 Ok(CommandReply::Done)
             }
-            Command::Purge { index } => self.purge(index, &[]),
-            Command::PurgePast { index, groups } => self.purge(index, &groups),
-            Command::SetDrops { topic, drops } => self.set_drops(topic, drops),
+            Command::Purge { index } => self.purge(index),
+            Command::Trim { retention } => self.trim(retention),
+            Command::SetRetention { topic, retention } => self.set_retention(topic, retention),
             Command::RemoveGroup { group } => self.remove_group(group),
             Command::RemoveTopic { topic } => self.remove_topic(topic),
         }
@@ -628,51 +635,62 @@ impl Model {
         Ok(CommandReply::Done)
     }
 
-    fn purge(&mut self, index: LogIndex, idle_groups: &[GroupId]) -> Result<CommandReply, Refused> {
+    fn purge(&mut self, index: LogIndex) -> Result<CommandReply, Refused> {
         if !self.checkpoints().contains(&index) {
             return Err(Refused::NotACheckpoint { index });
         }
-        let (_, ends, n_scheduled) =
+        let (_, n_scheduled) =
             self.checkpoints.iter().find(|checkpoint| checkpoint.0 == index).unwrap();
         if self.scheduled[..*n_scheduled].iter().any(Option::is_some) {
             return Err(Refused::PurgesScheduled);
         }
-        let ends: Vec<_> = (1..).map(TopicId::new).zip(ends.clone()).collect();
-        let mut lost = Vec::new();
-        for snapshot in self.snapshots() {
-            let is_idle = snapshot.members.is_empty() && idle_groups.contains(&snapshot.group);
-            for subscription in snapshot.subscriptions {
-                let goes = |&(topic, end): &(_, _)| {
-                    topic == subscription.topic && subscription.floor < end
-                };
-                if ends.iter().map(|&(topic, end)| (topic, Offset::new(end))).any(|end| goes(&end))
-                {
-                    let (group, topic, floor) =
-                        (snapshot.group, subscription.topic, subscription.floor);
-                    if !is_idle && !self.drops.contains(&topic) {
-                        return Err(Refused::PurgePinned { group, topic, floor });
-                    }
-                    lost.push((group, topic));
-                }
-            }
-        }
-        for (group, topic) in lost {
-            let end = ends.iter().find(|end| end.0 == topic).unwrap().1;
-            self.lose(group, topic, end);
-        }
-        self.topic_starts.extend(ends);
         self.purged = index;
         self.effects.push(Effect::Purge { index });
         Ok(CommandReply::Done)
     }
 
-    fn set_drops(&mut self, topic: TopicId, drops: bool) -> Result<CommandReply, Refused> {
-        self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
-        if drops {
-            self.drops.insert(topic);
-        } else {
-            self.drops.remove(&topic);
+    /// Knows only ages, and groups that are idle at once or never.
+    fn trim(&mut self, retention: Retention) -> Result<CommandReply, Refused> {
+        let (mut floors, mut starts) = (Vec::new(), BTreeMap::new());
+        for group in self.snapshots() {
+            let is_idle = group.members.is_empty() && retention.idle_group.is_zero();
+            floors.extend(
+                group
+                    .subscriptions
+                    .iter()
+                    .map(|it| (group.group, it.topic, it.floor.get(), is_idle)),
+            );
         }
+        self.sections.retain(|&(topic, end, _, ts_ms)| {
+            let own = self.retention.get(&topic).copied().unwrap_or_default();
+            let is_young =
+                u128::from(self.ts_ms - ts_ms) < own.age.unwrap_or(retention.age).as_millis();
+            let is_needed = floors
+                .iter()
+                .any(|&(_, of, floor, is_idle)| of == topic && floor < end && !is_idle);
+            let is_kept =
+                is_young || is_needed && !own.drops || self.removed_topics.contains(&topic);
+            starts.extend((!is_kept).then_some((topic, end)));
+            is_kept
+        });
+        for (group, topic, floor, _) in floors {
+            if let Some(&start) = starts.get(&topic).filter(|&&start| floor < start) {
+                self.lose(group, topic, start);
+            }
+        }
+        self.effects.extend((!starts.is_empty()).then_some(Effect::RetentionChanged));
+        self.topic_starts.extend(starts);
+        Ok(CommandReply::Done)
+    }
+
+    fn set_retention(
+        &mut self,
+        topic: TopicId,
+        retention: TopicRetention,
+    ) -> Result<CommandReply, Refused> {
+        self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
+        self.retention.insert(topic, retention);
+        self.effects.push(Effect::RetentionChanged);
         Ok(CommandReply::Done)
     }
 
@@ -779,7 +797,7 @@ impl Model {
             DeclaredTypes::Replace(types) => self.groups[idx].types = types.into_iter().collect(),
         }
         let mut has_changed = known.is_none() || self.groups[idx].types != types_before;
-        let mut is_replayed = false;
+        let (mut is_replayed, mut missed) = (false, Vec::new());
         for name in topics {
             let topic = self.ensure_topic(name);
             let end = self.end(topic).unwrap();
@@ -788,6 +806,15 @@ impl Model {
             let starts = &mut self.groups[idx].starts;
             let is_new = !starts.contains_key(&topic);
             has_changed |= is_new;
+            if 0 < earliest
+                && (start == GroupStart::Replay || start == GroupStart::Earliest && is_new)
+            {
+                missed.push(Effect::Missed {
+                    group: GroupId::new(idx as u32 + 1),
+                    topic,
+                    n_events: earliest,
+                });
+            }
             starts.entry(topic).or_insert(begin);
             if start == GroupStart::Replay && !is_new {
                 self.seek(GroupId::new(idx as u32 + 1), topic, Offset::new(begin)).unwrap();
@@ -802,6 +829,7 @@ impl Model {
             let snapshot = self.snapshot(GroupId::new(idx as u32 + 1), &self.groups[idx]);
             self.effects.push(Effect::GroupChanged(snapshot));
         }
+        self.effects.append(&mut missed);
         GroupId::new(idx as u32 + 1)
     }
 
@@ -902,7 +930,8 @@ impl Model {
                 name: name.clone(),
                 start: Offset::new(self.topic_starts.get(&id).copied().unwrap_or(0)),
                 end: Offset::new(*end),
-                drops: self.drops.contains(&id),
+                n_bytes: self.sections.iter().filter(|it| it.0 == id).map(|it| it.2).sum(),
+                retention: self.retention.get(&id).copied().unwrap_or_default(),
             })
             .collect();
         assert_eq!(state.topics().collect::<Vec<_>>(), topics);

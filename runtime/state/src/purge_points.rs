@@ -1,17 +1,7 @@
-//! The entries up to which the log may be purged, and the events that each purge would delete.
+//! The entries up to which the log may be purged, and the events that come before each of them.
 //!
-//! A purge deletes all entries up to and including a Checkpoint entry. Each topic then starts at
-//! the end that it had after that entry, no matter where in the entry the command was.
-//!
-//! ```text
-//!   entries   … 41  42  43 Checkpoint │ 44 …
-//!   topic       0 ── 17  18 ── 25     │ 26 …     `Purge 43` moves its start to 26
-//! ```
-//!
-//! The log holds the events of all subscriptions, so unsettled events prevent a purge. Only the ack
-//! floor counts, not acks above it, because the event at the ack floor would be deleted. Dead
-//! letters and redriven events do not prevent a purge: they are settled in their subscription and
-//! contain their payload.
+//! A purge deletes all entries up to and including a Checkpoint entry, no matter where in the entry the
+//! command was.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,49 +11,44 @@ use tidings_types::id::TopicId;
 use tidings_types::limits::{CHECKPOINTS_KEPT, PURGE_POINTS_MAX};
 use tidings_types::offset::{LogIndex, Offset};
 
-use crate::topics::Topics;
-
-/// Checkpoint entries, oldest first: the newest entries, and a selection of the older entries.
+/// Checkpoint entries, oldest first: the newest entries, and a selection of the older entries. Each has
+/// its number among all Checkpoint entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PurgePoints(VecDeque<PurgePoint>);
+pub(crate) struct PurgePoints(VecDeque<(u64, PurgePoint)>);
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct PurgePoint {
-    index: LogIndex,
-    /// The end of each topic after this entry, sorted by topic. Shared between clones.
-    ends: Arc<Vec<(TopicId, Offset)>>,
-    facts: PurgePointFacts,
-}
-
-/// The offset of a topic in a list that is sorted by topic.
-pub(crate) fn offset_of(offsets: &[(TopicId, Offset)], topic: TopicId) -> Option<Offset> {
-    let idx = offsets.binary_search_by_key(&topic, |&(topic, _)| topic).ok()?;
-    offsets.get(idx).map(|&(_, offset)| offset)
-}
-
-/// The facts that decide when a purge is due.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PurgePointFacts {
-    /// Counts all Checkpoint entries.
-    number: u64,
+/// The log after an entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PurgePoint {
+    pub(crate) index: LogIndex,
     /// Cluster time of the entry.
     pub(crate) ts_ms: u64,
-    /// Bytes of all entries up to the given entry.
+    /// Bytes of all entries up to this entry.
     pub(crate) log_bytes: u64,
+    /// Sorted by topic. Shared between clones.
+    pub(crate) ends: Arc<Vec<TopicEnd>>,
+}
+
+/// The end of a topic after an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TopicEnd {
+    pub(crate) topic: TopicId,
+    pub(crate) offset: Offset,
+    /// Bytes of all sections that the topic has had until then.
+    pub(crate) n_bytes: u64,
+}
+
+impl PurgePoint {
+    /// `None` if the topic did not exist.
+    pub(crate) fn end_of(&self, topic: TopicId) -> Option<&TopicEnd> {
+        self.ends.get(self.ends.binary_search_by_key(&topic, |end| end.topic).ok()?)
+    }
 }
 
 impl PurgePoints {
-    /// Adds a Checkpoint entry, after all its sections were applied: with the end of each topic, its
-    /// cluster time and the size of all entries.
-    pub(crate) fn add(
-        &mut self,
-        index: LogIndex,
-        ends: Vec<(TopicId, Offset)>,
-        (ts_ms, log_bytes): (u64, u64),
-    ) {
-        let number = self.0.back().map_or(0, |last| last.facts.number + 1);
-        let facts = PurgePointFacts { number, ts_ms, log_bytes };
-        self.0.push_back(PurgePoint { index, ends: Arc::new(ends), facts });
+    /// Adds a Checkpoint entry, after all its sections were applied.
+    pub(crate) fn add(&mut self, point: PurgePoint) {
+        let number = self.0.back().map_or(0, |(number, _)| number + 1);
+        self.0.push_back((number, point));
         if PURGE_POINTS_MAX < self.0.len() {
             self.thin_out();
         }
@@ -72,51 +57,43 @@ impl PurgePoints {
     /// Drops one of the older purge points so that the other points stay evenly spread. The first
     /// point stays: the log may start there.
     fn thin_out(&mut self) {
-        let number = |idx: usize| self.0.get(idx).map_or(0, |point| point.facts.number);
+        let number = |idx: usize| self.0.get(idx).map_or(0, |&(number, _)| number);
         let gap = |idx: &usize| number(idx + 1) - number(idx - 1);
         if let Some(idx) = (1..self.0.len() - CHECKPOINTS_KEPT).min_by_key(gap) {
             self.0.remove(idx);
         }
     }
 
-    /// Each purge point with its facts and the end of each topic, oldest first.
-    pub(crate) fn iter(
-        &self,
-    ) -> impl DoubleEndedIterator<Item = (LogIndex, PurgePointFacts, &[(TopicId, Offset)])> {
-        self.0.iter().map(|point| (point.index, point.facts, point.ends.as_slice()))
+    /// Oldest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &PurgePoint> {
+        self.0.iter().map(|(_, point)| point)
     }
 
-    /// The entries up to which a purge is possible, oldest first.
-    pub(crate) fn indexes(&self) -> impl Iterator<Item = LogIndex> {
-        self.0.iter().map(|purge_point| purge_point.index)
-    }
-
-    /// The first offset of each topic after a purge up to this entry. `None`: it is not one of
-    /// [`PurgePoints::indexes`].
-    pub(crate) fn starts_after(&self, index: LogIndex) -> Option<Arc<Vec<(TopicId, Offset)>>> {
-        let found = self.0.iter().find(|purge_point| purge_point.index == index);
-        found.map(|purge_point| Arc::clone(&purge_point.ends))
+    pub(crate) fn get(&self, index: LogIndex) -> Option<&PurgePoint> {
+        self.iter().find(|point| point.index == index)
     }
 
     /// Drops the purge points below a purged entry.
     pub(crate) fn drop_before(&mut self, index: LogIndex) {
-        self.0.retain(|purge_point| index <= purge_point.index);
+        self.0.retain(|(_, point)| index <= point.index);
     }
 
-    /// Validates decoded purge points against the topics and the last applied entry.
-    pub(crate) fn is_sound(&self, topics: &Topics, applied: LogIndex) -> bool {
-        let is_real = |purge_point: &PurgePoint| {
-            let is_past = |&(topic, end): &(TopicId, Offset)| {
-                topics.get(topic).is_none_or(|found| end <= found.end)
-            };
-            purge_point.index <= applied
-                && purge_point.ends.is_sorted_by(|(left, _), (right, _)| left < right)
-                && purge_point.ends.iter().all(is_past)
+    /// Validates decoded purge points against the point after the last applied entry.
+    pub(crate) fn is_sound(&self, now: &PurgePoint) -> bool {
+        let is_past =
+            |end: &TopicEnd| now.end_of(end.topic).is_none_or(|now| end.offset <= now.offset);
+        let is_real = |point: &PurgePoint| {
+            point.index <= now.index
+                && point.ends.is_sorted_by(|left, right| left.topic < right.topic)
+                && point.ends.iter().all(is_past)
         };
         self.0.len() <= PURGE_POINTS_MAX
-            && self.0.iter().is_sorted_by(|left, right| left.index < right.index)
-            && self.0.iter().is_sorted_by(|left, right| left.facts.number < right.facts.number)
-            && self.0.iter().all(is_real)
+            && self
+                .0
+                .iter()
+                .is_sorted_by(|left, right| left.0 < right.0 && left.1.index < right.1.index)
+            && self.iter().chain([now]).is_sorted_by_key(|point| point.log_bytes)
+            && self.iter().all(is_real)
     }
 }
 
@@ -130,9 +107,9 @@ mod tests {
     fn older_purge_points_are_thinned_out_evenly() {
         let mut purge_points = PurgePoints::default();
         for number in 1..=1_000 {
-            purge_points.add(LogIndex::new(number), Vec::new(), (number, number));
+            purge_points.add(PurgePoint { index: LogIndex::new(number), ..PurgePoint::default() });
         }
-        let indexes: Vec<u64> = purge_points.indexes().map(LogIndex::get).collect();
+        let indexes: Vec<u64> = purge_points.iter().map(|point| point.index.get()).collect();
         assert_eq!(indexes.len(), PURGE_POINTS_MAX);
         assert_eq!(indexes[0], 1);
         assert_eq!(indexes[PURGE_POINTS_MAX - CHECKPOINTS_KEPT..], [997, 998, 999, 1_000]);

@@ -1,73 +1,135 @@
-//! Retention: when the log is purged, and which groups lose events by that.
+//! Retention: which events have expired, and which of them a group still needs.
+//!
+//! Each topic is trimmed on its own, so an unsettled event holds back only its own topic. Only the ack floor
+//! counts, not the acks above it. Dead letters and redriven events hold back nothing: they are settled in
+//! their subscription and contain their payload.
 
-use std::time::Duration;
+use std::collections::{BTreeMap, BinaryHeap};
 
-use tidings_types::id::GroupId;
-use tidings_types::limits::CHECKPOINT_EVERY_BYTES;
-use tidings_types::offset::LogIndex;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::offset::Offset;
+use tidings_types::retention::{Retention, TopicRetention};
 use tidings_types::seam::millis;
 
-use crate::purge_points::offset_of;
 use crate::state::StateMachine;
+use crate::topics::Topic;
 
-/// The events that the log keeps. Events that a group has not settled are kept longer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Retention {
-    /// Older events are deleted.
-    pub age: Duration,
-    /// The oldest events beyond this size are deleted; 0: no limit.
-    pub bytes: u64,
-    /// A group without a member for this time no longer holds back its events.
-    pub idle_group: Duration,
+/// For each topic, the lowest ack floor that retention must respect, and a group that has it.
+type Floors = BTreeMap<TopicId, (Offset, GroupId)>;
+
+/// The oldest events of a topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Expired {
+    /// The offset after them.
+    pub end: Offset,
+    pub n_events: u64,
+    pub n_bytes: u64,
 }
 
-impl Retention {
-    /// Nothing is deleted.
-    pub const FOREVER: Self = Self { age: Duration::MAX, bytes: 0, idle_group: Duration::MAX };
+/// Events that have expired, and are kept because a group has not settled an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldBack {
+    pub topic: TopicId,
+    pub group: GroupId,
+    /// The oldest event that the group has not settled.
+    pub floor: Offset,
+    pub n_events: u64,
+    pub n_bytes: u64,
+}
 
-    /// Size of the entries after a purge. Until the next checkpoint the log grows.
-    fn bytes_kept(&self) -> u64 {
-        self.bytes - CHECKPOINT_EVERY_BYTES.min(self.bytes / 2)
+/// The progress of trimming one topic, as numbers of its spans.
+struct Trimming<'a> {
+    id: TopicId,
+    topic: &'a Topic,
+    n_expired: usize,
+    /// The spans that no group needs.
+    n_settled: usize,
+}
+
+impl<'a> Trimming<'a> {
+    /// Applies the age, and the topic's own limit of bytes.
+    fn new(
+        (id, topic): (TopicId, &'a Topic),
+        floors: &Floors,
+        retention: &Retention,
+        now_ms: u64,
+    ) -> Self {
+        let Topic { spans, retention: own, .. } = topic;
+        let age_ms = millis(own.age.unwrap_or(retention.age));
+        let n_old =
+            spans.list().partition_point(|span| span.newest_ms.saturating_add(age_ms) <= now_ms);
+        let is_surplus = |n_spans: &usize| {
+            own.bytes.is_some_and(|limit| limit <= spans.end_bytes() - spans.bytes_before(*n_spans))
+        };
+        let n_surplus = (1..=spans.list().len()).take_while(is_surplus).count();
+        let n_settled = spans.n_before(floors.get(&id).map_or(topic.end, |&(floor, _)| floor));
+        Self { id, topic, n_expired: n_old.max(n_surplus).min(n_settled), n_settled }
+    }
+
+    /// Bytes of the settled spans that would be kept.
+    fn settled_bytes(&self) -> u64 {
+        self.topic.spans.bytes_before(self.n_settled)
+            - self.topic.spans.bytes_before(self.n_expired)
+    }
+
+    fn expired(&self) -> Option<(TopicId, Expired)> {
+        let Topic { spans, start, .. } = self.topic;
+        let end = spans.list().get(self.n_expired.checked_sub(1)?)?.end;
+        let n_bytes = spans.bytes_before(self.n_expired) - spans.bytes_before(0);
+        Some((self.id, Expired { end, n_events: end.since(*start), n_bytes }))
+    }
+}
+
+/// Lets the largest topic lose a span, for as long as all topics together keep `limit` bytes.
+fn share_bytes(topics: &mut [Trimming<'_>], limit: u64) {
+    let sharing = topics.iter().enumerate().filter(|(_, it)| it.topic.retention.shares_bytes());
+    let mut by_size: BinaryHeap<_> = sharing.map(|(idx, it)| (it.settled_bytes(), idx)).collect();
+    let mut all_bytes: u64 = by_size.iter().map(|&(n_bytes, _)| n_bytes).sum();
+    while let Some((n_bytes, idx)) = by_size.pop().filter(|_| limit < all_bytes) {
+        let largest = topics.get_mut(idx).expect("it is an index of `topics`");
+        largest.n_expired += 1;
+        all_bytes -= n_bytes - largest.settled_bytes();
+        if all_bytes < limit {
+            largest.n_expired -= 1;
+            return;
+        }
+        by_size.push((largest.settled_bytes(), idx));
     }
 }
 
 impl StateMachine {
-    /// The purge that is due at this cluster time: its last entry, and the idle groups that lose
-    /// unsettled events. `purged` is the last deleted entry.
-    pub fn due_purge(
+    /// The events that a Trim command deletes at this cluster time.
+    pub fn expired(&self, retention: &Retention, now_ms: u64) -> BTreeMap<TopicId, Expired> {
+        self.expired_below(&self.floors(retention, now_ms), retention, now_ms)
+    }
+
+    /// The events of a topic that a Trim command would delete, if the topic had other settings.
+    pub fn expired_with(
         &self,
+        (topic, own): (TopicId, TopicRetention),
         retention: &Retention,
         now_ms: u64,
-        purged: LogIndex,
-    ) -> Option<(LogIndex, Vec<GroupId>)> {
-        let wanted = self.wanted_purge(retention, now_ms, purged)?;
-        let is_idle = |group: &GroupId| {
-            self.idle_since_ms(*group).is_some_and(|since_ms| {
-                since_ms.saturating_add(millis(retention.idle_group)) <= now_ms
-            })
+    ) -> Expired {
+        let mut changed = self.clone();
+        changed.topics.set_retention(topic, own);
+        changed.expired(retention, now_ms).remove(&topic).unwrap_or_default()
+    }
+
+    /// The topics whose expired events a group holds back at this cluster time.
+    pub fn held_back(&self, retention: &Retention, now_ms: u64) -> Vec<HeldBack> {
+        let floors = self.floors(retention, now_ms);
+        let deleted = self.expired_below(&floors, retention, now_ms);
+        let held_back = |(topic, all): (TopicId, Expired)| {
+            let &(floor, group) = floors.get(&topic).filter(|&&(floor, _)| floor < all.end)?;
+            let deleted = deleted.get(&topic).copied().unwrap_or_default();
+            let (n_events, n_bytes) =
+                (all.n_events - deleted.n_events, all.n_bytes - deleted.n_bytes);
+            Some(HeldBack { topic, group, floor, n_events, n_bytes })
         };
-        let idle: Vec<GroupId> = self.groups.keys().copied().filter(is_idle).collect();
-        let points = self.purge_points.iter().rev();
-        let mut points = points.skip_while(|point| wanted < point.0).take_while(|it| purged < it.0);
-        let (mut index, _, mut ends) = points.next()?;
-        // The newest purge point with which no group loses events that it may not lose.
-        for (group, found) in &self.groups {
-            if idle.binary_search(group).is_ok() {
-                continue;
-            }
-            for (&topic, subscription) in &found.subscriptions {
-                let floor = subscription.cursor().floor();
-                while !self.topics.drops(topic)
-                    && offset_of(ends, topic).is_some_and(|end| floor < end)
-                {
-                    (index, _, ends) = points.next()?;
-                }
-            }
-        }
-        let loses =
-            |id: &GroupId| self.groups.get(id).is_some_and(|group| !group.behind(ends).is_empty());
-        let groups = idle.into_iter().filter(loses).collect();
-        Some((index, groups))
+        self.expired_below(&Floors::new(), retention, now_ms)
+            .into_iter()
+            .filter_map(held_back)
+            .collect()
     }
 
     /// Since when a group has had no member. `None` if it has a member, or does not exist.
@@ -76,22 +138,42 @@ impl StateMachine {
         group.members.is_empty().then_some(group.idle_since_ms)
     }
 
-    /// The purge point that age and size ask for.
-    fn wanted_purge(
+    fn expired_below(
         &self,
+        floors: &Floors,
         retention: &Retention,
         now_ms: u64,
-        purged: LogIndex,
-    ) -> Option<LogIndex> {
-        let points = || self.purge_points.iter();
-        let is_old = |ts_ms: u64| ts_ms.saturating_add(millis(retention.age)) <= now_ms;
-        let by_age = points().rev().find(|(_, facts, _)| is_old(facts.ts_ms)).map(|point| point.0);
-        let start = points().find(|point| point.0 == purged).map_or(0, |point| point.1.log_bytes);
-        let is_small = |from: u64| self.log_bytes.saturating_sub(from) <= retention.bytes_kept();
-        let by_size = (retention.bytes != 0 && !is_small(start)).then(|| {
-            let small = points().find(|(_, facts, _)| is_small(facts.log_bytes));
-            small.or_else(|| points().next_back()).map(|point| point.0)
-        });
-        by_age.max(by_size.flatten()).filter(|&wanted| purged < wanted)
+    ) -> BTreeMap<TopicId, Expired> {
+        let mut topics: Vec<_> = self
+            .topics
+            .iter()
+            .map(|topic| Trimming::new(topic, floors, retention, now_ms))
+            .collect();
+        if retention.bytes != 0 {
+            share_bytes(&mut topics, retention.bytes);
+        }
+        topics.iter().filter_map(Trimming::expired).collect()
+    }
+
+    /// Leaves out the groups that have been idle for too long, and the topics that drop unsettled events.
+    fn floors(&self, retention: &Retention, now_ms: u64) -> Floors {
+        let mut floors = Floors::new();
+        for (&id, group) in &self.groups {
+            let is_over =
+                |since_ms: u64| since_ms.saturating_add(millis(retention.idle_group)) <= now_ms;
+            if self.idle_since_ms(id).is_some_and(is_over) {
+                continue;
+            }
+            for (&topic, subscription) in &group.subscriptions {
+                if self.topics.get(topic).is_some_and(|found| !found.retention.drops) {
+                    let own = (subscription.cursor().floor(), id);
+                    floors
+                        .entry(topic)
+                        .and_modify(|lowest| *lowest = own.min(*lowest))
+                        .or_insert(own);
+                }
+            }
+        }
+        floors
     }
 }

@@ -48,6 +48,11 @@ pub struct ScheduledEvent {
 pub(crate) const HANDLERS_FACTOR: usize = 2;
 
 impl Schedule {
+    /// The first offset that still has an event, or the end.
+    pub(crate) fn start(&self) -> Offset {
+        self.events.keys().next().copied().unwrap_or(self.end)
+    }
+
     pub(crate) const fn end(&self) -> Offset {
         self.end
     }

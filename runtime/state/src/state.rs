@@ -1,10 +1,11 @@
 //! The replicated state that all applied entries have produced.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::effect::{GroupSnapshot, Refused};
+use tidings_types::effect::GroupSnapshot;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, Offset};
@@ -12,7 +13,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
 use crate::producers::Producers;
-use crate::purge_points::{PurgePoints, offset_of};
+use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
 use crate::schedule::{Schedule, ScheduledEvent};
 use crate::topics::Topics;
@@ -33,6 +34,8 @@ pub struct StateMachine {
     /// The newest incarnation of each node that ever joined a group.
     pub(crate) nodes: BTreeMap<NodeId, Incarnation>,
     pub(crate) purge_points: PurgePoints,
+    /// The purge point of the last purge, or zero.
+    pub(crate) purged: LogIndex,
     /// Bytes of all entries ever applied.
     pub(crate) log_bytes: u64,
     /// Shared between clones until it changes.
@@ -69,16 +72,31 @@ impl StateMachine {
 
     /// The entries up to which a purge is possible, oldest first: the last Checkpoint entries.
     pub fn checkpoints(&self) -> impl Iterator<Item = LogIndex> {
-        self.purge_points.indexes()
+        self.purge_points.iter().map(|point| point.index)
     }
 
-    /// Checks whether a purge up to this entry would be accepted now.
-    ///
-    /// # Errors
-    /// If it is not one of [`StateMachine::checkpoints`], or a group has not settled an event that
-    /// would be deleted.
-    pub fn check_purge(&self, index: LogIndex) -> Result<(), Refused> {
-        self.starts_after(index, &[]).map(|_| ())
+    /// The last entry that replicas may delete.
+    pub const fn purged(&self) -> LogIndex {
+        self.purged
+    }
+
+    /// The events that every replica must have, for each topic. [`TopicId::SCHEDULED`] comes first.
+    pub fn retained(&self) -> impl Iterator<Item = (TopicId, Range<Offset>)> {
+        let topics = self.topics.iter().map(|(id, topic)| (id, topic.start..topic.end));
+        [(TopicId::SCHEDULED, self.schedule.start()..self.schedule.end())].into_iter().chain(topics)
+    }
+
+    /// The first event of a topic that every replica must have. `None` if the topic does not exist.
+    pub fn retained_start(&self, topic: TopicId) -> Option<Offset> {
+        match topic {
+            TopicId::SCHEDULED => Some(self.schedule.start()),
+            topic => self.topics.get(topic).map(|found| found.start),
+        }
+    }
+
+    /// The last id that a topic has got. Ids are never used again.
+    pub const fn last_topic_id(&self) -> TopicId {
+        self.topics.last_id()
     }
 
     /// Number of scheduled events.
@@ -97,37 +115,20 @@ impl StateMachine {
         &self,
         index: LogIndex,
     ) -> impl Iterator<Item = (Offset, &ScheduledEvent)> {
-        let starts = self.purge_points.starts_after(index);
-        let start = starts.and_then(|starts| offset_of(&starts, TopicId::SCHEDULED));
-        self.schedule.before(start.unwrap_or_default())
+        let end = self.purge_points.get(index).and_then(|point| point.end_of(TopicId::SCHEDULED));
+        self.schedule.before(end.map_or(Offset::ZERO, |end| end.offset))
     }
 
-    /// The first offset of each topic after a purge up to this entry. Groups of `idle_groups` do not
-    /// prevent it if they have no member.
-    ///
-    /// # Errors
-    /// As [`StateMachine::check_purge`].
-    pub(crate) fn starts_after(
-        &self,
-        index: LogIndex,
-        idle_groups: &[GroupId],
-    ) -> Result<Arc<Vec<(TopicId, Offset)>>, Refused> {
-        let starts = self.purge_points.starts_after(index);
-        let starts = starts.ok_or(Refused::NotACheckpoint { index })?;
-        if self.scheduled_before(index).next().is_some() {
-            return Err(Refused::PurgesScheduled);
-        }
-        for (&group, found) in &self.groups {
-            if found.members.is_empty() && idle_groups.contains(&group) {
-                continue;
-            }
-            let behind = found.behind(&starts);
-            let first = behind.iter().find(|(topic, _)| !self.topics.drops(*topic));
-            if let Some(&(topic, _)) = first {
-                let floor = found.floor(topic);
-                return Err(Refused::PurgePinned { group, topic, floor });
-            }
-        }
-        Ok(starts)
+    /// The log after the last applied entry.
+    pub(crate) fn purge_point(&self) -> PurgePoint {
+        let scheduled =
+            TopicEnd { topic: TopicId::SCHEDULED, offset: self.schedule.end(), n_bytes: 0 };
+        let ends = self.topics.iter().map(|(topic, found)| TopicEnd {
+            topic,
+            offset: found.end,
+            n_bytes: found.spans.end_bytes(),
+        });
+        let ends = Arc::new([scheduled].into_iter().chain(ends).collect());
+        PurgePoint { index: self.applied, ts_ms: self.ts_ms, log_bytes: self.log_bytes, ends }
     }
 }

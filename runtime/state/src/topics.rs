@@ -1,4 +1,4 @@
-//! The topics: their names and offsets.
+//! The topics: their names, offsets and retention.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +9,9 @@ use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
+use tidings_types::retention::TopicRetention;
+
+use crate::spans::Spans;
 
 /// A topic with the events `start..end`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,8 +19,8 @@ pub(crate) struct Topic {
     pub(crate) name: TopicName,
     pub(crate) start: Offset,
     pub(crate) end: Offset,
-    /// Whether a purge may delete unsettled events.
-    pub(crate) drops: bool,
+    pub(crate) retention: TopicRetention,
+    pub(crate) spans: Spans,
 }
 
 /// All topics.
@@ -65,15 +68,27 @@ impl Topics {
         self.last = id;
         let before = Arc::make_mut(&mut self.by_name).insert(name.clone(), id);
         assert!(before.is_none(), "checked by the caller");
-        self.by_id.insert(id, Topic { name, start: Offset::ZERO, end: Offset::ZERO, drops: false });
+        let (start, end, retention, spans) = Default::default();
+        self.by_id.insert(id, Topic { name, start, end, retention, spans });
         id
     }
 
-    /// Assigns offsets to new events. `None`: the topic does not exist.
-    pub(crate) fn assign_offsets(&mut self, topic: TopicId, n_events: u32) -> Option<OffsetRange> {
+    /// The last id that a topic has got.
+    pub(crate) const fn last_id(&self) -> TopicId {
+        self.last
+    }
+
+    /// Assigns offsets to new events at this cluster time. `None`: the topic does not exist.
+    pub(crate) fn assign_offsets(
+        &mut self,
+        topic: TopicId,
+        (n_events, n_bytes): (u32, usize),
+        now_ms: u64,
+    ) -> Option<OffsetRange> {
         let found = self.by_id.get_mut(&topic)?;
         let first = found.end;
         found.end = first.plus(n_events.into());
+        found.spans.push(found.end, n_bytes, now_ms);
         Some(OffsetRange { topic, first, n_events })
     }
 
@@ -84,31 +99,28 @@ impl Topics {
         true
     }
 
-    /// Whether a purge may delete unsettled events of the topic.
-    pub(crate) fn drops(&self, topic: TopicId) -> bool {
-        self.by_id.get(&topic).is_some_and(|topic| topic.drops)
-    }
-
     /// `false`: the topic does not exist.
-    pub(crate) fn set_drops(&mut self, topic: TopicId, drops: bool) -> bool {
+    pub(crate) fn set_retention(&mut self, topic: TopicId, retention: TopicRetention) -> bool {
         let found = self.by_id.get_mut(&topic);
-        found.map(|topic| topic.drops = drops).is_some()
+        found.map(|topic| topic.retention = retention).is_some()
     }
 
-    /// Moves the start of a topic forward, never back.
+    /// Moves the start of a topic forward, to the end of one of its spans.
     pub(crate) fn move_start(&mut self, topic: TopicId, start: Offset) {
         if let Some(found) = self.by_id.get_mut(&topic) {
-            assert!(start <= found.end, "the start cannot exceed the end");
-            found.start = found.start.max(start);
+            assert!(found.start <= start && start <= found.end, "the start is among the events");
+            found.start = start;
+            found.spans.trim(start);
         }
     }
 
     /// Rebuilds derived fields after decoding. `false`: the decoded topics are invalid.
-    pub(crate) fn restore(&mut self) -> bool {
+    pub(crate) fn restore(&mut self, now_ms: u64) -> bool {
         let names = self.by_id.iter().map(|(&id, topic)| (topic.name.clone(), id));
         self.by_name = Arc::new(names.collect());
-        let is_sound =
-            |(&id, topic): (&TopicId, &Topic)| id <= self.last && topic.start <= topic.end;
+        let is_sound = |(&id, topic): (&TopicId, &Topic)| {
+            id <= self.last && topic.spans.is_sound(topic.start, topic.end, now_ms)
+        };
         self.by_name.len() == self.by_id.len() && self.by_id.iter().all(is_sound)
     }
 }

@@ -10,6 +10,7 @@ use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::limits::SECTION_BYTES_MAX;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
+use tidings_types::retention::TopicRetention;
 
 use crate::dead_letters::DeadLetterView;
 use crate::group::Group;
@@ -27,8 +28,9 @@ pub struct TopicView {
     pub start: Offset,
     /// The next offset.
     pub end: Offset,
-    /// Whether retention deletes events that a group has not settled.
-    pub drops: bool,
+    /// Size of the retained events, with the headers of their sections.
+    pub n_bytes: u64,
+    pub retention: TopicRetention,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -365,6 +367,6 @@ fn retrying_events_of(
 }
 
 fn topic_view(id: TopicId, topic: &Topic) -> TopicView {
-    let &Topic { ref name, start, end, drops } = topic;
-    TopicView { id, name: name.clone(), start, end, drops }
+    let &Topic { ref name, start, end, retention, ref spans } = topic;
+    TopicView { id, name: name.clone(), start, end, n_bytes: spans.n_bytes(), retention }
 }

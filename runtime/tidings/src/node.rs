@@ -327,6 +327,7 @@ async fn start_node(
         drain_timeout: config.node.drain_timeout,
         payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
         retention: Retention { age, bytes, idle_group },
+        scrub_interval: config.node.scrub_interval,
         observer: Arc::<Recorder>::clone(&recorder),
         ..NodeOptions::new(&config.node.data_dir)
     };

@@ -8,11 +8,10 @@ use std::time::Duration;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
-use tidings_node::error::{CommandError, ReadError};
-use tidings_types::effect::{CommandReply, Refused};
+use tidings_node::error::ReadError;
 use tidings_types::layout::command::Command;
 use tidings_types::name::TopicName;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::Offset;
 use tokio::time::{Instant, sleep};
 
 #[path = "faults/clocks.rs"]
@@ -374,8 +373,12 @@ impl Fixed {
     }
 }
 
-async fn purge(node: &TestNode, index: LogIndex) -> Result<CommandReply, CommandError> {
-    node.core().command(Command::Purge { index }).await
+/// Deletes the settled events, and purges the whole log.
+async fn purge(node: &TestNode) {
+    node.core().trim().await;
+    node.core().command(Command::Checkpoint).await.expect("the node runs");
+    let index = *node.core().checkpoints().await.last().expect("it was just made");
+    node.core().command(Command::Purge { index }).await.expect("nothing is scheduled");
 }
 
 async fn read(node: &TestNode, from: u64) -> Result<usize, ReadError> {
@@ -383,12 +386,12 @@ async fn read(node: &TestNode, from: u64) -> Result<usize, ReadError> {
     node.admin().read(&topic, Offset::new(from), 100).await.map(|events| events.len())
 }
 
-/// A purge must be refused while a group needs the events, and a reader of purged events must
+/// No event may be deleted while a group needs it, and a reader of deleted events must
 /// get an error instead of later events. The group lags because of a retrying event. After the
 /// purge, dead letters can still be redriven, and a new group reads from the first retained event,
 /// also after a restart.
 #[tokio::test(start_paused = true)]
-async fn purge_is_refused_while_a_lagging_group_needs_the_events() {
+async fn events_are_kept_while_a_lagging_group_needs_them() {
     let journal = Journal::default();
     let node = TestNode::start(drinkers(&journal)).await;
     node.publish(dose("ann", 13)).await;
@@ -396,17 +399,12 @@ async fn purge_is_refused_while_a_lagging_group_needs_the_events() {
         node.publish(dose("bob", number + 20)).await;
     }
     journal.until(|seen| seen.1 == 28).await;
-    node.core().command(Command::Checkpoint).await.unwrap();
-    let index = node.core().checkpoints().await[0];
-    node.publish(dose("bob", 40)).await;
-    let refused = purge(&node, index).await.unwrap_err();
-    let CommandError::Refused(Refused::PurgePinned { floor, .. }) = refused else {
-        panic!("{refused}");
-    };
-    assert_eq!((floor.get(), read(&node, 0).await.unwrap()), (0, 11));
+    purge(&node).await;
+    assert_eq!(read(&node, 0).await.unwrap(), 10);
 
     node.wait_until_settled("drinkers").await;
-    assert_eq!(purge(&node, index).await, Ok(CommandReply::Done));
+    purge(&node).await;
+    node.publish(dose("bob", 40)).await;
     let ReadError::BelowStart { from, start, .. } = read(&node, 3).await.unwrap_err() else {
         panic!("purged events can be read");
     };
@@ -423,6 +421,9 @@ async fn purge_is_refused_while_a_lagging_group_needs_the_events() {
     let node = node.start_on(stopped).await;
     node.wait_until_settled("broken").await;
     assert_eq!(new_group.all().iter().map(|seen| seen.1).collect::<Vec<_>>(), [40]);
+    let problems = node.admin().overview().await.unwrap().problems;
+    let missed = problems.iter().find(|problem| problem.kind == "events_missed").unwrap();
+    assert!(missed.detail.starts_with("broken starts at offset 10 of doses"), "{missed:?}");
     let group = tidings_types::name::GroupName::new("drinkers").unwrap();
     let redriven = node.admin().redrive(&group, tidings_admin::DeadLetterSelection::All).await;
     assert_eq!(redriven, Ok(1));

@@ -100,10 +100,14 @@ pub enum Effect {
     GroupRemoved { group: GroupId },
     /// A topic was deleted. No group read it.
     TopicRemoved { topic: TopicId },
-    /// A purge deletes events that the group has not settled. They count as settled now.
+    /// Retention deletes events that the group has not settled. They count as settled now.
     Lost { group: GroupId, topic: TopicId, n_events: u64 },
-    /// Entries up to `index` may be deleted: no group needs their events, and each topic now starts
-    /// after them.
+    /// A group starts with the earliest retained event of a topic, and retention has deleted the `n_events`
+    /// before it.
+    Missed { group: GroupId, topic: TopicId, n_events: u64 },
+    /// The starts or the retention settings of topics have changed.
+    RetentionChanged,
+    /// Entries up to `index` may be deleted, once the archive has their retained events.
     Purge { index: LogIndex },
 }
 

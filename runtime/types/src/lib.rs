@@ -14,6 +14,8 @@ pub mod name;
 
 pub mod credential;
 
+pub mod retention;
+
 pub mod retry;
 
 pub mod backoff;

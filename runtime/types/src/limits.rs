@@ -48,22 +48,31 @@ const _: () = assert!(
 
 /// A batch of this size is sent even if [`PRODUCER_BATCHES_IN_FLIGHT`] is reached.
 pub const BATCH_BYTES_FULL: usize = 256 * KIB;
-/// Batches of one producer in flight, unless full batches are queued.
+/// Batches that one producer sends at once. Further batches follow at the [`PIPELINE_INTERVAL`].
 pub const PRODUCER_BATCHES_IN_FLIGHT: usize = 2;
-/// Batches of one producer in flight while full batches are queued.
-pub const PRODUCER_BATCHES_IN_FLIGHT_MAX: usize = 8;
+/// Batches of one producer in flight.
+pub const PRODUCER_BATCHES_IN_FLIGHT_MAX: usize = 32;
+/// A producer sends no further batch while this many bytes are in flight.
+pub const PRODUCER_BYTES_IN_FLIGHT: usize = 4 * MIB;
+/// The time in which a further batch or entry grows while others are in flight. On a fast network, a reply
+/// comes sooner. On a slow network, an event need not wait for the round trip of earlier events.
+pub const PIPELINE_INTERVAL: Duration = Duration::from_millis(1);
 /// Newest results per producer that the state machine stores.
-pub const PRODUCER_RESULTS_KEPT: usize = 8;
+pub const PRODUCER_RESULTS_KEPT: usize = 32;
 /// Producers that the state machine knows at a time.
-pub const PRODUCERS_MAX: usize = 100_000;
+pub const PRODUCERS_MAX: usize = 25_000;
 /// A producer expires after this time without a batch.
 pub const PRODUCER_IDLE_MAX: Duration = Duration::from_secs(3_600);
 /// Bytes of events that one node has accepted from callers and not yet confirmed.
 pub const NODE_ADMITTED_BYTES_MAX: usize = 64 * MIB;
 /// Bytes of uncommitted proposals on a leader.
 pub const SHARD_UNCOMMITTED_BYTES_MAX: usize = 16 * MIB;
+/// Further bytes for proposals without events. Outcomes end deliveries, so publishers must not crowd them out.
+pub const SHARD_OUTCOMES_BYTES_MAX: usize = 4 * ENTRY_BYTES_MAX;
+/// Entries that a leader proposes at once. Further entries follow at the [`PIPELINE_INTERVAL`].
+pub const ENTRIES_IN_FLIGHT: usize = 2;
 /// Entries that a leader has proposed and not yet committed.
-pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
+pub const ENTRIES_IN_FLIGHT_MAX: usize = 64;
 /// How long a publish waits for its result.
 pub const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// A batch is resent after this time without a result. The delay doubles with each attempt.
@@ -83,15 +92,15 @@ const _: () = assert!(
     "a batch whose result was lost must be resent while its caller still waits"
 );
 const _: () = assert!(
-    ENTRIES_IN_FLIGHT_MAX * ENTRY_BYTES_MAX <= SHARD_UNCOMMITTED_BYTES_MAX,
+    ENTRIES_IN_FLIGHT * ENTRY_BYTES_MAX <= SHARD_UNCOMMITTED_BYTES_MAX,
     "the entries in flight must fit into the bytes that the shard accepts"
 );
 
 // The log.
 
-/// Size of one segment file.
+/// Size of the largest segment file. A new segment has a quarter of the log's size.
 pub const SEGMENT_BYTES: u64 = 128 * MIB as u64;
-/// Size of the first segment in a new data directory; small, so that a node is ready quickly.
+/// Size of the first segments in a new data directory; small, so that a node needs little space.
 pub const FIRST_SEGMENT_BYTES: u64 = 8 * MIB as u64;
 /// Size of the segment header, before the first frame.
 pub const SEGMENT_HEADER_BYTES: u64 = 4 * KIB as u64;
@@ -119,6 +128,14 @@ pub const CHECKPOINT_RETRY_AFTER: Duration = Duration::from_secs(60);
 pub const CHECKPOINTS_KEPT: usize = 4;
 /// Checkpoints that the log can be purged up to. Older checkpoints are thinned out.
 pub const PURGE_POINTS_MAX: usize = 24;
+/// Parts of a topic whose size and age are known. Retention deletes whole spans.
+pub const TOPIC_SPANS_MAX: usize = 48;
+/// Size of the events in one archive file, unless a single section is larger.
+pub const ARCHIVE_FILE_BYTES: usize = 16 * MIB;
+/// Bytes that a node reads per second to check its files.
+pub const SCRUB_BYTES_PER_SECOND: u64 = 16 * MIB as u64;
+/// How often a node checks all its files, unless `node.scrub_interval` sets another time.
+pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
@@ -127,15 +144,15 @@ pub const CHECKPOINT_BYTES_MAX: usize = 512 * MIB;
 /// programs need some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
 /// A node does not start with less free disk space.
-pub const DISK_FREE_BYTES_MIN: u64 = 384 * MIB as u64;
+pub const DISK_FREE_BYTES_MIN: u64 = 64 * MIB as u64;
 
 const _: () = assert!(
-    SHARD_UNCOMMITTED_BYTES_MAX + ENTRIES_IN_FLIGHT_MAX * ENTRY_BYTES_MAX <= TAIL_PINNED_BYTES_MAX,
+    SHARD_UNCOMMITTED_BYTES_MAX + SHARD_OUTCOMES_BYTES_MAX <= TAIL_PINNED_BYTES_MAX,
     "uncommitted entries are pinned in the tail"
 );
 const _: () = assert!(
-    SEGMENTS_PREPARED as u64 * SEGMENT_BYTES + FREE_BYTES_KEPT <= DISK_FREE_BYTES_MIN,
-    "a starting node needs disk space for the segments that it prepares"
+    (1 + SEGMENTS_PREPARED as u64) * FIRST_SEGMENT_BYTES + FREE_BYTES_KEPT <= DISK_FREE_BYTES_MIN,
+    "a new node needs disk space for the segments that it prepares"
 );
 const _: () = assert!(
     TAIL_PINNED_BYTES_MAX < TAIL_BYTES_MAX,

@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_log::{Checkpoint, LogOptions, MemoryDisk, Writer, checkpoint};
-use tidings_replica::{DiskTask, Input, Output, Proposal, RecoveredLog, Replica, StepTime};
+use tidings_log::{LogOptions, MemoryDisk, Writer};
+use tidings_replica::{Input, Output, Proposal, RecoveredLog, Replica, StepTime};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{
     ClusterId, GroupId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId,
@@ -117,36 +117,7 @@ impl Node {
                 Output::Write(job) => {
                     Input::Persisted(self.writer.write(vec![job]).expect("a disk without faults"))
                 }
-                Output::Run(DiskTask::ReadEntries { first, max_bytes }) => {
-                    let entries = self.replica.reader().read_entries(first, max_bytes);
-                    Input::EntriesRead(entries.unwrap_or_default())
-                }
-                Output::Run(DiskTask::WriteCheckpoint {
-                    index,
-                    term,
-                    consensus,
-                    state,
-                    local,
-                    keep,
-                }) => {
-                    let state = state.encode();
-                    let whole = Checkpoint { index, term, consensus, state, local };
-                    let written = checkpoint::write_keeping(&self.disk, &whole, &keep);
-                    written.expect("a disk without faults");
-                    Input::CheckpointWritten { index }
-                }
-                Output::Run(DiskTask::ReadCheckpoint { index, at, max_bytes }) => {
-                    let part = checkpoint::read_part(&self.disk, index, at, max_bytes);
-                    let part = part.expect("a disk without faults");
-                    let (bytes, total) =
-                        part.map_or((None, 0), |(bytes, total)| (Some(Bytes::from(bytes)), total));
-                    Input::CheckpointRead { index, at, bytes, total }
-                }
-                Output::Run(DiskTask::WriteSnapshot { checkpoint }) => {
-                    let index = checkpoint.index;
-                    let digest = checkpoint::write_installed(&self.disk, &checkpoint);
-                    Input::SnapshotWritten { index, digest: digest.expect("a disk without faults") }
-                }
+                Output::Run(task) => task.run(&self.disk, &self.replica.reader()).0,
                 Output::Send { to, bytes } => {
                     self.sent.push((to, bytes));
                     continue;

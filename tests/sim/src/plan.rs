@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tidings_state::Retention;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::retention::Retention;
 use tidings_verify::history::RunInfo;
 
 use crate::fault::{self, Fault};

@@ -122,6 +122,12 @@ counts! {
     checkpoints,
     /// Purges applied by a replica.
     purges,
+    /// Trims applied by a replica.
+    trims,
+    /// Tasks that change the archive of a replica.
+    archive_writes,
+    /// Reads of retained events for a snapshot.
+    event_fetches,
     /// Snapshots installed.
     installs,
     /// Reads of entries for lagging followers.

@@ -58,6 +58,7 @@ pub(crate) fn node_problems(
     problems.extend(damaged(name, node));
     problems.extend(repaired(name, node));
     problems.extend(checkpoint_failed(name, &node.log));
+    problems.extend(archive_failed(name, &node.log));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
     problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));
     // A peer that has halted has a problem of its own.
@@ -133,10 +134,10 @@ fn disk_full(name: &str, log: &LogReport) -> Option<ProblemInfo> {
     };
     Some(ProblemInfo {
         detail: format!(
-            "{paused} Free disk space, or let groups settle old events so that retention can \
-             delete them."
+            "{paused} Free disk space, shorten the retention of a large topic with \
+             `tidings topic set`, or let groups settle old events so that retention can delete them."
         ),
-        command: "tidings group ls".to_owned(),
+        command: "tidings topic ls".to_owned(),
         ..problem(5, "disk_full", format!("{name} is low on disk space"))
     })
 }
@@ -156,7 +157,8 @@ fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
         None => (
             4,
             "Some stored events cannot be read, and no other node has a copy. Check the disk. A \
-             group that waits for these events goes on once you seek past them.",
+             group that waits for these events goes on once you seek past them. `tidings restore` \
+             brings them back from a backup.",
             "tidings group ls".to_owned(),
         ),
     };
@@ -189,6 +191,17 @@ fn checkpoint_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
         error: Some(error),
         command: "tidings node ls".to_owned(),
         ..problem(3, "checkpoint_failed", format!("{name} cannot write checkpoints"))
+    })
+}
+
+fn archive_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
+    Some(ProblemInfo {
+        detail: "Until it can, it keeps its whole log, and cannot install a snapshot. No event is lost. Free \
+                 some disk space, or check the directory archive in its data directory."
+            .to_owned(),
+        error: Some(log.archive_error.clone()?),
+        command: "tidings node ls".to_owned(),
+        ..problem(3, "archive_failed", format!("{name} cannot move events to its archive"))
     })
 }
 

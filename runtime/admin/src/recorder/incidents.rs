@@ -1,6 +1,6 @@
 //! The newest incidents that this process has noticed, and one list for several nodes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
 use jiff::Timestamp;
@@ -50,15 +50,30 @@ impl Incidents {
 
     /// The incidents of this node, the newest one first.
     pub(crate) fn list(&self, node: &str) -> Vec<IncidentInfo> {
+        lock(&self.ring).iter().rev().map(|incident| incident.info(node)).collect()
+    }
+
+    /// The newest incident of this kind for each group, from this wall time on.
+    pub(crate) fn newest_of_each_group(
+        &self,
+        kind: IncidentKind,
+        since_ms: u64,
+    ) -> BTreeMap<String, IncidentInfo> {
         let ring = lock(&self.ring);
-        let info = |incident: &Incident| IncidentInfo {
-            time: time_text(incident.at_ms),
-            kind: incident.kind.as_str().to_owned(),
+        let recent = ring.iter().filter(|it| it.kind == kind && since_ms <= it.at_ms);
+        recent.filter_map(|it| Some((it.group.clone()?, it.info("")))).collect()
+    }
+}
+
+impl Incident {
+    fn info(&self, node: &str) -> IncidentInfo {
+        IncidentInfo {
+            time: time_text(self.at_ms),
+            kind: self.kind.as_str().to_owned(),
             node: node.to_owned(),
-            group: incident.group.clone(),
-            message: incident.message.clone(),
-        };
-        ring.iter().rev().map(info).collect()
+            group: self.group.clone(),
+            message: self.message.clone(),
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use tidings_config::quantity::show_size;
 use tidings_types::id::NodeId;
 
 use crate::command::cluster_flags::ClusterFlags;
+use crate::command::recover;
 
 /// How long a new node may take to receive the log before it can replace another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -57,6 +58,7 @@ pub(crate) enum Command {
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<NodeId>,
     },
+    Recover(recover::Args),
     /// Let a node finish its events and hand over its work, before it is stopped
     Drain {
         /// The node, for example n2
@@ -89,6 +91,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Remove { nodes } => remove(context, &nodes, None).await,
         Command::Replace { node, with } => remove(context, &[node], Some(with)).await,
         Command::ContinueWithout { nodes } => continue_without(context, &nodes).await,
+        Command::Recover(args) => recover::run(context, args),
         Command::Drain { node } => {
             let server = context.client()?;
             if find(&server, node).await?.state != "up" {

@@ -1,12 +1,13 @@
 //! `tidings topic`: list, show, create, change and remove topics.
 
-use clap::Subcommand;
+use clap::{ArgGroup, Subcommand};
 use serde_json::json;
-use tidings::api::TopicInfo;
+use tidings::api::{RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_client::{JSON, segment};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun, removed};
+use tidings_config::quantity::{show_rounded_size, show_size};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -22,13 +23,23 @@ pub(crate) enum Command {
         /// Name of the topic: a-z, 0-9, '.', '_' and '-'
         topic: String,
     },
-    /// Change a topic
+    /// Change how long and how much a topic keeps
+    #[command(group = ArgGroup::new("settings").required(true).multiple(true))]
     Set {
         /// Name of the topic
         topic: String,
+        /// Older events are deleted: a duration such as 30d, `forever`, or `default` for retention.age
+        #[arg(long, group = "settings")]
+        age: Option<String>,
+        /// The oldest events beyond this size are deleted: a size such as 10GiB, or `default` for no limit of its own
+        #[arg(long, group = "settings", value_name = "SIZE")]
+        bytes: Option<String>,
         /// Whether retention keeps or drops events that a group has not settled: keep or drop
+        #[arg(long, group = "settings")]
+        overrun: Option<String>,
+        /// Only show how many events the settings would delete
         #[arg(long)]
-        overrun: String,
+        dry_run: bool,
     },
     /// Remove a topic that no group reads, with its events
     Rm {
@@ -40,7 +51,7 @@ pub(crate) enum Command {
     },
 }
 
-const HEADER: [&str; 5] = ["TOPIC", "EVENTS", "START", "END", "GROUPS"];
+const HEADER: [&str; 7] = ["TOPIC", "EVENTS", "START", "END", "SIZE", "KEPT", "GROUPS"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let (server, output) = (context.client()?, &context.output);
@@ -73,13 +84,12 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let name = &topic.name;
             output.next(&[&format!("tidings publish {name} '{{}}' --type example.v1")]);
         }
-        Command::Set { topic, overrun } => {
-            let body = json!({ "overrun": overrun }).to_string();
-            let topic: TopicInfo =
-                server.put(&format!("/v1/topics/{}", segment(&topic)), JSON, body).await?;
-            output
-                .one(&topic, |topic| format!("topic {}: overrun {}", topic.name, topic.overrun))?;
-            output.next(&[&format!("tidings topic show {}", topic.name)]);
+        Command::Set { topic, age, bytes, overrun, dry_run } => {
+            let body = json!({ "age": age, "bytes": bytes, "overrun": overrun }).to_string();
+            let path = format!("/v1/topics/{}?dry_run={dry_run}", segment(&topic));
+            let change: TopicChangeInfo = server.put(&path, JSON, body).await?;
+            output.one(&change, |change| change_text(change, dry_run))?;
+            output.next(&[&format!("tidings topic show {}", change.topic.name)]);
         }
         Command::Rm { topic, dry_run } => {
             let path = format!("/v1/topics/{}?dry_run={dry_run}", segment(&topic));
@@ -102,8 +112,52 @@ fn cells(topic: &TopicInfo) -> Vec<String> {
     };
     if let Some(broker) = &topic.broker {
         let unknown = || "-".to_owned();
-        return vec![topic.name.clone(), format!("at {broker}"), unknown(), unknown(), groups];
+        return vec![
+            topic.name.clone(),
+            format!("at {broker}"),
+            unknown(),
+            unknown(),
+            unknown(),
+            unknown(),
+            groups,
+        ];
     }
     let [start, end] = [topic.start, topic.end].map(|offset| offset.to_string());
-    vec![topic.name.clone(), count(n_events), start, end, groups]
+    vec![
+        topic.name.clone(),
+        count(n_events),
+        start,
+        end,
+        show_rounded_size(topic.bytes),
+        kept_text(&topic.retention),
+        groups,
+    ]
+}
+
+fn kept_text(retention: &RetentionInfo) -> String {
+    let own = retention.bytes.map(|n_bytes| format!(" or {}", show_size(n_bytes)));
+    let shared =
+        retention.shared_bytes.map(|n_bytes| format!(" or a share of {}", show_size(n_bytes)));
+    format!("{}{}", retention.age, own.or(shared).unwrap_or_default())
+}
+
+fn change_text(
+    TopicChangeInfo { topic, expired_events, expired_bytes }: &TopicChangeInfo,
+    dry_run: bool,
+) -> String {
+    let (keeps, deletes) =
+        if dry_run { ("would keep", "would delete") } else { ("keeps", "deletes") };
+    let deleted = match expired_events {
+        0 => "no event".to_owned(),
+        _ => format!(
+            "{} ({})",
+            count_noun(*expired_events, "event"),
+            show_rounded_size(*expired_bytes)
+        ),
+    };
+    let kept = kept_text(&topic.retention);
+    format!(
+        "topic {} {keeps} events: {kept}, overrun {}; that {deletes} {deleted} now",
+        topic.name, topic.overrun
+    )
 }

@@ -12,8 +12,21 @@ use crate::launcher::node_lock;
 /// The file that makes a directory a data directory.
 pub(crate) const IDENTITY: &str = "IDENTITY";
 /// Everything that a node writes. The file that marks a data directory comes last.
-const PARTS: [&str; 9] =
-    ["log", "ckpt", "services", "outbox.jsonl", "running", "peers", "DAMAGED", "LOCK", IDENTITY];
+const PARTS: [&str; 13] = [
+    "log",
+    "archive",
+    "ckpt",
+    "services",
+    "outbox.jsonl",
+    "running",
+    "peers",
+    "DAMAGED",
+    "RESTORING",
+    "SCRUBBED",
+    "UNREADABLE",
+    "LOCK",
+    IDENTITY,
+];
 
 #[derive(Debug)]
 pub struct LoneNode {
@@ -63,13 +76,19 @@ mod tests {
     fn read_models_move_with_the_log() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [from, to] = [dirs[0].path(), dirs[1].path()];
-        for path in ["IDENTITY", "services/a.redb", "log/0.seg", "cluster/notes"] {
+        for path in
+            ["IDENTITY", "services/a.redb", "log/0.seg", "archive/0.events", "cluster/notes"]
+        {
             fs::create_dir_all(from.join(path).parent().unwrap()).unwrap();
             fs::write(from.join(path), "").unwrap();
         }
         let (id, cluster) = (NodeId::new(1), ClusterId::new([1; 16]));
         LoneNode { dir: from.to_owned(), id, cluster }.move_to(to).unwrap();
-        assert!(["IDENTITY", "services/a.redb", "log/0.seg"].iter().all(|it| to.join(it).exists()));
+        assert!(
+            ["IDENTITY", "services/a.redb", "log/0.seg", "archive/0.events"]
+                .iter()
+                .all(|it| to.join(it).exists())
+        );
         assert!(from.join("cluster/notes").exists());
     }
 }

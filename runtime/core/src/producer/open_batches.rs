@@ -5,7 +5,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use tidings_types::id::TopicId;
-use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::OpenBatch;
 
@@ -57,18 +56,18 @@ pub(crate) struct BatchSender {
     /// Topics with an open batch, the next topic first.
     ready: VecDeque<TopicId>,
     is_ready: BTreeSet<TopicId>,
-    overdue_at: Option<Duration>,
+    send_at: Option<Duration>,
 }
 
 impl BatchSender {
     pub(crate) const fn new(batches: Arc<OpenBatches>) -> Self {
-        Self { batches, ready: VecDeque::new(), is_ready: BTreeSet::new(), overdue_at: None }
+        Self { batches, ready: VecDeque::new(), is_ready: BTreeSet::new(), send_at: None }
     }
 
-    /// When [`BatchSender::send`] must be called even if nothing else happens. A batch that has
-    /// waited too long for a leader is then sent, so that it fails.
-    pub(crate) const fn overdue_at(&self) -> Option<Duration> {
-        self.overdue_at
+    /// When [`BatchSender::send`] must be called even if nothing else happens. A batch has then
+    /// grown for long enough, or has waited too long for a leader and is sent to fail.
+    pub(crate) const fn send_at(&self) -> Option<Duration> {
+        self.send_at
     }
 
     pub(crate) fn batch_ready(&mut self, topic: TopicId) {
@@ -80,7 +79,7 @@ impl BatchSender {
     /// Sends batches for as long as the producer accepts them.
     pub(crate) fn send(&mut self, now: Duration, producer: &mut Producer<SplitMix>) {
         let mut n_held_back = 0;
-        self.overdue_at = None;
+        self.send_at = None;
         while n_held_back < self.ready.len() {
             let Some(topic) = self.ready.pop_front() else { break };
             let open = self.batches.of(topic);
@@ -89,9 +88,9 @@ impl BatchSender {
                 continue;
             };
             self.ready.push_back(topic);
-            if !producer.can_send(&next, now) {
-                let at = next.opened + PUBLISH_TIMEOUT;
-                self.overdue_at = Some(self.overdue_at.map_or(at, |earliest| earliest.min(at)));
+            let at = producer.send_at(&next, now);
+            if now < at {
+                self.send_at = Some(self.send_at.map_or(at, |earliest| earliest.min(at)));
                 n_held_back += 1;
                 continue;
             }

@@ -180,7 +180,7 @@ impl World {
     fn send_batch(&mut self, topic: TopicId, is_full: bool, age: Duration) {
         let opened = self.now - age;
         let next = NextBatch { n_bytes: 100, is_full, opened };
-        if !self.producer.can_send(&next, self.now) {
+        if self.now < self.producer.send_at(&next, self.now) {
             return;
         }
         let batch = self.n_batches;
@@ -443,27 +443,30 @@ fn batch_is_proposed_and_answered() {
     assert_eq!(world.producer.in_flight.len(), 0);
 }
 
-/// While two batches are in flight, the next batch must wait and grow, unless it is full. The ninth
-/// must wait in any case, and for the reply to the oldest batch.
+/// While two batches are in flight, the next batch must grow for a moment, unless it is full. Beyond the limit, a
+/// batch must wait in any case, and for the reply to the oldest batch.
 #[test]
 fn batches_in_flight_are_limited() {
     let mut world = World::new();
-    let next = |is_full| NextBatch { n_bytes: 1, is_full, opened: Duration::from_secs(100) };
-    assert!(!world.producer.can_send(&next(true), world.now), "there is no leader yet");
+    let delay = |world: &World, is_full| {
+        let next = NextBatch { n_bytes: 1, is_full, opened: world.now };
+        world.producer.send_at(&next, world.now) - world.now
+    };
+    assert_eq!(delay(&world, true), PUBLISH_TIMEOUT, "there is no leader yet");
     world.set_has_leader(true);
-    for n_in_flight in 0..8 {
-        assert_eq!(world.producer.can_send(&next(false), world.now), n_in_flight < 2);
-        assert!(world.producer.can_send(&next(true), world.now));
+    for n_in_flight in 0..PRODUCER_BATCHES_IN_FLIGHT_MAX {
+        let expected = if n_in_flight < 2 { Duration::ZERO } else { PIPELINE_INTERVAL };
+        assert_eq!([delay(&world, false), delay(&world, true)], [expected, Duration::ZERO]);
         world.send_batch_now();
     }
-    assert!(!world.producer.can_send(&next(true), world.now));
+    assert_eq!(delay(&world, true), PUBLISH_TIMEOUT);
     for delivery in [Delivery::Lost, Delivery::Once] {
         world.run(Op::Propose(ScriptedResult::Logged));
         world.run(Op::Apply);
         world.run(Op::Reply(delivery));
     }
-    assert_eq!(world.producer.in_flight.len(), 7);
-    assert!(!world.producer.can_send(&next(true), world.now));
+    assert_eq!(world.producer.in_flight.len(), PRODUCER_BATCHES_IN_FLIGHT_MAX - 1);
+    assert_eq!(delay(&world, true), PUBLISH_TIMEOUT);
 }
 
 /// A lost reply must be requested again while the callers wait, and then more and more rarely.

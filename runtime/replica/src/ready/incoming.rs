@@ -127,6 +127,9 @@ impl Consensus {
                     self.leader_lease.replied(term, from, sent);
                 }
             }
+            MessageType::MsgAppendResponse if !message.reject => {
+                self.limit_window(from, message.index)
+            }
             MessageType::MsgRequestPreVote => return self.step_pre_vote(message),
             _ => {}
         }

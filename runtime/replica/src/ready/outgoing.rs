@@ -24,6 +24,11 @@ impl Consensus {
                 MessageType::MsgAppend => {
                     wire::put_voter(&mut message, self.is_voter(to));
                     message.reject_hint = self.acked(to);
+                    if let Some(last) = message.entries.last() {
+                        let n_bytes =
+                            message.entries.iter().map(|entry| wire::body(entry).len()).sum();
+                        self.windows.entry(to).or_default().sent(last.index, n_bytes);
+                    }
                 }
                 MessageType::MsgHeartbeat => {
                     wire::put_stamp(&mut message, self.now);
@@ -55,6 +60,23 @@ impl Consensus {
                 out.push(Output::Send { to: wire::node(to), bytes });
             }
         }
+    }
+
+    /// Sets how many messages with entries may be in flight to each follower. raft-rs must not hold unsent ones.
+    pub(super) fn limit_windows(&mut self) {
+        let followers: Vec<u64> = self.windows.keys().copied().collect();
+        followers.into_iter().for_each(|follower| self.limit_window(follower, 0));
+    }
+
+    /// Sets that limit for a follower that has acknowledged the entries up to `acked`.
+    pub(super) fn limit_window(&mut self, follower: u64, acked: u64) {
+        let Some(progress) = self.raft.raft.prs().get(follower) else {
+            self.windows.remove(&follower);
+            return;
+        };
+        let window = self.windows.entry(follower).or_default();
+        let limit = window.limit(progress.ins.count(), acked, self.followers.is_delayed(follower));
+        self.raft.raft.adjust_max_inflight_msgs(follower, limit);
     }
 
     /// Tells a follower that this leader's log lacks the entry that the follower has committed at

@@ -32,6 +32,17 @@ impl Consensus {
         self.is_leader() && progress.is_some_and(|it| it.state == ProgressState::Snapshot)
     }
 
+    /// Whether a purge up to this entry would cost a follower a snapshot, although it is catching up from the log.
+    /// After a long snapshot, that would be the rule.
+    pub(crate) fn is_needed_by_follower(&self, index: LogIndex) -> bool {
+        let needed = self.log().purged().0.get()..index.get();
+        let mut behind = self.raft.raft.prs().iter().filter(|(_, it)| needed.contains(&it.matched));
+        self.is_leader()
+            && behind.any(|(&id, _)| {
+                self.member(wire::node(id)).is_some_and(|it| it.responds && !it.is_stuck)
+            })
+    }
+
     /// No snapshot is being sent any more. raft-rs must learn of a failure, otherwise it waits
     /// forever.
     pub(crate) fn snapshot_ended(&mut self, failed: Option<u64>) {

@@ -20,6 +20,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::retention::Retention;
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
@@ -48,6 +49,7 @@ struct Running {
     replica: Replica,
     writer: Writer,
     jobs: Vec<WriteJob>,
+    tasks: Vec<DiskTask>,
     is_writing: bool,
 }
 
@@ -64,7 +66,11 @@ struct Node {
 enum SimEvent {
     Tick(usize, u32),
     Wake(usize, u32),
-    Arrives { to: usize, from: u32, bytes: Bytes },
+    Arrives {
+        to: usize,
+        from: u32,
+        bytes: Bytes,
+    },
     Written(usize, u32),
     CheckpointWritten(usize, u32, LogIndex),
     CheckpointFailed(usize, u32, LogIndex),
@@ -72,6 +78,8 @@ enum SimEvent {
     Installed(usize, u32, LogIndex, u64),
     InstallFailed(usize, u32, LogIndex),
     Fetched(usize, u32, LogIndex, usize),
+    /// The oldest pending task for the archive or for events runs.
+    RunTask(usize, u32),
     Publish(usize),
     Nonsense(usize),
     Crash(usize),
@@ -250,8 +258,13 @@ impl World {
         let mut out = Vec::new();
         let replica = Replica::open(options, recovered, now, &mut out);
         let replica = replica.unwrap_or_else(|error| panic!("seed {seed}: n{}: {error}", node.id));
-        node.running =
-            Some(Running { replica, writer: opened.writer, jobs: Vec::new(), is_writing: false });
+        node.running = Some(Running {
+            replica,
+            writer: opened.writer,
+            jobs: Vec::new(),
+            tasks: Vec::new(),
+            is_writing: false,
+        });
         let start = node.start;
         let phase = self.below(50 * MS);
         self.after(phase, SimEvent::Tick(idx, start));
@@ -329,6 +342,7 @@ impl World {
         self.take(idx, out);
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each output")]
     fn take(&mut self, idx: usize, out: Vec<Output>) {
         let (id, start) = (self.nodes[idx].id, self.nodes[idx].start);
         for output in out {
@@ -383,6 +397,12 @@ impl World {
                 }
                 Output::Run(DiskTask::WriteSnapshot { checkpoint }) => {
                     self.install(idx, &checkpoint)
+                }
+                Output::Run(task) => {
+                    let Some(running) = self.nodes[idx].running.as_mut() else { return };
+                    running.tasks.push(task);
+                    let delay = self.below(5 * MS);
+                    self.after(delay, SimEvent::RunTask(idx, start));
                 }
                 Output::SnapshotInstalled => self.restored(idx),
                 Output::RoleChanged { is_leader, .. } => {
@@ -493,6 +513,9 @@ impl World {
             if self.percent(5) {
                 proposals.push(command(token, Command::Checkpoint));
             }
+            if self.purges && self.n_events.is_multiple_of(150) {
+                proposals.push(command(token, Command::Trim { retention: Retention::NONE }));
+            }
             if self.purges && self.percent(5) {
                 let index = self.newest_checkpoint;
                 proposals.push(command(token, Command::Purge { index }));
@@ -554,6 +577,7 @@ impl World {
             | SimEvent::CheckpointRead(idx, ..)
             | SimEvent::Installed(idx, ..)
             | SimEvent::InstallFailed(idx, ..)
+            | SimEvent::RunTask(idx, ..)
             | SimEvent::Fetched(idx, ..) => idx,
             _ => return false,
         };
@@ -595,6 +619,11 @@ impl World {
                 let total = part.as_ref().map_or(0, |&(_, total)| total);
                 let bytes = part.map(|(bytes, _)| bytes.into());
                 self.step(idx, Input::CheckpointRead { index, at, bytes, total });
+            }
+            SimEvent::RunTask(idx, start) if self.is_current(idx, start) => {
+                let task = self.nodes[idx].running.as_mut().unwrap().tasks.remove(0);
+                let (input, _) = task.run(&self.nodes[idx].disk, &self.replica(idx).reader());
+                self.step(idx, input);
             }
             SimEvent::Installed(idx, start, index, digest) if self.is_current(idx, start) => {
                 self.step(idx, Input::SnapshotWritten { index, digest });

@@ -83,8 +83,11 @@ pub(super) fn apply(
             effects.push(Effect::Checkpoint);
             Ok(CommandReply::Done)
         }
-        Command::Purge { index } => purge::purge(state, index, &[], effects),
-        Command::PurgePast { index, groups } => purge::purge(state, index, &groups, effects),
+        Command::Purge { index } => purge::purge(state, index, effects),
+        Command::Trim { retention } => {
+            purge::trim(state, &retention, effects);
+            Ok(CommandReply::Done)
+        }
         Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
         Command::Unsubscribe { group, topic } => purge::unsubscribe(state, (group, topic), effects),
         Command::RemoveTopic { topic } => purge::remove_topic(state, topic, effects),
@@ -98,10 +101,13 @@ pub(super) fn apply(
             state.close_instance((instance, incarnation), effects);
             Ok(CommandReply::Done)
         }
-        Command::SetDrops { topic, drops } => match state.topics.set_drops(topic, drops) {
-            true => Ok(CommandReply::Done),
-            false => Err(Refused::NoSuchTopic { topic }),
-        },
+        Command::SetRetention { topic, retention } => {
+            if !state.topics.set_retention(topic, retention) {
+                return Err(Refused::NoSuchTopic { topic });
+            }
+            effects.push(Effect::RetentionChanged);
+            Ok(CommandReply::Done)
+        }
     }
 }
 
@@ -152,7 +158,7 @@ fn create_group(
     let found = group_mut(&mut state.groups, group).expect("known or just made");
     let mut has_changed = known.is_none() || *found.types != types;
     found.types = Arc::new(types);
-    let mut is_replayed = false;
+    let (mut is_replayed, mut missed) = (false, Vec::new());
     for name in topics {
         let topic = state.topics.id(&name).unwrap_or_else(|| {
             let topic = state.topics.create(name.clone());
@@ -164,7 +170,14 @@ fn create_group(
             GroupStart::Now => topic.end,
         });
         let found = group_mut(&mut state.groups, group).expect("known or just made");
-        if start == GroupStart::Replay && found.subscriptions.contains_key(&topic) {
+        let is_new = !found.subscriptions.contains_key(&topic);
+        if start != GroupStart::Now
+            && Offset::ZERO < floor
+            && (is_new || start == GroupStart::Replay)
+        {
+            missed.push(Effect::Missed { group, topic, n_events: floor.get() });
+        }
+        if start == GroupStart::Replay && !is_new {
             found.seek((topic, floor), &state.topics, &mut state.quota)?;
             is_replayed = true;
         }
@@ -180,6 +193,7 @@ fn create_group(
         let found = state.groups.get(&group).expect("known or just made");
         effects.push(Effect::GroupChanged(found.snapshot(group, &state.topics)));
     }
+    effects.append(&mut missed);
     Ok(group)
 }
 

@@ -1,33 +1,40 @@
-//! Purges the log, and removes groups, subscriptions and topics.
+//! Trims topics, purges the log, and removes groups, subscriptions and topics.
 
 use std::sync::Arc;
 
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::retention::Retention;
 
 use crate::group::{Group, group_mut};
 use crate::quota::Quota;
 use crate::state::StateMachine;
 
-/// Deletes the log up to a Checkpoint entry, unless a group still needs one of its events and may
-/// not lose it.
-pub(super) fn purge(
-    state: &mut StateMachine,
-    index: LogIndex,
-    idle_groups: &[GroupId],
-    effects: &mut Vec<Effect>,
-) -> Result<CommandReply, Refused> {
-    let starts = state.starts_after(index, idle_groups)?;
-    let StateMachine { groups, quota, .. } = state;
+/// Deletes the events that have expired.
+pub(super) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mut Vec<Effect>) {
+    let expired = state.expired(retention, state.ts_ms);
+    let StateMachine { groups, topics, quota, .. } = state;
     for (&group, found) in groups.iter_mut() {
-        for (topic, start) in found.behind(&starts) {
+        for (topic, start) in found.behind(|topic| Some(expired.get(&topic)?.end)) {
             lose_events(Arc::make_mut(found), (group, topic, start), quota, effects);
         }
     }
-    for &(topic, start) in starts.iter() {
-        state.topics.move_start(topic, start);
+    expired.iter().for_each(|(&topic, expired)| topics.move_start(topic, expired.end));
+    effects.extend((!expired.is_empty()).then_some(Effect::RetentionChanged));
+}
+
+/// Lets replicas delete the log up to a Checkpoint entry.
+pub(super) fn purge(
+    state: &mut StateMachine,
+    index: LogIndex,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    state.purge_points.get(index).ok_or(Refused::NotACheckpoint { index })?;
+    if state.scheduled_before(index).next().is_some() {
+        return Err(Refused::PurgesScheduled);
     }
+    state.purged = index;
     state.purge_points.drop_before(index);
     effects.push(Effect::Purge { index });
     Ok(CommandReply::Done)

@@ -76,14 +76,6 @@ pub enum Refused {
     /// A purge may only name a Checkpoint entry that is still known.
     #[error("cannot purge up to entry {index}: there is no checkpoint of it")]
     NotACheckpoint { index: LogIndex },
-    /// A group has not settled all events that the purge would delete.
-    #[error("cannot purge: {group} has not settled {topic} from offset {floor} on")]
-    PurgePinned {
-        group: GroupId,
-        topic: TopicId,
-        /// The group's ack floor.
-        floor: Offset,
-    },
     /// The process does not know of its latest removal from the group.
     #[error("outdated join: the group has since removed this node ({n_removals} removals)")]
     OutdatedJoin { n_removals: u32 },
@@ -177,7 +169,6 @@ impl Refused {
         match self {
             Self::ResultExpired { .. } | Self::ProducerExpired => RetryClass::Unknown,
             Self::SequenceGap { .. }
-            | Self::PurgePinned { .. }
             | Self::PurgesScheduled
             | Self::TooManyScheduled
             | Self::TooManyInstances
@@ -234,7 +225,6 @@ mod tests {
             Refused::StaleIncarnation,
             Refused::Malformed,
             Refused::NotACheckpoint { index: LogIndex::new(4) },
-            Refused::PurgePinned { group, topic, floor: Offset::new(5) },
             Refused::OutdatedJoin { n_removals: 6 },
             Refused::NoSuchDeadLetter { topic, offset: Offset::new(7) },
             Refused::NotOnlyPayload,

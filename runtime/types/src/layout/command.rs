@@ -10,6 +10,7 @@ use crate::credential::{Credential, Permissions, Verifier};
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
+use crate::retention::{Retention, TopicRetention};
 
 /// A command with the version of its encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,8 +51,8 @@ pub enum Command {
     },
     /// Every replica writes a checkpoint at this entry.
     Checkpoint,
-    /// Deletes the log up to this entry, with its events. Refused unless `index` is one of the last
-    /// Checkpoint entries and all groups have settled the deleted events.
+    /// Deletes the log up to this entry. Each replica first copies the retained events to its archive.
+    /// Refused unless `index` is a known Checkpoint entry, and no scheduled event comes before it.
     Purge {
         /// The last entry to delete.
         index: LogIndex,
@@ -113,15 +114,13 @@ pub enum Command {
     /// From now on each of them is delivered alone. For an event that was already delivered alone,
     /// the crash counts as a failed attempt.
     ReportCrash { events: Vec<PoisonEvent> },
-    /// [`Command::Purge`], but some groups do not prevent it. They lose their unsettled events.
-    PurgePast {
-        index: LogIndex,
-        /// Groups without members, which lose unsettled events. A group that has a member again
-        /// loses no events.
-        groups: Vec<GroupId>,
+    /// Moves the start of each topic past the events that have expired at the time of this entry.
+    Trim {
+        /// The leader's settings.
+        retention: Retention,
     },
-    /// Whether a purge may delete events of the topic that a group has not settled.
-    SetDrops { topic: TopicId, drops: bool },
+    /// Replaces the retention settings of a topic.
+    SetRetention { topic: TopicId, retention: TopicRetention },
     /// Deletes a group without members, with its positions and dead letters.
     RemoveGroup { group: GroupId },
     /// Deletes a topic that no group reads. A purge frees the space of its events.
@@ -221,7 +220,7 @@ pub enum GroupStart {
     Now,
     /// The earliest retained event, also on topics that the group subscribes to already.
     Replay,
-    /// The first event that the topic has ever had. A new subscription is refused if that was purged.
+    /// The first event that the topic has ever had. A new subscription is refused if that was deleted.
     Beginning,
 }
 

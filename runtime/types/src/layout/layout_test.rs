@@ -21,6 +21,7 @@ use crate::layout::command::CredentialChange;
 use crate::name::CredentialName;
 use crate::name::{GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
+use crate::retention::{Retention, TopicRetention};
 
 fn offset() -> impl Strategy<Value = Offset> {
     any::<u64>().prop_map(Offset::new)
@@ -140,11 +141,16 @@ fn declarations() -> impl Strategy<Value = Command> {
 }
 
 fn purges() -> impl Strategy<Value = Command> {
-    let past = (any::<u64>(), prop::collection::vec(group(), 0..9));
+    let age = || any::<u64>().prop_map(std::time::Duration::from_millis);
+    let of_topic = (prop::option::of(age()), any::<Option<u64>>(), any::<bool>())
+        .prop_map(|(age, bytes, drops)| TopicRetention { age, bytes, drops });
     prop_oneof![
         any::<u64>().prop_map(|index| Command::Purge { index: LogIndex::new(index) }),
-        past.prop_map(|(index, groups)| Command::PurgePast { index: LogIndex::new(index), groups }),
-        (topic(), any::<bool>()).prop_map(|(topic, drops)| Command::SetDrops { topic, drops }),
+        (age(), any::<u64>()).prop_map(|(age, bytes)| Command::Trim {
+            retention: Retention { age, bytes, ..Retention::FOREVER }
+        }),
+        (topic(), of_topic)
+            .prop_map(|(topic, retention)| Command::SetRetention { topic, retention }),
         group().prop_map(|group| Command::RemoveGroup { group }),
         topic().prop_map(|topic| Command::RemoveTopic { topic }),
         (group(), topic()).prop_map(|(group, topic)| Command::Unsubscribe { group, topic }),
@@ -270,8 +276,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::Seek { .. } => 12,
         Command::AddDeadLetter { .. } => 13,
         Command::ReportCrash { .. } => 14,
-        Command::PurgePast { .. } => 15,
-        Command::SetDrops { .. } => 16,
+        Command::Trim { .. } => 15,
+        Command::SetRetention { .. } => 16,
         Command::RemoveGroup { .. } => 17,
         Command::RemoveTopic { .. } => 18,
         Command::Schedule { .. } => 19,

@@ -195,6 +195,22 @@ impl Records {
         Self { events: Bytes::copy_from_slice(&self.events), ..*self }
     }
 
+    /// Appends the section that [`Records::parse`] has read.
+    pub fn encode(&self, bytes: &mut Vec<u8>) {
+        bytes.put_u32_le(self.topic.get());
+        bytes.put_u32_le(self.n_events);
+        bytes.put_slice(&self.producer.get());
+        bytes.put_u64_le(self.sequence.get());
+        bytes.put_slice(&[0, self.flags, 0, 0]);
+        bytes.put_u32_le(self.crc);
+        bytes.put_slice(&self.events);
+    }
+
+    /// Size of the section.
+    pub fn n_bytes(&self) -> usize {
+        RECORDS_HEADER_BYTES + self.events.len()
+    }
+
     /// Size of all events.
     pub fn events_bytes(&self) -> usize {
         self.events.len()

@@ -109,7 +109,7 @@ fn compare(node: &Node<'_>, mut expected: StateMachine) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Each acknowledged batch must be readable at its offsets, unless it was purged.
+/// Each acknowledged batch must be readable at its offsets, in the log or the archive, unless it was trimmed.
 fn compare_events(node: &Node<'_>) -> Result<(), Stop> {
     let reader = node.replica().reader();
     for (&(producer, sequence), Sent { section, offset_range: placed }) in &node.promises.sent {

@@ -12,6 +12,7 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::retention::Retention;
 use tidings_types::seam::Rng;
 
 use crate::crash::node_drive::Node;
@@ -112,7 +113,10 @@ pub(crate) fn step(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
         }
         6 => {
             // The newest checkpoint may not be written yet, so the replica must delay the purge.
-            // The purge is refused if events below it are unsettled.
+            // It copies the events to the archive, and a later trim deletes them there.
+            if step % 16 == 14 {
+                node.command(command(Command::Trim { retention: Retention::NONE })).map(drop)?;
+            }
             let newest = node.replica().state().checkpoints().last();
             if let Some(index) = newest.filter(|_| step > 12) {
                 node.command(command(Command::Purge { index })).map(drop)?;

@@ -233,6 +233,15 @@ impl Simulation {
                 *max_bytes = PART_BYTES.min(*max_bytes);
                 self.rng.below(10 * MS)
             }
+            Task::Replica(DiskTask::ReadEvents { max_bytes, .. }) => {
+                self.stats.event_fetches += 1;
+                *max_bytes = ENTRIES_BYTES.min(*max_bytes);
+                self.rng.below(10 * MS)
+            }
+            Task::Replica(DiskTask::UpdateArchive { .. } | DiskTask::StoreEvents { .. }) => {
+                self.stats.archive_writes += 1;
+                MS + self.disk_delay(at)
+            }
             Task::ReadEvents(EventRead { group, topic, from, .. }) => {
                 self.count_reload(group.get(), (topic.get(), from.get()));
                 100 + self.rng.below(4 * MS)

@@ -76,6 +76,10 @@ impl Simulation {
                     self.crash_counted(group.get(), (topic.get(), offset.get()));
                 }
                 Effect::Purge { .. } => self.stats.purges += 1,
+                Effect::RetentionChanged => self.stats.trims += 1,
+                Effect::Lost { group, topic, .. } => self.fail(format!(
+                    "retention has deleted events of {topic} that {group} has not settled"
+                )),
                 Effect::GroupChanged(snapshot) => {
                     self.memberships.entry(snapshot.group).or_default();
                 }

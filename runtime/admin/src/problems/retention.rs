@@ -1,0 +1,45 @@
+//! Problems with retention: a group that holds back expired events, and a group that has missed deleted events.
+
+use tidings_api::{GroupInfo, IncidentInfo, ProblemInfo};
+use tidings_config::quantity::show_rounded_size;
+use tidings_state::HeldBack;
+use tidings_types::limits::SEGMENT_BYTES;
+
+use crate::problems::text::{count, problem};
+
+/// `topic` is the name of the topic whose events `group` holds back.
+pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> ProblemInfo {
+    let (name, event) = (&group.name, format!("{topic}@{}", held.floor));
+    let n_events = count(held.n_events, "expired event", "expired events");
+    let severity = if held.n_bytes < SEGMENT_BYTES { 1 } else { 2 };
+    ProblemInfo {
+        detail: format!(
+            "{name} has not settled {event}, so {n_events} with {} cannot be deleted. Other topics are not affected.",
+            show_rounded_size(held.n_bytes)
+        ),
+        service: Some(group.service.clone()),
+        group: Some(name.clone()),
+        command: format!("tidings event {event}"),
+        ..problem(
+            severity,
+            "retention_held_back",
+            format!("{name} holds back the retention of {topic}"),
+        )
+    }
+}
+
+/// The incident of a group that has started after deleted events.
+pub(crate) fn missed(incident: IncidentInfo, group: &GroupInfo) -> ProblemInfo {
+    ProblemInfo {
+        detail: format!(
+            "{}. If it builds its state from all events, that state is incomplete: keep the topic with \
+             `tidings topic set TOPIC --age forever`.",
+            incident.message
+        ),
+        since: Some(incident.time),
+        service: Some(group.service.clone()),
+        group: Some(group.name.clone()),
+        command: "tidings topic ls".to_owned(),
+        ..problem(1, "events_missed", format!("{} has started after deleted events", group.name))
+    }
+}

@@ -1,0 +1,366 @@
+//! Backups, restores and recoveries of a real replica, with a crash at every change of a disk.
+
+use std::collections::VecDeque;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_log::{
+    Disk, Identity, LogOptions, MemoryDisk, OpenError, OpenedLog, ReadError, Writer,
+};
+use tidings_replica::{
+    CommitMark, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions, StateExport,
+    StepTime,
+};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::name::TopicName;
+use tidings_types::offset::Offset;
+use tidings_types::retention::Retention;
+
+use crate::{
+    BackupDirectory, BackupError, BackupOptions, Created, Exported, NewNode, Source, Survivor,
+    create, restore,
+};
+
+const TOPIC: TopicId = TopicId::new(1);
+const NODE: NodeId = NodeId::new(1);
+const NOW: StepTime = StepTime { mono: Duration::ZERO, wall_ms: 1_000 };
+
+fn options() -> LogOptions {
+    LogOptions { first_voters: vec![NODE], ..LogOptions::small(16 << 10) }
+}
+
+/// A lone node whose disk work is done at once.
+struct Node {
+    disk: MemoryDisk,
+    cluster: ClusterId,
+    replica: Replica,
+    writer: Writer,
+    /// How many of the next requests for events come just after retention has deleted all events.
+    n_purges: u32,
+}
+
+impl Node {
+    fn open(disk: &MemoryDisk) -> Result<Self, OpenError> {
+        let fresh = Identity {
+            cluster: ClusterId::new([1; 16]),
+            node: NODE,
+            incarnation: Incarnation::default(),
+        };
+        let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } =
+            tidings_log::open(Arc::new(disk.clone()), options(), fresh)?;
+        let (recovered, mut out) =
+            (RecoveredLog { log, checkpoint, hard_state, purged, replay }, Vec::new());
+        let replica =
+            Replica::open(ReplicaOptions::new(NODE, 1), recovered, NOW, &mut out).unwrap();
+        let mut node =
+            Self { disk: disk.clone(), cluster: identity.cluster, replica, writer, n_purges: 0 };
+        node.drive(out);
+        Ok(node)
+    }
+
+    /// It has events in its archive and in its log, and one scheduled event.
+    fn with_events() -> Self {
+        let mut node = Self::open(&MemoryDisk::new()).unwrap();
+        node.command(Command::CreateTopic { name: TopicName::new("users").unwrap() });
+        node.publish("a", 30);
+        node.purge();
+        node.command(Command::Schedule { records: section("later", true).to_vec() });
+        node.publish("b", 10);
+        node
+    }
+
+    fn drive(&mut self, out: Vec<Output>) {
+        let mut outputs = VecDeque::from(out);
+        while let Some(output) = outputs.pop_front() {
+            let input = match output {
+                Output::Write(job) => Input::Persisted(self.writer.write(vec![job]).unwrap()),
+                Output::Run(task) => task.run(&self.disk, &self.replica.reader()).0,
+                _ => continue,
+            };
+            let mut out = Vec::new();
+            self.replica.step(NOW, input, &mut out);
+            outputs.extend(out);
+        }
+        self.writer.prepare().unwrap();
+    }
+
+    fn propose(&mut self, kind: SectionKind, body: Bytes) {
+        let (proposal, mut out) =
+            (Proposal { token: Token::new(1), kind, body, may_wait: false }, Vec::new());
+        self.replica.step(NOW, Input::Propose(vec![proposal]), &mut out);
+        self.drive(out);
+    }
+
+    fn command(&mut self, command: Command) {
+        self.propose(SectionKind::Command, command.encode().into());
+    }
+
+    fn publish(&mut self, prefix: &str, n_events: u32) {
+        (0..n_events).for_each(|n| {
+            self.propose(SectionKind::Records, section(&format!("{prefix}{n}"), false))
+        });
+    }
+
+    fn purge(&mut self) {
+        self.command(Command::Checkpoint);
+        self.command(Command::Purge { index: self.replica.state().applied() });
+    }
+
+    /// The offsets and ids of all retained events, the scheduled events first.
+    fn content(&self) -> Vec<(TopicId, u64, String)> {
+        let (reader, mut content) = (self.replica.reader(), Vec::new());
+        for (topic, events) in self.replica.state().retained() {
+            for offset in (events.start.get()..events.end.get()).map(Offset::new) {
+                let event = reader.read(topic, offset, 1).unwrap()[0].event(offset).unwrap();
+                content.push((topic, offset.get(), event.id().to_owned()));
+            }
+        }
+        content
+    }
+
+    fn backup(
+        &mut self,
+        disk: &MemoryDisk,
+        options: BackupOptions,
+    ) -> Result<Created, BackupError> {
+        create(&directory(disk), self, options, &mut |_, _| {})
+    }
+}
+
+impl Source for Node {
+    type Error = BackupError;
+
+    fn state(&mut self, since: Option<CommitMark>) -> Result<Bytes, BackupError> {
+        let (mark, state) = (self.replica.commit_mark(), self.replica.state().encode().into());
+        let continues = since.is_some_and(|since| self.replica.contains(since));
+        Ok(StateExport { cluster: self.cluster, mark, continues, wall_ms: NOW.wall_ms, state }
+            .encode()
+            .into())
+    }
+
+    fn events(
+        &mut self,
+        _: ClusterId,
+        topic: TopicId,
+        events: Range<Offset>,
+    ) -> Result<Exported, BackupError> {
+        if 0 < self.n_purges
+            && topic == TOPIC
+            && events.start == self.replica.state().retained_start(topic).unwrap()
+        {
+            self.n_purges -= 1;
+            self.publish("filler", 40);
+            self.command(Command::Trim { retention: Retention::NONE });
+            self.publish("new", 3);
+            self.purge();
+        }
+        match self.replica.reader().export(topic, events, 5_000) {
+            Ok(file) => Ok(Exported::File(file.bytes().clone())),
+            Err(ReadError::Purged { start, .. }) => Ok(Exported::Deleted { start }),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn section(id: &str, is_scheduled: bool) -> Bytes {
+    let mut records = RecordsBuilder::with_capacity(0);
+    records.push(&NewEvent {
+        id,
+        kind: "t.v1",
+        key: b"",
+        time_ms: u64::MAX,
+        headers: b"",
+        payload: &[7; 500],
+    });
+    if is_scheduled {
+        records.mark_scheduled();
+    }
+    records.finish(TOPIC, ProducerId::NONE, Sequence::new(0))
+}
+
+fn directory(disk: &MemoryDisk) -> BackupDirectory {
+    BackupDirectory::new(Arc::new(disk.clone()))
+}
+
+fn new_node(disk: &MemoryDisk) -> NewNode {
+    NewNode {
+        disk: Arc::new(disk.clone()),
+        cluster: ClusterId::new([2; 16]),
+        node: NODE,
+        options: options(),
+    }
+}
+
+fn restored(backups: &MemoryDisk, number: u32) -> Result<Node, BackupError> {
+    let disk = MemoryDisk::new();
+    restore(&directory(backups), number, new_node(&disk), &mut |_, _| {})?;
+    disk.crash();
+    Ok(Node::open(&disk).unwrap())
+}
+
+fn check(backups: &MemoryDisk) -> Vec<String> {
+    let listed = directory(backups).check(&mut |_, _| {}).unwrap().into_iter();
+    listed
+        .map(|it| it.content.map_or_else(|error| error.to_string(), |_| "ok".to_owned()))
+        .collect()
+}
+
+const KEEP_ONE: BackupOptions = BackupOptions { is_full: false, n_kept: NonZeroUsize::new(1) };
+
+#[test]
+fn each_backup_restores_its_moment_and_copies_only_new_events() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let (first, first_content) =
+        (node.backup(&backups, BackupOptions::default()).unwrap(), node.content());
+    assert_eq!((first.summary.events, first.summary.scheduled_events), (40, 1));
+    node.publish("c", 1);
+    let second = node.backup(&backups, BackupOptions::default()).unwrap();
+    assert!(second.copied_bytes < first.copied_bytes / 5, "{second:?} {first:?}");
+    assert_eq!(restored(&backups, 1).unwrap().content(), first_content);
+
+    let mut new = restored(&backups, 2).unwrap();
+    assert_eq!(new.content(), node.content());
+    assert_ne!(new.cluster, node.cluster);
+    for node in [&mut new, &mut node] {
+        node.publish("d", 40);
+    }
+    assert_eq!(Node::open(&new.disk).unwrap().content(), node.content());
+    assert!(matches!(new.backup(&backups, KEEP_ONE), Err(BackupError::OtherCluster { .. })));
+    assert_eq!(check(&backups), ["ok", "ok"]);
+}
+
+#[test]
+fn no_crash_during_a_backup_harms_the_last_one() {
+    let (mut node, before) = (Node::with_events(), MemoryDisk::new());
+    node.backup(&before, KEEP_ONE).unwrap();
+    let old_content = node.content();
+    node.command(Command::Trim { retention: Retention::NONE });
+    node.publish("c", 50);
+    let mut copied = Vec::new();
+    for n_changes in 0.. {
+        let backups = before.durable_copy();
+        backups.fail_after_torn(n_changes, n_changes * 131);
+        let is_complete = node.backup(&backups, KEEP_ONE).is_ok();
+        backups.crash();
+        let newest = directory(&backups).newest().unwrap();
+        let expected = if newest == 1 { &old_content } else { &node.content() };
+        assert_eq!(restored(&backups, newest).unwrap().content(), *expected, "{n_changes}");
+        assert!(
+            check(&backups).iter().all(|it| it == "ok" || it.contains("backup 2 was interrupted"))
+        );
+        assert!(!is_complete || newest == 2);
+
+        let next = node.backup(&backups, KEEP_ONE).unwrap();
+        assert_eq!(
+            (check(&backups).len(), restored(&backups, next.number).unwrap().content()),
+            (1, node.content())
+        );
+        copied.push(next.copied_bytes);
+        if is_complete {
+            break;
+        }
+    }
+    copied.dedup();
+    assert!(3 < copied.len(), "an interrupted backup is continued: {copied:?}");
+}
+
+#[test]
+fn no_node_starts_from_an_incomplete_restore() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    node.backup(&backups, KEEP_ONE).unwrap();
+    for n_changes in 0.. {
+        let disk = MemoryDisk::new();
+        disk.fail_after(n_changes);
+        let is_complete = restore(&directory(&backups), 1, new_node(&disk), &mut |_, _| {}).is_ok();
+        disk.crash();
+        let is_untouched = disk.list("").unwrap().iter().all(|name| name.ends_with(".tmp"));
+        match Node::open(&disk) {
+            Ok(new) if !is_untouched => assert_eq!(new.content(), node.content(), "{n_changes}"),
+            Ok(_) | Err(OpenError::RestoreInterrupted) => assert!(!is_complete),
+            Err(error) => panic!("{n_changes}: {error}"),
+        }
+        if is_complete {
+            return assert!(30 < n_changes);
+        }
+    }
+}
+
+#[test]
+fn every_damaged_or_missing_file_is_refused_by_name() {
+    let (mut node, intact) = (Node::with_events(), MemoryDisk::new());
+    node.backup(&intact, KEEP_ONE).unwrap();
+    for dir in ["", "states", "events"] {
+        for name in intact.list(dir).unwrap() {
+            let path = format!("{dir}/{name}").trim_start_matches('/').to_owned();
+            let damages: [fn(&MemoryDisk, &str); 3] = [
+                |disk, path| assert!(disk.flip(path, 8 * 99)),
+                |disk, path| disk.cut(path, 70),
+                MemoryDisk::lose,
+            ];
+            for damage in damages.into_iter().take(if dir.is_empty() { 2 } else { 3 }) {
+                let backups = intact.durable_copy();
+                damage(&backups, &path);
+                assert!(check(&backups)[0].contains(&path), "{path}: {:?}", check(&backups));
+                assert!(
+                    restored(&backups, 1).is_err_and(|error| error.to_string().contains(&path))
+                );
+                node.backup(&backups, BackupOptions { is_full: true, ..KEEP_ONE }).unwrap();
+                assert_eq!(check(&backups), ["ok"]);
+            }
+        }
+    }
+}
+
+#[test]
+fn backup_takes_a_newer_state_if_retention_overtakes_it() {
+    let (mut node, backups) = (Node::open(&MemoryDisk::new()).unwrap(), MemoryDisk::new());
+    node.command(Command::CreateTopic { name: TopicName::new("users").unwrap() });
+    node.publish("a", 30);
+    node.n_purges = 1;
+    node.backup(&backups, KEEP_ONE).unwrap();
+    assert_eq!(
+        (node.content().len(), restored(&backups, 1).unwrap().content()),
+        (3, node.content())
+    );
+    node.n_purges = 99;
+    let full = BackupOptions { is_full: true, ..KEEP_ONE };
+    assert!(matches!(node.backup(&backups, full), Err(BackupError::TooSlow { .. })));
+    assert_eq!(check(&backups)[0], "ok");
+}
+
+/// The node goes back to an old copy of its directory, and stores other events at the same offsets.
+#[test]
+fn files_of_another_history_are_not_used() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let old_copy = node.disk.durable_copy();
+    node.publish("lost", 5);
+    node.backup(&backups, KEEP_ONE).unwrap();
+    let mut node = Node::open(&old_copy).unwrap();
+    node.publish("other", 9);
+    node.backup(&backups, KEEP_ONE).unwrap();
+    assert_eq!(restored(&backups, 2).unwrap().content(), node.content());
+}
+
+#[test]
+fn recovery_keeps_uncommitted_entries_and_only_reads_the_survivor() {
+    let node = Node::with_events();
+    let old = node.disk.durable_copy();
+    let survivor = Survivor::open(Arc::new(old.clone())).unwrap();
+    assert!(0 < survivor.n_uncommitted && survivor.index == node.replica.status().last_index);
+    let disk = MemoryDisk::new();
+    survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
+    assert_eq!((Node::open(&disk).unwrap().content(), old.n_changes()), (node.content(), 0));
+
+    old.lose(&format!("archive/{}", old.list("archive").unwrap()[0]));
+    let recovered = Survivor::open(Arc::new(old))
+        .unwrap()
+        .recover(new_node(&MemoryDisk::new()), &mut |_, _| {});
+    assert!(matches!(recovered, Err(BackupError::MissingEvents { .. })), "{recovered:?}");
+}

@@ -1,0 +1,236 @@
+//! Creates a backup: takes a state, and copies the events of that state that the directory does not have yet.
+//!
+//! The cluster does not wait for a backup. If retention deletes events before they are copied, a newer state is
+//! taken, which no longer retains them. The next pass copies only the events that were published meanwhile.
+
+use std::num::NonZeroUsize;
+use std::ops::Range;
+
+use bytes::Bytes;
+use tidings_log::{ArchiveFile, ArchiveSet, Identity};
+use tidings_replica::{CommitMark, StateExport};
+use tidings_state::StateMachine;
+use tidings_types::id::{ClusterId, TopicId};
+use tidings_types::offset::Offset;
+
+use crate::directory::{BackupDirectory, ManifestName};
+use crate::error::BackupError;
+use crate::manifest::{Manifest, hash_text};
+use crate::summary::{Progress, Summary, topic_text};
+
+const PASSES_MAX: u32 = 5;
+/// An interrupted backup is continued, except for the files since its progress was last saved.
+const SAVE_EVERY_FILES: usize = if cfg!(test) { 2 } else { 32 };
+
+/// The running cluster.
+pub trait Source {
+    type Error: From<BackupError>;
+
+    /// An encoded [`StateExport`] that has every entry that was committed before this call. `since` is the mark of
+    /// an earlier export.
+    fn state(&mut self, since: Option<CommitMark>) -> Result<Bytes, Self::Error>;
+
+    /// The first of these events.
+    fn events(
+        &mut self,
+        cluster: ClusterId,
+        topic: TopicId,
+        events: Range<Offset>,
+    ) -> Result<Exported, Self::Error>;
+}
+
+/// The answer to a request for events.
+pub enum Exported {
+    /// An archive file that contains the first event.
+    File(Bytes),
+    /// The node has no events before this offset.
+    Deleted { start: Offset },
+}
+
+/// How a backup is made.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BackupOptions {
+    /// Copy all events again, and use no file of an earlier backup.
+    pub is_full: bool,
+    /// How many backups are kept afterwards; `None` keeps all.
+    pub n_kept: Option<NonZeroUsize>,
+}
+
+/// A new backup.
+#[derive(Debug)]
+pub struct Created {
+    pub number: u32,
+    /// Wall time of its state, in milliseconds since 1970.
+    pub time_ms: u64,
+    pub summary: Summary,
+    /// Bytes that were received from the cluster.
+    pub copied_bytes: u64,
+    /// The numbers of the older backups that were removed.
+    pub removed: Vec<u32>,
+}
+
+/// Adds a backup to a directory.
+///
+/// # Errors
+/// If the source fails, if the directory belongs to another cluster, or if it cannot be written. Earlier backups
+/// stay as they are.
+pub fn create<S: Source>(
+    directory: &BackupDirectory,
+    source: &mut S,
+    options: BackupOptions,
+    progress: Progress<'_>,
+) -> Result<Created, S::Error> {
+    if Identity::read(&*directory.disk).map_err(BackupError::from)?.is_some() {
+        return Err(BackupError::IsDataDirectory.into());
+    }
+    let names = directory.names()?;
+    let base = names.iter().rev().find_map(|&name| directory.manifest(name).ok());
+    let files = base
+        .iter()
+        .flat_map(Manifest::files)
+        .filter(|name| !options.is_full && directory.has_events(name));
+    let number = names.last().map_or(1, |name| name.number + 1);
+    let mut copy = Backup { directory, number, files: files.collect(), copied_bytes: 0, progress };
+    let (mut before, mut gap) = (base.map(|base| (base.cluster, base.mark)), None);
+    for n_passes in 1.. {
+        let (export, state) = copy.take_state(source, before)?;
+        if let Some((topic, first)) = gap {
+            let topic_text = topic_text(&state, topic);
+            if state.retained_start(topic).is_some_and(|start| start <= first) {
+                return Err(BackupError::MissingEvents { topic: topic_text, first }.into());
+            } else if PASSES_MAX < n_passes {
+                return Err(BackupError::TooSlow { topic: topic_text, n_passes: PASSES_MAX }.into());
+            }
+        }
+        gap = copy.copy_events(source, &export, &state)?;
+        if gap.is_none() {
+            return Ok(copy.finish(&export, &state, options)?);
+        }
+        before = Some((export.cluster.to_string(), export.mark));
+    }
+    unreachable!("the passes are limited")
+}
+
+/// A backup that is being made.
+struct Backup<'a, 'p> {
+    directory: &'a BackupDirectory,
+    number: u32,
+    /// The files in the directory that have events of the cluster's history.
+    files: ArchiveSet,
+    copied_bytes: u64,
+    progress: Progress<'p>,
+}
+
+impl Backup<'_, '_> {
+    /// `before` is the cluster and the mark of the state to which the files belong.
+    fn take_state<S: Source>(
+        &mut self,
+        source: &mut S,
+        before: Option<(String, CommitMark)>,
+    ) -> Result<(StateExport, StateMachine), S::Error> {
+        let bytes = source.state(before.as_ref().map(|&(_, mark)| mark))?;
+        self.copied_bytes += bytes.len() as u64;
+        let export = StateExport::decode(bytes).map_err(invalid)?;
+        let asked = export.cluster.to_string();
+        // Otherwise a new, empty cluster could push the last backups of a lost cluster out of the directory.
+        if let Some((found, _)) = before.filter(|(found, _)| *found != asked) {
+            return Err(BackupError::OtherCluster { found, asked }.into());
+        }
+        // The nodes have gone back to old copies of their directories, so offsets can have other events now.
+        if !export.continues {
+            self.files = ArchiveSet::default();
+        }
+        let state = StateMachine::decode(&export.state).map_err(invalid)?;
+        Ok((export, state))
+    }
+
+    /// Returns the topic and the offset of the first event that the node has deleted, if there is one.
+    fn copy_events<S: Source>(
+        &mut self,
+        source: &mut S,
+        export: &StateExport,
+        state: &StateMachine,
+    ) -> Result<Option<(TopicId, Offset)>, S::Error> {
+        let (mut gap, mut n_files) = (None, 0);
+        let n_bytes = self.copied_bytes + self.missing_bytes(state);
+        self.save_progress(export, state)?;
+        for (topic, events) in state.retained() {
+            let mut next = self.files.first_missing(topic, events.start);
+            while next < events.end {
+                match source.events(export.cluster, topic, next..events.end)? {
+                    Exported::File(bytes) => {
+                        self.add(bytes, topic, next)?;
+                        (self.progress)(self.copied_bytes, n_bytes.max(self.copied_bytes));
+                        n_files += 1;
+                        if n_files % SAVE_EVERY_FILES == 0 {
+                            self.save_progress(export, state)?;
+                        }
+                    }
+                    Exported::Deleted { start } => {
+                        gap.get_or_insert((topic, next));
+                        next = start.max(next.next());
+                    }
+                }
+                next = self.files.first_missing(topic, next);
+            }
+        }
+        Ok(gap)
+    }
+
+    fn add(&mut self, bytes: Bytes, topic: TopicId, wanted: Offset) -> Result<(), BackupError> {
+        let (file, _) = ArchiveFile::parse(bytes).map_err(invalid)?;
+        let name = file.name();
+        if name.topic != topic || !(name.first..name.end).contains(&wanted) {
+            return Err(invalid("other events than the requested ones"));
+        }
+        self.directory.write_events(&file)?;
+        self.copied_bytes += name.n_bytes;
+        self.files.add(name);
+        Ok(())
+    }
+
+    /// An estimate, by the average size of each topic's events.
+    fn missing_bytes(&self, state: &StateMachine) -> u64 {
+        let missing = state.topics().map(|topic| {
+            let first = self.files.first_missing(topic.id, topic.start).min(topic.end);
+            topic.n_bytes / topic.end.since(topic.start).max(1) * topic.end.since(first)
+        });
+        missing.sum()
+    }
+
+    fn manifest(&self, export: &StateExport, state: &StateMachine) -> Manifest {
+        let files =
+            state.retained().flat_map(|(topic, events)| self.files.overlapping(topic, &events));
+        Manifest {
+            cluster: export.cluster.to_string(),
+            mark: export.mark,
+            time_ms: export.wall_ms,
+            summary: Summary::of(state),
+            state: hash_text(&export.state),
+            events: files.map(ToString::to_string).collect(),
+        }
+    }
+
+    fn save_progress(&self, export: &StateExport, state: &StateMachine) -> Result<(), BackupError> {
+        let name = ManifestName { number: self.number, is_complete: false };
+        self.directory.write_manifest(name, &self.manifest(export, state))
+    }
+
+    fn finish(
+        self,
+        export: &StateExport,
+        state: &StateMachine,
+        options: BackupOptions,
+    ) -> Result<Created, BackupError> {
+        let (number, manifest) = (self.number, self.manifest(export, state));
+        self.directory.write_state(&export.state)?;
+        self.directory.write_manifest(ManifestName { number, is_complete: true }, &manifest)?;
+        let removed = self.directory.prune(options.n_kept.map_or(usize::MAX, NonZeroUsize::get))?;
+        let Manifest { time_ms, summary, .. } = manifest;
+        Ok(Created { number, time_ms, summary, copied_bytes: self.copied_bytes, removed })
+    }
+}
+
+fn invalid(why: impl ToString) -> BackupError {
+    BackupError::InvalidExport { why: why.to_string() }
+}

@@ -1,0 +1,259 @@
+//! A directory of backups: lists, reads, checks and prunes them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Disk, small_file};
+use tidings_state::StateMachine;
+
+use crate::error::{BackupError, failed};
+use crate::manifest::{Manifest, hash_text};
+use crate::summary::{Progress, Summary, topic_text};
+
+const EVENTS: &str = "events";
+const STATES: &str = "states";
+
+/// A directory with the backups of one cluster. The caller must have its lock.
+pub struct BackupDirectory {
+    pub(crate) disk: Arc<dyn Disk>,
+}
+
+/// One backup of a directory.
+#[derive(Debug)]
+pub struct Listed {
+    pub number: u32,
+    /// The wall time of its state in milliseconds since 1970, and its content; or why it cannot be restored.
+    pub content: Result<(u64, Summary), BackupError>,
+}
+
+/// The name of a manifest. Until a backup is complete, its manifest lists the files that are copied so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ManifestName {
+    pub(crate) number: u32,
+    pub(crate) is_complete: bool,
+}
+
+impl ManifestName {
+    fn text(self) -> String {
+        format!("backup-{:06}.{}", self.number, if self.is_complete { "json" } else { "partial" })
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (number, suffix) = text.strip_prefix("backup-")?.split_once('.')?;
+        Some(Self { number: number.parse().ok()?, is_complete: suffix == "json" })
+            .filter(|it| it.text() == text)
+    }
+}
+
+impl BackupDirectory {
+    pub fn new(disk: Arc<dyn Disk>) -> Self {
+        Self { disk }
+    }
+
+    /// All backups, oldest first. It reads only their manifests.
+    ///
+    /// # Errors
+    /// If the directory cannot be listed.
+    pub fn list(&self) -> Result<Vec<Listed>, BackupError> {
+        let listed = |number| Listed {
+            number,
+            content: self.complete(number).map(|it| (it.time_ms, it.summary)),
+        };
+        let numbers: BTreeSet<_> = self.names()?.iter().map(|name| name.number).collect();
+        Ok(numbers.into_iter().map(listed).collect())
+    }
+
+    /// As [`BackupDirectory::list`], but reads every byte that a restore of each backup would need.
+    ///
+    /// # Errors
+    /// If the directory cannot be listed.
+    pub fn check(&self, progress: Progress<'_>) -> Result<Vec<Listed>, BackupError> {
+        let mut backups = self.list()?;
+        let manifests = backups.iter().filter_map(|it| self.complete(it.number).ok());
+        let files: BTreeSet<_> = manifests.flat_map(|it| it.files().collect::<Vec<_>>()).collect();
+        let (mut n_done, n_bytes) = (0, files.iter().map(|name| name.n_bytes).sum());
+        let mut damaged = BTreeSet::new();
+        for name in files {
+            damaged.extend(self.read_events(0, name).err().map(|_| name));
+            n_done += name.n_bytes;
+            progress(n_done, n_bytes);
+        }
+        for Listed { number, content } in &mut backups {
+            let checked = self.complete(*number).and_then(|manifest| {
+                self.read_state(*number, &manifest)?;
+                let mut files = manifest.files().filter(|name| damaged.contains(name));
+                files.try_for_each(|name| self.read_events(*number, name).map(drop))
+            });
+            if let Err(error) = checked {
+                *content = Err(error);
+            }
+        }
+        Ok(backups)
+    }
+
+    /// The number of the newest backup that was completed, damaged or not.
+    ///
+    /// # Errors
+    /// If there is none.
+    pub fn newest(&self) -> Result<u32, BackupError> {
+        let names = self.names()?;
+        match (names.iter().rfind(|name| name.is_complete), names.last()) {
+            (Some(name), _) => Ok(name.number),
+            (None, Some(name)) => Err(BackupError::Interrupted { number: name.number }),
+            (None, None) => Err(BackupError::NoBackup),
+        }
+    }
+
+    /// Oldest first.
+    pub(crate) fn names(&self) -> Result<Vec<ManifestName>, BackupError> {
+        let files = self.disk.list("").map_err(failed("listing", "the directory"))?;
+        let mut names: Vec<_> = files.iter().filter_map(|name| ManifestName::parse(name)).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    pub(crate) fn manifest(&self, name: ManifestName) -> Result<Manifest, BackupError> {
+        let (number, file) = (name.number, name.text());
+        Manifest::decode(&self.read(number, &file)?).map_err(|why| BackupError::Damaged {
+            number,
+            file,
+            why,
+        })
+    }
+
+    /// The manifest of a backup that was completed.
+    pub(crate) fn complete(&self, number: u32) -> Result<Manifest, BackupError> {
+        match self.names()?.into_iter().rfind(|name| name.number == number) {
+            Some(name) if name.is_complete => self.manifest(name),
+            Some(_) => Err(BackupError::Interrupted { number }),
+            None => Err(BackupError::NoSuchBackup { number }),
+        }
+    }
+
+    /// The state of a backup, if the manifest has files for all its events.
+    pub(crate) fn read_state(
+        &self,
+        number: u32,
+        manifest: &Manifest,
+    ) -> Result<StateMachine, BackupError> {
+        let file = format!("{STATES}/{}", manifest.state);
+        let damaged = |why: String| BackupError::Damaged { number, file: file.clone(), why };
+        let bytes = self.read(number, &file)?;
+        if hash_text(&bytes) != manifest.state {
+            return Err(damaged("its checksum does not match its name".to_owned()));
+        }
+        let state = StateMachine::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
+        let files: ArchiveSet = manifest.files().collect();
+        let gap = state
+            .retained()
+            .find(|(topic, events)| files.first_missing(*topic, events.start) < events.end);
+        match gap {
+            Some((topic, _)) => Err(damaged(format!(
+                "no file has some of its events of topic {}",
+                topic_text(&state, topic)
+            ))),
+            None => Ok(state),
+        }
+    }
+
+    pub(crate) fn read_events(
+        &self,
+        number: u32,
+        name: ArchiveName,
+    ) -> Result<ArchiveFile, BackupError> {
+        let file = format!("{EVENTS}/{name}");
+        let verified = ArchiveFile::verify(name, self.read(number, &file)?.into());
+        verified.map_err(|malformed| BackupError::Damaged {
+            number,
+            file,
+            why: malformed.why.to_owned(),
+        })
+    }
+
+    fn read(&self, number: u32, file: &str) -> Result<Vec<u8>, BackupError> {
+        let bytes = small_file::read(&*self.disk, file).map_err(failed("reading", file))?;
+        bytes.ok_or_else(|| BackupError::Damaged {
+            number,
+            file: file.to_owned(),
+            why: "it is missing".to_owned(),
+        })
+    }
+
+    /// Whether an archive file exists with its size.
+    pub(crate) fn has_events(&self, name: &ArchiveName) -> bool {
+        let n_bytes = self.disk.open(&format!("{EVENTS}/{name}")).and_then(|file| file.len_bytes());
+        n_bytes.is_ok_and(|n_bytes| n_bytes == name.n_bytes)
+    }
+
+    pub(crate) fn write_events(&self, file: &ArchiveFile) -> Result<(), BackupError> {
+        self.write(EVENTS, &file.name().to_string(), file.bytes())
+    }
+
+    pub(crate) fn write_state(&self, state: &[u8]) -> Result<(), BackupError> {
+        self.write(STATES, &hash_text(state), state)
+    }
+
+    pub(crate) fn write_manifest(
+        &self,
+        name: ManifestName,
+        manifest: &Manifest,
+    ) -> Result<(), BackupError> {
+        self.write("", &name.text(), &manifest.encode())
+    }
+
+    fn write(&self, dir: &str, name: &str, bytes: &[u8]) -> Result<(), BackupError> {
+        let made = if dir.is_empty() { Ok(()) } else { self.disk.make_dir(dir) };
+        made.and_then(|()| small_file::replace(&*self.disk, dir, name, &[bytes]))
+            .map_err(failed("writing", name))
+    }
+
+    /// Removes interrupted backups, the backups before the newest `n_kept` intact manifests, and then the files
+    /// that no backup needs. Returns the numbers of the removed complete backups.
+    pub(crate) fn prune(&self, n_kept: usize) -> Result<Vec<u32>, BackupError> {
+        let (mut kept, mut removed, mut has_unknown) = (Vec::new(), Vec::new(), false);
+        for name in self.names()?.into_iter().rev() {
+            if name.is_complete && kept.len() < n_kept {
+                let manifest = self.manifest(name);
+                has_unknown |= manifest.is_err();
+                kept.extend(manifest);
+            } else {
+                self.remove(&name.text())?;
+                removed.extend(name.is_complete.then_some(name.number));
+            }
+        }
+        // No crash may bring back a manifest whose files are gone.
+        self.disk.sync_dir("").map_err(failed("syncing", "the directory"))?;
+        // A manifest that cannot be read now may be copied back later, and may need any file.
+        if !has_unknown {
+            let needed: BTreeSet<&str> = kept
+                .iter()
+                .flat_map(|it| it.events.iter().chain([&it.state]))
+                .map(String::as_str)
+                .collect();
+            self.remove_others(EVENTS, &needed, |name| name.parse::<ArchiveName>().is_ok())?;
+            self.remove_others(STATES, &needed, |name| {
+                name.len() == 16 && u64::from_str_radix(name, 16).is_ok()
+            })?;
+        }
+        removed.reverse();
+        Ok(removed)
+    }
+
+    /// Leaves the files alone that no backup can have written.
+    fn remove_others(
+        &self,
+        dir: &str,
+        needed: &BTreeSet<&str>,
+        is_ours: impl Fn(&str) -> bool,
+    ) -> Result<(), BackupError> {
+        let names = self.disk.list(dir).map_err(failed("listing", dir))?;
+        let is_unused = |name: &&String| {
+            !needed.contains(name.as_str()) && is_ours(small_file::final_name(name).unwrap_or(name))
+        };
+        names.iter().filter(is_unused).try_for_each(|name| self.remove(&format!("{dir}/{name}")))
+    }
+
+    fn remove(&self, path: &str) -> Result<(), BackupError> {
+        small_file::remove(&*self.disk, path).map(drop).map_err(failed("removing", path))
+    }
+}

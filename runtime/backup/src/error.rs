@@ -1,0 +1,50 @@
+//! Errors of backups, restores and recoveries.
+
+use std::io;
+
+use thiserror::Error;
+use tidings_log::OpenError;
+use tidings_types::offset::Offset;
+
+/// Why a backup, a check, a restore or a recovery has failed. No earlier backup and no survivor was changed.
+#[derive(Debug, Error)]
+pub enum BackupError {
+    #[error("the directory has no complete backup")]
+    NoBackup,
+    #[error("the directory has no backup {number}")]
+    NoSuchBackup { number: u32 },
+    #[error("backup {number} was interrupted, or is still running")]
+    Interrupted { number: u32 },
+    #[error("backup {number} is damaged: {file}: {why}")]
+    Damaged { number: u32, file: String, why: String },
+    #[error(
+        "the directory has backups of cluster {found}, but the node belongs to cluster {asked}"
+    )]
+    OtherCluster { found: String, asked: String },
+    #[error("the directory is the data directory of a node")]
+    IsDataDirectory,
+    #[error(
+        "retention has deleted events of topic {topic} before they were copied, {n_passes} times in a row"
+    )]
+    TooSlow { topic: String, n_passes: u32 },
+    #[error("the node lacks retained events of topic {topic}, from offset {first} on")]
+    MissingEvents { topic: String, first: Offset },
+    #[error("the node has sent invalid data: {why}")]
+    InvalidExport { why: String },
+    #[error("the log has no entries, so there is nothing to recover")]
+    EmptyLog,
+    /// A data directory cannot be read or written.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Replay(#[from] tidings_replica::OpenError),
+    #[error(transparent)]
+    Read(#[from] tidings_log::ReadError),
+    #[error("{what} failed: {source}")]
+    Io { what: String, source: io::Error },
+}
+
+pub(crate) fn failed(what: &str, path: &str) -> impl FnOnce(io::Error) -> BackupError + use<> {
+    let what = format!("{what} {path}");
+    move |source| BackupError::Io { what, source }
+}

@@ -1,0 +1,37 @@
+//! Backups of a cluster, and the two ways to a new cluster: from a backup, or from a surviving data directory.
+//!
+//! A backup is the replicated state after one entry, and the events that this state retains. It has no log.
+//!
+//! ```text
+//!   backup-000007.json   the manifest, which is written last, and names the files of this backup
+//!   states/…             the state, named by its hash
+//!   events/…             archive files; later backups share them
+//! ```
+//!
+//! Files are never changed, so ordinary tools can copy the directory. The crate has no clock and no network: it
+//! reads through a [`Source`], and writes through a [`Disk`](tidings_log::Disk).
+
+// In reading order; each module uses only the modules above it.
+mod error;
+
+mod summary;
+
+mod manifest;
+
+mod directory;
+
+mod create;
+
+mod restore;
+
+mod recover;
+
+#[cfg(test)]
+mod backup_test;
+
+pub use create::{BackupOptions, Created, Exported, Source, create};
+pub use directory::{BackupDirectory, Listed};
+pub use error::BackupError;
+pub use recover::Survivor;
+pub use restore::{NewNode, restore};
+pub use summary::{Progress, Summary};

@@ -1,0 +1,98 @@
+//! Makes a new cluster from the data directory of one surviving node, which is only read.
+
+use std::sync::Arc;
+
+use tidings_log::{Disk, Identity, ReadError, ReadOnlyLog, Reader};
+use tidings_replica::{RecoveredLog, apply_whole_log};
+use tidings_state::{StateMachine, TopicView};
+use tidings_types::limits::ARCHIVE_FILE_BYTES;
+use tidings_types::offset::{LogIndex, Term};
+
+use crate::error::BackupError;
+use crate::restore::NewNode;
+use crate::summary::{Progress, Summary, topic_text};
+
+/// The data of a stopped node. Of several survivors, the survivor with the highest term, and then the highest
+/// index, has lost the least.
+pub struct Survivor {
+    pub identity: Identity,
+    /// The term of the last entry.
+    pub term: Term,
+    /// The last entry.
+    pub index: LogIndex,
+    /// The last entries, of which the node does not know whether they were committed. They are kept.
+    pub n_uncommitted: u64,
+    /// When the newest event was stored, in milliseconds of wall time since 1970.
+    pub newest_stored_ms: Option<u64>,
+    /// An unfinished write or a damaged last batch follows the last entry. It is left out.
+    pub is_torn: bool,
+    /// Why the node must not start again, if it has halted or was removed.
+    pub halt_reason: Option<String>,
+    state: StateMachine,
+    reader: Reader,
+}
+
+impl Survivor {
+    /// Applies the whole log of a data directory.
+    ///
+    /// # Errors
+    /// If the directory has no log, or its state or its newest entries are damaged.
+    pub fn open(disk: Arc<dyn Disk>) -> Result<Self, BackupError> {
+        let ReadOnlyLog { identity, log, checkpoint, hard_state, replay, is_torn, halt_reason } =
+            tidings_log::open_read_only(disk)?;
+        let (index, purged, reader) = (log.last_index(), log.purged(), log.reader());
+        let term =
+            log.term(index).filter(|_| LogIndex::ZERO < index).ok_or(BackupError::EmptyLog)?;
+        let committed = checkpoint.as_ref().map_or(purged.0, |it| it.index).max(hard_state.commit);
+        let state = apply_whole_log(
+            identity.node,
+            RecoveredLog { log, checkpoint, hard_state, purged, replay },
+        )?;
+        let (n_uncommitted, newest_stored_ms) = (index.since(committed), reader.newest_stored_ms());
+        Ok(Self {
+            identity,
+            term,
+            index,
+            n_uncommitted,
+            newest_stored_ms,
+            is_torn,
+            halt_reason,
+            state,
+            reader,
+        })
+    }
+
+    pub fn summary(&self) -> Summary {
+        Summary::of(&self.state)
+    }
+
+    /// All topics. Events from the end of a topic on are lost, if the cluster had any.
+    pub fn topics(&self) -> impl Iterator<Item = TopicView> {
+        self.state.topics()
+    }
+
+    /// Copies the state and its events into the directory of a new node.
+    ///
+    /// # Errors
+    /// If events are missing or damaged, or the new directory cannot be written. No node starts from that directory
+    /// then.
+    pub fn recover(&self, new: NewNode, progress: Progress<'_>) -> Result<(), BackupError> {
+        let files = self.state.retained().flat_map(|(topic, mut events)| {
+            std::iter::from_fn(move || {
+                let first = Some(events.start).filter(|_| !events.is_empty())?;
+                Some(match self.reader.export(topic, events.clone(), ARCHIVE_FILE_BYTES) {
+                    Ok(file) => {
+                        events.start = file.name().end;
+                        Ok(file)
+                    }
+                    Err(ReadError::Purged { .. }) => Err(BackupError::MissingEvents {
+                        topic: topic_text(&self.state, topic),
+                        first,
+                    }),
+                    Err(error) => Err(error.into()),
+                })
+            })
+        });
+        new.fill(self.state.clone(), (files, self.summary().bytes), progress)
+    }
+}

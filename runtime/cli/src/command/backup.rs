@@ -1,0 +1,242 @@
+//! `tidings backup`: copies a running cluster into a directory, and lists and checks the backups there.
+
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use clap::Subcommand;
+use serde::Serialize;
+use serde_json::json;
+use tidings::api::time_text;
+use tidings_backup::{BackupError, BackupOptions, Exported, Listed, Source, Summary, create};
+use tidings_client::{ClientError, NodeClient};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count, count_noun, shell_quote};
+use tidings_config::quantity::{parse_size, show_rounded_size};
+use tidings_log::RealDisk;
+use tidings_replica::CommitMark;
+use tidings_types::id::{ClusterId, TopicId};
+use tidings_types::offset::Offset;
+use tokio::runtime::Runtime;
+
+use crate::command::backup_text::{backups_in, failure, summary_text, with_bar};
+
+/// A request is repeated for this long, so that a backup outlasts an election or the restart of a node.
+const RETRY_FOR: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Copy the state and the events of a running cluster into a directory; list and check backups
+///
+/// A backup has every event that was acknowledged before it began, with the positions of groups, dead letters,
+/// scheduled events and credentials. It copies only the events that the directory does not have yet.
+#[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Directory with the backups of this cluster; created if it does not exist
+    #[arg(required = true)]
+    dir: Option<PathBuf>,
+    /// Afterwards, remove all but this many backups
+    #[arg(long, value_name = "N")]
+    keep: Option<NonZeroUsize>,
+    /// Copy all events again, without the files of earlier backups
+    #[arg(long)]
+    full: bool,
+    /// Bytes per second, so that the cluster keeps its speed; 0 for no limit
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_size)]
+    rate: u64,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List the backups in a directory
+    Ls { dir: PathBuf },
+    /// Read every byte of the backups in a directory; exit with 1 if one is damaged or none is complete
+    Check { dir: PathBuf },
+}
+
+pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
+    let dir = match args.command {
+        Some(Command::Ls { dir }) => return list(context, &dir, false),
+        Some(Command::Check { dir }) => return list(context, &dir, true),
+        None => args.dir.expect("it is required without a subcommand"),
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut source = Cluster { client: context.client()?, runtime, rate: args.rate, next_at: None };
+    let (backups, output) = (backups_in(&dir, RealDisk::open(&dir))?, &context.output);
+    let options = BackupOptions { is_full: args.full, n_kept: args.keep };
+    let created = with_bar(output, |progress| create(&backups, &mut source, options, progress))
+        .map_err(|error| match error {
+            Failure::Backup(error) => failure(&dir, &error),
+            Failure::Client(error) => error.into(),
+        })?;
+    let (number, time) = (created.number, time_text(created.time_ms));
+    let result = json!({
+        "backup": number, "time": time, "content": created.summary,
+        "copied_bytes": created.copied_bytes, "removed": created.removed,
+    });
+    output.one(&result, |_| {
+        format!("backup {number} of {time} is complete: {}", summary_text(&created.summary))
+    })?;
+    let removed = count_noun(created.removed.len() as u64, "older backup");
+    output.hint(&format!("copied {}, removed {removed}", show_rounded_size(created.copied_bytes)));
+    output
+        .next_here(&[&format!("tidings backup check {}", shell_quote(&dir.display().to_string()))]);
+    Ok(())
+}
+
+#[derive(Serialize)]
+struct Row {
+    backup: u32,
+    /// `complete`, `intact` after a check, `interrupted` or `damaged`.
+    state: &'static str,
+    time: Option<String>,
+    content: Option<Summary>,
+    error: Option<String>,
+}
+
+fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
+    let (backups, output) = (backups_in(dir, RealDisk::open_read_only(dir))?, &context.output);
+    let listed = if is_check {
+        with_bar(output, |progress| backups.check(progress))
+    } else {
+        backups.list()
+    };
+    let row = |Listed { number: backup, content }| match content {
+        Ok((time_ms, summary)) => {
+            let state = if is_check { "intact" } else { "complete" };
+            Row {
+                backup,
+                state,
+                time: Some(time_text(time_ms)),
+                content: Some(summary),
+                error: None,
+            }
+        }
+        Err(error) => {
+            let state = if matches!(error, BackupError::Interrupted { .. }) {
+                "interrupted"
+            } else {
+                "damaged"
+            };
+            Row { backup, state, time: None, content: None, error: Some(error.to_string()) }
+        }
+    };
+    let rows: Vec<_> = listed.map_err(|error| failure(dir, &error))?.into_iter().map(row).collect();
+    output.list(&rows, &["BACKUP", "STATE", "TIME", "EVENTS", "SIZE"], |row| {
+        let content =
+            row.content.as_ref().map(|it| [count(it.events), show_rounded_size(it.bytes)]);
+        let [events, size] = content.unwrap_or_else(|| ["-", "-"].map(str::to_owned));
+        vec![
+            row.backup.to_string(),
+            row.state.to_owned(),
+            row.time.clone().unwrap_or_else(|| "-".to_owned()),
+            events,
+            size,
+        ]
+    })?;
+    backups.newest().map_err(|error| failure(dir, &error))?;
+    let damage: Vec<_> = rows
+        .iter()
+        .filter(|row| row.state == "damaged")
+        .filter_map(|row| row.error.clone())
+        .collect();
+    if !damage.is_empty() {
+        let help =
+            "copy the file back from another copy of the directory, or make a backup with --full"
+                .to_owned();
+        return Err(CliError::Node { exit: 1, code: "T0622", what: damage.join("\n"), help });
+    }
+    output.next_here(&[&format!(
+        "tidings restore {} --data NEW",
+        shell_quote(&dir.display().to_string())
+    )]);
+    Ok(())
+}
+
+enum Failure {
+    Backup(BackupError),
+    Client(ClientError),
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        Self::Backup(error)
+    }
+}
+
+/// The nodes of a running cluster, over HTTP.
+struct Cluster {
+    client: NodeClient,
+    runtime: Runtime,
+    /// Bytes per second, or 0.
+    rate: u64,
+    /// When the next request keeps to the rate. `None` until a node has answered.
+    next_at: Option<Instant>,
+}
+
+impl Cluster {
+    fn get(&mut self, path: &str) -> Result<Bytes, ClientError> {
+        self.runtime.block_on(async {
+            let began = Instant::now().max(self.next_at.unwrap_or_else(Instant::now));
+            tokio::time::sleep_until(began.into()).await;
+            let bytes = loop {
+                match self.client.bytes(path).await {
+                    Err(error)
+                        if self.next_at.is_some()
+                            && is_passing(&error)
+                            && began.elapsed() < RETRY_FOR =>
+                    {
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                    }
+                    result => break result?,
+                }
+            };
+            let micros = (1_000_000 * bytes.len() as u64).checked_div(self.rate).unwrap_or(0);
+            self.next_at = Some(began + Duration::from_micros(micros));
+            Ok(bytes)
+        })
+    }
+}
+
+fn is_passing(error: &ClientError) -> bool {
+    match error {
+        ClientError::Unreachable { .. }
+        | ClientError::TimedOut { .. }
+        | ClientError::Lost { .. } => true,
+        ClientError::Refused(problem) => matches!(problem.status, 429 | 503 | 504),
+        ClientError::NotUnderstood { .. } => false,
+    }
+}
+
+impl Source for Cluster {
+    type Error = Failure;
+
+    fn state(&mut self, since: Option<CommitMark>) -> Result<Bytes, Failure> {
+        let mark = since.and_then(|mark| Some((mark.index, mark.timeline?.get())));
+        let query = mark.map(|(index, timeline)| format!("?index={index}&timeline={timeline}"));
+        self.get(&format!("/v1/backup/state{}", query.unwrap_or_default())).map_err(Failure::Client)
+    }
+
+    fn events(
+        &mut self,
+        cluster: ClusterId,
+        topic: TopicId,
+        events: Range<Offset>,
+    ) -> Result<Exported, Failure> {
+        let (topic, Range { start: from, end }) = (topic.get(), events);
+        match self.get(&format!(
+            "/v1/backup/events?cluster={cluster}&topic={topic}&from={from}&end={end}"
+        )) {
+            Ok(bytes) => Ok(Exported::File(bytes)),
+            Err(ClientError::Refused(problem)) if problem.status == 410 => {
+                Ok(Exported::Deleted { start: problem.start.map_or(end, Offset::new) })
+            }
+            Err(error) => Err(Failure::Client(error)),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The words, errors and progress bars that `backup`, `restore` and `node recover` share.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use tidings_backup::{BackupDirectory, BackupError, Progress, Summary};
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count_noun};
+use tidings_command::progress;
+use tidings_config::quantity::show_rounded_size;
+use tidings_log::{OpenError, RealDisk};
+
+/// The content of a backup or a survivor in one line.
+pub(crate) fn summary_text(summary: &Summary) -> String {
+    format!(
+        "{} in {} ({}), {}, {}, {}, {}",
+        count_noun(summary.events, "event"),
+        count_noun(summary.topics, "topic"),
+        show_rounded_size(summary.bytes),
+        count_noun(summary.groups, "group"),
+        count_noun(summary.dead_letters, "dead letter"),
+        count_noun(summary.scheduled_events, "scheduled event"),
+        count_noun(summary.credentials, "credential"),
+    )
+}
+
+/// Runs work that reports its bytes to a progress bar.
+pub(crate) fn with_bar<T>(output: &Output, work: impl FnOnce(Progress<'_>) -> T) -> T {
+    let bar = progress::bytes(output, Some(0));
+    let result = work(&mut |n_done, n_bytes| {
+        bar.set_length(n_bytes);
+        bar.set_position(n_done);
+    });
+    bar.finish_and_clear();
+    result
+}
+
+/// Takes the result of locking a directory of backups.
+pub(crate) fn backups_in(
+    dir: &Path,
+    disk: Result<RealDisk, OpenError>,
+) -> Result<BackupDirectory, CliError> {
+    match disk {
+        Ok(disk) => Ok(BackupDirectory::new(Arc::new(disk))),
+        Err(OpenError::InUse { .. }) => Err(CliError::Node {
+            exit: 1,
+            code: "T0622",
+            what: format!(
+                "{} is in use by another backup, a check, a restore or a node",
+                dir.display()
+            ),
+            help: "wait until that process has ended, or choose another directory".to_owned(),
+        }),
+        Err(error) => Err(failure(dir, &error.into())),
+    }
+}
+
+/// The error for work on this directory.
+pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
+    let help = match error {
+        BackupError::NoBackup => "name the directory that `tidings backup` has written",
+        BackupError::NoSuchBackup { .. } | BackupError::Interrupted { .. } => {
+            "`tidings backup ls DIR` lists the backups"
+        }
+        BackupError::Damaged { .. } => {
+            "`tidings backup check DIR` shows which backups are intact, and `--backup NUMBER` restores one of them"
+        }
+        BackupError::OtherCluster { .. } | BackupError::IsDataDirectory => {
+            "choose a new directory; a restored or recovered cluster is a new cluster"
+        }
+        BackupError::TooSlow { .. } => "raise --rate, or give that topic a longer retention",
+        BackupError::MissingEvents { .. } | BackupError::Read(_) | BackupError::Replay(_) => {
+            "use another node, or restore a backup"
+        }
+        BackupError::InvalidExport { .. } => "use the version of tidings that the nodes run",
+        BackupError::EmptyLog | BackupError::Open(_) | BackupError::Io { .. } => {
+            "no earlier backup and no existing data directory was changed"
+        }
+    };
+    CliError::Node {
+        exit: 1,
+        code: "T0622",
+        what: format!("{}: {error}", dir.display()),
+        help: help.to_owned(),
+    }
+}

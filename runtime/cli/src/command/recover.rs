@@ -1,0 +1,116 @@
+//! `tidings node recover`: makes a new cluster from the data directory of one surviving node.
+
+use std::collections::BTreeMap;
+use std::path::{self, Path, PathBuf};
+use std::sync::Arc;
+
+use serde_json::json;
+use tidings::api::time_text;
+use tidings_backup::Survivor;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count, shell_quote, table};
+use tidings_log::RealDisk;
+
+use crate::command::backup_text::{failure, summary_text};
+use crate::command::new_directory;
+
+/// Make a new cluster from one surviving data directory, after most nodes are lost for good
+///
+/// The survivor must be stopped, and its directory is only read. Acknowledged events that only the lost nodes had
+/// are lost. If a majority can come back, start it instead: that loses nothing.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Data directory of the surviving node
+    #[arg(value_name = "OLD")]
+    survivor: PathBuf,
+    /// The new data directory, which must be empty
+    #[arg(long, value_name = "NEW", required_unless_present = "dry_run")]
+    data: Option<PathBuf>,
+    /// Only show what the survivor has, to compare it with other survivors
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(crate) fn run(
+    context: &Context,
+    Args { survivor: dir, data, dry_run }: Args,
+) -> Result<(), CliError> {
+    let opened = RealDisk::open_read_only(&dir)
+        .map_err(Into::into)
+        .and_then(|disk| Survivor::open(Arc::new(disk)));
+    let survivor = opened.map_err(|error| failure(&dir, &error))?;
+    let data = data.filter(|_| !dry_run);
+    if data.as_ref().is_some_and(|data| is_within(data, &dir)) {
+        let what =
+            "the new directory is inside the survivor's directory, which must stay unchanged"
+                .to_owned();
+        return Err(CliError::Usage { what, help: "choose another --data" });
+    }
+    let recover = |data| {
+        new_directory::create(context, (&dir, data), |new, progress| {
+            survivor.recover(new, progress)
+        })
+    };
+    let cluster =
+        data.as_deref().map(recover).transpose()?.map(|(cluster, ())| cluster.to_string());
+    let ends: BTreeMap<_, _> =
+        survivor.topics().map(|topic| (topic.name.to_string(), topic.end.get())).collect();
+    let result = json!({
+        "survivor": survivor.identity.node.to_string(), "term": survivor.term.get(), "index": survivor.index.get(),
+        "uncommitted_entries": survivor.n_uncommitted, "newest_event": survivor.newest_stored_ms.map(time_text),
+        "is_torn": survivor.is_torn, "halt_reason": survivor.halt_reason,
+        "content": survivor.summary(), "ends": ends, "cluster": cluster,
+    });
+    let done = data
+        .as_ref()
+        .zip(cluster)
+        .map(|(data, id)| format!("\n\nrecovered in {}, as the new cluster {id}", data.display()));
+    context
+        .output
+        .one(&result, |_| describe(&survivor, &ends) + done.as_deref().unwrap_or_default())?;
+    match data {
+        Some(data) => new_directory::explain(context, &data, &survivor.summary()),
+        None => {
+            context.output.hint("of several survivors, take the one with the highest term, and then the highest entry");
+            let old = shell_quote(&dir.display().to_string());
+            context.output.next_here(&[&format!("tidings node recover {old} --data NEW")]);
+        }
+    }
+    Ok(())
+}
+
+fn is_within(inner: &Path, outer: &Path) -> bool {
+    let inner = path::absolute(inner).unwrap_or_default();
+    let existing = inner.ancestors().find_map(|path| path.canonicalize().ok());
+    existing.zip(outer.canonicalize().ok()).is_some_and(|(inner, outer)| inner.starts_with(outer))
+}
+
+fn describe(survivor: &Survivor, ends: &BTreeMap<String, u64>) -> String {
+    let Survivor { identity, term, index, n_uncommitted, .. } = survivor;
+    let mut lines = vec![format!(
+        "{} ends with entry {index} of term {term}: {}",
+        identity.node,
+        summary_text(&survivor.summary())
+    )];
+    lines.extend(
+        survivor.halt_reason.iter().map(|why| format!("It has halted, or was removed: {why}")),
+    );
+    if 0 < *n_uncommitted {
+        lines.push(format!(
+            "Entries that it does not know as committed: {}. They are kept; their publishers may have got an error.",
+            count(*n_uncommitted)
+        ));
+    }
+    if survivor.is_torn {
+        lines
+            .push("An unfinished or damaged write follows that entry, and is left out.".to_owned());
+    }
+    let since =
+        survivor.newest_stored_ms.map(|ms| format!(" after {}", time_text(ms))).unwrap_or_default();
+    lines.push(format!(
+        "Everything that the other nodes committed without it is lost: events, acknowledgements and changes{since}."
+    ));
+    let rows = ends.iter().map(|(topic, end)| vec![topic.clone(), end.to_string()]);
+    format!("{}\n\n{}", lines.join("\n"), table(&["TOPIC", "MAY BE LOST FROM OFFSET"], rows))
+}

@@ -1,0 +1,51 @@
+//! `tidings restore`: makes the data directory of a new cluster from a backup.
+
+use std::path::PathBuf;
+
+use serde_json::json;
+use tidings::api::time_text;
+use tidings_backup::restore;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_log::RealDisk;
+
+use crate::command::backup_text::{backups_in, failure, summary_text};
+use crate::command::new_directory;
+
+/// Make the data directory of a new cluster from a backup
+///
+/// The new cluster has one node and a new id, so that it refuses the old nodes. It can grow like any lone node.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Directory that `tidings backup` has written
+    dir: PathBuf,
+    /// The new data directory, which must be empty
+    #[arg(long, value_name = "NEW")]
+    data: PathBuf,
+    /// Number of the backup, as in `tidings backup ls`; by default the newest complete one
+    #[arg(long, value_name = "NUMBER")]
+    backup: Option<u32>,
+}
+
+pub(crate) fn run(context: &Context, Args { dir, data, backup }: Args) -> Result<(), CliError> {
+    let backups = backups_in(&dir, RealDisk::open_read_only(&dir))?;
+    let number =
+        backup.map_or_else(|| backups.newest(), Ok).map_err(|error| failure(&dir, &error))?;
+    let (cluster, (time_ms, summary)) =
+        new_directory::create(context, (&dir, &data), |new, progress| {
+            restore(&backups, number, new, progress)
+        })?;
+    let (time, shown) = (time_text(time_ms), data.display());
+    let result = json!({
+        "backup": number, "time": time, "content": summary, "cluster": cluster.to_string(), "data_dir": shown.to_string(),
+    });
+    context.output.one(&result, |_| {
+        format!(
+            "backup {number} of {time} is restored in {shown}, as the new cluster {cluster}\n{}\n\
+             Events that were published after that time are lost. Events that were handled after it are handled again.",
+            summary_text(&summary)
+        )
+    })?;
+    new_directory::explain(context, &data, &summary);
+    Ok(())
+}

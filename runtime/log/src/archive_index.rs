@@ -1,0 +1,72 @@
+//! The files of a node's archive, and the starts of the topics that decide which files are needed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use tidings_types::id::TopicId;
+use tidings_types::offset::Offset;
+
+use crate::archive_name::ArchiveName;
+use crate::archive_set::ArchiveSet;
+use crate::disk::Disk;
+use crate::small_file;
+
+/// Directory of the archive files.
+pub(crate) const DIR: &str = "archive";
+
+/// Path of an archive file.
+pub(crate) fn path(name: &ArchiveName) -> String {
+    format!("{DIR}/{name}")
+}
+
+/// The first retained offset of each topic.
+#[derive(Clone, Debug, Default)]
+pub struct TopicStarts {
+    pub starts: BTreeMap<TopicId, Offset>,
+    /// A topic up to this id that has no start was removed. Later topics are not known yet.
+    pub last_topic: TopicId,
+}
+
+impl TopicStarts {
+    pub(crate) fn of(&self, topic: TopicId) -> Offset {
+        let was_removed = TopicId::SCHEDULED < topic && topic <= self.last_topic;
+        let fallback = if was_removed { Offset::new(u64::MAX) } else { Offset::ZERO };
+        self.starts.get(&topic).copied().unwrap_or(fallback)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct ArchiveIndex {
+    /// Each of them is durable.
+    pub(crate) files: ArchiveSet,
+    pub(crate) starts: TopicStarts,
+    /// The names of files that wait for their removal.
+    pub(crate) obsolete: BTreeSet<String>,
+}
+
+impl ArchiveIndex {
+    /// Reads only the names of the files.
+    pub(crate) fn read(disk: &dyn Disk) -> io::Result<Self> {
+        let mut index = Self::default();
+        for name in disk.list(DIR)? {
+            match name.parse() {
+                Ok(name) => index.add(name),
+                Err(_) => {
+                    index.obsolete.extend(small_file::final_name(&name).map(|_| name.clone()))
+                }
+            }
+        }
+        Ok(index)
+    }
+
+    pub(crate) fn add(&mut self, name: ArchiveName) {
+        self.obsolete.remove(&name.to_string());
+        self.obsolete.extend(self.files.add(name).iter().map(ToString::to_string));
+    }
+
+    pub(crate) fn trim(&mut self, starts: TopicStarts) {
+        let trimmed = self.files.trim(|topic| starts.of(topic));
+        self.obsolete.extend(trimmed.iter().map(ToString::to_string));
+        self.starts = starts;
+    }
+}

@@ -1,0 +1,62 @@
+//! The names of archive files.
+
+use std::fmt;
+use std::str::FromStr;
+
+use tidings_types::id::TopicId;
+use tidings_types::layout::Malformed;
+use tidings_types::offset::Offset;
+
+/// The name of an archive file, which describes its content. Its text has the fields in this order, in
+/// hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ArchiveName {
+    pub topic: TopicId,
+    pub first: Offset,
+    /// The offset after the last event.
+    pub end: Offset,
+    /// The latest time at which one of the events was stored, in milliseconds since 1970.
+    pub newest_stored_ms: u64,
+    /// Size of the file.
+    pub n_bytes: u64,
+    /// XXH3 of the file.
+    pub hash: u64,
+}
+
+impl fmt::Display for ArchiveName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let &Self { topic, first, end, newest_stored_ms, n_bytes, hash } = self;
+        let (topic, first, end) = (topic.get(), first.get(), end.get());
+        write!(
+            f,
+            "{topic:04x}-{first:012x}-{end:012x}-{newest_stored_ms:x}-{n_bytes:x}-{hash:016x}.events"
+        )
+    }
+}
+
+impl FromStr for ArchiveName {
+    type Err = Malformed;
+
+    fn from_str(text: &str) -> Result<Self, Malformed> {
+        let parse = || {
+            let mut numbers =
+                text.strip_suffix(".events")?.split('-').map(|it| u64::from_str_radix(it, 16).ok());
+            let mut next = || numbers.next().flatten();
+            let (topic, first, end) = (
+                TopicId::new(next()?.try_into().ok()?),
+                Offset::new(next()?),
+                Offset::new(next()?),
+            );
+            Some(Self {
+                topic,
+                first,
+                end,
+                newest_stored_ms: next()?,
+                n_bytes: next()?,
+                hash: next()?,
+            })
+        };
+        let name = parse().filter(|name| name.first < name.end && name.to_string() == text);
+        name.ok_or(Malformed { what: "archive file", why: "invalid name" })
+    }
+}

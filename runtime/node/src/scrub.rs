@@ -1,0 +1,70 @@
+//! Checks the files of a node in the background, slowly, so that damage is known before anybody needs the data.
+
+use std::io;
+use std::time::Duration;
+
+use tidings_log::{Reader, Scrubber};
+use tidings_types::id::TopicId;
+use tidings_types::limits::SCRUB_BYTES_PER_SECOND;
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::handle::NodeHandle;
+
+/// How often the node looks for missing files, and whether a pass is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Begins a pass over all files whenever the last pass is `interval` ago. It ends with the node's threads.
+pub(crate) async fn scrub(node: NodeHandle, interval: Duration) {
+    let (reader, mut has_failed) = (node.shared.storage().reader.clone(), false);
+    loop {
+        sleep(CHECK_INTERVAL.min(interval)).await;
+        check_retained(&node, &reader).await;
+        let result = run_due_pass(&node, reader.clone(), interval).await;
+        if let (Err(error), false) = (&result, has_failed) {
+            warn!(%error, "cannot load or save the progress of scrubbing; trying again");
+        }
+        has_failed = result.is_err();
+    }
+}
+
+/// A file that was deleted while the node was stopped has left no name that could be checked.
+async fn check_retained(node: &NodeHandle, reader: &Reader) {
+    let ends =
+        node.read_state(|state| state.retained().map(|(topic, it)| (topic, it.end)).collect());
+    let mut ends: Vec<(TopicId, Offset)> = ends.await.unwrap_or_default();
+    ends.retain(|&(topic, end)| !reader.has_retained(topic, end));
+    // A node that is behind can lack events that later entries trim.
+    if !ends.is_empty() && node.catch_up().await.is_ok() {
+        ends.into_iter().for_each(|(topic, end)| reader.check_retained(topic, end));
+    }
+}
+
+async fn run_due_pass(node: &NodeHandle, reader: Reader, interval: Duration) -> io::Result<()> {
+    let now_ms = node.wall_ms();
+    let open = move || {
+        let mut scrubber = Scrubber::open(reader)?;
+        let is_due =
+            scrubber.finished_ms().is_none_or(|at_ms| millis(interval) <= now_ms.abs_diff(at_ms));
+        if is_due && !scrubber.is_running() {
+            scrubber.begin()?;
+        }
+        io::Result::Ok(scrubber)
+    };
+    let mut scrubber = node.core().spawn_blocking(open).await??;
+    while scrubber.is_running() {
+        let wall_ms = node.wall_ms();
+        let step = move || scrubber.step(wall_ms).map(|n_bytes| (scrubber, n_bytes));
+        let n_bytes;
+        (scrubber, n_bytes) = node.core().spawn_blocking(step).await??;
+        if !scrubber.is_running() {
+            info!(is_damaged = node.shared.storage().reader.is_damaged(), "all files were checked");
+        }
+        sleep(Duration::from_millis(1_000 * n_bytes / SCRUB_BYTES_PER_SECOND)).await;
+    }
+    let finished_s = scrubber.finished_ms().unwrap_or_default() / 1_000;
+    node.shared.metrics.scrubbed_at.set(i64::try_from(finished_s).unwrap_or(i64::MAX));
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Runs the disk work of a replica.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use tidings_log::{Checkpoint, Disk, Reader, checkpoint};
+
+use crate::interface::{DiskTask, Input};
+
+/// The outcome of a [`DiskTask`] that writes.
+#[derive(Debug)]
+pub enum Written {
+    /// A checkpoint or a snapshot was written, or the text of the error.
+    Checkpoint(Result<(), String>),
+    /// The archive was changed, or the text of the error.
+    Archive(Result<(), String>),
+}
+
+impl DiskTask {
+    /// Runs the task, blocking on the disk. Returns the input for the replica, and the outcome if the task
+    /// writes. The reader logs and remembers every read that fails because of damage.
+    pub fn run(self, disk: &dyn Disk, reader: &Reader) -> (Input, Option<Written>) {
+        match self {
+            Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
+                let made = Checkpoint { index, term, consensus, state: state.encode(), local };
+                let written = checkpoint::write_keeping(disk, &made, &keep);
+                let input = match written {
+                    Ok(()) => Input::CheckpointWritten { index },
+                    Err(_) => Input::CheckpointFailed { index },
+                };
+                (input, Some(Written::Checkpoint(outcome(written))))
+            }
+            Self::WriteSnapshot { checkpoint: snapshot } => {
+                let (index, written) =
+                    (snapshot.index, checkpoint::write_installed(disk, &snapshot));
+                let input = match written {
+                    Ok(digest) => Input::SnapshotWritten { index, digest },
+                    Err(_) => Input::SnapshotFailed { index },
+                };
+                (input, Some(Written::Checkpoint(outcome(written))))
+            }
+            Self::UpdateArchive { through } => {
+                let updated = outcome(reader.archive().update(through));
+                (
+                    Input::ArchiveUpdated { through, is_ok: updated.is_ok() },
+                    Some(Written::Archive(updated)),
+                )
+            }
+            Self::StoreEvents { blocks } => {
+                let stored = outcome(reader.archive().store(&blocks));
+                (Input::EventsStored { is_ok: stored.is_ok() }, Some(Written::Archive(stored)))
+            }
+            Self::ReadEntries { first, max_bytes } => (
+                Input::EntriesRead(reader.read_entries(first, max_bytes).unwrap_or_default()),
+                None,
+            ),
+            Self::ReadCheckpoint { index, at, max_bytes } => {
+                let part = reader.read_snapshot(index, at, max_bytes);
+                let (bytes, total) =
+                    part.map_or((None, 0), |(bytes, total)| (Some(Bytes::from(bytes)), total));
+                (Input::CheckpointRead { index, at, bytes, total }, None)
+            }
+            Self::ReadEvents { topic, events, max_bytes } => {
+                (Input::EventsRead(reader.export(topic, events, max_bytes).ok()), None)
+            }
+        }
+    }
+}
+
+fn outcome<T>(result: Result<T, impl Display>) -> Result<(), String> {
+    result.map(drop).map_err(|error| error.to_string())
+}

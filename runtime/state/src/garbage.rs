@@ -1,0 +1,87 @@
+//! Garbage in the log, and the purge that removes it.
+//!
+//! Garbage is everything but retained and scheduled events: trimmed events, acks and commands. A purge has to
+//! copy the other bytes, so it is due only if it costs little, or if the garbage takes much space.
+
+use tidings_types::id::TopicId;
+use tidings_types::limits::CHECKPOINT_EVERY_BYTES;
+use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::retention::Retention;
+use tidings_types::seam::millis;
+
+use crate::purge_points::{PurgePoint, TopicEnd};
+use crate::state::StateMachine;
+
+/// The newest entries stay for followers that are behind: they are purged only after this time, or once
+/// [`FOLLOWER_BYTES`] have followed.
+const FOLLOWER_MS: u64 = 5_000;
+const FOLLOWER_BYTES: u64 = CHECKPOINT_EVERY_BYTES / 2;
+/// Upper bound of the bytes that are written with a scheduled event, when it is written again.
+const SCHEDULED_OVERHEAD_BYTES: u64 = 160;
+
+/// The size of consecutive entries.
+#[derive(Clone, Copy)]
+struct Size {
+    all_bytes: u64,
+    garbage_bytes: u64,
+}
+
+impl StateMachine {
+    /// The last entry of the purge that is due at this cluster time.
+    pub fn due_purge(
+        &self,
+        retention: &Retention,
+        now_ms: u64,
+        is_disk_full: bool,
+    ) -> Option<LogIndex> {
+        let (garbage_min, tolerated_share) = match retention.bytes {
+            _ if is_disk_full => (0, 16),
+            0 => (CHECKPOINT_EVERY_BYTES, 4),
+            limit => (CHECKPOINT_EVERY_BYTES.min(limit / 2), 4),
+        };
+        let is_older =
+            |point: &PurgePoint, age_ms: u64| point.ts_ms.saturating_add(age_ms) <= now_ms;
+        let whole = self.size_up_to(&self.purge_point());
+        let is_wasteful = |purged: Size| {
+            let garbage_bytes = whole.garbage_bytes.saturating_sub(purged.garbage_bytes);
+            garbage_min < garbage_bytes
+                && (whole.all_bytes - purged.all_bytes) / tolerated_share < garbage_bytes
+        };
+        let (mut due, mut purged) = (None, Size { all_bytes: 0, garbage_bytes: 0 });
+        for point in self.purge_points.iter().filter(|point| self.purged < point.index) {
+            if !is_older(point, FOLLOWER_MS) && self.log_bytes - point.log_bytes < FOLLOWER_BYTES {
+                break;
+            }
+            let size = self.size_up_to(point);
+            let is_cheap = garbage_min / 16 < size.garbage_bytes
+                && size.all_bytes - size.garbage_bytes <= size.all_bytes / 16;
+            // This bounds the time for which expired events stay on the disk of a quiet cluster.
+            let is_stale = is_older(point, millis(retention.age).saturating_mul(2));
+            if is_cheap || is_stale || is_wasteful(purged) {
+                (due, purged) = (Some(point.index), size);
+            }
+        }
+        due
+    }
+
+    /// The size of the entries between the last purge and a later point.
+    fn size_up_to(&self, point: &PurgePoint) -> Size {
+        let base = self.purge_points.get(self.purged);
+        let retained_bytes = |end: &TopicEnd| match self.topics.get(end.topic) {
+            Some(topic) => {
+                let archived =
+                    base.and_then(|base| base.end_of(end.topic)).map_or(0, |it| it.n_bytes);
+                end.n_bytes.saturating_sub(archived.max(topic.spans.bytes_before(0)))
+            }
+            None => 0,
+        };
+        let scheduled = self
+            .schedule
+            .before(point.end_of(TopicId::SCHEDULED).map_or(Offset::ZERO, |it| it.offset));
+        let scheduled =
+            scheduled.map(|(_, event)| u64::from(event.n_bytes) + SCHEDULED_OVERHEAD_BYTES);
+        let kept_bytes: u64 = point.ends.iter().map(retained_bytes).chain(scheduled).sum();
+        let all_bytes = point.log_bytes - base.map_or(0, |base| base.log_bytes);
+        Size { all_bytes, garbage_bytes: all_bytes.saturating_sub(kept_bytes) }
+    }
+}

@@ -1,0 +1,283 @@
+//! Which events retention deletes, and when the log is purged.
+
+use std::time::Duration;
+
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::retention::{FOREVER, Retention, TopicRetention};
+
+use crate::naive_test::records;
+use crate::state::StateMachine;
+use crate::support_test::{
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
+    with_events,
+};
+use crate::view::EventState;
+
+/// A topic that no group reads.
+const OTHER: TopicId = TopicId::new(2);
+/// The size of each section of [`publish`].
+const SECTION_BYTES: u64 = 10_000;
+/// Long enough after the last entry for a purge.
+const LATER_MS: u64 = 60_000;
+
+/// One group that reads [`TOPIC`] and has a member, and the topic [`OTHER`].
+fn two_topics() -> StateMachine {
+    let mut state = StateMachine::new();
+    create_group(&mut state, "group", &names("topic", 1)).unwrap();
+    command(&mut state, Command::CreateTopic { name: TopicName::new("other").unwrap() }).unwrap();
+    command(&mut state, Command::join(GROUP, NodeId::new(1), Incarnation::new(1), 0)).unwrap();
+    state
+}
+
+fn section(topic: TopicId, is_scheduled: bool) -> Vec<u8> {
+    let mut event =
+        NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload: b"" };
+    let mut records = RecordsBuilder::with_capacity(0);
+    let payload = vec![0; SECTION_BYTES as usize - records.n_bytes() - event.encoded_bytes()];
+    event.payload = &payload;
+    records.push(&event);
+    if is_scheduled {
+        records.mark_scheduled();
+    }
+    records.finish(topic, ProducerId::NONE, Sequence::new(0)).to_vec()
+}
+
+/// Publishes each event in a section of its own.
+fn publish(state: &mut StateMachine, topic: TopicId, n_events: u64) {
+    (0..n_events).for_each(|_| drop(apply(state, SectionKind::Records, &section(topic, false))));
+}
+
+fn trim(state: &mut StateMachine, retention: Retention) -> Vec<Effect> {
+    let effects = apply(state, SectionKind::Command, &Command::Trim { retention }.encode());
+    assert_eq!(StateMachine::decode(&state.encode()).as_ref(), Ok(&*state));
+    effects
+}
+
+fn set(state: &mut StateMachine, topic: TopicId, retention: TopicRetention) {
+    command(state, Command::SetRetention { topic, retention }).unwrap();
+}
+
+fn starts(state: &StateMachine) -> Vec<u64> {
+    state.topics().map(|topic| topic.start.get()).collect()
+}
+
+fn checkpoint(state: &mut StateMachine) -> LogIndex {
+    command(state, Command::Checkpoint).unwrap();
+    state.applied()
+}
+
+const fn by_size(n_sections: u64) -> Retention {
+    Retention { bytes: n_sections * SECTION_BYTES, ..Retention::FOREVER }
+}
+
+#[test]
+fn unsettled_event_holds_back_only_its_own_topic() {
+    let mut state = two_topics();
+    publish(&mut state, TOPIC, 10);
+    publish(&mut state, OTHER, 10);
+    ack(&mut state, 0, 4);
+    ack(&mut state, 5, 5);
+    trim(&mut state, Retention::NONE);
+    assert_eq!(starts(&state), [4, 10]);
+    let [held] = state.held_back(&Retention::NONE, state.ts_ms())[..] else { panic!() };
+    assert_eq!((held.topic, held.group, held.floor.get()), (TOPIC, GROUP, 4));
+    assert_eq!((held.n_events, held.n_bytes), (6, 6 * SECTION_BYTES));
+    assert_eq!(state.held_back(&Retention::FOREVER, state.ts_ms()), []);
+    ack(&mut state, 4, 1);
+    trim(&mut state, Retention::NONE);
+    assert_eq!(starts(&state), [10, 10]);
+}
+
+#[test]
+fn events_expire_at_the_age_of_their_topic() {
+    let mut state = two_topics();
+    publish(&mut state, OTHER, 3);
+    let retention = Retention { age: Duration::from_millis(100), ..Retention::FOREVER };
+    let n_expired = |age: Option<Duration>, after_ms| {
+        let own = TopicRetention { age, ..TopicRetention::default() };
+        state.expired_with((OTHER, own), &retention, state.ts_ms() + after_ms).n_events
+    };
+    assert_eq!([n_expired(None, 99), n_expired(None, 100)], [0, 3]);
+    assert_eq!(n_expired(Some(Duration::from_millis(5)), 5), 3);
+    assert_eq!(n_expired(Some(FOREVER), u64::MAX / 2), 0);
+}
+
+/// A busy topic must not evict a quiet topic, and unsettled events must not evict anything.
+#[test]
+fn largest_topic_loses_events_first() {
+    let mut state = two_topics();
+    publish(&mut state, TOPIC, 3);
+    ack(&mut state, 0, 3);
+    publish(&mut state, OTHER, 30);
+    publish(&mut state, TOPIC, 40);
+    trim(&mut state, by_size(10));
+    assert_eq!(starts(&state), [0, 23]);
+    ack(&mut state, 3, 40);
+    trim(&mut state, by_size(10));
+    assert_eq!(starts(&state), [38, 25]);
+}
+
+#[test]
+fn topic_with_settings_does_not_share_bytes() {
+    let mut state = two_topics();
+    set(&mut state, TOPIC, TopicRetention { age: Some(FOREVER), ..TopicRetention::default() });
+    let bytes = Some(4 * SECTION_BYTES + 1);
+    set(&mut state, OTHER, TopicRetention { bytes, ..TopicRetention::default() });
+    publish(&mut state, TOPIC, 20);
+    ack(&mut state, 0, 20);
+    publish(&mut state, OTHER, 20);
+    trim(&mut state, by_size(1));
+    assert_eq!(starts(&state), [0, 15]);
+    assert_eq!(state.topic(OTHER).unwrap().n_bytes, 5 * SECTION_BYTES);
+}
+
+/// A group loses events only if it has been idle for long, or if the topic drops them.
+#[test]
+fn unsettled_events_are_deleted_only_by_policy() {
+    let mut state = two_topics();
+    publish(&mut state, TOPIC, 10);
+    ack(&mut state, 3, 2);
+    let lost = Effect::Lost { group: GROUP, topic: TOPIC, n_events: 8 };
+    let retention = Retention { idle_group: Duration::ZERO, ..Retention::NONE };
+    assert!(!trim(&mut state, retention).contains(&lost));
+
+    let mut dropping = state.clone();
+    set(&mut dropping, TOPIC, TopicRetention { drops: true, ..TopicRetention::default() });
+    assert!(trim(&mut dropping, Retention::NONE).contains(&lost));
+
+    let (node, incarnation) = (NodeId::new(1), Incarnation::new(1));
+    command(&mut state, Command::LeaveGroup { group: GROUP, node, incarnation }).unwrap();
+    let patient = Retention { idle_group: Duration::from_millis(1), ..retention };
+    assert!(!trim(&mut state, patient).contains(&lost));
+    assert!(trim(&mut state, retention).contains(&lost));
+    assert_eq!((starts(&state)[0], state.groups().next().unwrap().subscriptions[0].lag), (10, 0));
+}
+
+#[test]
+fn group_that_starts_after_deleted_events_is_told() {
+    let mut state = two_topics();
+    publish(&mut state, OTHER, 7);
+    trim(&mut state, Retention::NONE);
+    let mut is_told = |name: &str, start| {
+        let (name, topics) =
+            (GroupName::new(name).unwrap(), vec![TopicName::new("other").unwrap()]);
+        let create = Command::CreateGroup { name, topics, start, types: DeclaredTypes::default() };
+        let effects = apply(&mut state, SectionKind::Command, &create.encode());
+        effects.iter().any(|it| matches!(it, Effect::Missed { topic: OTHER, n_events: 7, .. }))
+    };
+    assert!(is_told("late", GroupStart::Earliest));
+    assert!(!is_told("late", GroupStart::Earliest), "it only continues");
+    assert!(is_told("late", GroupStart::Replay));
+    assert!(!is_told("live", GroupStart::Now));
+}
+
+/// Dead letters keep their payload, and can still be listed, redriven and dead-lettered again.
+#[test]
+fn dead_letters_outlive_their_events() {
+    let mut state = with_events(4);
+    let dead_letter = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
+    add_dead_letter(&mut state, 2, &dead_letter);
+    ack(&mut state, 3, 1);
+    ack(&mut state, 0, 2);
+    assert_eq!(redrive(&mut state, 2), Ok(CommandReply::Redriven(1)));
+    trim(&mut state, Retention::NONE);
+    assert_eq!(starts(&state), [4]);
+
+    let redriven = &state.group_snapshots()[0].redriven;
+    assert_eq!((redriven[0].offset, &redriven[0].records), (Offset::new(2), &dead_letter));
+    assert_eq!(event_state(&state, 2), EventState::Redriven);
+    assert!(matches!(
+        add_dead_letter(&mut state, 2, &dead_letter),
+        Effect::Settled { dead: true, .. }
+    ));
+    assert_eq!(state.dead_letters(GROUP).next().unwrap().records, dead_letter);
+    assert_eq!(redrive(&mut state, 2), Ok(CommandReply::Redriven(1)));
+    ack(&mut state, 2, 1);
+    assert_eq!(event_state(&state, 2), EventState::Acked);
+}
+
+#[test]
+fn purge_deletes_no_event_and_needs_a_checkpoint() {
+    let mut state = two_topics();
+    publish(&mut state, TOPIC, 3);
+    let index = state.applied();
+    assert_eq!(
+        command(&mut state, Command::Purge { index }),
+        Err(Refused::NotACheckpoint { index })
+    );
+    let [_, index] = [(); 2].map(|()| checkpoint(&mut state));
+    assert_eq!(command(&mut state, Command::Purge { index }), Ok(CommandReply::Done));
+    assert_eq!((starts(&state), state.purged()), (vec![0, 0], index));
+    assert_eq!(state.checkpoints().collect::<Vec<_>>(), [index]);
+}
+
+/// With the same retention for all events, a purge must copy nothing.
+#[test]
+fn log_is_purged_up_to_its_retained_events() {
+    let mut state = two_topics();
+    let points = [(); 4].map(|()| {
+        publish(&mut state, OTHER, 10);
+        checkpoint(&mut state)
+    });
+    let due = |state: &StateMachine, now_ms| state.due_purge(&by_size(25), now_ms, false);
+    assert_eq!(due(&state, LATER_MS), None);
+    trim(&mut state, by_size(25));
+    assert_eq!(due(&state, state.ts_ms()), None, "a follower may still need the entries");
+    assert_eq!(due(&state, LATER_MS), Some(points[0]));
+    command(&mut state, Command::Purge { index: points[0] }).unwrap();
+    assert_eq!(due(&state, LATER_MS), None);
+}
+
+#[test]
+fn retained_events_are_copied_when_much_garbage_is_between_them() {
+    let mut state = two_topics();
+    let points = [(); 4].map(|()| {
+        publish(&mut state, TOPIC, 5);
+        publish(&mut state, OTHER, 5);
+        checkpoint(&mut state)
+    });
+    trim(&mut state, Retention::NONE);
+    assert_eq!(state.due_purge(&by_size(12), LATER_MS, false), Some(points[2]));
+    assert_eq!(state.due_purge(&Retention::FOREVER, LATER_MS, false), None, "the garbage is small");
+    assert_eq!(state.due_purge(&Retention::FOREVER, LATER_MS, true), Some(points[3]));
+    let by_age = Retention { age: Duration::from_millis(LATER_MS / 3), ..Retention::FOREVER };
+    assert_eq!(state.due_purge(&by_age, LATER_MS, false), Some(points[3]));
+}
+
+/// Otherwise each purge would write them again, and so cause the next purge.
+#[test]
+fn scheduled_events_are_no_garbage() {
+    let mut state = two_topics();
+    for _ in 0..20 {
+        command(&mut state, Command::Schedule { records: section(OTHER, true) }).unwrap();
+    }
+    let index = checkpoint(&mut state);
+    assert_eq!(state.due_purge(&by_size(1), LATER_MS, true), None);
+    assert_eq!(command(&mut state, Command::Purge { index }), Err(Refused::PurgesScheduled));
+}
+
+#[test]
+fn new_cluster_keeps_positions_and_forgets_processes() {
+    let mut state = two_topics();
+    create_group(&mut state, "cache.n1", &names("topic", 1)).unwrap();
+    publish(&mut state, TOPIC, 5);
+    ack(&mut state, 0, 3);
+    let epoch = state.group_snapshots()[0].epoch;
+    let mut state = StateMachine::decode(&state.for_new_cluster().encode()).unwrap();
+    let [group] = &state.group_snapshots()[..] else { panic!() };
+    assert_eq!(
+        (group.group, group.members.len(), group.subscriptions[0].floor.get()),
+        (GROUP, 0, 3)
+    );
+    assert!(epoch.get() + 1_000_000 < group.epoch.get());
+    assert_eq!(state.purged(), state.applied());
+    let first_start = Command::join(GroupId::new(1), NodeId::new(1), Incarnation::new(0), 0);
+    assert_eq!(command(&mut state, first_start), Ok(CommandReply::Done));
+}

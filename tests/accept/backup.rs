@@ -1,0 +1,340 @@
+//! Backups, recoveries, retention and scrubbing, with the commands of `docs/backup.md`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde_json::{Value, json};
+
+use crate::harness::*;
+
+const PAGE: &str = include_str!("../../docs/backup.md");
+const SECTIONS: [&str; 4] =
+    ["Back up", "Restore a backup", "Recover from one surviving node", "Keep events"];
+const PATIENCE: std::time::Duration = secs(120);
+
+/// The commands in a section of the page.
+fn commands(section: &str) -> Vec<&'static str> {
+    let text = PAGE.split("\n## ").find(|text| text.starts_with(section)).unwrap();
+    text.lines().filter_map(|line| line.strip_prefix("    ")).collect()
+}
+
+#[test]
+fn every_command_of_the_page_is_in_a_section_that_a_test_runs() {
+    let n_commands = PAGE.lines().filter(|line| line.starts_with("    ")).count();
+    assert_eq!(SECTIONS.map(commands).concat().len(), n_commands);
+}
+
+/// Three nodes with a service, its position and its dead letter, a consumer over HTTP, and a scheduled event.
+struct System {
+    cluster: Cluster,
+    port: u16,
+    secret: String,
+    instance: Process,
+    consumer: Process,
+}
+
+impl System {
+    fn start() -> Self {
+        let cluster = Cluster::started(&[RELAXED]);
+        let port = cluster.at(&["n1"]).0[0].rsplit(':').next().unwrap().parse().unwrap();
+        let secret = cluster.command("credential create welcome --consume welcome=users").text();
+        cluster.run("topic create users");
+        let instance = start_instance(&cluster, (port, &secret), "first.log");
+        let mut consume = cluster.at(&NODES).command("consume copy --topic users -- sh -c");
+        consume.arg("cat >>copied").current_dir(cluster.folder.path());
+        let consumer = Process::start(consume, cluster.folder.join("consumer.log"));
+        let system = Self { cluster, port, secret, instance, consumer };
+        system.cluster.run("publish users 7 --type user.signed_up.v1");
+        system.cluster.run("publish t 0 --type later.v1 --deliver-at 30d");
+        system.assert_handled(1);
+        becomes(PATIENCE, json!([0, 1]), || system.lag_and_dead_letters());
+        system
+    }
+
+    fn lag_and_dead_letters(&self) -> Value {
+        let group = self.cluster.run("group show welcome");
+        json!([group["lag"], group["dead_letters"]])
+    }
+
+    /// Both the instance and the consumer handle a new sign-up.
+    #[track_caller]
+    fn assert_handled(&self, number: u32) {
+        let email = format!("{number}@example.org");
+        let user = json!({"user_id": format!("{number:032}"), "email": email});
+        self.cluster
+            .publish_all("users", [json!({"type": "user.signed_up.v1", "data": user})])
+            .unwrap();
+        wait_until(PATIENCE, || self.instance.log().contains(&format!("welcome {email}")));
+        let copied = || text_of(self.cluster.folder.join("copied"));
+        eventually(PATIENCE, || {
+            copied().contains(&email).then_some(()).ok_or_else(|| self.consumer.log())
+        });
+    }
+
+    /// Runs a command of the page, and returns its output. New nodes get the ports of the old nodes.
+    #[track_caller]
+    fn run(&self, line: &str) -> String {
+        let line = line.replace("tidings up", &format!("tidings up --port {}", self.port));
+        match line.split_once(' ').unwrap() {
+            ("tidings", words) => self.cluster.command(words).text(),
+            (program, words) => Command::new(program)
+                .args(words.split(' '))
+                .current_dir(self.cluster.folder.path())
+                .text(),
+        }
+    }
+
+    /// Runs work while events are published, and returns the number of events that were acknowledged before.
+    fn under_load(&self, work: impl FnOnce()) -> u64 {
+        let n_acknowledged = AtomicU64::new(0);
+        let publish = |(), goes_on: &dyn Fn() -> bool| {
+            while goes_on() {
+                let first = n_acknowledged.load(Ordering::SeqCst);
+                let events = (first..first + 500).map(|n| json!({"type": "a.v1", "data": n}));
+                self.cluster.publish_all("t", events).unwrap();
+                n_acknowledged.fetch_add(500, Ordering::SeqCst);
+            }
+        };
+        let mut n_before = 0;
+        meanwhile([()], publish, || {
+            wait_until(PATIENCE, || sized(1_000, 200_000) <= n_acknowledged.load(Ordering::SeqCst));
+            n_before = n_acknowledged.load(Ordering::SeqCst);
+            work();
+        });
+        n_before
+    }
+
+    /// Every node of the new cluster has everything, and the services come back as the page says.
+    fn assert_is_back(&mut self, n_events: u64) {
+        becomes(PATIENCE, 3, || self.cluster.n_voters());
+        for node in NODES {
+            let events = self.cluster.at(&[node]).events("t");
+            println!("{node} has {} events, and {n_events} were acknowledged before", events.len());
+            assert!(n_events <= events.len() as u64);
+            assert!(
+                (0..).zip(&events).all(|(n, event)| event["offset"] == n && event["data"] == n)
+            );
+        }
+        assert_eq!(self.lag_and_dead_letters(), json!([0, 1]));
+        assert_eq!(self.cluster.list("scheduled ls").len(), 1);
+        wait_until(PATIENCE, || self.instance.log().contains("belongs to another cluster"));
+        self.instance = start_instance(&self.cluster, (self.port, &self.secret), "second.log");
+        self.assert_handled(2);
+        assert!(!self.instance.log().contains("welcome 1@"), "its position was lost");
+    }
+}
+
+fn start_instance(cluster: &Cluster, (port, secret): (u16, &str), log: &str) -> Process {
+    let mut command = Command::new(program_beside_binary("welcome"));
+    command
+        .env("TIDINGS_CONNECT", format!("127.0.0.1:{}", port + 2))
+        .env("TIDINGS_CREDENTIAL", secret.trim());
+    Process::start(command, cluster.folder.join(log))
+}
+
+/// The content of all files below a directory.
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    paths
+        .flat_map(|path| {
+            if path.is_dir() {
+                files(&path)
+            } else {
+                [(path.clone(), fs::read(path).unwrap())].into()
+            }
+        })
+        .collect()
+}
+
+fn flip_byte(path: &Path, at: u64) {
+    let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).unwrap(), [0]);
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[!byte[0]], at).and_then(|()| file.sync_all()).unwrap();
+}
+
+#[track_caller]
+fn problem(nodes: &impl Cli, kind: &str) -> Value {
+    eventually(PATIENCE, || {
+        let all = nodes.status()["problems"].take();
+        all.as_array().into_iter().flatten().find(|it| it["kind"] == kind).cloned().ok_or(all)
+    })
+}
+
+/// New nodes reuse ports, which another test could take meanwhile.
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn a_backup_under_load_brings_back_a_destroyed_cluster() {
+        let mut system = System::start();
+        let n_events = system
+            .under_load(|| commands("Back up").iter().for_each(|line| drop(system.run(line))));
+        system.cluster.run("kill n1 n2 n3");
+        NODES
+            .iter()
+            .for_each(|node| fs::remove_dir_all(system.cluster.file(node, "data")).unwrap());
+        commands("Restore a backup").iter().for_each(|line| drop(system.run(line)));
+        system.assert_is_back(n_events);
+
+        let failure = |words| system.cluster.command(words).try_text().unwrap_err();
+        assert_contains(&failure("backup backups"), "has backups of cluster");
+        assert_contains(&failure("restore backups --data lost"), "lost is not empty");
+        let (file, _) = files(&system.cluster.folder.join("backups/events")).pop_last().unwrap();
+        flip_byte(&file, 99);
+        for words in ["backup check backups", "restore backups --data other"] {
+            assert_contains(&failure(words), file.file_name().unwrap().to_str().unwrap());
+        }
+        assert_eq!(files(&system.cluster.folder.join("other")).len(), 1, "only its lock is left");
+    }
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn one_survivor_brings_back_a_cluster_that_has_lost_two_disks() {
+        let mut system = System::start();
+        system.under_load(|| ());
+        // A read waits until the node has every acknowledged event.
+        let n_events = system.cluster.at(&["n1"]).events("t").len() as u64;
+        system.cluster.run("kill n2 n3");
+        ["n2", "n3"]
+            .iter()
+            .for_each(|node| fs::remove_dir_all(system.cluster.file(node, "data")).unwrap());
+        wait_until(PATIENCE, || {
+            problem(&system.cluster, "unavailable").to_string().contains("tidings node recover")
+        });
+        system.cluster.run("kill n1");
+        let (old, mut before) = (system.cluster.folder.join("lost/cluster/n1"), None);
+        for line in commands("Recover from one surviving node") {
+            if line.contains("node recover") {
+                before.get_or_insert_with(|| files(&old));
+                assert_contains(&system.run(line), &n_events.to_string());
+            } else {
+                system.run(line);
+            }
+        }
+        system.assert_is_back(n_events);
+        assert!(before == Some(files(&old)), "the survivor's directory was changed");
+
+        system.cluster.run("kill n1");
+        let mut serve = system.cluster.serve("n1");
+        serve.env("TIDINGS_NODE__DATA_DIR", old.join("data"));
+        assert_contains(&serve.try_text().unwrap_err(), "the data directory belongs to cluster");
+        serve.env("TIDINGS_CLUSTER__CERTS", old.join("certs"));
+        let _old_node = Process::start(serve, system.cluster.folder.join("old.log"));
+        eventually(PATIENCE, || {
+            let nodes = system.cluster.at(&["n2"]).try_run("node ls")?;
+            let is_refused = nodes[0]["state"] != "up"
+                && nodes[0]["link_error"].to_string().contains("certificate");
+            is_refused.then_some(()).ok_or(nodes[0].to_string())
+        });
+    }
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn retention_is_set_for_each_topic_and_a_group_holds_back_only_its_own() {
+    let node = Node::started(tidings("serve"));
+    for topic in ["audit", "clicks", "orders"] {
+        node.run(&format!("topic create {topic}"));
+        node.post_events(topic, (0..10).map(|n| json!({"type": "a.v1", "data": n}))).unwrap();
+    }
+    commands("Keep events")
+        .iter()
+        .for_each(|line| drop(node.command(&line["tidings ".len()..]).text()));
+    let clicks = node.run("topic show clicks")["retention"].take();
+    assert_eq!((&clicks["age"], number(&clicks["bytes"])), (&json!("30d"), 10 << 30));
+    for (flags, error) in
+        [("--age 3mo", "months"), ("--age 0s", "at least 1s"), ("--bytes 10", "at least 1 MiB")]
+    {
+        assert_contains(&node.try_run(&format!("topic set clicks {flags}")).unwrap_err(), error);
+    }
+
+    let mut stuck = node.command("consume billing --topic orders -- sleep 600");
+    stuck.current_dir(node.folder.path());
+    let mut stuck = Process::start(stuck, node.folder.join("consumer.log"));
+    stuck.wait_until(PATIENCE, || node.try_run("group show billing").is_ok());
+    becomes(PATIENCE, 10, || {
+        number(&node.run("topic set clicks --age 1s --dry-run")["expired_events"])
+    });
+    assert_eq!(node.events("clicks").len(), 10);
+    node.run("topic set orders --age 1s");
+    node.run("topic set clicks --age 1s");
+    becomes(PATIENCE, 10, || number(&node.run("topic show clicks")["start"]));
+    assert_eq!(problem(&node, "retention_held_back")["command"], "tidings event orders@0");
+    assert_eq!([node.events("orders").len(), node.events("audit").len()], [10, 10]);
+    assert_eq!(node.get("/v1/topics/clicks/events?from=0").unwrap().status, 410);
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn a_node_finds_damage_that_nobody_reads() {
+    let mut serve = tidings("serve");
+    serve.env("TIDINGS_NODE__SCRUB_INTERVAL", "1s");
+    let node = Node::started(serve);
+    node.run("topic create t");
+    node.publish_megabytes(2).unwrap();
+    wait_until(PATIENCE, || {
+        !node.text("/metrics").contains("tidings_scrub_timestamp_seconds{node=\"n1\"} 0")
+    });
+    assert_eq!(node.status()["problems"], json!([]));
+    flip_byte(&node.data.join("log/0000000000000000.seg"), 500_000);
+    assert_contains(&problem(&node, "damaged")["error"].to_string(), "segment 0 is damaged");
+}
+
+mod manual {
+    use super::*;
+
+    fn disk_bytes(dir: &Path) -> u64 {
+        let entries = fs::read_dir(dir)
+            .unwrap()
+            .flatten()
+            .filter_map(|it| Some((it.path(), it.metadata().ok()?)));
+        entries.map(|(path, it)| if it.is_dir() { disk_bytes(&path) } else { it.len() }).sum()
+    }
+
+    /// An event of the quiet topic is in every part of the log.
+    #[test]
+    #[ignore = "it publishes 5 GiB"]
+    fn ten_events_outlive_a_busy_topic_a_restart_and_every_node() {
+        const NEWEST_SEGMENTS_BYTES: u64 = 512 << 20;
+        let cluster = Cluster::started(&[RELAXED, ("TIDINGS_RETENTION__BYTES", "512MiB")]);
+        cluster.run("topic create settings");
+        cluster.run("topic set settings --age forever");
+        for number in 0..10 {
+            cluster.run(&format!("publish settings {number} --type a.v1"));
+            cluster.publish_megabytes(sized(100, 540)).unwrap();
+        }
+        let expected = cluster.events("settings");
+        assert!(
+            expected.len() == 10
+                && (0..).zip(&expected).all(|(n, it)| it["offset"] == n && it["data"] == n)
+        );
+        let assert_small = |node: &str| {
+            eventually(PATIENCE, || {
+                let (retained, on_disk) = (
+                    number(&cluster.run("topic show t")["bytes"]),
+                    disk_bytes(&cluster.file(node, "data")),
+                );
+                println!("{node}: {} MiB on disk, {} MiB retained", on_disk >> 20, retained >> 20);
+                (on_disk <= retained * 3 / 2 + NEWEST_SEGMENTS_BYTES && retained < 600 << 20)
+                    .then_some(())
+                    .ok_or(on_disk)
+            });
+        };
+        NODES.into_iter().for_each(assert_small);
+        cluster.run("down");
+        cluster.run("up");
+        for old in NODES {
+            let new = cluster.add_node();
+            cluster.run(&format!("revive {new}"));
+            cluster.run(&format!("node replace {old} --with {new} --timeout 60s"));
+            assert_eq!(cluster.at(&[&new]).events("settings"), expected);
+            assert_small(&new);
+        }
+        println!("n4, n5 and n6 have the ten events at their offsets");
+    }
+}
