@@ -26,6 +26,9 @@ use tidings_types::limits::{
 };
 use tidings_types::offset::LogIndex;
 
+/// The shortest time between two checks of retention. Under load, each check finds events to trim.
+const RETENTION_CHECK_PAUSE: Duration = Duration::from_millis(200);
+
 /// The checkpoints of one replica.
 #[derive(Debug)]
 pub(crate) struct CheckpointSchedule {
@@ -44,6 +47,8 @@ pub(crate) struct CheckpointSchedule {
     kept: Vec<LogIndex>,
     /// When a leader last looked for a trim or a purge that is due.
     retention_checked_at: Option<Duration>,
+    /// The time from that check to the next check.
+    retention_check_after: Duration,
 }
 
 impl CheckpointSchedule {
@@ -57,22 +62,24 @@ impl CheckpointSchedule {
             purging: None,
             kept: Vec::new(),
             retention_checked_at: None,
+            retention_check_after: RETENTION_CHECK_INTERVAL,
         }
     }
 
     /// Whether a leader must look for a trim or a purge that is due.
     pub(crate) fn must_check_retention(&mut self, now: Duration) -> bool {
         let checked_at = self.retention_checked_at;
-        let is_due = checked_at.is_none_or(|at| at + RETENTION_CHECK_INTERVAL <= now);
+        let is_due = checked_at.is_none_or(|at| at + self.retention_check_after <= now);
         if is_due {
             self.retention_checked_at = Some(now);
+            self.retention_check_after = RETENTION_CHECK_INTERVAL;
         }
         is_due
     }
 
     /// The next check of retention does not wait for its interval.
     pub(crate) const fn check_retention_soon(&mut self) {
-        self.retention_checked_at = None;
+        self.retention_check_after = RETENTION_CHECK_PAUSE;
     }
 
     /// Whether a leader must propose a checkpoint now. Returns `true` only once for each.
@@ -190,6 +197,19 @@ mod tests {
         checkpoints.written(index(12), purged);
         assert_eq!(checkpoints.next_purge(purged, index(12)), Some(index(12)));
         assert!(checkpoints.is_due(index(14), CHECKPOINT_EVERY_BYTES, at(602)));
+    }
+
+    /// Each applied trim asks for another check, so without a pause a busy leader would propose trims in a loop.
+    #[test]
+    fn retention_is_checked_soon_after_a_change_but_not_at_once() {
+        let at = Duration::from_millis;
+        let mut checkpoints = CheckpointSchedule::new(&[], at(0));
+        assert!(checkpoints.must_check_retention(at(0)));
+        checkpoints.check_retention_soon();
+        assert!(!checkpoints.must_check_retention(at(199)));
+        assert!(checkpoints.must_check_retention(at(200)));
+        assert!(!checkpoints.must_check_retention(at(10_199)));
+        assert!(checkpoints.must_check_retention(at(10_200)));
     }
 
     /// One failed write must not end checkpoints, and must not lead to the next checkpoint at once.

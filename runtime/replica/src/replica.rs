@@ -23,7 +23,7 @@ use raft::eraftpb::{Entry, EntryType};
 use tidings_log::{DiskSpace, Reader, TailCut, TopicStarts};
 use tidings_state::{ScheduledEvent, StateMachine};
 use tidings_types::effect::{CommandReply, Effect};
-use tidings_types::id::{NodeId, Token};
+use tidings_types::id::{NodeId, Token, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::TICK;
 use tidings_types::offset::{LogIndex, Offset, Term};
@@ -63,6 +63,8 @@ pub struct Replica {
     retention: Retention,
     /// The purge that is due, but would delete scheduled events.
     held_purge: Option<LogIndex>,
+    /// The first scheduled event that the archive was last told to keep.
+    scheduled_start: Option<Offset>,
     reader: Reader,
     /// The term in which raft-rs has elected it.
     elected: Option<Term>,
@@ -95,6 +97,7 @@ impl Replica {
             clock: ClusterClock::new(applier.state().ts_ms(), now),
             retention: options.retention,
             held_purge: None,
+            scheduled_start: None,
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max),
             checkpoints,
@@ -288,6 +291,10 @@ impl Replica {
             self.consensus.hand_over_from_bad_disk();
         }
         self.snapshots.tick(&mut self.consensus, out);
+        // No Trim entry moves this start: it follows the events that become due.
+        if self.scheduled_start != self.state().retained_start(TopicId::SCHEDULED) {
+            self.trim_archive();
+        }
     }
 
     fn propose(&mut self, proposal: Proposal, now: StepTime, out: &mut Vec<Output>) {
@@ -518,7 +525,8 @@ impl Replica {
     }
 
     /// Tells the archive which events it need not keep.
-    fn trim_archive(&self) {
+    fn trim_archive(&mut self) {
+        self.scheduled_start = self.state().retained_start(TopicId::SCHEDULED);
         let starts = self.state().retained().map(|(topic, events)| (topic, events.start)).collect();
         self.reader
             .archive()
@@ -528,15 +536,11 @@ impl Replica {
     /// Takes the next step towards the purge that the state allows.
     fn purge(&mut self, now: StepTime, out: &mut Vec<Output>) {
         let (purged, _) = self.consensus.log().purged();
-        // A follower that is getting this snapshot needs the entries after it next.
-        let next = self
-            .checkpoints
-            .next_purge(purged, self.state().purged())
-            .filter(|_| !self.snapshots.is_sending());
-        let is_free = |index| {
-            !self.consensus.is_needed_by_follower(index)
-                || self.reader.space() != DiskSpace::Available
-        };
+        let next = self.checkpoints.next_purge(purged, self.state().purged());
+        // A follower that is getting a snapshot needs the entries after it next.
+        let is_needed =
+            |index| self.snapshots.is_sending() || self.consensus.is_needed_by_follower(index);
+        let is_free = |index| !is_needed(index) || self.reader.space() != DiskSpace::Available;
         if let Some(index) = next.filter(|&index| self.archive.covers(index) && is_free(index)) {
             let job = self.consensus.log_mut().purge(index);
             self.checkpoints.purge_started(job.id);
@@ -563,9 +567,10 @@ impl Replica {
         if !state.expired(&retention, now_ms).is_empty() {
             self.proposals.admit_own(Command::Trim { retention }, now.mono);
         }
-        let purge = state.due_purge(&retention, now_ms, self.is_disk_full());
-        self.held_purge = purge.filter(|&index| state.scheduled_before(index).next().is_some());
-        if let Some(index) = purge.filter(|_| self.held_purge.is_none()) {
+        let due = state.due_purge(&retention, now_ms, self.is_disk_full());
+        let possible = due.and_then(|index| state.possible_purge(index));
+        self.held_purge = due.filter(|_| due != possible);
+        if let Some(index) = possible {
             self.proposals.admit_own(Command::Purge { index }, now.mono);
         }
     }

@@ -64,6 +64,12 @@ impl StateMachine {
         due
     }
 
+    /// The last entry of the longest purge that ends at `last` or earlier, and deletes no scheduled event.
+    pub fn possible_purge(&self, last: LogIndex) -> Option<LogIndex> {
+        let ahead = self.checkpoints().filter(|&index| self.purged < index && index <= last);
+        ahead.take_while(|&index| self.scheduled_before(index).next().is_none()).last()
+    }
+
     /// The size of the entries between the last purge and a later point.
     fn size_up_to(&self, point: &PurgePoint) -> Size {
         let base = self.purge_points.get(self.purged);

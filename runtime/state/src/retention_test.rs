@@ -255,11 +255,13 @@ fn retained_events_are_copied_when_much_garbage_is_between_them() {
 #[test]
 fn scheduled_events_are_no_garbage() {
     let mut state = two_topics();
+    let earlier = checkpoint(&mut state);
     for _ in 0..20 {
         command(&mut state, Command::Schedule { records: section(OTHER, true) }).unwrap();
     }
     let index = checkpoint(&mut state);
-    assert_eq!(state.due_purge(&by_size(1), LATER_MS, true), None);
+    assert_ne!(state.due_purge(&by_size(1), LATER_MS, true), Some(index));
+    assert_eq!(state.possible_purge(index), Some(earlier));
     assert_eq!(command(&mut state, Command::Purge { index }), Err(Refused::PurgesScheduled));
 }
 
