@@ -157,6 +157,8 @@ impl Archive {
             let file = self.reader.shared.events().archive.files.containing(range.topic, last);
             let ArchiveName { first, .. } =
                 file.filter(|it| it.end == range.first && it.n_bytes < SMALL_FILE_BYTES)?;
+            // Trimmed events are left behind, or they would move from file to file for ever.
+            let first = first.max(self.reader.shared.events().archive.starts.of(range.topic));
             let before = self
                 .reader
                 .read_while(range.topic, first, usize::MAX, |block| block.end() <= range.first);

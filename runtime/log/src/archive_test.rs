@@ -120,6 +120,24 @@ fn trimmed_events_are_not_copied_and_their_files_are_removed() {
     assert_eq!(node.scrub(), [""; 0]);
 }
 
+#[test]
+fn trimmed_events_of_a_small_file_are_not_joined_with_newer_events() {
+    let mut node = Node::with_entries(1..200);
+    node.purge().unwrap();
+    let trim_quiet = |node: &Node, start| {
+        let starts = [(QUIET, Offset::new(start)), (BUSY, Offset::ZERO)].into();
+        node.log.reader().archive().trim(TopicStarts { starts, last_topic: BUSY });
+    };
+    trim_quiet(&node, 150);
+    node.publish(200..400);
+    node.purge().unwrap();
+    trim_quiet(&node, 199);
+    node.log.reader().archive().update(None).unwrap();
+    let read = node.log.reader().read(QUIET, Offset::ZERO, 1);
+    assert!(matches!(read, Err(ReadError::Purged { start, .. }) if start.get() == 150), "{read:?}");
+    assert_eq!(node.scrub(), [""; 0]);
+}
+
 /// After a restart, a replica may not have applied the entry yet that has trimmed the purged events.
 #[test]
 fn events_that_are_gone_do_not_end_a_copy() {
