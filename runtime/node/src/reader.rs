@@ -165,23 +165,35 @@ impl EventReader {
         read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let reader = self.shared.storage().reader.clone();
-        let failed = |error| read_error(self.topic_text(topic), error);
-        if self.shared.reads_inline {
-            return read(&reader).map_err(failed);
+        let result = if self.shared.reads_inline {
+            read(&reader)
+        } else {
+            let joined = self.shared.core.spawn_blocking(move || read(&reader)).await;
+            joined.map_err(|error| ReadError::Log { reason: error.to_string() })?
+        };
+        let mut retained_start = None;
+        if let Err(tidings_log::ReadError::Purged { .. }) = result {
+            let query = move |core: &Replica| core.state().retained_start(topic);
+            retained_start = self.commands.inspect_replica(query).await?;
         }
-        match self.shared.core.spawn_blocking(move || read(&reader)).await {
-            Ok(result) => result.map_err(failed),
-            Err(error) => Err(ReadError::Log { reason: error.to_string() }),
-        }
+        result.map_err(|error| read_error(self.topic_text(topic), retained_start, error))
     }
 }
 
-/// An event can be purged between the look at the state and the read.
-fn read_error(name: String, error: tidings_log::ReadError) -> ReadError {
+/// An event can be trimmed between the look at the state and the read. A retained event that this node lacks
+/// must not look deleted, because the reader would skip it although other nodes have it.
+fn read_error(
+    name: String,
+    retained_start: Option<Offset>,
+    error: tidings_log::ReadError,
+) -> ReadError {
     match error {
-        tidings_log::ReadError::Purged { offset, start } => {
-            ReadError::BelowStart { name, from: offset.get(), start: start.get() }
-        }
+        tidings_log::ReadError::Purged { offset, start } => match retained_start.unwrap_or(start) {
+            start if start <= offset => {
+                ReadError::Log { reason: format!("this node lacks the event {name}@{offset}") }
+            }
+            start => ReadError::BelowStart { name, from: offset.get(), start: start.get() },
+        },
         tidings_log::ReadError::Io { source, .. } if is_exhausted(&source) => {
             ReadError::OutOfDescriptors
         }
@@ -216,12 +228,14 @@ mod tests {
     #[test]
     fn purged_events_are_no_failure_of_the_log() {
         let (offset, start) = (Offset::new(3), Offset::new(7));
-        let error =
-            read_error("users".to_owned(), tidings_log::ReadError::Purged { offset, start });
+        let purged = || tidings_log::ReadError::Purged { offset, start };
+        let error = read_error("users".to_owned(), Some(start), purged());
         assert!(matches!(error, ReadError::BelowStart { from: 3, start: 7, .. }), "{error}");
+        let error = read_error("users".to_owned(), Some(offset), purged());
+        assert_eq!(error.to_string(), "log cannot be read: this node lacks the event users@3");
         let source = std::io::Error::other("no disk");
         let failed = tidings_log::ReadError::Io { what: "reading".to_owned(), source };
-        let error = read_error("users".to_owned(), failed);
+        let error = read_error("users".to_owned(), None, failed);
         assert_eq!(error.to_string(), "log cannot be read: reading failed: no disk");
     }
 }
