@@ -47,8 +47,16 @@ pub(crate) struct Args {
     #[arg(long)]
     full: bool,
     /// Bytes per second, so that the cluster keeps its speed; 0 for no limit
-    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_rate)]
     rate: u64,
+}
+
+/// A rate without a unit is a mistake that would let the backup take days.
+fn parse_rate(text: &str) -> Result<u64, String> {
+    match parse_size(text)? {
+        1..1_024 => Err("the rate must be at least 1KiB, or 0 for no limit".to_owned()),
+        rate => Ok(rate),
+    }
 }
 
 #[derive(Debug, Subcommand)]

@@ -82,6 +82,8 @@ pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
         ));
     }
     output.hint("offsets after this state are used again for new events; docs/backup.md shows how to grow to three nodes");
-    output
-        .next_here(&[&format!("tidings serve --data {}", shell_quote(&dir.display().to_string()))]);
+    let serve = format!("tidings serve --data {}", shell_quote(&dir.display().to_string()));
+    // `tidings up` continues with the data of a lone node only in this place.
+    let up = dir.ends_with(".tidings").then_some("tidings up -n 3");
+    output.next_here(&up.into_iter().chain([serve.as_str()]).collect::<Vec<_>>());
 }

@@ -57,7 +57,8 @@ pub(crate) fn run(
     let ends: BTreeMap<_, _> =
         survivor.topics().map(|topic| (topic.name.to_string(), topic.end.get())).collect();
     let result = json!({
-        "survivor": survivor.identity.node.to_string(), "term": survivor.term.get(), "index": survivor.index.get(),
+        "survivor": survivor.identity.node.to_string(), "old_cluster": survivor.identity.cluster.to_string(),
+        "term": survivor.term.get(), "index": survivor.index.get(),
         "uncommitted_entries": survivor.n_uncommitted, "newest_event": survivor.newest_stored_ms.map(time_text),
         "is_torn": survivor.is_torn, "halt_reason": survivor.halt_reason,
         "content": survivor.summary(), "ends": ends, "cluster": cluster,
@@ -89,8 +90,9 @@ fn is_within(inner: &Path, outer: &Path) -> bool {
 fn describe(survivor: &Survivor, ends: &BTreeMap<String, u64>) -> String {
     let Survivor { identity, term, index, n_uncommitted, .. } = survivor;
     let mut lines = vec![format!(
-        "{} ends with entry {index} of term {term}: {}",
+        "{} of cluster {} ends with entry {index} of term {term}: {}",
         identity.node,
+        identity.cluster,
         summary_text(&survivor.summary())
     )];
     lines.extend(

@@ -10,7 +10,9 @@ use tidings_types::name::TopicName;
 use tidings_types::retention::{FOREVER, TopicRetention};
 
 use crate::api::{Api, ApiResult, json, ok};
+use crate::error_codes;
 use crate::params::{DryRun, PathParams, QueryParams, topic};
+use crate::problem::Problem;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,54 +47,42 @@ const BYTES_MIN: u64 = 1 << 20;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Change {
-    age: Option<Age>,
-    bytes: Option<Size>,
+    age: Option<String>,
+    bytes: Option<String>,
     overrun: Option<Overrun>,
 }
 
-/// A duration, `forever`, or `default`.
-#[derive(Deserialize)]
-#[serde(try_from = "String")]
-struct Age(Option<Duration>);
-
-impl TryFrom<String> for Age {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        match text.as_str() {
-            "default" => Ok(Self(None)),
-            "forever" => Ok(Self(Some(FOREVER))),
-            text => match parse_duration(text)
-                .map_err(|why| format!("age {why}, nor `forever` or `default`"))?
-            {
-                age if age < AGE_MIN => {
-                    Err(format!("age must be at least {}", show_duration(AGE_MIN)))
-                }
-                age => Ok(Self(Some(age))),
-            },
-        }
+/// `None` for `default`.
+fn parse_age(text: &str) -> Result<Option<Duration>, Problem> {
+    let invalid = |why: String| {
+        let detail = format!("age takes a duration, `forever` or `default`: {why}");
+        Problem::new(error_codes::WRONG_SHAPE, detail)
+    };
+    match text {
+        "default" => Ok(None),
+        "forever" => Ok(Some(FOREVER)),
+        text => match parse_duration(text).map_err(invalid)? {
+            age if age < AGE_MIN => {
+                Err(invalid(format!("it must be at least {}", show_duration(AGE_MIN))))
+            }
+            age => Ok(Some(age)),
+        },
     }
 }
 
-/// A size, or `default`.
-#[derive(Deserialize)]
-#[serde(try_from = "String")]
-struct Size(Option<u64>);
-
-impl TryFrom<String> for Size {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        if text == "default" {
-            return Ok(Self(None));
-        }
-        match parse_size(&text).map_err(|why| format!("bytes {why}, nor `default`"))? {
-            n_bytes if n_bytes < BYTES_MIN => Err(format!(
-                "bytes must be at least {}; `default` removes the limit",
-                show_size(BYTES_MIN)
-            )),
-            n_bytes => Ok(Self(Some(n_bytes))),
-        }
+/// `None` for `default`.
+fn parse_bytes(text: &str) -> Result<Option<u64>, Problem> {
+    let invalid = |why: String| {
+        Problem::new(error_codes::WRONG_SHAPE, format!("bytes takes a size or `default`: {why}"))
+    };
+    match text {
+        "default" => Ok(None),
+        text => match parse_size(text).map_err(invalid)? {
+            n_bytes if n_bytes < BYTES_MIN => {
+                Err(invalid(format!("it must be at least {}", show_size(BYTES_MIN))))
+            }
+            n_bytes => Ok(Some(n_bytes)),
+        },
     }
 }
 
@@ -111,9 +101,11 @@ pub(crate) async fn change(
     request: Request,
 ) -> ApiResult {
     let (name, Change { age, bytes, overrun }) = (topic(name)?, api.read_json(request).await?);
+    let age = age.as_deref().map(parse_age).transpose()?;
+    let bytes = bytes.as_deref().map(parse_bytes).transpose()?;
     let change = |retention: &mut TopicRetention| {
-        retention.age = age.map_or(retention.age, |Age(age)| age);
-        retention.bytes = bytes.map_or(retention.bytes, |Size(bytes)| bytes);
+        retention.age = age.unwrap_or(retention.age);
+        retention.bytes = bytes.unwrap_or(retention.bytes);
         retention.drops = overrun.map_or(retention.drops, |overrun| overrun == Overrun::Drop);
     };
     ok(&api.admin().change_retention(&name, change, dry_run).await?)
