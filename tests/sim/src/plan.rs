@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidings_types::id::NodeId;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::retention::Retention;
@@ -290,7 +291,7 @@ impl Plan {
             shows_removals_by_epoch: false,
             has_broker: false,
             has_batches: self.workload.batching.is_some(),
-            first_instance: None,
+            first_instance: (0 < self.n_instances).then(|| NodeId::instance(1).get()),
         }
     }
 
