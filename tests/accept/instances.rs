@@ -107,9 +107,10 @@ fn an_instance_writes_no_file_shows_in_the_status_and_can_scale_from_zero() {
     println!("the node has listed the instance as ready after {:?}", began.elapsed());
     assert_eq!((&listed["program"], number(&listed["pid"])), (&json!("welcome"), first.pid()));
     bus.assert_greets(&first, 1);
-    // Permissions do not stop root, for whom the instance creates its empty temporary directory.
+    // Permissions do not stop root, for whom the instance creates its temporary directory with only a lock.
     for entry in fs::read_dir(&bus.read_only).unwrap() {
-        assert_eq!(fs::read_dir(entry.unwrap().path()).unwrap().count(), 0);
+        let files = fs::read_dir(entry.unwrap().path()).unwrap();
+        assert_eq!(files.map(|file| file.unwrap().file_name()).collect::<Vec<_>>(), ["LOCK"]);
     }
 
     becomes(PATIENCE, json!(["running", 8, ["i1"], "1.0"]), || {
