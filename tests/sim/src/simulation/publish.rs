@@ -6,6 +6,7 @@ use tidings_core::error::PublishError;
 use tidings_core::{Input, PublishedBatch};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
+use tidings_types::retention::Retention;
 use tidings_types::sync::section_bytes;
 use tidings_verify::history::HistoryEvent;
 
@@ -76,6 +77,11 @@ impl Calls {
 impl Simulation {
     /// Publishes one or more events at a random node.
     pub(crate) fn call(&mut self) {
+        // Retention may delete events before a group exists, and the checks expect them in every group.
+        let lacks_groups = self.admin.groups().len() < self.plan.groups.len();
+        if lacks_groups && self.plan.retention != Retention::FOREVER {
+            return self.call_later();
+        }
         let running = (0..self.nodes.len()).filter(|&at| {
             let node = self.node(at);
             node.running.is_some() && node.paused_until <= self.now_us
