@@ -40,10 +40,10 @@ struct System {
 impl System {
     fn start() -> Self {
         let cluster = Cluster::started(&[RELAXED]);
-        let port = cluster.at(&["n1"]).0[0].rsplit(':').next().unwrap().parse().unwrap();
+        let port = http_port(&cluster, "n1");
         let secret = cluster.command("credential create welcome --consume welcome=users").text();
         cluster.run("topic create users");
-        let instance = start_instance(&cluster, (port, &secret), "first.log");
+        let instance = start_instance(&cluster, &secret, "first.log");
         let mut consume = cluster.at(&NODES).command("consume copy --topic users -- sh -c");
         consume.arg("cat >>copied").current_dir(cluster.folder.path());
         let consumer = Process::start(consume, cluster.folder.join("consumer.log"));
@@ -122,17 +122,20 @@ impl System {
         assert_eq!(self.lag_and_dead_letters(), json!([0, 1]));
         assert_eq!(self.cluster.list("scheduled ls").len(), 1);
         wait_until(PATIENCE, || self.instance.log().contains("belongs to another cluster"));
-        self.instance = start_instance(&self.cluster, (self.port, &self.secret), "second.log");
+        self.instance = start_instance(&self.cluster, &self.secret, "second.log");
         self.assert_handled(2);
         assert!(!self.instance.log().contains("welcome 1@"), "its position was lost");
     }
 }
 
-fn start_instance(cluster: &Cluster, (port, secret): (u16, &str), log: &str) -> Process {
+fn http_port(cluster: &Cluster, node: &str) -> u16 {
+    cluster.at(&[node]).0[0].rsplit(':').next().unwrap().parse().unwrap()
+}
+
+fn start_instance(cluster: &Cluster, secret: &str, log: &str) -> Process {
+    let addresses = NODES.map(|node| format!("127.0.0.1:{}", http_port(cluster, node) + 2));
     let mut command = Command::new(program_beside_binary("welcome"));
-    command
-        .env("TIDINGS_CONNECT", format!("127.0.0.1:{}", port + 2))
-        .env("TIDINGS_CREDENTIAL", secret.trim());
+    command.env("TIDINGS_CONNECT", addresses.join(",")).env("TIDINGS_CREDENTIAL", secret.trim());
     Process::start(command, cluster.folder.join(log))
 }
 
@@ -223,7 +226,7 @@ mod alone {
         let mut serve = system.cluster.serve("n1");
         serve.env("TIDINGS_NODE__DATA_DIR", old.join("data"));
         assert_contains(&serve.try_text().unwrap_err(), "the data directory belongs to cluster");
-        serve.env("TIDINGS_CLUSTER__CERTS", old.join("certs"));
+        serve.env("TIDINGS_CLUSTER__CERTS", &old);
         let _old_node = Process::start(serve, system.cluster.folder.join("old.log"));
         eventually(PATIENCE, || {
             let nodes = system.cluster.at(&["n2"]).try_run("node ls")?;

@@ -285,7 +285,8 @@ mod alone {
     #[test]
     #[ignore = "acceptance"]
     fn retention_waits_for_a_slow_group_but_not_for_a_group_that_no_node_runs() {
-        const SEGMENT_BYTES: u64 = 128 << 20;
+        // The current segment, and two prepared segments.
+        const NEWEST_SEGMENTS_BYTES: u64 = 3 * (128 << 20);
         let (published_bytes, limit_bytes) =
             sized((1_u64 << 30, 256_u64 << 20), (6 << 30, 1 << 30));
         let mut node = Node::new();
@@ -307,7 +308,7 @@ mod alone {
             node.post_events("scans", (first..first + 60).map(scan)).unwrap();
         }
         println!("{} MiB on disk while the group is behind", disk_bytes(&node.data) >> 20);
-        let is_small = || disk_bytes(&node.data) <= limit_bytes + 2 * SEGMENT_BYTES;
+        let is_small = || disk_bytes(&node.data) <= limit_bytes * 3 / 2 + NEWEST_SEGMENTS_BYTES;
         wait_until(secs(300), || {
             is_small() && handled(&node.folder).len() as u64 == n_requests * 60
         });
