@@ -411,6 +411,7 @@ impl Dispatcher {
             | Effect::Lost { .. }
             | Effect::Missed { .. }
             | Effect::RetentionChanged
+            | Effect::Write(_)
             | Effect::TopicRemoved { .. }
             | Effect::Purge { .. } => {}
         }

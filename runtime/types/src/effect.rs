@@ -13,6 +13,7 @@ use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
 use crate::name::{GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
+use crate::store::StoreWrite;
 
 pub use crate::effect::refused::{OutcomeRefused, Refused};
 
@@ -109,6 +110,8 @@ pub enum Effect {
     RetentionChanged,
     /// Entries up to `index` may be deleted, once the archive has their retained events.
     Purge { index: LogIndex },
+    /// A change to the store. The replica has made it before other parts see this effect.
+    Write(StoreWrite),
 }
 
 /// The result of a producer's batch.

@@ -1,0 +1,64 @@
+//! Tables of the store, and the writes with which the state machine changes them.
+//!
+//! The store holds the replicated data that is too large for a checkpoint. The state machine only
+//! writes to it and never reads it. Every write replaces or deletes whole rows, so applying a part of
+//! the log a second time leads to the same rows.
+
+use bytes::Bytes;
+
+use crate::id::GroupId;
+
+/// A map from bytes to bytes, in the order of its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Table {
+    /// The state and the timers of each key of a stateful group.
+    State(GroupId),
+    /// The keys of a stateful group that have timers, by the time of their earliest timer.
+    Timers(GroupId),
+    /// The dead letters of a group.
+    DeadLetters(GroupId),
+    /// Scheduled events, by their time.
+    Scheduled,
+    /// Scheduled events, by their id.
+    ScheduledIds,
+}
+
+impl Table {
+    /// The bytes that stand before each key of this table in files. They are persisted.
+    pub const fn prefix(self) -> [u8; 5] {
+        let (kind, owner) = match self {
+            Self::State(group) => (1, group.get()),
+            Self::Timers(group) => (2, group.get()),
+            Self::DeadLetters(group) => (3, group.get()),
+            Self::Scheduled => (4, 0),
+            Self::ScheduledIds => (5, 0),
+        };
+        let [a, b, c, d] = owner.to_be_bytes();
+        [kind, a, b, c, d]
+    }
+}
+
+/// The keys from `start` up to, but not including, `end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyRange {
+    pub start: Bytes,
+    /// `None`: up to the end of the table.
+    pub end: Option<Bytes>,
+}
+
+impl KeyRange {
+    /// The whole table.
+    pub const ALL: Self = Self { start: Bytes::new(), end: None };
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.start <= key && self.end.as_ref().is_none_or(|end| key < &end[..])
+    }
+}
+
+/// A change to a table. Its bytes may share the memory of a whole log entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StoreWrite {
+    Put { table: Table, key: Bytes, value: Bytes },
+    Delete { table: Table, key: Bytes },
+    DeleteRange { table: Table, keys: KeyRange },
+}
