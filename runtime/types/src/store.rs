@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use crate::id::GroupId;
+use crate::id::{GroupId, TopicId};
 
 /// A map from bytes to bytes, in the order of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,10 +17,10 @@ pub enum Table {
     Timers(GroupId),
     /// The dead letters of a group.
     DeadLetters(GroupId),
-    /// Scheduled events, by their time.
-    Scheduled,
-    /// Scheduled events, by their id.
-    ScheduledIds,
+    /// The scheduled events of a topic, by their time.
+    Scheduled(TopicId),
+    /// The scheduled events of a topic, by their id.
+    ScheduledIds(TopicId),
 }
 
 impl Table {
@@ -30,8 +30,8 @@ impl Table {
             Self::State(group) => (1, group.get()),
             Self::Timers(group) => (2, group.get()),
             Self::DeadLetters(group) => (3, group.get()),
-            Self::Scheduled => (4, 0),
-            Self::ScheduledIds => (5, 0),
+            Self::Scheduled(topic) => (4, topic.get()),
+            Self::ScheduledIds(topic) => (5, topic.get()),
         };
         let [a, b, c, d] = owner.to_be_bytes();
         [kind, a, b, c, d]
