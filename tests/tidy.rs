@@ -9,12 +9,13 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 21] = [
+const LAYERS: [(&str, &str); 22] = [
     ("runtime/types", "tidings-types"),
     ("runtime/api", "tidings-api"),
     ("cluster-config", "tidings-config"),
     ("runtime/resources", "tidings-resources"),
     ("runtime/log", "tidings-log"),
+    ("runtime/store", "tidings-store"),
     ("runtime/state", "tidings-state"),
     ("runtime/replica", "tidings-replica"),
     ("runtime/backup", "tidings-backup"),
@@ -118,7 +119,7 @@ fn crates_use_only_those_below() {
     // The fuzz targets may use every crate.
     for folder in crate_folders().into_iter().filter(|folder| folder != "tests/fuzz") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
-        let cores = ["types", "verify", "log", "state", "replica", "core"];
+        let cores = ["types", "verify", "log", "store", "state", "replica", "core"];
         let below: Vec<_> = match rank {
             None if folder == "tests/sim" => LAYERS
                 .map(|(_, package)| package)

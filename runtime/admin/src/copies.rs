@@ -143,7 +143,7 @@ impl Admin {
         let event = only_event(forced.records.clone().into());
         let origin = event.as_ref().and_then(Event::origin);
         let (Some(store), Some(target), Some(event), Some(origin)) =
-            (self.node.store(), target, event, origin)
+            (self.node.topic_store(), target, event, origin)
         else {
             return Ok(());
         };
@@ -160,6 +160,6 @@ impl Admin {
     }
 
     fn dead_letter_topic(&self, copy: &TopicName) -> Option<TopicName> {
-        self.node.store()?.dead_letter_topic(copy)
+        self.node.topic_store()?.dead_letter_topic(copy)
     }
 }

@@ -81,7 +81,9 @@ impl Node {
         while let Some(output) = outputs.pop_front() {
             let input = match output {
                 Output::Write(job) => Input::Persisted(self.writer.write(vec![job]).unwrap()),
-                Output::Run(task) => task.run(&self.disk, &self.replica.reader()).0,
+                Output::Run(task) => {
+                    task.run(&self.disk, &self.replica.reader(), self.replica.store()).0
+                }
                 _ => continue,
             };
             let mut out = Vec::new();

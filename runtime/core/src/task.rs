@@ -3,6 +3,7 @@
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Reader};
 use tidings_replica::{self as replica, DiskTask, Written};
+use tidings_store::{Store, StoreError};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::Event;
 use tidings_types::offset::Offset;
@@ -11,7 +12,7 @@ use tracing::error;
 /// A piece of disk work. No two tasks of one kind run at the same time, except for reads of events.
 #[derive(Debug)]
 pub enum Task {
-    /// Write a checkpoint, a snapshot or the archive, or read for a follower.
+    /// Write a checkpoint, a snapshot, the archive or the store, or read for a follower.
     Replica(DiskTask),
     /// Read events for a group that is behind the events in memory.
     ReadEvents(EventRead),
@@ -65,10 +66,22 @@ impl TaskResult {
     pub const fn is_ok(&self) -> bool {
         !matches!(
             self.0,
-            Done::Replica(_, Some(Written::Checkpoint(Err(_)) | Written::Archive(Err(_))))
-                | Done::EventsRead(_, ReadResult::Failed(_))
+            Done::Replica(
+                _,
+                Some(
+                    Written::Checkpoint(Err(_)) | Written::Archive(Err(_)) | Written::Store(Err(_))
+                )
+            ) | Done::EventsRead(_, ReadResult::Failed(_))
                 | Done::ScheduledRead(ReadScheduled { has_failed: true, .. })
         )
+    }
+
+    /// The error after which the driver must end the process, and must not pass this result on.
+    pub const fn fatal_error(&self) -> Option<&StoreError> {
+        match self.written() {
+            Some(Written::Store(Err(error @ StoreError::SyncFailed { .. }))) => Some(error),
+            _ => None,
+        }
     }
 
     /// The outcome of a task that writes.
@@ -83,10 +96,10 @@ impl TaskResult {
 impl Task {
     /// Runs the task, which can take a long time. After an error, the process tries again. The
     /// reader logs and remembers every read that fails because of damage.
-    pub fn run(self, disk: &dyn Disk, reader: &Reader) -> TaskResult {
+    pub fn run(self, disk: &dyn Disk, reader: &Reader, store: &Store) -> TaskResult {
         TaskResult(match self {
             Self::Replica(task) => {
-                let (input, written) = task.run(disk, reader);
+                let (input, written) = task.run(disk, reader, store);
                 Done::Replica(input, written)
             }
             Self::ReadEvents(read) => {

@@ -10,6 +10,7 @@ use crate::checkpoint;
 use crate::damage::Read;
 use crate::entry::Entry;
 use crate::error::ReadError;
+use crate::page_file::{self, PageFile};
 use crate::reader::Reader;
 use crate::verify::checkpoint_failed;
 
@@ -95,6 +96,20 @@ impl Reader {
         })
     }
 
+    /// Fills the buffer with pages of the store's file, blocking on the disk.
+    ///
+    /// # Errors
+    /// If a page is damaged or cannot be read.
+    pub fn read_store(
+        &self,
+        pages: &PageFile,
+        buffer: &mut [u8],
+        at: u64,
+    ) -> Result<(), ReadError> {
+        let read = Read::Store { at, n_bytes: buffer.len() };
+        pages.read_at(buffer, at).inspect_err(|error| self.shared.failed_reads.add(read, error))
+    }
+
     /// Whether a read has failed and has not succeeded since. Does not block.
     pub fn is_damaged(&self) -> bool {
         self.shared.failed_reads.is_damaged()
@@ -133,6 +148,7 @@ impl Reader {
             Read::ArchiveFile { name } => self.verify_archive_file(name),
             Read::Frames { from } => self.verify_frames(from).map(drop),
             Read::Retained { topic, end } => self.verify_retained(topic, end),
+            Read::Store { at, n_bytes } => page_file::verify(self.disk(), at, n_bytes),
         }
     }
 

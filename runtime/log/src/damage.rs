@@ -33,6 +33,7 @@ pub(crate) enum Read {
     ArchiveFile { name: ArchiveName },
     Frames { from: Position },
     Retained { topic: TopicId, end: Offset },
+    Store { at: u64, n_bytes: usize },
 }
 
 impl fmt::Display for Read {
@@ -47,6 +48,7 @@ impl fmt::Display for Read {
             Self::ArchiveFile { name } => write!(f, "archive {name}"),
             Self::Frames { from } => write!(f, "frames {from}"),
             Self::Retained { topic, end } => write!(f, "retained {} {end}", topic.get()),
+            Self::Store { at, n_bytes } => write!(f, "store {at} {n_bytes}"),
         }
     }
 }
@@ -74,6 +76,9 @@ impl Read {
                 topic: TopicId::new(topic.parse().ok()?),
                 end: Offset::new(end.parse().ok()?),
             },
+            ["store", at, n_bytes] => {
+                Self::Store { at: at.parse().ok()?, n_bytes: n_bytes.parse().ok()? }
+            }
             _ => return None,
         })
     }
@@ -158,6 +163,7 @@ fn is_damage(error: &ReadError) -> bool {
         | ReadError::DamagedIndex { .. }
         | ReadError::DamagedCheckpoint { .. }
         | ReadError::DamagedArchive { .. }
+        | ReadError::DamagedStore { .. }
         | ReadError::Missing { .. } => true,
         ReadError::Purged { .. } => false,
         ReadError::Io { source, .. } => !matches!(
@@ -213,6 +219,7 @@ mod tests {
             Read::ArchiveFile { name },
             Read::Frames { from: Position::new(8) },
             retained,
+            Read::Store { at: 4096, n_bytes: 8192 },
         ] {
             assert_eq!(Read::parse(&read.to_string()), Some(read));
         }

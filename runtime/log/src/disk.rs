@@ -81,6 +81,9 @@ pub trait File: Send + Sync {
     /// Length of the file.
     fn len_bytes(&self) -> io::Result<u64>;
 
+    /// Cuts the file, or extends it with zeros.
+    fn set_len(&self, n_bytes: u64) -> io::Result<()>;
+
     /// Extends an empty file with reserved space that reads as zeros, without writing them. `false`: the file
     /// system cannot do that, and the file is unchanged.
     fn allocate(&self, _n_bytes: u64) -> io::Result<bool> {

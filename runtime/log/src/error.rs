@@ -120,6 +120,8 @@ pub enum ReadError {
     DamagedCheckpoint { index: LogIndex, why: &'static str },
     #[error("archive/{name} is damaged: {why}")]
     DamagedArchive { name: ArchiveName, why: String },
+    #[error("store/rows.redb is damaged: {why}")]
+    DamagedStore { why: String },
     #[error("the archive lacks the events of {topic} from offset {first} to before {end}")]
     Missing { topic: TopicId, first: Offset, end: Offset },
     #[error("offset {offset} was purged; the topic starts at {start}")]
@@ -136,6 +138,7 @@ impl ReadError {
             | Self::DamagedIndex { .. }
             | Self::DamagedCheckpoint { .. }
             | Self::DamagedArchive { .. }
+            | Self::DamagedStore { .. }
             | Self::Missing { .. } => RetryClass::Never,
             Self::Purged { .. } => RetryClass::AfterRefresh,
             Self::Io { .. } => RetryClass::SameRequest,

@@ -26,6 +26,8 @@ mod queue;
 
 pub mod small_file;
 
+pub mod page_file;
+
 pub mod identity;
 
 pub mod damage_marker;

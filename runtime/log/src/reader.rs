@@ -39,6 +39,11 @@ impl Reader {
         Self { shared }
     }
 
+    /// The data directory.
+    pub fn disk(&self) -> &dyn crate::disk::Disk {
+        &*self.shared.disk
+    }
+
     /// Reads from memory without blocking. The first block contains the event at `from`, even if it
     /// exceeds `max_bytes`.
     pub fn read_tail(&self, topic: TopicId, from: Offset, max_bytes: usize) -> TailRead {

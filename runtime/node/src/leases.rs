@@ -148,7 +148,7 @@ impl Leases {
     ) -> Result<GroupId, LeaseError> {
         let (node, Interest { topics, types }) = (&self.node, interest);
         let is_at_broker =
-            |it: &&TopicName| node.store().is_some_and(|s| s.address_of(it).is_some());
+            |it: &&TopicName| node.topic_store().is_some_and(|s| s.address_of(it).is_some());
         if let Some(topic) = topics.iter().find(is_at_broker) {
             return Err(LeaseError::AtBroker { topic: topic.clone() });
         }

@@ -52,6 +52,7 @@ pub(crate) struct Metrics {
     pub(crate) publish_seconds: Histogram,
     pub(crate) commit_seconds: Histogram,
     pub(crate) fsync_seconds: Histogram,
+    pub(crate) store_flush_seconds: Histogram,
     pub(crate) timer_delay_seconds: Histogram,
     pub(crate) log_bytes: Gauge,
     pub(crate) scrubbed_at: Gauge,
@@ -91,6 +92,7 @@ impl Metrics {
             publish_seconds: duration_histogram(),
             commit_seconds: duration_histogram(),
             fsync_seconds: duration_histogram(),
+            store_flush_seconds: duration_histogram(),
             timer_delay_seconds: duration_histogram(),
             log_bytes: Gauge::default(),
             scrubbed_at: Gauge::default(),
@@ -148,6 +150,8 @@ impl Metrics {
         r.register("commit_duration_seconds", text, self.commit_seconds.clone());
         let text = "One write of the log and its fdatasync";
         r.register("fsync_duration_seconds", text, self.fsync_seconds.clone());
+        let text = "One flush of the store's write buffer to its file";
+        r.register("store_flush_duration_seconds", text, self.store_flush_seconds.clone());
         r.register("log_bytes", "Bytes of the log and the archive on disk", self.log_bytes.clone());
         r.register(
             "scrub_timestamp_seconds",

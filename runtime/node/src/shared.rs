@@ -13,6 +13,7 @@ use tidings_core::Leader;
 use tidings_core::producer::OpenBatches;
 use tidings_link::Carrier;
 use tidings_log::{Disk, Identity, Reader};
+use tidings_store::Store;
 use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::{GroupName, GroupOwner};
@@ -78,6 +79,8 @@ pub(crate) struct Shared {
     pub(crate) checkpoint_error: Mutex<Option<String>>,
     /// Why the last change of the archive has failed.
     pub(crate) archive_error: Mutex<Option<String>>,
+    /// Why the last write to the store has failed.
+    pub(crate) store_error: Mutex<Option<String>>,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) metrics: Arc<Metrics>,
@@ -112,10 +115,11 @@ pub(crate) struct Shared {
     pub(crate) blockage: Mutex<Blockage>,
 }
 
-/// The log of a node.
+/// The log and the store of a node.
 pub(crate) struct Storage {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) reader: Reader,
+    pub(crate) store: Store,
 }
 
 /// Takes a request of another node and gives the response. An empty response declines the request.

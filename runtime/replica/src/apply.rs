@@ -1,4 +1,4 @@
-//! Applier: applies committed entries to the state machine, the event index and cluster time.
+//! Applier: applies committed entries to the state machine, the store, the event index and cluster time.
 //!
 //! The same code replays the log at the start, and applies new entries afterwards. Only the use of
 //! the effects differs.
@@ -6,10 +6,12 @@
 use bytes::Bytes;
 use tidings_log::Log;
 use tidings_state::StateMachine;
+use tidings_store::Store;
 use tidings_types::effect::Effect;
-use tidings_types::layout::Malformed;
 use tidings_types::layout::entry::stored_ms;
 use tidings_types::offset::{LogIndex, Term};
+
+use crate::interface::Damage;
 
 /// The state machine, and the effects of the current step.
 pub(crate) struct Applier {
@@ -18,14 +20,19 @@ pub(crate) struct Applier {
     term: Term,
     /// The last applied entry that did more than request a checkpoint.
     changed: LogIndex,
+    store: Store,
+    /// The last applied entry that has written to the store.
+    last_write: LogIndex,
     effects: Vec<Effect>,
 }
 
 impl Applier {
-    /// Continues from the state of a checkpoint, or from an empty one.
-    pub(crate) fn new(state: StateMachine, term: Term) -> Self {
+    /// Continues from the state of a checkpoint, or from an empty one. The store must have the writes up to
+    /// `last_write`.
+    pub(crate) fn new(state: StateMachine, term: Term, last_write: LogIndex, store: Store) -> Self {
         let changed = state.applied();
-        Self { state, term, changed, effects: Vec::new() }
+        store.apply((changed, term), []);
+        Self { state, term, changed, store, last_write, effects: Vec::new() }
     }
 
     /// Applies an entry and returns its effects. A membership change has no data.
@@ -34,9 +41,13 @@ impl Applier {
         (index, term): (LogIndex, Term),
         data: &Bytes,
         log: &mut Log,
-    ) -> Result<&[Effect], Malformed> {
+    ) -> Result<&[Effect], Damage> {
+        let (newest, newest_term) = self.store.newest();
+        if index == newest && term != newest_term {
+            return Err(Damage::StoreAhead { index });
+        }
         let n_before = self.effects.len();
-        self.state.apply(index, data, &mut self.effects)?;
+        self.state.apply(index, data, &mut self.effects).map_err(|_| Damage::BadEntry { index })?;
         self.term = term;
         let mut has_changed = !data.is_empty();
         let effects = self.effects.get(n_before..).unwrap_or_default();
@@ -46,9 +57,15 @@ impl Applier {
                 // A checkpoint command is normally alone in its entry. If it is not, one checkpoint
                 // may be late.
                 Effect::Checkpoint => has_changed = effects.len() > 2,
+                Effect::Write(_) => self.last_write = index,
                 _ => {}
             }
         }
+        let writes = effects.iter().filter_map(|effect| match effect {
+            Effect::Write(write) => Some(write),
+            _ => None,
+        });
+        self.store.apply((index, term), writes);
         if has_changed {
             self.changed = index;
         }
@@ -68,6 +85,11 @@ impl Applier {
     /// Index and term of the last applied entry.
     pub(crate) const fn applied(&self) -> (LogIndex, Term) {
         (self.state.applied(), self.term)
+    }
+
+    /// The last applied entry that has written to the store.
+    pub(crate) const fn last_write(&self) -> LogIndex {
+        self.last_write
     }
 
     /// The last entry that makes a new checkpoint useful.

@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use tidings_log::{Checkpoint, Disk, Reader, checkpoint};
+use tidings_store::{Store, StoreError};
 
 use crate::interface::{DiskTask, Input};
 
@@ -14,12 +15,14 @@ pub enum Written {
     Checkpoint(Result<(), String>),
     /// The archive was changed, or the text of the error.
     Archive(Result<(), String>),
+    /// The store was written. After [`StoreError::SyncFailed`], the driver must end the process.
+    Store(Result<(), StoreError>),
 }
 
 impl DiskTask {
     /// Runs the task, blocking on the disk. Returns the input for the replica, and the outcome if the task
     /// writes. The reader logs and remembers every read that fails because of damage.
-    pub fn run(self, disk: &dyn Disk, reader: &Reader) -> (Input, Option<Written>) {
+    pub fn run(self, disk: &dyn Disk, reader: &Reader, store: &Store) -> (Input, Option<Written>) {
         match self {
             Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
                 let made = Checkpoint { index, term, consensus, state: state.encode(), local };
@@ -29,6 +32,10 @@ impl DiskTask {
                     Err(_) => Input::CheckpointFailed { index },
                 };
                 (input, Some(Written::Checkpoint(outcome(written))))
+            }
+            Self::FlushStore => {
+                let flushed = store.flush();
+                (Input::StoreFlushed { is_ok: flushed.is_ok() }, Some(Written::Store(flushed)))
             }
             Self::WriteSnapshot { checkpoint: snapshot } => {
                 let (index, written) =

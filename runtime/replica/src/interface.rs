@@ -59,6 +59,8 @@ pub enum Input {
     /// The checkpoint of [`DiskTask::WriteCheckpoint`] could not be written. There will be another
     /// checkpoint.
     CheckpointFailed { index: LogIndex },
+    /// [`DiskTask::FlushStore`] has ended.
+    StoreFlushed { is_ok: bool },
     /// The result of [`DiskTask::ReadCheckpoint`].
     CheckpointRead {
         index: LogIndex,
@@ -175,6 +177,8 @@ pub enum DiskTask {
         /// [`tidings_log::checkpoint::write_keeping`].
         keep: Vec<LogIndex>,
     },
+    /// Call [`tidings_store::Store::flush`]. Reply with [`Input::StoreFlushed`]. One at a time.
+    FlushStore,
     /// Read a part of a checkpoint file with [`tidings_log::Reader::read_snapshot`].
     /// It returns as [`Input::CheckpointRead`]. One read at a time.
     ReadCheckpoint {
@@ -203,8 +207,10 @@ pub enum ProposeRefused {
     /// Another replica leads, or there is no leader.
     #[error("this replica does not lead")]
     NotLeader,
-    /// Too many bytes are uncommitted.
-    #[error("more than {SHARD_UNCOMMITTED_BYTES_MAX} bytes are uncommitted")]
+    /// Too many bytes are uncommitted, or wait for a flush of the store.
+    #[error(
+        "more than {SHARD_UNCOMMITTED_BYTES_MAX} bytes are uncommitted, or the store is behind"
+    )]
     Busy,
     /// There is no disk space for another segment.
     #[error("disk full")]
@@ -260,6 +266,12 @@ pub enum Damage {
          its directory was wiped"
     )]
     Wiped { peer: NodeId },
+    /// The store has the writes of a committed entry that the log has lost.
+    #[error(
+        "the store of this node has rows of an entry {index} that the log of the cluster does not \
+         have: the log is an old copy, or has lost data"
+    )]
+    StoreAhead { index: LogIndex },
     /// A committed entry is malformed.
     #[error("committed entry {index} is malformed")]
     BadEntry { index: LogIndex },
@@ -269,7 +281,7 @@ impl Damage {
     /// Whether acknowledged data is lost. Otherwise another version of the program may be able to
     /// read the log.
     pub const fn is_loss(&self) -> bool {
-        matches!(self, Self::TailLost { .. } | Self::Forked { .. } | Self::Wiped { .. })
+        !matches!(self, Self::BadEntry { .. })
     }
 
     /// Whether and how the caller can retry.

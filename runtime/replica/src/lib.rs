@@ -61,6 +61,8 @@ mod proposal_queue;
 
 mod checkpoint_schedule;
 
+mod flush_schedule;
+
 mod archive_schedule;
 
 mod apply;

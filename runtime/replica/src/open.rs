@@ -11,6 +11,7 @@ use raft::eraftpb::EntryType;
 use thiserror::Error;
 use tidings_log::{Checkpoint, Entry, HardState, Log, ReadError, Replay};
 use tidings_state::StateMachine;
+use tidings_store::{Store, StoreError};
 use tidings_types::id::NodeId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::entry::EntryData;
@@ -19,6 +20,7 @@ use tidings_types::retry::RetryClass;
 
 use crate::apply::Applier;
 use crate::history::is_chained;
+use crate::interface::Damage;
 use crate::membership::{self, MembershipChange};
 use crate::storage::{self, ConsensusState, RaftStorage};
 use crate::wire;
@@ -46,6 +48,18 @@ pub enum OpenError {
     /// The entries cannot be read.
     #[error("cannot replay the log: {0}")]
     Read(#[from] ReadError),
+    /// The store cannot be opened.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The store lacks writes that no replay would repeat.
+    #[error(
+        "the store has the rows up to entry {flushed}, but the checkpoint needs the rows up to entry \
+         {needed}: store/rows.redb is missing or an old copy; replace this node"
+    )]
+    StoreBehind { flushed: LogIndex, needed: LogIndex },
+    /// A committed entry is malformed, or contradicts the store.
+    #[error("{0}; replace this node")]
+    Damaged(#[from] Damage),
     /// The log has fewer entries than were committed.
     #[error("the log ends at entry {last}, but entry {commit} was committed; replace this node")]
     LogTooShort {
@@ -74,7 +88,10 @@ impl OpenError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::Read(error) => error.retry(),
+            Self::Store(error) => error.retry(),
             Self::State(_)
+            | Self::StoreBehind { .. }
+            | Self::Damaged(_)
             | Self::Malformed(_)
             | Self::LogTooShort { .. }
             | Self::BrokenChain { .. }
@@ -99,10 +116,11 @@ fn check(entry: &Entry) -> Result<(), Malformed> {
 pub(crate) fn open(
     node: NodeId,
     recovered: RecoveredLog,
+    store: &Store,
 ) -> Result<(RaftStorage, Applier), OpenError> {
     let RecoveredLog { mut log, checkpoint, hard_state, purged, replay } = recovered;
-    let (mut applier, state) = start(log.first_voters(), checkpoint.as_ref())?;
-    let ConsensusState { mut conf, mut removed, mut history } = state;
+    let (mut applier, state) = start(log.first_voters(), checkpoint.as_ref(), store)?;
+    let ConsensusState { mut conf, mut removed, mut history, last_write } = state;
     history.begin_with(node, log.first_voters());
     let (started_at, _) = applier.applied();
     // A purge refers to a checkpoint, so everything up to it was committed.
@@ -152,15 +170,17 @@ pub(crate) fn open(
     let term = hard_state.term.max(purged.1).max(Term::new(1));
     let vote = hard_state.vote.filter(|_| term == hard_state.term.max(Term::new(1)));
     let hard_state = storage::hard_state(term, vote, commit);
-    Ok((RaftStorage::new(log, ConsensusState { conf, removed, history }, hard_state), applier))
+    let state = ConsensusState { conf, removed, history, last_write };
+    Ok((RaftStorage::new(log, state, hard_state), applier))
 }
 
 fn start(
     first_voters: &[NodeId],
     checkpoint: Option<&Checkpoint>,
+    store: &Store,
 ) -> Result<(Applier, ConsensusState), OpenError> {
     let Some(checkpoint) = checkpoint else {
-        let applier = Applier::new(StateMachine::new(), Term::ZERO);
+        let applier = Applier::new(StateMachine::new(), Term::ZERO, LogIndex::ZERO, store.clone());
         let conf = membership::of_voters(first_voters);
         return Ok((applier, ConsensusState { conf, ..ConsensusState::default() }));
     };
@@ -174,7 +194,11 @@ fn start(
     if consensus.conf.voters.is_empty() {
         consensus.conf = membership::of_voters(first_voters);
     }
-    Ok((Applier::new(state, checkpoint.term), consensus))
+    let (flushed, needed) = (store.flushed(), consensus.last_write);
+    if flushed < needed {
+        return Err(OpenError::StoreBehind { flushed, needed });
+    }
+    Ok((Applier::new(state, checkpoint.term, needed, store.clone()), consensus))
 }
 
 #[cfg(test)]
@@ -204,6 +228,10 @@ mod tests {
         (recovered, opened.writer)
     }
 
+    fn empty_store() -> Store {
+        Store::open(recovered(&MemoryDisk::new()).0.log.reader()).unwrap()
+    }
+
     /// An entry of another program version must be refused when the replica opens, even if it is
     /// not committed yet. Otherwise the replica would fail later. The test writes an unknown kind,
     /// a malformed entry and a malformed membership change, all uncommitted.
@@ -218,7 +246,7 @@ mod tests {
             let entry = Entry { index, term, kind, data: Bytes::from_static(data) };
             writer.write(vec![first.log.append(vec![entry], None)]).unwrap();
             let (second, _) = recovered(&disk);
-            let opened = open(NodeId::new(1), second);
+            let opened = open(NodeId::new(1), second, &empty_store());
             assert_eq!(opened.is_ok(), is_known, "kind {kind}");
             assert!(is_known || matches!(opened, Err(OpenError::Malformed(_))));
         }
@@ -237,7 +265,7 @@ mod tests {
             let disk = MemoryDisk::new();
             let (mut written, mut writer) = recovered(&disk);
             writer.write(vec![written.log.append(entries.into(), None)]).unwrap();
-            let opened = open(NodeId::new(1), recovered(&disk).0);
+            let opened = open(NodeId::new(1), recovered(&disk).0, &empty_store());
             assert_eq!(opened.is_ok(), is_chained);
             assert!(is_chained || matches!(opened, Err(OpenError::BrokenChain { .. })));
         }
@@ -247,13 +275,16 @@ mod tests {
     #[test]
     fn checkpoint_of_another_entry_is_refused() {
         let (index, term) = (LogIndex::new(7), Term::new(1));
-        let mut consensus =
-            membership::encode(&membership::of_voters(&[NodeId::new(1)]), &BTreeSet::new());
-        History::default().encode(0, &mut consensus);
+        let members = (&membership::of_voters(&[NodeId::new(1)]), &BTreeSet::new());
+        let history = (&History::default(), LogIndex::ZERO);
+        let consensus = ConsensusState::encode(members, history, LogIndex::ZERO);
         let (state, local) = (StateMachine::new().encode(), Vec::new());
         let checkpoint = Checkpoint { index, term, consensus, state, local };
-        assert!(matches!(start(&[], Some(&checkpoint)), Err(OpenError::Malformed(_))));
+        assert!(matches!(
+            start(&[], Some(&checkpoint), &empty_store()),
+            Err(OpenError::Malformed(_))
+        ));
         let checkpoint = Checkpoint { index: LogIndex::ZERO, ..checkpoint };
-        assert!(start(&[], Some(&checkpoint)).is_ok());
+        assert!(start(&[], Some(&checkpoint), &empty_store()).is_ok());
     }
 }

@@ -1,7 +1,9 @@
 //! Replica options: node id, timeouts and limits.
 
 use tidings_types::id::NodeId;
-use tidings_types::limits::{SHARD_UNCOMMITTED_BYTES_MAX, TAIL_PINNED_BYTES_MAX};
+use tidings_types::limits::{
+    SHARD_UNCOMMITTED_BYTES_MAX, STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES, TAIL_PINNED_BYTES_MAX,
+};
 use tidings_types::retention::Retention;
 
 /// Maximum size of a Raft message, unless a single entry is larger.
@@ -26,6 +28,11 @@ pub struct ReplicaOptions {
     pub uncommitted_bytes_max: usize,
     /// Which events a leader deletes.
     pub retention: Retention,
+    /// The write buffer of the store is flushed at this size.
+    pub flush_bytes: usize,
+    /// With this many bytes in the write buffer, a leader refuses proposals and a follower refuses entries.
+    /// At least `flush_bytes`.
+    pub buffer_bytes_max: usize,
 }
 
 /// Heartbeat and election timeouts.
@@ -69,7 +76,16 @@ impl ReplicaOptions {
         let (timeouts, uncommitted_bytes_max) =
             (TimeoutProfile::Normal, SHARD_UNCOMMITTED_BYTES_MAX);
         let retention = Retention::FOREVER;
-        Self { node, seed, timeouts, uncommitted_bytes_max, retention }
+        let (flush_bytes, buffer_bytes_max) = (STORE_FLUSH_BYTES, STORE_BUFFER_BYTES_MAX);
+        Self {
+            node,
+            seed,
+            timeouts,
+            uncommitted_bytes_max,
+            retention,
+            flush_bytes,
+            buffer_bytes_max,
+        }
     }
 
     /// Settings of raft-rs. Its defaults are one entry per message, no limit for uncommitted

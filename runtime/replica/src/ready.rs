@@ -24,6 +24,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 use tidings_log::{Log, Persisted, WriteJob};
+use tidings_store::Store;
 use tidings_types::id::NodeId;
 use tidings_types::offset::{LogIndex, Term};
 
@@ -37,7 +38,7 @@ use crate::membership::is_lone_voter;
 use crate::options::{ReplicaOptions, TimeoutProfile};
 use crate::ready::pending_writes::{PendingWrite, PendingWrites};
 use crate::send_window::SendWindow;
-use crate::storage::RaftStorage;
+use crate::storage::{ConsensusState, RaftStorage};
 use crate::tail_recovery::{LogEnd, TailRecovery};
 use crate::wire::{self, DiskHealth};
 
@@ -65,6 +66,8 @@ pub(crate) struct Consensus {
     raft: RawNode<RaftStorage>,
     node: NodeId,
     writes: PendingWrites,
+    store: Store,
+    buffer_bytes_max: usize,
     elections: ElectionTimeouts,
     first_election: FirstElection,
     leader_lease: LeaderLease,
@@ -111,7 +114,7 @@ impl Consensus {
     ///
     /// # Panics
     /// If the parts of the storage are inconsistent. They are checked when they are opened.
-    pub(crate) fn new(options: &ReplicaOptions, storage: RaftStorage) -> Self {
+    pub(crate) fn new(options: &ReplicaOptions, storage: RaftStorage, store: Store) -> Self {
         let config = options.config(storage.hard_state.commit);
         let writes = PendingWrites::new(LogIndex::new(storage.hard_state.commit));
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -120,6 +123,8 @@ impl Consensus {
             raft,
             node: options.node,
             writes,
+            store,
+            buffer_bytes_max: options.buffer_bytes_max,
             elections: ElectionTimeouts::new(options),
             first_election: FirstElection::default(),
             leader_lease: LeaderLease::default(),
@@ -182,14 +187,23 @@ impl Consensus {
     /// entries are committed, and a leader with another history could replace them unnoticed.
     fn write_commit(&mut self, out: &mut Vec<Output>) {
         self.n_idle_ticks += 1;
-        let commit = self.committed();
         let is_due = COMMIT_DELAY_TICKS <= self.n_idle_ticks && self.writes.since().is_none();
-        let is_useful = self.writes.stored_commit() < commit && !self.is_lone_voter();
-        if is_due && is_useful && self.bytes_left().is_none() {
-            let job = self.raft.mut_store().append(Vec::new());
-            self.write(job, out);
-            self.writes.newest().expect("a write was just added").commit = commit;
+        let is_useful = self.writes.stored_commit() < self.committed() && !self.is_lone_voter();
+        if is_due && is_useful {
+            self.write_hard_state(out);
         }
+    }
+
+    /// Writes the hard state by itself, unless the disk is full. Returns the id of the job.
+    pub(crate) fn write_hard_state(&mut self, out: &mut Vec<Output>) -> Option<u64> {
+        if self.bytes_left().is_some() {
+            return None;
+        }
+        let job = self.raft.mut_store().append(Vec::new());
+        let (id, commit) = (job.id, self.committed());
+        self.write(job, out);
+        self.writes.newest().expect("a write was just added").commit = commit;
+        Some(id)
     }
 
     /// Adds the checksum to the data of an entry, and appends the entry to the leader's log. Returns
@@ -333,6 +347,10 @@ impl Consensus {
         &self.raft.store().history
     }
 
+    pub(crate) const fn store(&self) -> &Store {
+        &self.store
+    }
+
     pub(crate) fn log(&self) -> &Log {
         &self.raft.store().log
     }
@@ -342,8 +360,9 @@ impl Consensus {
     }
 
     /// Membership and history, encoded for a checkpoint at the entry that is being applied.
-    pub(crate) fn encode(&self, index: LogIndex) -> Vec<u8> {
-        self.raft.store().encode_consensus(index)
+    pub(crate) fn encode(&self, index: LogIndex, last_write: LogIndex) -> Vec<u8> {
+        let RaftStorage { conf, removed, history, .. } = self.raft.store();
+        ConsensusState::encode((conf, removed), (history, index), last_write)
     }
 
     pub(crate) fn is_lone_voter(&self) -> bool {

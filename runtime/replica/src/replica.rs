@@ -22,6 +22,7 @@ use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use tidings_log::{DiskSpace, Reader, TailCut, TopicStarts};
 use tidings_state::{ScheduledEvent, StateMachine};
+use tidings_store::Store;
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{NodeId, Token, TopicId};
 use tidings_types::layout::command::Command;
@@ -33,6 +34,7 @@ use crate::apply::Applier;
 use crate::archive_schedule::ArchiveSchedule;
 use crate::checkpoint_schedule::CheckpointSchedule;
 use crate::cluster_clock::ClusterClock;
+use crate::flush_schedule::FlushSchedule;
 use crate::followers::MemberStatus;
 use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
 use crate::membership::{MembershipChange, is_member};
@@ -42,6 +44,7 @@ use crate::options::ReplicaOptions;
 use crate::proposal_queue::{ProposalQueue, report_applied, report_lost, report_refused};
 use crate::ready::Consensus;
 use crate::recovery_wire;
+use crate::snapshot_receiver::SnapshotContents;
 use crate::snapshot_transfers::SnapshotTransfers;
 use crate::snapshot_wire;
 use crate::status::{CommitMark, ReplicaStatus, Role};
@@ -57,6 +60,7 @@ pub struct Replica {
     applier: Applier,
     proposals: ProposalQueue,
     checkpoints: CheckpointSchedule,
+    flushes: FlushSchedule,
     archive: ArchiveSchedule,
     snapshots: SnapshotTransfers,
     clock: ClusterClock,
@@ -88,12 +92,13 @@ impl Replica {
         now: StepTime,
         out: &mut Vec<Output>,
     ) -> Result<Self, OpenError> {
-        let (store, applier) = open(options.node, recovered)?;
-        let reader = store.log.reader();
-        let checkpoints = CheckpointSchedule::new(store.log.checkpoints(), now.mono);
+        let reader = recovered.log.reader();
+        let store = Store::open(reader.clone())?;
+        let (storage, applier) = open(options.node, recovered, &store)?;
+        let checkpoints = CheckpointSchedule::new(storage.log.checkpoints(), now.mono);
         let mut replica = Self {
             node: options.node,
-            consensus: Consensus::new(&options, store),
+            consensus: Consensus::new(&options, storage, store),
             clock: ClusterClock::new(applier.state().ts_ms(), now),
             retention: options.retention,
             held_purge: None,
@@ -101,6 +106,7 @@ impl Replica {
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max),
             checkpoints,
+            flushes: FlushSchedule::new(options.flush_bytes),
             archive: ArchiveSchedule::default(),
             snapshots: SnapshotTransfers::default(),
             reader,
@@ -144,6 +150,7 @@ impl Replica {
             Input::ChangeMembership { token, change } => self.change(token, &change, out),
             Input::Persisted(done) => {
                 self.checkpoints.persisted(done.job);
+                self.flushes.persisted(done.job);
                 self.consensus.persisted(&done, out);
             }
             Input::EntriesRead(entries) => self.consensus.entries_read(entries),
@@ -153,6 +160,12 @@ impl Replica {
                 self.consensus.log_mut().checkpointed(index);
             }
             Input::CheckpointFailed { index } => self.checkpoints.failed(index, now.mono),
+            Input::StoreFlushed { is_ok: true } => self.flushes.flushed(),
+            Input::StoreFlushed { is_ok: false } => {
+                if let Some(index) = self.flushes.failed(now.mono) {
+                    self.checkpoints.failed(index, now.mono);
+                }
+            }
             Input::CheckpointRead { index, at, bytes, total } => {
                 self.snapshots.part_read((index, at), bytes, total, &mut self.consensus, out);
             }
@@ -184,6 +197,11 @@ impl Replica {
 
     pub fn reader(&self) -> Reader {
         self.reader.clone()
+    }
+
+    /// The rows as of the last applied entry.
+    pub const fn store(&self) -> &Store {
+        self.consensus.store()
     }
 
     pub fn status(&self) -> ReplicaStatus {
@@ -299,7 +317,9 @@ impl Replica {
 
     fn propose(&mut self, proposal: Proposal, now: StepTime, out: &mut Vec<Output>) {
         let token = proposal.token;
-        let result = if self.is_leader {
+        let result = if self.is_leader && self.consensus.is_buffer_full() {
+            Err(ProposeRefused::Busy)
+        } else if self.is_leader {
             let space = match self.reader.space() {
                 // A majority could not store the events.
                 DiskSpace::Available if !self.consensus.has_space() => DiskSpace::PublishPaused,
@@ -334,9 +354,13 @@ impl Replica {
             }
             self.emit(out);
             self.consensus.settle_recovery(out);
+            if let Err(damage) = self.check_store() {
+                return self.halt(damage, out);
+            }
             self.settle_role(now, out);
             self.settle_change(out);
             self.snapshots.settle(self.applier.state(), &mut self.consensus, out);
+            self.flushes.settle(&mut self.consensus, now.mono, out);
             self.purge(now, out);
             self.consensus.read_entries(out);
             if !self.propose_entries(now, out) {
@@ -357,10 +381,9 @@ impl Replica {
         let mut has_trimmed = false;
         for entry in committed {
             let position = (LogIndex::new(entry.index), Term::new(entry.term));
-            let bad = Damage::BadEntry { index: position.0 };
             if entry.get_entry_type() == EntryType::EntryNormal {
                 let log = self.consensus.log_mut();
-                let effects = self.applier.apply(position, &entry.data, log).map_err(|_| bad)?;
+                let effects = self.applier.apply(position, &entry.data, log)?;
                 let wants_checkpoint = effects.contains(&Effect::Checkpoint);
                 has_trimmed |= effects.iter().any(|effect| {
                     matches!(
@@ -377,10 +400,11 @@ impl Replica {
                     self.checkpoint(position, now, out);
                 }
             } else {
+                let bad = Damage::BadEntry { index: position.0 };
                 let change = MembershipChange::decode(entry.context).map_err(|_| bad)?;
                 let is_valid = self.consensus.apply_change(position.0, &change);
                 let log = self.consensus.log_mut();
-                self.applier.apply(position, &Bytes::new(), log).map_err(|_| bad)?;
+                self.applier.apply(position, &Bytes::new(), log)?;
                 self.change_applied(position, is_valid);
             }
         }
@@ -456,6 +480,17 @@ impl Replica {
         }
     }
 
+    /// The store has only rows of committed entries, and the log of a leader has all committed entries.
+    fn check_store(&self) -> Result<(), Damage> {
+        let is_elected = self.consensus.is_leader() && !self.is_leader;
+        let (applied, term) = self.applier.applied();
+        let newest = (is_elected && term == self.consensus.term()).then(|| self.store().newest());
+        match newest {
+            Some((index, _)) if applied < index => Err(Damage::StoreAhead { index }),
+            _ => Ok(()),
+        }
+    }
+
     fn settle_role(&mut self, now: StepTime, out: &mut Vec<Output>) {
         let elected = self.consensus.is_leader().then(|| self.consensus.term());
         if self.elected != elected {
@@ -491,9 +526,9 @@ impl Replica {
     /// Replaces the log and the state by the log and the state of a snapshot.
     fn restore(&mut self, index: LogIndex, term: Term, now: StepTime, out: &mut Vec<Output>) {
         self.emit(out);
-        let state =
+        let SnapshotContents { state, consensus } =
             self.snapshots.take_restored().expect("raft-rs accepts only a received snapshot");
-        self.applier = Applier::new(state, term);
+        self.applier = Applier::new(state, term, consensus.last_write, self.store().clone());
         self.trim_archive();
         self.checkpoints.restored(index, now.mono);
         self.consensus.log_mut().checkpointed(index);
@@ -514,14 +549,16 @@ impl Replica {
         if !self.checkpoints.start(index, keep.clone(), now.mono) {
             return;
         }
-        out.push(Output::Run(DiskTask::WriteCheckpoint {
+        let last_write = self.applier.last_write();
+        let task = DiskTask::WriteCheckpoint {
             index,
             term,
-            consensus: self.consensus.encode(index),
+            consensus: self.consensus.encode(index, last_write),
             state: Box::new(self.applier.state().clone()),
             local: self.consensus.log_mut().local_part(),
             keep,
-        }));
+        };
+        self.flushes.start_checkpoint((last_write, task), self.consensus.store(), out);
     }
 
     /// Tells the archive which events it need not keep.

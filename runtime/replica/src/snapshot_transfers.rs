@@ -15,7 +15,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use crate::event_fetch::{EventFetch, FetchStep};
 use crate::interface::{Damage, DiskTask, Output};
 use crate::ready::Consensus;
-use crate::snapshot_receiver::SnapshotReceiver;
+use crate::snapshot_receiver::{SnapshotContents, SnapshotReceiver};
 use crate::snapshot_sender::{SenderTick, SnapshotSender};
 use crate::snapshot_wire::{
     self, EVENTS_BYTES_MAX, PART_BYTES_MAX, SnapshotMessage, SnapshotPayload,
@@ -337,8 +337,8 @@ impl SnapshotTransfers {
     }
 
     /// Takes the state of the snapshot that raft-rs has accepted.
-    pub(crate) fn take_restored(&mut self) -> Option<StateMachine> {
-        self.receiver.take()?.into_contents().map(|contents| contents.state)
+    pub(crate) fn take_restored(&mut self) -> Option<SnapshotContents> {
+        self.receiver.take()?.into_contents()
     }
 }
 

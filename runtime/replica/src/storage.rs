@@ -39,16 +39,30 @@ pub(crate) struct ConsensusState {
     pub(crate) conf: ConfState,
     pub(crate) removed: BTreeSet<u64>,
     pub(crate) history: History,
+    /// The last entry that has written to the store. A store without that entry does not fit the checkpoint.
+    pub(crate) last_write: LogIndex,
 }
 
 impl ConsensusState {
-    /// Decodes the result of [`RaftStorage::encode_consensus`].
+    /// Encodes the fields for a checkpoint at the entry `index`.
+    pub(crate) fn encode(
+        (conf, removed): (&ConfState, &BTreeSet<u64>),
+        (history, index): (&History, LogIndex),
+        last_write: LogIndex,
+    ) -> Vec<u8> {
+        let mut bytes = membership::encode(conf, removed);
+        history.encode(index.get(), &mut bytes);
+        bytes.extend(last_write.get().to_le_bytes());
+        bytes
+    }
+
     pub(crate) fn decode(checkpoint: &Checkpoint) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("checkpoint", checkpoint.consensus.clone().into());
         let (conf, removed) = membership::decode(&mut reader)?;
         let history = History::decode(checkpoint.index, &mut reader)?;
+        let last_write = LogIndex::new(reader.u64()?);
         reader.end()?;
-        Ok(Self { conf, removed, history })
+        Ok(Self { conf, removed, history, last_write })
     }
 }
 
@@ -73,16 +87,9 @@ pub(crate) struct RaftStorage {
 
 impl RaftStorage {
     pub(crate) fn new(log: Log, state: ConsensusState, hard_state: HardState) -> Self {
-        let ConsensusState { conf, removed, history } = state;
+        let ConsensusState { conf, removed, history, .. } = state;
         let (requests, fetched, sending) = Default::default();
         Self { log, conf, removed, history, hard_state, requests, fetched, sending }
-    }
-
-    /// Encodes membership and history, for a checkpoint at the entry that is being applied.
-    pub(crate) fn encode_consensus(&self, index: LogIndex) -> Vec<u8> {
-        let mut bytes = membership::encode(&self.conf, &self.removed);
-        self.history.encode(index.get(), &mut bytes);
-        bytes
     }
 
     /// Replaces the log by an installed snapshot.

@@ -124,6 +124,10 @@ pub const CHECKPOINT_EVERY_BYTES: u64 = 128 * MIB as u64;
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay before the next checkpoint is proposed if one could not be written.
 pub const CHECKPOINT_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The write buffer of the store is flushed at this size.
+pub const STORE_FLUSH_BYTES: usize = 32 << 20;
+/// With this many bytes in the write buffer of its store, a replica takes no more entries.
+pub const STORE_BUFFER_BYTES_MAX: usize = 128 << 20;
 /// Number of the newest checkpoints that are kept on disk.
 pub const CHECKPOINTS_KEPT: usize = 4;
 /// Checkpoints that the log can be purged up to. Older checkpoints are thinned out.

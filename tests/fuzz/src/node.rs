@@ -117,7 +117,9 @@ impl Node {
                 Output::Write(job) => {
                     Input::Persisted(self.writer.write(vec![job]).expect("a disk without faults"))
                 }
-                Output::Run(task) => task.run(&self.disk, &self.replica.reader()).0,
+                Output::Run(task) => {
+                    task.run(&self.disk, &self.replica.reader(), self.replica.store()).0
+                }
                 Output::Send { to, bytes } => {
                     self.sent.push((to, bytes));
                     continue;

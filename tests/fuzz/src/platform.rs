@@ -199,8 +199,8 @@ impl Platform {
                     )
                 }
                 Output::Run(task) => {
-                    let reader = self.leader.replica().expect("a node has a replica").reader();
-                    (at, Input::TaskDone(task.run(&self.disk, &reader)))
+                    let replica = self.leader.replica().expect("a node has a replica");
+                    (at, Input::TaskDone(task.run(&self.disk, &replica.reader(), replica.store())))
                 }
                 Output::Send { to: to @ (LEADER | HONEST), message } => {
                     (to, Input::Message { from: at, message })

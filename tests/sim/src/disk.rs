@@ -124,4 +124,8 @@ impl File for SimFile {
     fn len_bytes(&self) -> io::Result<u64> {
         self.memory.len_bytes()
     }
+
+    fn set_len(&self, n_bytes: u64) -> io::Result<()> {
+        self.memory.set_len(n_bytes)
+    }
 }

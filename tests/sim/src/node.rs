@@ -179,6 +179,7 @@ pub(crate) struct Running {
 /// The log of a running process.
 pub(crate) struct Store {
     pub(crate) reader: Reader,
+    pub(crate) rows: tidings_store::Store,
     pub(crate) writer: Writer,
     /// Jobs that wait for the current write.
     pub(crate) queued: VecDeque<WriteJob>,

@@ -319,6 +319,10 @@ impl File for RealFile {
         Ok(self.file.metadata()?.len())
     }
 
+    fn set_len(&self, n_bytes: u64) -> io::Result<()> {
+        self.file.set_len(n_bytes)
+    }
+
     #[cfg(target_os = "linux")]
     fn allocate(&self, n_bytes: u64) -> io::Result<bool> {
         use rustix::fs::{FallocateFlags, fallocate};

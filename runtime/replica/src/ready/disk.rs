@@ -18,10 +18,18 @@ impl Consensus {
         self.log().reader().bytes_left()
     }
 
-    /// Whether the entries of a message fit on the disk. Otherwise the message counts as lost, and
+    /// Whether the store cannot flush as fast as entries write to it.
+    pub(crate) fn is_buffer_full(&self) -> bool {
+        self.buffer_bytes_max <= self.store.buffer_bytes()
+    }
+
+    /// Whether the entries of a message fit on the disk and into the buffer of the store. Otherwise the message counts as lost, and
     /// the leader repeats it. An entry that does not fit into a segment goes to the next segment,
     /// so that up to half of the space can stay unused.
     pub(super) fn has_space_for(&self, message: &Message) -> bool {
+        if !message.entries.is_empty() && self.is_buffer_full() {
+            return false;
+        }
         let Some(n_left) = self.bytes_left() else { return true };
         let entries = message.entries.iter();
         let n_bytes: usize = entries.map(|it| ENTRY_OVERHEAD_BYTES + wire::body(it).len()).sum();

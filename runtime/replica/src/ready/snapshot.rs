@@ -95,7 +95,7 @@ impl Consensus {
         &mut self,
         leader: (u64, u64),
         position: (LogIndex, Term),
-        ConsensusState { conf, removed, history }: &ConsensusState,
+        ConsensusState { conf, removed, history, .. }: &ConsensusState,
         digest: u64,
     ) -> bool {
         // A snapshot without voters is older than the first change, so this replica knows more.

@@ -622,7 +622,9 @@ impl World {
             }
             SimEvent::RunTask(idx, start) if self.is_current(idx, start) => {
                 let task = self.nodes[idx].running.as_mut().unwrap().tasks.remove(0);
-                let (input, _) = task.run(&self.nodes[idx].disk, &self.replica(idx).reader());
+                let replica = self.replica(idx);
+                let (input, _) =
+                    task.run(&self.nodes[idx].disk, &replica.reader(), replica.store());
                 self.step(idx, input);
             }
             SimEvent::Installed(idx, start, index, digest) if self.is_current(idx, start) => {

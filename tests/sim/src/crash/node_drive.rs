@@ -8,9 +8,9 @@ use std::time::Duration;
 use tidings_core::declaration::Declaration;
 use tidings_core::worker_batches::{DeliveryResult, WorkerBatches};
 use tidings_core::{
-    CommandResult, Input, Leader, Message, Note, Output, Parts, Process, Task, member,
+    CommandResult, Input, Leader, Message, Note, Output, Parts, Process, Task, TaskResult, member,
 };
-use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
+use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteError, WriteJob, Writer};
 use tidings_replica::{CommitMark, DiskTask, RecoveredLog, Replica, ReplicaOptions, StepTime};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
@@ -168,11 +168,23 @@ impl<'a> Node<'a> {
     pub(crate) fn write_checkpoint(&mut self) -> Result<(), Stop> {
         let Some(task) = self.checkpoint.take() else { return Ok(()) };
         let Task::Replica(DiskTask::WriteCheckpoint { index, .. }) = task else { return Ok(()) };
-        let result = task.run(self.disk, &self.reader);
+        let result = self.run(task)?;
         if result.is_ok() {
             self.promises.checkpoint = index;
         }
         self.input(Input::TaskDone(result))
+    }
+
+    fn run(&self, task: Task) -> Result<TaskResult, Stop> {
+        let result = task.run(self.disk, &self.reader, self.replica().store());
+        match result.fatal_error() {
+            Some(error) => Err(WriteError::Io {
+                what: "a flush".to_owned(),
+                source: std::io::Error::other(error.clone()),
+            }
+            .into()),
+            None => Ok(result),
+        }
     }
 
     fn execute_outputs(&mut self, mut out: Vec<Output<()>>) -> Result<(), Stop> {
@@ -211,7 +223,7 @@ impl<'a> Node<'a> {
             Output::Run(task @ Task::Replica(DiskTask::WriteCheckpoint { .. })) => {
                 self.checkpoint = Some(task)
             }
-            Output::Run(task) => inputs.push(Input::TaskDone(task.run(self.disk, &self.reader))),
+            Output::Run(task) => inputs.push(Input::TaskDone(self.run(task)?)),
             Output::Note(Note::Applied(effects)) => {
                 effects.iter().try_for_each(|effect| self.applied(effect))?;
             }

@@ -139,6 +139,7 @@ impl Simulation {
                 self.stats.tail_cuts += u64::from(is_cut);
                 let store = Store {
                     reader: replica.reader(),
+                    rows: replica.store().clone(),
                     writer,
                     queued: VecDeque::new(),
                     writing: Vec::new(),
@@ -229,7 +230,7 @@ impl Simulation {
         }
         if let Some(task) = store.checkpoints.pop_front() {
             disk.memory().fail_after(self.rng.below(12));
-            drop(task.run(&disk, &store.reader));
+            drop(task.run(&disk, &store.reader, &store.rows));
         }
         disk.memory().fail_after(u64::MAX);
     }

@@ -215,7 +215,11 @@ impl Simulation {
 
     fn run_task(&mut self, at: usize, mut task: Task) {
         let delay = match &mut task {
-            Task::Replica(DiskTask::WriteCheckpoint { .. } | DiskTask::WriteSnapshot { .. }) => {
+            Task::Replica(
+                DiskTask::WriteCheckpoint { .. }
+                | DiskTask::WriteSnapshot { .. }
+                | DiskTask::FlushStore,
+            ) => {
                 self.record_checkpoint(at, &task);
                 let delay = MS + self.disk_delay(at);
                 if let Some(store) = self.node_mut(at).store_mut() {
@@ -276,7 +280,10 @@ impl Simulation {
     pub(crate) fn run_now(&mut self, at: usize, task: Task) {
         let node = self.node(at);
         let (Some(disk), Some(store)) = (&node.disk, node.store()) else { return };
-        let result = task.run(disk, &store.reader);
+        let result = task.run(disk, &store.reader, &store.rows);
+        if let Some(error) = result.fatal_error() {
+            return self.abort(at, &error.to_string());
+        }
         self.send_input(at, Input::TaskDone(result));
     }
 

@@ -126,4 +126,16 @@ impl File for MemoryFile {
     fn len_bytes(&self) -> io::Result<u64> {
         Ok(lock(&self.inode.pages).len())
     }
+
+    fn set_len(&self, n_bytes: u64) -> io::Result<()> {
+        self.check_generation()?;
+        let asked = self.state.faults.ask(DiskCall::Write, || self.inode.path(), n_bytes..n_bytes);
+        asked.map_err(|failure| failure.error)?;
+        let mut pages = lock(&self.inode.pages);
+        let (taken, result) = self.state.take_space(n_bytes.saturating_sub(pages.len()));
+        let freed = if result.is_ok() { pages.len().saturating_sub(n_bytes) } else { taken };
+        let add = |free: u64| Some(free.saturating_add(freed));
+        let _ = self.state.free_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        result.map(|()| pages.set_len(n_bytes)).map_err(|failure| failure.error)
+    }
 }

@@ -156,6 +156,15 @@ impl Pages {
         self.cut(len);
     }
 
+    /// A longer length is durable after the next sync, and a shorter length at once.
+    pub(super) fn set_len(&mut self, len: u64) {
+        let durable_len = self.durable_len.min(len);
+        if len < self.len {
+            self.cut(len);
+        }
+        (self.len, self.durable_len) = (len, durable_len);
+    }
+
     /// Ends the file here, durably.
     pub(super) fn cut(&mut self, len: u64) {
         self.pages.truncate(idx_of(len.div_ceil(PAGE as u64)));

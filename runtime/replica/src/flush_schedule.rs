@@ -1,0 +1,107 @@
+//! Flush schedule: when the write buffer of the store goes to its file.
+//!
+//! ```text
+//!   buffer full, or a checkpoint waits ─▶ frozen ─▶ one more write of the log ─▶ flushed ─▶ checkpoint file
+//! ```
+//!
+//! A replay starts at a checkpoint, so the file must have the writes of all earlier entries before the
+//! checkpoint is written. And the store cannot undo an entry, whereas a start cuts off the last batch of the
+//! log if that batch is damaged. So a flush waits until its entries are no longer in the last batch.
+
+use std::time::Duration;
+
+use tidings_store::Store;
+use tidings_types::offset::LogIndex;
+
+use crate::interface::{DiskTask, Output};
+use crate::ready::Consensus;
+
+/// The pause after a flush that has failed.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The flushes of one replica. One flush runs at a time.
+pub(crate) struct FlushSchedule {
+    flush_bytes: usize,
+    phase: Phase,
+    /// A checkpoint that is written as soon as the store has flushed this entry.
+    checkpoint: Option<(LogIndex, DiskTask)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Idle,
+    /// The buffer is frozen, and waits for this job of the log.
+    Frozen {
+        job: u64,
+    },
+    Due,
+    Running,
+    Failed {
+        retry_at: Duration,
+    },
+}
+
+impl FlushSchedule {
+    pub(crate) const fn new(flush_bytes: usize) -> Self {
+        Self { flush_bytes, phase: Phase::Idle, checkpoint: None }
+    }
+
+    /// Starts the task that writes a checkpoint, as soon as the store has flushed the entry `last_write`.
+    pub(crate) fn start_checkpoint(
+        &mut self,
+        (last_write, task): (LogIndex, DiskTask),
+        store: &Store,
+        out: &mut Vec<Output>,
+    ) {
+        self.checkpoint = Some((last_write, task));
+        self.release_checkpoint(store, out);
+    }
+
+    fn release_checkpoint(&mut self, store: &Store, out: &mut Vec<Output>) {
+        let released = self.checkpoint.take_if(|(last_write, _)| *last_write <= store.flushed());
+        out.extend(released.map(|(_, task)| Output::Run(task)));
+    }
+
+    /// Takes the next step that is due.
+    pub(crate) fn settle(
+        &mut self,
+        consensus: &mut Consensus,
+        now: Duration,
+        out: &mut Vec<Output>,
+    ) {
+        let store = consensus.store();
+        self.release_checkpoint(store, out);
+        let is_wanted = || self.checkpoint.is_some() || self.flush_bytes <= store.buffer_bytes();
+        if self.phase == Phase::Idle && is_wanted() {
+            store.freeze();
+            self.phase =
+                consensus.write_hard_state(out).map_or(Phase::Due, |job| Phase::Frozen { job });
+        }
+        let is_retry_due = matches!(self.phase, Phase::Failed { retry_at } if retry_at <= now);
+        if self.phase == Phase::Due || is_retry_due {
+            self.phase = Phase::Running;
+            out.push(Output::Run(DiskTask::FlushStore));
+        }
+    }
+
+    /// All jobs of the log up to the given job are durable.
+    pub(crate) fn persisted(&mut self, persisted: u64) {
+        if matches!(self.phase, Phase::Frozen { job } if job <= persisted) {
+            self.phase = Phase::Due;
+        }
+    }
+
+    pub(crate) const fn flushed(&mut self) {
+        self.phase = Phase::Idle;
+    }
+
+    /// Returns the index of the checkpoint that has waited for the flush. That checkpoint is given up, because
+    /// no purge could free disk space while it waits.
+    pub(crate) fn failed(&mut self, now: Duration) -> Option<LogIndex> {
+        self.phase = Phase::Failed { retry_at: now + RETRY_AFTER };
+        match self.checkpoint.take()? {
+            (_, DiskTask::WriteCheckpoint { index, .. }) => Some(index),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Errors of the store.
+
+use std::io;
+
+use thiserror::Error;
+use tidings_log::page_file::STORE_PATH;
+use tidings_types::offset::LogIndex;
+use tidings_types::retry::RetryClass;
+
+/// Why the store cannot be opened, read or written.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum StoreError {
+    /// After a start or a snapshot, the file can be ahead of the replica. That never lasts on a leader, or on a
+    /// node that has caught up with a leader.
+    #[error(
+        "this node is catching up: its store has rows of entry {newest}, but it has applied only \
+         entry {applied}"
+    )]
+    CatchingUp { applied: LogIndex, newest: LogIndex },
+    #[error("{STORE_PATH} is damaged: {why}")]
+    Damaged { why: String },
+    /// No row was lost, and the call can be repeated.
+    #[error("cannot use {STORE_PATH}: {why}")]
+    Io { why: String },
+    /// The process must end: the kernel may have dropped the written pages, so that a second sync
+    /// would succeed without them.
+    #[error("syncing {STORE_PATH} failed: {why}")]
+    SyncFailed { why: String },
+}
+
+impl StoreError {
+    /// Whether and how the caller can retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::CatchingUp { .. } | Self::Io { .. } => RetryClass::SameRequest,
+            Self::Damaged { .. } | Self::SyncFailed { .. } => RetryClass::Never,
+        }
+    }
+}
+
+impl From<io::Error> for StoreError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::InvalidData => Self::Damaged { why: error.to_string() },
+            _ => Self::Io { why: error.to_string() },
+        }
+    }
+}
+
+/// Converts any error of redb.
+pub(crate) fn failed(error: impl Into<redb::Error>) -> StoreError {
+    match error.into() {
+        redb::Error::Io(error) => error.into(),
+        error @ redb::Error::PreviousIo => StoreError::Io { why: error.to_string() },
+        error => StoreError::Damaged { why: error.to_string() },
+    }
+}

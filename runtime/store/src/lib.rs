@@ -1,0 +1,38 @@
+//! The tables of a replica: replicated rows that are too many for memory and for a checkpoint.
+//!
+//! ```text
+//!   applier ──▶ write buffer ── freeze ──▶ frozen buffer ── flush ──▶ store/rows.redb
+//!                    ▲                           ▲                          ▲
+//!   reads ───────────┴───────────────────────────┴──────────────────────────┘
+//! ```
+//!
+//! The replicated log is the write-ahead log of the store: after a crash, the replay fills the
+//! buffer again. Writes replace whole rows, so a replay also converges if the file has some rows of
+//! later entries. Such a store refuses reads until the replica has applied these entries.
+//!
+//! The crate has no thread and no clock, and uses files only through [`tidings_log::Disk`].
+
+// In reading order; each module uses only the modules above it.
+mod error;
+
+mod key;
+
+mod range_set;
+
+mod write_batch;
+
+mod backend;
+
+mod row_file;
+
+mod view;
+
+mod store;
+
+#[cfg(test)]
+mod store_test;
+
+pub use error::StoreError;
+pub use store::{Read, Store};
+pub use view::Page;
+pub use write_batch::WriteBatch;

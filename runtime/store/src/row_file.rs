@@ -1,0 +1,172 @@
+//! The redb file with the flushed rows, and with the entries to which they belong.
+//!
+//! The file is never closed. Each commit saves the data for a quick repair, so every start takes the
+//! same short way, and a store that is dropped late cannot write into the file of its successor.
+
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use redb::{ReadOnlyTable, ReadableDatabase, TableDefinition};
+use tidings_types::offset::{LogIndex, Term};
+
+use crate::backend::Backend;
+use crate::error::{StoreError, failed};
+use crate::write_batch::WriteBatch;
+
+const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
+/// The numbers of [`Coverage`].
+const COVERAGE: TableDefinition<'_, (), (u64, u64, u64)> = TableDefinition::new("coverage");
+
+/// Memory for pages that were read, and for the pages of the current flush.
+const CACHE_BYTES: usize = 128 << 20;
+
+/// The entries whose writes a file has. The two indexes differ only after a snapshot, whose pages
+/// were read at different times.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Coverage {
+    /// No write of this entry or of an earlier entry is missing.
+    pub(crate) complete: LogIndex,
+    /// No row comes from an entry after this entry.
+    pub(crate) newest: (LogIndex, Term),
+}
+
+/// The rows of a file as of one commit.
+pub(crate) struct RowFile {
+    rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    pub(crate) coverage: Coverage,
+    database: Arc<Database>,
+}
+
+struct Database {
+    redb: redb::Database,
+    backend: Backend,
+}
+
+impl RowFile {
+    /// Writes the first rows into an empty file.
+    pub(crate) fn create(
+        backend: &Backend,
+        batch: &WriteBatch,
+        coverage: Coverage,
+    ) -> Result<Self, StoreError> {
+        guarded(backend, || Database::open(backend)?.commit(batch, coverage))
+    }
+
+    pub(crate) fn open(backend: &Backend) -> Result<Self, StoreError> {
+        guarded(backend, || {
+            // redb would take the file for a new one.
+            if redb::StorageBackend::len(backend)? == 0 {
+                return Err(StoreError::Damaged { why: "it is empty".to_owned() });
+            }
+            Database::open(backend)?.newest()
+        })
+    }
+
+    /// Opens the file again: after a failed read or write, redb refuses all further calls.
+    pub(crate) fn reopen(&self) -> Result<Self, StoreError> {
+        let backend = &self.database.backend;
+        backend.stop_writing();
+        Self::open(&backend.reopen())
+    }
+
+    /// Whether a failure of the other commit has affected this commit too.
+    pub(crate) fn has_failed_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.database, &other.database)
+    }
+
+    /// Commits a batch durably, and returns the rows after it.
+    pub(crate) fn write(&self, batch: &WriteBatch, coverage: Coverage) -> Result<Self, StoreError> {
+        guarded(&self.database.backend, || Arc::clone(&self.database).commit(batch, coverage))
+    }
+
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.rows.get(key).map_err(failed)?.map(|value| Bytes::copy_from_slice(value.value())))
+    }
+
+    pub(crate) fn range(
+        &self,
+        keys: &Range<Bytes>,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
+        let (rows, error) = match self.rows.range(&keys.start[..]..&keys.end[..]) {
+            Ok(rows) => (Some(rows), None),
+            Err(error) => (None, Some(Err(error))),
+        };
+        rows.into_iter().flatten().chain(error).map(|row| {
+            let (key, value) = row.map_err(failed)?;
+            Ok((Bytes::copy_from_slice(key.value()), Bytes::copy_from_slice(value.value())))
+        })
+    }
+}
+
+impl Database {
+    fn open(backend: &Backend) -> Result<Arc<Self>, StoreError> {
+        let opened =
+            redb::Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(backend.clone());
+        Ok(Arc::new(Self { redb: opened.map_err(failed)?, backend: backend.clone() }))
+    }
+
+    fn commit(
+        self: Arc<Self>,
+        batch: &WriteBatch,
+        coverage: Coverage,
+    ) -> Result<RowFile, StoreError> {
+        let mut transaction = self.redb.begin_write().map_err(failed)?;
+        transaction.set_quick_repair(true);
+        write(&transaction, batch, coverage).map_err(failed)?;
+        transaction.commit().map_err(failed)?;
+        self.newest()
+    }
+
+    fn newest(self: Arc<Self>) -> Result<RowFile, StoreError> {
+        let transaction = self.redb.begin_read().map_err(failed)?;
+        let numbers = transaction.open_table(COVERAGE).map_err(failed)?.get(()).map_err(failed)?;
+        let (complete, newest, term) = numbers.map(|it| it.value()).unwrap_or_default();
+        let newest = (LogIndex::new(newest), Term::new(term));
+        let coverage = Coverage { complete: LogIndex::new(complete), newest };
+        Ok(RowFile {
+            rows: transaction.open_table(ROWS).map_err(failed)?,
+            coverage,
+            database: self,
+        })
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        self.backend.stop_writing();
+    }
+}
+
+fn write(
+    transaction: &redb::WriteTransaction,
+    batch: &WriteBatch,
+    Coverage { complete, newest: (newest, term) }: Coverage,
+) -> Result<(), redb::Error> {
+    let mut rows = transaction.open_table(ROWS)?;
+    for keys in batch.deleted().iter() {
+        rows.retain_in(&keys.start[..]..&keys.end[..], |_, _| false)?;
+    }
+    for (key, value) in batch.rows() {
+        match value {
+            Some(value) => rows.insert(&key[..], &value[..])?,
+            None => rows.remove(&key[..])?,
+        };
+    }
+    transaction.open_table(COVERAGE)?.insert((), (complete.get(), newest.get(), term.get()))?;
+    Ok(())
+}
+
+/// Runs calls of redb that may write. A failed sync takes precedence over their result. Parts of redb's header
+/// have no checksum, and redb panics if they are damaged.
+fn guarded<T>(
+    backend: &Backend,
+    run: impl FnOnce() -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
+    let result = catch_unwind(AssertUnwindSafe(run));
+    if let Some(why) = backend.sync_error() {
+        return Err(StoreError::SyncFailed { why: why.clone() });
+    }
+    result.unwrap_or_else(|_| Err(StoreError::Damaged { why: "redb has panicked".to_owned() }))
+}

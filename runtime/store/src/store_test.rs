@@ -1,0 +1,282 @@
+//! The store against a map in memory, with crashes, failing disks and damage.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tidings_log::disk::{CrashOutcome, DiskCall, Fault, Survivors};
+use tidings_log::page_file::STORE_PATH;
+use tidings_log::{Disk, Identity, LogOptions, MemoryDisk, Reader};
+use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId};
+use tidings_types::offset::{LogIndex, Term};
+use tidings_types::seam::{Rng, SplitMix};
+use tidings_types::store::{KeyRange, StoreWrite, Table};
+
+use crate::{Page, Store, StoreError};
+
+const TABLE: Table = Table::State(GroupId::new(255));
+const TABLES: [Table; 3] = [TABLE, Table::State(GroupId::new(256)), Table::Timers(GroupId::new(1))];
+
+fn reader(disk: Arc<dyn Disk>) -> Reader {
+    let (cluster, node) = (ClusterId::new([1; 16]), NodeId::new(1));
+    let identity = Identity { cluster, node, incarnation: Incarnation::default() };
+    tidings_log::open(disk, LogOptions::small(64 << 10), identity).unwrap().log.reader()
+}
+
+fn key(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+fn put(number: u64, value: impl Into<Bytes>) -> StoreWrite {
+    StoreWrite::Put { table: TABLE, key: key(number), value: value.into() }
+}
+
+fn random_range(rng: &mut SplitMix, n_keys: u64) -> KeyRange {
+    let start = rng.below(n_keys);
+    match rng.below(8) {
+        0 => KeyRange::ALL,
+        1 => KeyRange { start: key(start), end: None },
+        2 => KeyRange { start: key(start), end: Some(key(rng.below(n_keys))) },
+        _ => KeyRange { start: key(start), end: Some(key(start + rng.below(5))) },
+    }
+}
+
+/// A store, the log of its writes, and the rows that it must have.
+struct Subject {
+    disk: MemoryDisk,
+    reader: Reader,
+    store: Store,
+    log: Vec<Vec<StoreWrite>>,
+    rows: BTreeMap<(Table, Bytes), Bytes>,
+}
+
+impl Subject {
+    fn new() -> Self {
+        let disk = MemoryDisk::new();
+        let reader = reader(Arc::new(disk.clone()));
+        let store = Store::open(reader.clone()).unwrap();
+        Self { disk, reader, store, log: Vec::new(), rows: BTreeMap::new() }
+    }
+
+    fn apply(&mut self, writes: Vec<StoreWrite>) {
+        for write in writes.clone() {
+            match write {
+                StoreWrite::Put { table, key, value } => {
+                    drop(self.rows.insert((table, key), value))
+                }
+                StoreWrite::Delete { table, key } => drop(self.rows.remove(&(table, key))),
+                StoreWrite::DeleteRange { table, keys } => {
+                    self.rows.retain(|(of, key), _| *of != table || !keys.contains(key));
+                }
+            }
+        }
+        self.log.push(writes);
+        self.replay(self.log.len() - 1);
+    }
+
+    fn apply_random(&mut self, rng: &mut SplitMix, n_keys: u64) {
+        let (table, first) = (TABLES[rng.below(3) as usize], rng.below(n_keys));
+        let keys = (first..n_keys.min(first + rng.below(n_keys / 2))).map(key);
+        let value = Bytes::from(vec![rng.below(256) as u8; rng.below(40) as usize]);
+        self.apply(match rng.below(8) {
+            0 => vec![StoreWrite::DeleteRange { table, keys: random_range(rng, n_keys) }],
+            1..4 => keys.map(|key| StoreWrite::Delete { table, key }).collect(),
+            _ => keys.map(|key| StoreWrite::Put { table, key, value: value.clone() }).collect(),
+        });
+    }
+
+    /// Gives the store the entries after the first `n_skipped` entries.
+    fn replay(&self, n_skipped: usize) {
+        for (writes, index) in self.log.iter().zip(1..).skip(n_skipped) {
+            self.store.apply((LogIndex::new(index), Term::new(1)), writes);
+        }
+    }
+
+    fn flush(&self) -> Result<(), StoreError> {
+        self.store.freeze();
+        self.store.flush()
+    }
+
+    fn restart(&mut self, outcome: CrashOutcome) {
+        self.disk.crash_as(outcome);
+        self.store = Store::open(self.reader.clone()).unwrap();
+    }
+
+    fn check_scan(&self, table: Table, keys: &KeyRange, (n_rows_max, bytes_max): (usize, usize)) {
+        let (mut expected, mut n_bytes) = (Page::default(), 0);
+        let rows = self.rows.iter().filter(|((of, key), _)| *of == table && keys.contains(key));
+        for ((_, key), value) in rows {
+            expected.has_more = expected.rows.len() == n_rows_max || bytes_max < n_bytes;
+            if expected.has_more {
+                break;
+            }
+            n_bytes += key.len() + value.len();
+            expected.rows.push((key.clone(), value.clone()));
+        }
+        let read = self.store.scan(table, keys, n_rows_max, bytes_max).unwrap();
+        assert_eq!((read.applied.get(), read.value), (self.log.len() as u64, expected));
+    }
+
+    fn check_all(&self) {
+        TABLES.iter().for_each(|&it| self.check_scan(it, &KeyRange::ALL, (usize::MAX, usize::MAX)));
+    }
+}
+
+/// Each read must show the writes so far, whichever layers they are in, and whatever earlier scans have joined.
+#[test]
+fn reads_equal_a_map_across_flushes_and_crashes() {
+    const N_KEYS: u64 = 500;
+    for seed in 0..4 {
+        let (mut subject, mut rng) = (Subject::new(), SplitMix::new(seed));
+        for _ in 0..120 {
+            subject.apply_random(&mut rng, N_KEYS);
+            match rng.below(24) {
+                0..2 => subject.store.freeze(),
+                2..4 => subject.store.flush().unwrap(),
+                4 => {
+                    subject.restart(CrashOutcome::NOTHING);
+                    subject.replay(0);
+                }
+                _ => {}
+            }
+            let table = TABLES[rng.below(3) as usize];
+            let limits = (rng.below(20) as usize, rng.below(600) as usize);
+            subject.check_scan(table, &random_range(&mut rng, N_KEYS), limits);
+            subject.check_scan(table, &KeyRange::ALL, limits);
+            let keys: Vec<_> = (0..20).map(|_| key(rng.below(N_KEYS))).collect();
+            let rows = keys.iter().map(|key| subject.rows.get(&(table, key.clone())).cloned());
+            assert_eq!(subject.store.get(table, &keys).unwrap().value, rows.collect::<Vec<_>>());
+        }
+        subject.check_all();
+    }
+}
+
+#[test]
+fn store_without_writes_has_no_file() {
+    let mut subject = Subject::new();
+    subject.apply(Vec::new());
+    subject.flush().unwrap();
+    assert_eq!(subject.disk.list("store").unwrap(), Vec::<String>::new());
+}
+
+#[test]
+fn buffer_keeps_one_copy_of_the_last_row_of_a_key() {
+    let (mut subject, entry) = (Subject::new(), Bytes::from(vec![7; 1 << 20]));
+    subject.apply(vec![put(1, entry.slice(..100))]);
+    let n_bytes = subject.store.buffer_bytes();
+    subject.apply(vec![put(1, entry.slice(100..200))]);
+    assert_eq!(subject.store.buffer_bytes(), n_bytes);
+    (subject.log, subject.rows) = Default::default();
+    assert!(entry.is_unique());
+}
+
+/// The buffer has no entry for a tombstone that a scan has passed, so the next scan cannot pass it again.
+#[test]
+fn scan_joins_the_tombstones_at_the_front_of_a_queue() {
+    let mut subject = Subject::new();
+    subject.apply((0..2_000).map(|number| put(number, "due")).collect());
+    subject.flush().unwrap();
+    subject.apply((1..1_900).map(|it| StoreWrite::Delete { table: TABLE, key: key(it) }).collect());
+    subject.check_scan(TABLE, &KeyRange::ALL, (10, usize::MAX));
+    assert!(subject.store.buffer_bytes() < 1_000);
+    subject.apply(vec![put(5, "again")]);
+    subject.flush().unwrap();
+    subject.check_all();
+}
+
+#[test]
+fn store_that_is_ahead_of_the_replay_refuses_reads() {
+    let mut subject = Subject::new();
+    subject.apply(vec![put(1, "old")]);
+    subject.apply(vec![put(1, "new")]);
+    subject.flush().unwrap();
+    subject.restart(CrashOutcome::NOTHING);
+    let (applied, newest) = (LogIndex::new(1), LogIndex::new(2));
+    subject.store.apply((applied, Term::new(1)), &subject.log[0]);
+    assert_eq!(
+        subject.store.get(TABLE, &[key(1)]),
+        Err(StoreError::CatchingUp { applied, newest })
+    );
+    subject.replay(1);
+    assert_eq!(subject.store.buffer_bytes(), 0);
+    subject.check_all();
+}
+
+/// The power fails at each change of two flushes, of which the first creates the file and the second extends it.
+/// A flush that has returned must survive.
+#[test]
+fn crash_at_any_change_leaves_a_whole_flush() {
+    for n_changes in 0.. {
+        let mut subject = Subject::new();
+        subject.disk.fail_after_torn(n_changes, n_changes * 97);
+        let mut flushed = 0;
+        for (index, n_bytes) in [(1, 10), (2, 12_000)] {
+            subject.apply((0..5).map(|it| put(it + index, vec![index as u8; n_bytes])).collect());
+            flushed = if subject.flush().is_ok() { index } else { flushed };
+        }
+        let (bytes, names) = (Survivors::Torn, Survivors::Some);
+        subject.restart(CrashOutcome { bytes, names, seed: n_changes });
+        assert!(flushed <= subject.store.flushed().get());
+        subject.replay(0);
+        subject.check_all();
+        if flushed == 2 {
+            return;
+        }
+    }
+}
+
+#[test]
+fn flush_is_repeated_after_a_full_disk_but_not_after_a_failed_sync() {
+    let mut subject = Subject::new();
+    subject.apply(vec![put(1, "first")]);
+    subject.flush().unwrap();
+    subject.disk.set_free_bytes(0);
+    subject.apply(vec![put(2, vec![2; 2 << 20])]);
+    assert!(matches!(subject.flush(), Err(StoreError::Io { .. })));
+    subject.check_all();
+    subject.disk.set_free_bytes(1 << 30);
+    subject.flush().unwrap();
+    subject.apply(vec![put(3, "third")]);
+    subject.disk.fail_next_sync();
+    for _ in 0..2 {
+        assert!(matches!(subject.flush(), Err(StoreError::SyncFailed { .. })));
+    }
+    subject.restart(CrashOutcome::ALL);
+    subject.replay(0);
+    subject.check_all();
+}
+
+/// One bit of a key is flipped. The B-tree alone would say that the key has no row.
+#[test]
+fn damaged_key_is_an_error_and_no_missing_row() {
+    const KEY: u64 = 0x0123_4567_89AB_CDEF;
+    let mut subject = Subject::new();
+    subject.apply((0..30).map(|it| put(KEY - 15 + it, vec![1; 900])).collect());
+    subject.flush().unwrap();
+    let file = subject.disk.bytes(STORE_PATH).unwrap();
+    let last = key(KEY + 14);
+    let bit = 8 * file.windows(8).position(|it| it == last).unwrap() as u64;
+    subject.disk.flip(STORE_PATH, bit);
+    subject.restart(CrashOutcome::NOTHING);
+    subject.replay(0);
+    assert!(matches!(subject.store.get(TABLE, &[last]), Err(StoreError::Damaged { .. })));
+    assert!(subject.store.get(TABLE, &[key(KEY - 15)]).unwrap().value[0].is_some());
+    subject.reader.recheck_damage().unwrap();
+    assert!(subject.reader.damage()[0].contains(STORE_PATH));
+    subject.disk.flip(STORE_PATH, bit);
+    subject.reader.recheck_damage().unwrap();
+    assert!(!subject.reader.is_damaged());
+    subject.check_all();
+}
+
+#[test]
+fn read_succeeds_again_after_a_passing_failure() {
+    let mut subject = Subject::new();
+    subject.apply((0..30).map(|it| put(it, vec![1; 900])).collect());
+    subject.flush().unwrap();
+    subject.restart(CrashOutcome::NOTHING);
+    subject.replay(0);
+    subject.disk.plan(Fault::on(DiskCall::Read));
+    assert!(matches!(subject.store.get(TABLE, &[key(7)]), Err(StoreError::Io { .. })));
+    subject.check_all();
+}

@@ -1,0 +1,97 @@
+//! Views: the rows that remain when write batches lie on top of a file.
+
+use std::cmp::Ordering;
+use std::iter;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::error::StoreError;
+use crate::key;
+use crate::row_file::RowFile;
+use crate::write_batch::WriteBatch;
+
+/// A scan reports runs of at least this many tombstones.
+const TOMBSTONE_RUN_MIN: usize = 32;
+
+/// Consecutive rows of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Page {
+    /// Keys and values, in the order of the keys.
+    pub rows: Vec<(Bytes, Bytes)>,
+    /// The range has further rows.
+    pub has_more: bool,
+}
+
+/// A key with its value, or with a tombstone.
+type Row = Result<(Bytes, Option<Bytes>), StoreError>;
+
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    /// Newest first.
+    pub(crate) batches: &'a [&'a WriteBatch],
+    pub(crate) file: Option<&'a RowFile>,
+}
+
+impl<'a> View<'a> {
+    pub(crate) fn get(self, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
+        match self.batches.iter().find_map(|batch| batch.get(key)) {
+            Some(value) => Ok(value),
+            None => self.file.map_or(Ok(None), |file| file.get(key)),
+        }
+    }
+
+    /// The first rows of a range that is not empty. Also returns the ranges in which it has found many
+    /// tombstones and no row.
+    pub(crate) fn scan(
+        self,
+        keys: Range<Bytes>,
+        (n_rows_max, bytes_max): (usize, usize),
+    ) -> Result<(Page, Vec<Range<Bytes>>), StoreError> {
+        let (mut page, mut runs) = (Page::default(), Vec::new());
+        let (mut n_bytes, mut n_tombstones) = (0, 0);
+        let run_until = |end: &Bytes, page: &Page, n_tombstones| {
+            let start = || page.rows.last().map_or(keys.start.clone(), |(key, _)| key::after(key));
+            (TOMBSTONE_RUN_MIN <= n_tombstones).then(|| start()..end.clone())
+        };
+        for row in self.rows(keys.clone()) {
+            let (key, Some(value)) = row? else {
+                n_tombstones += 1;
+                continue;
+            };
+            runs.extend(run_until(&key, &page, std::mem::take(&mut n_tombstones)));
+            if n_rows_max <= page.rows.len() || bytes_max < n_bytes {
+                page.has_more = true;
+                break;
+            }
+            n_bytes += key::without_prefix(&key).len() + value.len();
+            page.rows.push((key, value));
+        }
+        runs.extend(run_until(&keys.end, &page, n_tombstones));
+        Ok((page, runs))
+    }
+
+    /// Rows and tombstones in the order of their keys. Deleted ranges are skipped without a read.
+    fn rows(self, keys: Range<Bytes>) -> Box<dyn Iterator<Item = Row> + 'a> {
+        let Some((newest, batches)) = self.batches.split_first() else {
+            let rows = self.file.map(|file| file.range(&keys)).into_iter().flatten();
+            return Box::new(rows.map(|row| row.map(|(key, value)| (key, Some(value)))));
+        };
+        let mut newer = newest.rows().range(keys.clone()).peekable();
+        let below = Self { batches, ..self };
+        let mut older = newest.deleted().gaps(keys).flat_map(move |gap| below.rows(gap)).peekable();
+        Box::new(iter::from_fn(move || {
+            let order = match (newer.peek(), older.peek()) {
+                (Some((new, _)), Some(Ok((old, _)))) => (*new).cmp(old),
+                (Some(_), None) => Ordering::Less,
+                (None, _) | (_, Some(Err(_))) => Ordering::Greater,
+            };
+            match order {
+                Ordering::Greater => return older.next(),
+                Ordering::Equal => drop(older.next()),
+                Ordering::Less => {}
+            }
+            newer.next().map(|(key, value)| Ok((key.clone(), value.clone())))
+        }))
+    }
+}
