@@ -261,6 +261,7 @@ fn delivery((n, event): (u64, &tidings_types::layout::records::Event)) -> Delive
         n_crashes: 0,
         given_up: None,
         event: event.clone(),
+        row: None,
     }
 }
 
@@ -451,5 +452,5 @@ impl Delivered {
 fn done(delivery: &Delivery) -> Outcome {
     let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
     let duration = Duration::from_micros(1);
-    Outcome { topic, offset, epoch, attempt, result: DeliveryResult::Done, duration }
+    Outcome { topic, offset, epoch, attempt, result: DeliveryResult::Done, duration, change: None }
 }

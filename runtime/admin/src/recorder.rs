@@ -93,10 +93,9 @@ impl Recorder {
         let text = pause_text(reason);
         warn!(group = name, ?reason, "{text}");
         self.incident(at_ms, IncidentKind::DeliveryPaused, Some(name), &format!("{name}: {text}"));
-        // The other reasons hold back only some events, and the backlog shows them.
-        if let &PauseReason::ReadFailed { topic, .. } = reason {
+        if let Some(cause) = pause_cause(reason) {
             let pause = Pause { reason: text, since_ms: Some(at_ms) };
-            lock(&self.deliveries).of(group).pauses.insert(PauseCause::ReadFailed(topic), pause);
+            lock(&self.deliveries).of(group).pauses.insert(cause, pause);
         }
     }
 
@@ -104,8 +103,8 @@ impl Recorder {
         let text = resume_text(reason);
         info!(group = name, ?reason, "{text}");
         self.incident(at_ms, IncidentKind::DeliveryResumed, Some(name), &format!("{name}: {text}"));
-        if let &PauseReason::ReadFailed { topic, .. } = reason {
-            lock(&self.deliveries).of(group).pauses.remove(&PauseCause::ReadFailed(topic));
+        if let Some(cause) = pause_cause(reason) {
+            lock(&self.deliveries).of(group).pauses.remove(&cause);
         }
     }
 
@@ -190,6 +189,15 @@ fn outcome_text(result: &DeliveryResult) -> Option<(&'static str, Option<&str>)>
     }
 }
 
+/// The other reasons hold back only some events, and the backlog shows them.
+const fn pause_cause(reason: &PauseReason) -> Option<PauseCause> {
+    match *reason {
+        PauseReason::ReadFailed { topic, .. } => Some(PauseCause::ReadFailed(topic)),
+        PauseReason::StoreFailed { .. } => Some(PauseCause::StoreFailed),
+        _ => None,
+    }
+}
+
 /// Which events of a group are held back, and why.
 fn pause_text(reason: &PauseReason) -> String {
     match reason {
@@ -205,6 +213,9 @@ fn pause_text(reason: &PauseReason) -> String {
         PauseReason::ReadFailed { topic, at, message } => {
             format!("{topic} cannot be read at offset {at}: {message}; retrying")
         }
+        PauseReason::StoreFailed { message } => {
+            format!("the state of its keys cannot be read: {message}; retrying")
+        }
     }
 }
 
@@ -214,5 +225,6 @@ const fn resume_text(reason: &PauseReason) -> &'static str {
         PauseReason::DeadLettersFull => "there is room for dead letters again",
         PauseReason::BreakerOpen { .. } => "a circuit breaker has closed",
         PauseReason::ReadFailed { .. } => "the log can be read again",
+        PauseReason::StoreFailed { .. } => "the store can be read again",
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::limits::DELIVERY_EVENTS_DEFAULT;
+use tidings_types::timer::EXPIRY_TYPE;
 
 /// The event types and limits of one member's service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +67,11 @@ impl Declaration {
     /// Whether the service has a handler for this type.
     pub fn handles(&self, event_type: &str) -> bool {
         self.handled.as_ref().is_none_or(|handled| handled.contains(event_type))
+    }
+
+    /// Whether the service keeps state per key.
+    pub fn is_stateful(&self) -> bool {
+        self.handled.as_ref().is_some_and(|handled| handled.contains(EXPIRY_TYPE))
     }
 
     /// Whether a batch that starts with this type is formed for a handler of batches. A service

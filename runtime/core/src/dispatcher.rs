@@ -13,6 +13,9 @@
 //!   7 confirm   in_flight             the member may forget the outcome
 //! ```
 //!
+//! In a stateful group, an event also waits for the row of its key (`scheduler/rows`), its success goes to
+//! the log through `key_commits`, and `timers` turns timers into events.
+//!
 //! The dispatcher has no durable state and keeps nothing from one term to the next. A new leader
 //! starts with a [`GroupSnapshot`] of each group, and members report the events that they hold when
 //! they resume.
@@ -39,6 +42,7 @@ mod group;
 mod group_members;
 mod handler_speed;
 mod in_flight;
+mod key_commits;
 mod key_table;
 mod log_scan;
 mod member_messages;
@@ -54,7 +58,9 @@ mod promises_test;
 mod resume;
 mod scheduler;
 mod step;
+mod store_reader;
 mod tenants;
+mod timers;
 mod token_bucket;
 mod tracked_events;
 
@@ -62,10 +68,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::mem;
 
-use tidings_types::effect::{Effect, GroupSnapshot};
+use tidings_types::effect::{Effect, GroupSnapshot, Refused};
 use tidings_types::id::{GroupId, NodeId, Token, TopicId};
 use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
+use tidings_types::store::{StoreWrite, Table};
 
 use crate::backlog::Backlog;
 use crate::dispatcher::budget::Budget;
@@ -74,8 +82,10 @@ use crate::dispatcher::pending_proposals::PendingProposals;
 use crate::dispatcher::poison_turns::PoisonTurns;
 use crate::dispatcher::step::{BatchIds, Sessions, StepContext};
 use crate::dispatcher::tracked_events::Stage;
+use crate::input::StateEdit;
+use crate::message::CommandFailure;
 use crate::session::{Resume, SessionId, ToMember};
-use crate::task::{EventRead, ReadResult};
+use crate::task::{EventRead, ReadResult, StoreResult};
 
 pub(crate) use pending_proposals::is_proposal;
 pub use step::{Clocks, Outbox};
@@ -239,6 +249,39 @@ impl Dispatcher {
         });
     }
 
+    /// Takes the result of a read of the store. A result that does not match a current read is ignored.
+    pub(crate) fn end_store_read(&mut self, now: Clocks, result: StoreResult) {
+        self.step(now, |this| {
+            if this.groups.contains_key(&result.group) {
+                this.with_group(result.group, |group, step| group.end_store_read(result, step));
+            }
+        });
+    }
+
+    /// Sets or removes the state of a key. The [reply](Outbox::replies) comes unless leadership ends.
+    pub(crate) fn edit_state(
+        &mut self,
+        now: Clocks,
+        token: Token,
+        (group, edit): (GroupId, StateEdit),
+    ) {
+        self.step(now, |this| {
+            let failure = match this.groups.get(&group) {
+                None => CommandFailure::Refused(Refused::NoSuchGroup { group }),
+                Some(found) if !found.is_stateful() => {
+                    CommandFailure::Refused(Refused::NotStateful)
+                }
+                Some(found) if !found.commits.has_room() => CommandFailure::NotProposed,
+                Some(_) => {
+                    return this.with_group(group, |group, _| {
+                        group.commits.add_edit(token, edit, &mut group.scheduler);
+                    });
+                }
+            };
+            this.outbox.replies.push((token, Err(failure)));
+        });
+    }
+
     /// Stops delivery to a group until it is released, moved by a seek, or a new term starts. Used
     /// to wait until nothing is in flight.
     pub(crate) fn set_suspended(&mut self, now: Clocks, group: GroupId, is_suspended: bool) {
@@ -253,9 +296,7 @@ impl Dispatcher {
     pub fn proposal_applied(&mut self, now: Clocks, token: Token) {
         self.step(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
-                this.with_group(group, |group, step| {
-                    group.outcome_queue.proposal_applied(pending, &mut group.scheduler, step);
-                });
+                this.with_group(group, |group, step| group.proposal_applied(pending, step));
             }
         });
     }
@@ -264,7 +305,7 @@ impl Dispatcher {
     pub(crate) fn proposal_lost(&mut self, now: Clocks, token: Token) {
         self.step(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
-                this.mark_dirty(group).outcome_queue.proposal_lost(pending, now.cluster_ms);
+                this.with_group(group, |group, step| group.proposal_lost(pending, step));
             }
         });
     }
@@ -358,6 +399,8 @@ impl Dispatcher {
         self.proposals.remove_group(group);
         if let Some(removed) = self.groups.remove(&group) {
             self.used = self.used - removed.scheduler.usage();
+            let callers = removed.commits.callers().into_iter();
+            self.outbox.replies.extend(callers.map(|token| (token, Err(CommandFailure::Unknown))));
         }
         self.poison_turns.release(group);
     }
@@ -387,6 +430,13 @@ impl Dispatcher {
             &Effect::GroupRemoved { group } => {
                 self.remove_group(group);
                 self.dirty.retain(|dirty| *dirty != group);
+            }
+            Effect::Write(StoreWrite::Put { table: Table::Timers(group), key, .. }) => {
+                if self.groups.contains_key(group)
+                    && let Some(timers) = &mut self.mark_dirty(*group).timers
+                {
+                    timers.note(RowTimer::due_ms_in(key));
+                }
             }
             Effect::GroupChanged(snapshot) => self.apply_snapshot(snapshot),
             Effect::SeekApplied(snapshot) => self.restart_group(snapshot),

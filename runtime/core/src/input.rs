@@ -1,9 +1,11 @@
 //! The inputs of a process.
 
+use bytes::Bytes;
 use tidings_log::Persisted;
 use tidings_replica::MembershipChange;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Command;
+use tidings_types::layout::row::Row;
 
 use crate::declaration::Declaration;
 use crate::member;
@@ -36,6 +38,13 @@ pub enum Input<R> {
     /// Adds or removes replicas. Only the leader accepts this.
     ChangeReplicas {
         change: MembershipChange,
+        /// Returned in [`Output::Reply`](crate::Output::Reply).
+        reply: R,
+    },
+    /// Sets or removes the state of a key in a stateful group. Only the leader accepts this.
+    EditState {
+        group: GroupId,
+        edit: StateEdit,
         /// Returned in [`Output::Reply`](crate::Output::Reply).
         reply: R,
     },
@@ -79,4 +88,27 @@ pub enum Input<R> {
     },
     /// The node is stopping: publishers get a result now, and no more batches are sent.
     Stop,
+}
+
+/// An operator's change to the row of one key. A handler that runs meanwhile runs again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StateEdit {
+    pub key: Bytes,
+    /// The new state as JSON, with the version of its type. The timers stay. `None` removes state and timers.
+    pub state: Option<(u32, Bytes)>,
+}
+
+impl StateEdit {
+    pub(crate) fn apply(&self, row: Row) -> Row {
+        self.state.clone().map_or_else(Row::default, |(version, state)| Row {
+            version,
+            state,
+            ..row
+        })
+    }
+
+    /// The memory that it takes, approximately.
+    pub(crate) fn n_bytes(&self) -> usize {
+        size_of::<Self>() + self.key.len() + self.state.as_ref().map_or(0, |(_, state)| state.len())
+    }
 }

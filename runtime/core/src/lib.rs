@@ -52,7 +52,7 @@ mod input;
 
 mod process;
 
-pub use input::Input;
+pub use input::{Input, StateEdit};
 pub use message::{CommandFailure, CommandResult, Message};
 pub use output::{Note, Notice, Output, PauseReason, PublishedBatch};
 pub use process::{Leader, Parts, Process};

@@ -122,4 +122,6 @@ pub enum PauseReason {
     BreakerOpen { event_type: String, last_error: String },
     /// Events cannot be read. The read is repeated until it succeeds.
     ReadFailed { topic: TopicId, at: Offset, message: String },
+    /// The rows or the timers of a stateful group cannot be read. The read is repeated until it succeeds.
+    StoreFailed { message: String },
 }

@@ -63,7 +63,7 @@ use crate::backlog::Backlog;
 use crate::declaration::Declaration;
 use crate::dispatcher::{self, Dispatcher, GroupCounts};
 use crate::failure_detector::FailureDetector;
-use crate::input::Input;
+use crate::input::{Input, StateEdit};
 use crate::member::{self, Member};
 use crate::message::{CommandFailure, Message, NotProposed};
 use crate::output::{Note, Output};
@@ -75,7 +75,7 @@ use crate::process::requests::{Requester, Requests};
 use crate::process::scheduler::Scheduler;
 use crate::producer::{self, BatchSender, OpenBatches, Producer};
 use crate::session::{SessionId, ToLeader, ToMember};
-use crate::task::{Done, EventRead, ReadResult, Task};
+use crate::task::{Done, EventRead, ReadResult, StoreResult, Task};
 
 pub use leader::Leader;
 
@@ -163,6 +163,8 @@ enum Work {
     ProposalApplied(Token),
     ProposalLost(Token),
     EventsRead(EventRead, ReadResult),
+    StoreRead(StoreResult),
+    EditState(Token, GroupId, StateEdit),
     /// A message from the member of another process.
     FromMember(NodeId, SessionId, ToLeader),
     MemberDisconnected(NodeId, SessionId),
@@ -315,6 +317,9 @@ impl<R> Process<R> {
             Input::ChangeReplicas { change, reply } => {
                 self.change_replicas(now, change, reply, out)
             }
+            Input::EditState { group, edit, reply } => {
+                self.edit_state(now, (group, edit), reply, out)
+            }
             Input::TransferLeadership { to } => {
                 self.step_replica(now, ReplicaInput::TransferLeadership { to }, out);
             }
@@ -326,6 +331,7 @@ impl<R> Process<R> {
             }
             Input::TaskDone(result) => match result.0 {
                 Done::Replica(input, _) => self.step_replica(now, input, out),
+                Done::StoreRead(result) => self.work.push_back(Work::StoreRead(result)),
                 Done::EventsRead(read, result) => {
                     self.work.push_back(Work::EventsRead(read, result))
                 }
@@ -469,6 +475,9 @@ impl<R> Process<R> {
                 out.push(Output::Send { to, message: Message::Raft(bytes) });
             }
             ReplicaOutput::Applied { effects, .. } => self.applied(now, effects, out),
+            ReplicaOutput::CommandApplied { token, .. } if dispatcher::is_proposal(token) => {
+                self.work.push_back(Work::ProposalApplied(token));
+            }
             ReplicaOutput::CommandApplied { token, reply } => {
                 self.reply(now, token, reply.map_err(CommandFailure::Refused), out);
             }

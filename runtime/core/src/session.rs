@@ -19,6 +19,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::id::{GroupId, Incarnation, TopicId, WorkerId};
@@ -29,7 +30,7 @@ use tidings_types::limits::{
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::declaration::Declaration;
-use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, StateChange};
 
 /// Identifies one session of one member. Later sessions are greater, also after the member's node
 /// has restarted.
@@ -156,6 +157,8 @@ pub struct ResumeEvent {
     pub redrive: Option<u64>,
     /// `None` while the event is in flight.
     pub result: Option<DeliveryResult>,
+    /// See [`Outcome::change`](crate::worker_batches::Outcome::change).
+    pub change: Option<Box<StateChange>>,
 }
 
 /// A message that no member of ours sends. The leader closes the link to its sender.
@@ -239,7 +242,9 @@ impl Resume {
             _ => MESSAGE_BYTES_MAX,
         };
         let of_event = |event: &ResumeEvent| {
-            size_of::<ResumeEvent>() + event.result.as_ref().map_or(0, of_result)
+            size_of::<ResumeEvent>()
+                + event.result.as_ref().map_or(0, of_result)
+                + event.change.as_deref().map_or(0, StateChange::n_bytes)
         };
         let of_batch = |batch: &ResumeBatch| {
             // The leader keeps a number for each position, also for positions that are not listed.
@@ -273,7 +278,12 @@ impl ToMember {
     /// deliveries are large.
     pub(crate) fn paced_bytes(&self) -> usize {
         let Self::Deliver { deliveries, .. } = self else { return 0 };
-        deliveries.iter().map(|it| it.event.encoded_bytes() + DELIVERY_OVERHEAD_BYTES).sum()
+        let n_bytes = |it: &Delivery| {
+            it.event.encoded_bytes()
+                + it.row.as_ref().map_or(0, Bytes::len)
+                + DELIVERY_OVERHEAD_BYTES
+        };
+        deliveries.iter().map(n_bytes).sum()
     }
 
     /// Checks the property that workers rely on: the size of a batch.

@@ -15,10 +15,13 @@ mod delivery;
 
 mod failed_keys;
 
+mod key_run;
+
 use std::collections::VecDeque;
 use std::mem;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::PoisonEvent;
@@ -26,6 +29,8 @@ use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
 pub use crate::worker_batches::delivery::{Delivery, DeliveryResult, FinalError, Outcome};
 pub(crate) use crate::worker_batches::failed_keys::FailedKeys;
+use crate::worker_batches::key_run::KeyRun;
+pub use crate::worker_batches::key_run::StateChange;
 
 /// Identifies a delivered batch. A member does not get an id again while it remembers the first
 /// batch.
@@ -85,6 +90,7 @@ pub struct WorkerBatches {
     /// Outcomes that are not reported yet.
     outcomes: Vec<Outcome>,
     failed_keys: FailedKeys,
+    run: KeyRun,
     /// When the batch started, if it has.
     started_at: Option<Duration>,
     /// [`WorkerBatches::take_started`] has returned the batch.
@@ -120,9 +126,10 @@ impl WorkerBatches {
         if !has_lease || self.is_closed || (!self.running.is_empty() && self.peek().is_none()) {
             return None;
         }
-        while let Some(delivery) = self.rest.pop_front() {
+        while let Some(mut delivery) = self.rest.pop_front() {
             if !self.failed_keys.contains(delivery.event.key_hash) {
                 self.started_at.get_or_insert(now);
+                self.run.start(&mut delivery);
                 self.running.push_back(RunningEvent { delivery: delivery.clone(), since: now });
                 return Some(delivery);
             }
@@ -167,6 +174,11 @@ impl WorkerBatches {
         !self.rest.is_empty()
     }
 
+    /// In a stateful group: the running event leaves this row, if it succeeds.
+    pub fn change_row(&mut self, row: Bytes) {
+        self.run.change_row(row);
+    }
+
     /// The event that has run longest has ended.
     ///
     /// If an earlier event of its key failed while both were running, it counts as not started,
@@ -178,7 +190,9 @@ impl WorkerBatches {
         let RunningEvent { delivery, since } =
             self.running.pop_front().expect("the caller has started an event");
         self.failed_keys.keep_order(delivery.event.key_hash, &mut result);
-        self.outcomes.push(Outcome::new(&delivery, result, now.saturating_sub(since)));
+        let mut outcome = Outcome::new(&delivery, result, now.saturating_sub(since));
+        self.run.finish(&delivery, (self.outcomes.last_mut(), &mut outcome));
+        self.outcomes.push(outcome);
     }
 
     /// The last report of the batch, if no event of it is running or can start.
@@ -232,7 +246,7 @@ impl WorkerBatches {
             duration: now.saturating_sub(self.started_at.unwrap_or(now)),
         };
         if report.is_last {
-            self.failed_keys = FailedKeys::default();
+            (self.failed_keys, self.run) = (FailedKeys::default(), KeyRun::default());
             (self.batch, self.started_at, self.is_taken) = (None, None, false);
         }
         Some(report)

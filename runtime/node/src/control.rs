@@ -10,8 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tidings_core::Input;
+use tidings_core::{Input, StateEdit};
 use tidings_replica::{MembershipChange, Replica};
+use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::GroupName;
 use tokio::time::timeout;
@@ -80,6 +81,17 @@ impl Control {
     /// [`CommandError::Call`] the change may have been made.
     pub async fn change_members(&self, change: MembershipChange) -> Result<(), CommandError> {
         self.commands.submit(|reply| Input::ChangeReplicas { change, reply }).await.map(drop)
+    }
+
+    /// Sets or removes the state of a key in a stateful group, and waits until that is committed. Returns whether
+    /// the key had a state or a timer. The caller has checked the key and the state.
+    ///
+    /// # Errors
+    /// [`CommandError::NotProposed`] if this node does not lead, or is busy. [`CommandError::Refused`] if the group
+    /// is not stateful. After other errors the change may have been made.
+    pub async fn edit_state(&self, group: GroupId, edit: StateEdit) -> Result<bool, CommandError> {
+        let reply = self.commands.submit(|reply| Input::EditState { group, edit, reply }).await?;
+        Ok(reply == CommandReply::StateEdited { had_row: true })
     }
 
     /// If this node has cut off the end of its log, it stops waiting for these nodes before it votes.

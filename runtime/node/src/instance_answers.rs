@@ -12,8 +12,16 @@ use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::instance_question::{ClusterView, Question, VisibleTopic};
+use crate::keyed_state::{KeyLookup, ReadStateError};
 use crate::progress::is_settled;
 use crate::shared::Shared;
+
+/// The answer to a question.
+pub(crate) enum Answer {
+    Ready(Value),
+    /// It has to be read from the store.
+    Key(KeyLookup),
+}
 
 /// `None` if the instance is closed or its credential is revoked.
 pub(crate) fn answer(
@@ -21,10 +29,17 @@ pub(crate) fn answer(
     replica: &Replica,
     instance: NodeId,
     question: Question,
-) -> Option<Value> {
+) -> Option<Answer> {
     let state = replica.state();
     let permissions = &state.credential(&state.instance(instance)?.credential)?.permissions;
-    Some(match question {
+    Some(Answer::Ready(match question {
+        Question::Key(query) => {
+            let is_allowed = permissions.may_join(&query.group);
+            match if is_allowed { query.resolve(state) } else { Err(ReadStateError::Forbidden) } {
+                Ok(lookup) => return Some(Answer::Key(lookup)),
+                Err(error) => json!(Err::<(), _>(error)),
+            }
+        }
         Question::Report(report) => {
             shared.instances.set_report(instance, *report);
             Value::Null
@@ -48,7 +63,7 @@ pub(crate) fn answer(
             groups.retain(|group| permissions.may_join(group));
             json!(served_elsewhere(shared, state, instance, &groups))
         }
-    })
+    }))
 }
 
 fn view(replica: &Replica, permissions: &Permissions, topics: BTreeSet<TopicName>) -> ClusterView {

@@ -9,6 +9,7 @@ use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
+use crate::keyed_state::KeyQuery;
 use crate::service_summary::ServiceSummary;
 
 /// The largest question. The leader keeps one report of each instance.
@@ -27,6 +28,8 @@ pub(crate) enum Question {
     Positions(GroupName),
     /// The answer has the ids and names of the groups among these whose handlers also run in another process.
     ServedElsewhere(BTreeSet<GroupName>),
+    /// The answer is as in [`NodeHandle::read_key`](crate::handle::NodeHandle::read_key).
+    Key(KeyQuery),
 }
 
 /// The part of the replicated state that an instance needs.

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_state::StateMachine;
-use tidings_types::effect::CommandReply;
+use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::limits::CALL_TIMEOUT;
@@ -151,6 +151,11 @@ impl Leases {
             |it: &&TopicName| node.topic_store().is_some_and(|s| s.address_of(it).is_some());
         if let Some(topic) = topics.iter().find(is_at_broker) {
             return Err(LeaseError::AtBroker { topic: topic.clone() });
+        }
+        let group = name.clone();
+        let is_stateful = node.read_state(move |state| state.group(&group)?.state).await;
+        if is_stateful.map_err(CommandError::from)?.is_some() {
+            return Err(CommandError::Refused(Refused::Stateful).into());
         }
         if let Ok(Some(group)) = self.check(name, interest).await {
             return Ok(group);

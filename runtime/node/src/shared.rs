@@ -83,6 +83,8 @@ pub(crate) struct Shared {
     pub(crate) store_error: Mutex<Option<String>>,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
+    /// Limits the reads of keyed state that this node does for instances at a time.
+    pub(crate) instance_reads: Arc<tokio::sync::Semaphore>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cluster_time: ClusterTime,
     pub(crate) running: Arc<RunningFile>,

@@ -172,6 +172,7 @@ mod tests {
             n_crashes: 0,
             given_up: None,
             event,
+            row: None,
         }
     }
 

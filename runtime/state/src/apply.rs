@@ -7,6 +7,8 @@ mod command;
 
 mod instances;
 
+mod keyed_state;
+
 mod new_cluster;
 
 mod purge;
@@ -68,6 +70,9 @@ impl StateMachine {
                 SectionKind::Records => apply_records(self, section.at, body, effects),
                 SectionKind::Acks => apply_acks(self, body, effects),
                 SectionKind::Transaction => apply_transaction(self, section.at, body, effects),
+                SectionKind::KeyTransactions => {
+                    keyed_state::apply_key_transactions(self, section.at, body, effects)
+                }
                 SectionKind::Command => {
                     let reply = command::apply(self, section.at, &body, effects);
                     effects.push(Effect::CommandApplied { section: number, reply });
@@ -255,6 +260,16 @@ fn apply_transaction(
     found.settle(topic, offset..offset.next(), &mut state.quota);
     effects.push(settled(group, topic, offset, false));
     Ok(())
+}
+
+/// Checks that the events which a handler has emitted can be stored.
+fn check_emitted(state: &StateMachine, emitted: &[Records]) -> Result<(), Refused> {
+    for records in emitted {
+        check_records(records)?;
+        let topic = records.topic;
+        state.topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
+    }
+    state.schedule.check_room(emitted, true)
 }
 
 /// Accepts the checked events of a transaction section that starts at `at`.

@@ -20,6 +20,7 @@ use crate::dead_letters::{DeadLetterView, DeadLetters};
 use crate::quota::Quota;
 use crate::subscription::Subscription;
 use crate::topics::Topics;
+use crate::totals::StateTotals;
 
 /// All groups. Each is shared between clones until it changes.
 pub(crate) type Groups = BTreeMap<GroupId, Arc<Group>>;
@@ -52,6 +53,8 @@ pub(crate) struct Group {
     pub(crate) poison_events: PoisonEvents,
     /// Cluster time since which it has no member. Only valid without members.
     pub(crate) idle_since_ms: u64,
+    /// `None` unless the group is stateful.
+    pub(crate) state: Option<StateTotals>,
 }
 
 impl Group {
@@ -68,6 +71,7 @@ impl Group {
             is_paused: false,
             poison_events: PoisonEvents::new(),
             idle_since_ms: now_ms,
+            state: None,
         }
     }
 
@@ -97,7 +101,7 @@ impl Group {
     }
 
     /// Starts the next epoch. Only the successes of earlier deliveries still count.
-    const fn fence(&mut self) {
+    pub(crate) const fn fence(&mut self) {
         // No delivery in flight is four billion epochs old, and a replica must never panic.
         self.epoch = GroupEpoch::new(self.epoch.get().wrapping_add(1));
     }
@@ -298,18 +302,32 @@ impl Group {
         topics: &Topics,
         quota: &mut Quota,
     ) -> Result<(), Refused> {
-        let subscription =
-            self.subscriptions.get_mut(&topic).ok_or(Refused::NoSuchTopic { topic })?;
-        let found = topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
-        let (start, end) = (found.start, found.end);
-        if to < start || end < to {
-            return Err(Refused::NoSuchOffset { topic, to, start, end });
-        }
-        subscription.seek(to, quota);
+        self.check_seek((topic, to), topics)?;
+        self.subscriptions.get_mut(&topic).expect("just checked").seek(to, quota);
         self.dead_letters.forget_from(topic, to, quota);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();
         Ok(())
+    }
+
+    /// Checks that [`Group::seek`] would succeed.
+    pub(crate) fn check_seek(
+        &self,
+        (topic, to): (TopicId, Offset),
+        topics: &Topics,
+    ) -> Result<(), Refused> {
+        let found = topics.get(topic).filter(|_| self.subscriptions.contains_key(&topic));
+        let found = found.ok_or(Refused::NoSuchTopic { topic })?;
+        let (start, end) = (found.start, found.end);
+        if to < start || end < to {
+            return Err(Refused::NoSuchOffset { topic, to, start, end });
+        }
+        Ok(())
+    }
+
+    /// The topic to which its timers fire, if it is stateful.
+    pub(crate) fn timer_topic(&self, topics: &Topics) -> Option<TopicId> {
+        self.state.and_then(|_| topics.id(&self.name.timer_topic().ok()?))
     }
 
     /// Everything the dispatcher needs to serve the group.
@@ -332,6 +350,7 @@ impl Group {
                 .map(|(&(topic, at), &n)| (topic, at, n))
                 .collect(),
             is_paused: self.is_paused,
+            timer_topic: self.timer_topic(topics),
         }
     }
 

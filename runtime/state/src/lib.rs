@@ -10,6 +10,7 @@
 //!     records       topics: next offset        producers: next sequence, last results
 //!     acks,         groups: cursors, attempts, dead letters, redriven events
 //!     transactions
+//!     key transactions   groups: cursors, totals    the store: rows, timers
 //!     commands      groups: members, epoch, event types
 //! ```
 
@@ -33,6 +34,8 @@ mod purge_points;
 mod producers;
 
 mod schedule;
+
+mod totals;
 
 mod group;
 
@@ -68,12 +71,16 @@ mod faults_test;
 #[cfg(test)]
 mod retention_test;
 
+#[cfg(test)]
+mod keyed_state_test;
+
 pub use checkpoint::DecodeError;
 pub use dead_letters::DeadLetterView;
 pub use instances::Instance;
 pub use retention::{Expired, HeldBack};
 pub use schedule::ScheduledEvent;
 pub use state::StateMachine;
+pub use totals::StateTotals;
 pub use view::{
     DeadLetterLimit, EventState, GroupView, RetryingEventView, SubscriptionView, TopicView,
 };

@@ -171,6 +171,7 @@ impl Model {
             SectionKind::Records => self.apply_records(at, body),
             SectionKind::Acks => self.apply_acks(body),
             SectionKind::Transaction => self.apply_transaction(at, body),
+            SectionKind::KeyTransactions => unreachable!("the model has no stateful groups"),
             SectionKind::Command => {
                 let reply = self.apply_command(at, &body);
                 self.effects.push(Effect::CommandApplied { section: self.n_sections, reply });
@@ -373,6 +374,9 @@ impl Model {
             | Command::OpenInstance { .. }
             | Command::CloseInstance { .. } => {
                 unreachable!("the model has no instances; `instances_test.rs` covers them")
+            }
+            Command::FireTimers { .. } | Command::ResetState { .. } => {
+                unreachable!("the model has no stateful groups; `keyed_state_test.rs` covers them")
             }
             Command::CreateTopic { name } => {
                 let is_new = self.topic(&name).is_none();
@@ -916,6 +920,7 @@ impl Model {
                 .map(|(event_ref, &n_crashes)| (event_ref.0, Offset::new(event_ref.1), n_crashes))
                 .collect(),
             is_paused: group.is_paused,
+            timer_topic: None,
         }
     }
 
@@ -995,6 +1000,7 @@ impl Model {
             dead_letter_limit: None,
             is_paused: group.is_paused,
             idle_since_ms: group.members.is_empty().then_some(group.idle_since_ms),
+            state: None,
         }
     }
 

@@ -155,13 +155,14 @@ impl StateMachine {
         topics.iter().filter_map(Trimming::expired).collect()
     }
 
-    /// Leaves out the groups that have been idle for too long, and the topics that drop unsettled events.
+    /// Leaves out the groups that have been idle for too long, and the topics that drop unsettled events. A
+    /// stateful group always counts, because its state would be wrong for ever without an event.
     fn floors(&self, retention: &Retention, now_ms: u64) -> Floors {
         let mut floors = Floors::new();
         for (&id, group) in &self.groups {
             let is_over =
                 |since_ms: u64| since_ms.saturating_add(millis(retention.idle_group)) <= now_ms;
-            if self.idle_since_ms(id).is_some_and(is_over) {
+            if group.state.is_none() && self.idle_since_ms(id).is_some_and(is_over) {
                 continue;
             }
             for (&topic, subscription) in &group.subscriptions {

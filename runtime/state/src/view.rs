@@ -18,6 +18,7 @@ use crate::instances::Instance;
 use crate::state::StateMachine;
 use crate::subscription::Subscription;
 use crate::topics::Topic;
+use crate::totals::StateTotals;
 
 /// A topic with the events `start..end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +54,8 @@ pub struct GroupView {
     pub is_paused: bool,
     /// Cluster time since which the group has no member; `None` if it has a member.
     pub idle_since_ms: Option<u64>,
+    /// The size of its keyed state; `None` unless it is stateful.
+    pub state: Option<StateTotals>,
 }
 
 /// A limit on the dead letters of a group.
@@ -340,6 +343,7 @@ impl StateMachine {
             dead_letter_limit,
             is_paused: group.is_paused,
             idle_since_ms: self.idle_since_ms(id),
+            state: group.state,
         }
     }
 

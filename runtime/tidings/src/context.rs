@@ -48,7 +48,9 @@ impl ServiceContext {
         }
     }
 
-    pub(crate) fn propagating(self, names: &[&'static str]) -> Self {
+    /// The context of a worker whose plan passes these headers on.
+    pub(crate) fn for_worker(mut self, names: &[&'static str]) -> Self {
+        self.publisher.is_in_worker = true;
         Self { propagated: names.into(), ..self }
     }
 

@@ -11,7 +11,9 @@ use tidings_types::seam::millis;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
+use crate::failure::{Failure, Handled};
 use crate::publish::Publisher;
+use crate::row_edits::{RowEdit, RowEdits};
 use tidings_node::headers;
 
 /// Context of one delivery: event metadata, `emit` and the publisher.
@@ -51,6 +53,7 @@ pub struct Cx {
     pub(crate) topic: Arc<str>,
     pub(crate) delivery: Delivery,
     pub(crate) emitted: Emitted,
+    pub(crate) edits: RowEdits,
 }
 
 impl Cx {
@@ -153,8 +156,60 @@ impl Cx {
     /// # }
     /// ```
     pub fn emit_in<E: Event>(&mut self, delay: Duration, event: E) {
-        let at_ms = self.context.publisher().wall_ms().saturating_add(millis(delay));
-        self.emitted.push(&event, Some(at_ms), &self.delivery, &self.context);
+        self.emitted.push(&event, Some(self.due_ms(delay)), &self.delivery, &self.context);
+    }
+
+    /// Sets a timer of this key in a [stateful](crate::state::Stateful) service, if this handler call succeeds.
+    /// After `delay`, the service's handler for [`Timer`](crate::state::Timer) gets it with the key's state.
+    ///
+    /// It replaces a timer with the same name. A timer takes effect exactly once and never early, whichever
+    /// process is killed. It can be replaced or cancelled until its handler starts, also after its time.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # fn example(cx: &mut Cx) {
+    /// cx.set_timer("unpaid", 10.mins());
+    /// # }
+    /// ```
+    ///
+    /// The handled event becomes a dead letter in these cases:
+    /// - The name does not have 1 to 128 bytes, or the key would have more than 16 timers with its expiry.
+    /// - The service is not stateful, or its plan has no handler for `Timer`.
+    pub fn set_timer(&mut self, name: impl Into<String>, delay: Duration) {
+        self.edits.push(RowEdit::SetTimer { name: name.into(), due_ms: self.due_ms(delay) });
+    }
+
+    /// Cancels the timer of this key with this name, if it has one and this handler call succeeds.
+    pub fn cancel_timer(&mut self, name: impl Into<String>) {
+        self.edits.push(RowEdit::CancelTimer { name: name.into() });
+    }
+
+    /// Deletes the state and the timers of this key after `delay`, if this handler call succeeds. It replaces an
+    /// earlier expiry; later changes of the state do not postpone it. No handler of yours runs for it.
+    pub fn expire_in(&mut self, delay: Duration) {
+        self.edits.push(RowEdit::SetExpiry { due_ms: Some(self.due_ms(delay)) });
+    }
+
+    /// Undoes [`expire_in`](Self::expire_in), if this handler call succeeds.
+    pub fn cancel_expiry(&mut self) {
+        self.edits.push(RowEdit::SetExpiry { due_ms: None });
+    }
+
+    /// Deletes the state of this key, whatever the handler does with it, and cancels the timers that are set so
+    /// far, if this handler call succeeds. The next event of the key starts from `Default`.
+    pub fn delete_state(&mut self) {
+        self.edits.push(RowEdit::Delete);
+    }
+
+    /// Fails if the handler has used a method of stateful handlers, although it has no state.
+    pub(crate) fn check_stateless(&self) -> Handled {
+        let why =
+            "timers and state can be changed only by a handler that takes the state of its key";
+        if self.edits.is_empty() { Ok(()) } else { Err(Failure::fatal(why)) }
+    }
+
+    fn due_ms(&self, delay: Duration) -> u64 {
+        self.context.publisher().wall_ms().saturating_add(millis(delay))
     }
 
     /// The publisher, for events that are published immediately, whatever the result of this handler call.

@@ -9,6 +9,7 @@ use crate::cx::Cx;
 use crate::event::Event;
 use crate::failure::{FinalError, Handled};
 use crate::hook::{Call, Next};
+use crate::state::Stateful;
 
 /// The argument of a handler: an event, or a [`Batch`] of events of one type.
 #[diagnostic::on_unimplemented(
@@ -38,7 +39,25 @@ impl<E: Event> HandlerInput for Batch<E> {
 /// ```text
 /// async fn name(&mut self, event: E, cx: &mut Cx) -> Handled
 /// async fn name(&mut self, batch: Batch<E>, cx: &mut BatchCx) -> Handled
+/// async fn name(&mut self, state: &mut Self::State, event: E, cx: &mut Cx) -> Handled
 /// ```
+///
+/// This trait only counts the arguments `A`. So the compiler knows which signature is meant, and can say which
+/// part of it is wrong.
+#[diagnostic::on_unimplemented(
+    message = "this is not a handler",
+    label = "wrong number of arguments",
+    note = "a handler is `async fn name(&mut self, event: E, cx: &mut Cx) -> Handled`",
+    note = "or `async fn name(&mut self, batch: Batch<E>, cx: &mut BatchCx) -> Handled`",
+    note = "or `async fn name(&mut self, state: &mut State, event: E, cx: &mut Cx) -> Handled`"
+)]
+pub trait Method<A> {}
+
+impl<F: FnOnce(S, I, C) -> Fut, S, I, C, Fut> Method<(S, I, C)> for F {}
+
+impl<F: FnOnce(S, T, E, C) -> Fut, S, T, E, C, Fut> Method<(S, T, E, C)> for F {}
+
+/// A [`Method`] that takes an event or a batch, and no state.
 #[diagnostic::on_unimplemented(
     message = "this is not a handler of `{S}`",
     label = "wrong signature",
@@ -62,6 +81,38 @@ where
 
     fn call(self, service: &'a mut S, input: I, cx: &'a mut I::Cx) -> Fut {
         self(service, input, cx)
+    }
+}
+
+/// A [`Method`] that takes the state of its event's key.
+#[diagnostic::on_unimplemented(
+    message = "this is not a handler of `{S}`",
+    label = "wrong signature",
+    note = "a handler is `async fn name(&mut self, state: &mut State, event: E, cx: &mut Cx) -> Handled`"
+)]
+pub trait StatefulHandler<'a, S: Stateful, E>: Copy + Send + Sync + 'static {
+    /// The future of one call.
+    type Future: Future<Output = Handled> + Send + 'a;
+
+    /// Calls the method.
+    fn call(
+        self,
+        service: &'a mut S,
+        state: &'a mut S::State,
+        event: E,
+        cx: &'a mut Cx,
+    ) -> Self::Future;
+}
+
+impl<'a, S: Stateful, E, F, Fut> StatefulHandler<'a, S, E> for F
+where
+    F: Fn(&'a mut S, &'a mut S::State, E, &'a mut Cx) -> Fut + Copy + Send + Sync + 'static,
+    Fut: Future<Output = Handled> + Send + 'a,
+{
+    type Future = Fut;
+
+    fn call(self, service: &'a mut S, state: &'a mut S::State, event: E, cx: &'a mut Cx) -> Fut {
+        self(service, state, event, cx)
     }
 }
 

@@ -77,6 +77,8 @@
 //!   [`Limit`](limit::Limit) that you set.
 //! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per
 //!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
+//! - A [`Stateful`](state::Stateful) service keeps a state and timers for each key. They are committed with the
+//!   ack, so each event changes the state exactly once.
 //! - A service with [`broadcast`](plan::Plan::broadcast) in its plan receives every event in each
 //!   process, for read models.
 //!
@@ -96,7 +98,7 @@
 // The derive macro generates paths that start with `::tidings`, also in this crate's tests.
 extern crate self as tidings;
 
-// Each module uses only those above it.
+// In reading order.
 pub mod codec;
 
 pub mod event;
@@ -110,6 +112,8 @@ pub mod publish;
 pub mod context;
 
 mod emit;
+
+mod row_edits;
 
 pub mod cx;
 
@@ -127,11 +131,17 @@ pub mod limit;
 
 pub mod retry;
 
+mod planned_handler;
+
 pub mod plan;
 
 mod mixed_batch;
 
 pub mod service;
+
+pub mod state;
+
+mod run_stateful;
 
 pub mod error;
 

@@ -12,11 +12,12 @@ use tidings_types::layout::command::GroupStart;
 use crate::context::{Probes, ServiceContext};
 use crate::event::Event;
 use crate::failure::Handled;
-use crate::handler::{Handler, Hook, Reaction};
+use crate::handler::{Hook, Method, Reaction};
 use crate::hook::HookFn;
 use crate::limit::Limit;
+use crate::planned_handler::{Plannable, PlannedHandler};
 use crate::retry::Retry;
-use crate::run::{BatchFn, EachFn, ReactionFn, Runnable, Runner, reaction_fn};
+use crate::run::{BatchFn, EachFn, ReactionFn, Runner, reaction_fn};
 
 pub use tidings_core::supervision::{Restart, Strategy};
 pub use tidings_node::service::OnMaxAttempts;
@@ -46,14 +47,6 @@ pub struct Plan<S> {
     pub(crate) batching: Option<Batching>,
     pub(crate) tasks: Vec<TaskSpec>,
     pub(crate) strategy: Strategy,
-}
-
-/// An event type and its handler.
-pub(crate) struct PlannedHandler<S> {
-    pub(crate) topic: &'static str,
-    pub(crate) kind: &'static str,
-    pub(crate) policy: HandlerPolicy,
-    pub(crate) runner: Runner<S>,
 }
 
 /// How the plan handles an event type.
@@ -139,6 +132,8 @@ impl<S> Plan<S> {
     ///   one starts once this one has succeeded or is a dead letter.
     /// - **Duplicates.** Events are delivered *at least* once. As the idempotency key for external
     ///   effects, use [`Cx::event_id`](crate::cx::Cx::event_id), which is the same at each attempt.
+    /// - **State.** In a [`Stateful`](crate::state::Stateful) service, each handler also takes the state of its
+    ///   event's key.
     /// - **Panics and timeouts** are a failed attempt. The worker then restarts with a new service
     ///   value, because the old value may be half-changed.
     /// - **Logs.** Every `tracing` line of the handler carries group, event id, key and attempt. That
@@ -146,16 +141,8 @@ impl<S> Plan<S> {
     ///
     /// Two handlers for one type are a [`PlanError::Twice`](crate::service::PlanError::Twice).
     #[must_use]
-    pub fn on<I: Runnable>(mut self, handler: impl for<'a> Handler<'a, S, I>) -> Self
-    where
-        S: Send + 'static,
-    {
-        self.handlers.push(PlannedHandler {
-            topic: <I::Event>::TOPIC,
-            kind: <I::Event>::TYPE,
-            policy: default_policy(),
-            runner: I::runner(handler),
-        });
+    pub fn on<A>(mut self, handler: impl Method<A> + Plannable<S, A>) -> Self {
+        self.handlers.push(handler.planned());
         self
     }
 
@@ -213,7 +200,8 @@ impl<S> Plan<S> {
     ///
     /// It runs after a fatal error, after the last attempt, after the wait limit of `retry_in`, and
     /// after the third crash of a process that was handling the event. It does not run for an event
-    /// that cannot be decoded or that an operator gives up.
+    /// that cannot be decoded or that an operator gives up. It gets no [state](crate::state::Stateful); to change
+    /// the state of its key, emit an event that the service handles.
     ///
     /// A type without a handler is a
     /// [`PlanError::ReactionWithoutHandler`](crate::service::PlanError::ReactionWithoutHandler).
@@ -404,6 +392,10 @@ impl<S> Plan<S> {
     pub const fn from_now(mut self) -> Self {
         self.start = GroupStart::Now;
         self
+    }
+
+    pub(crate) fn is_stateful(&self) -> bool {
+        self.handlers.iter().any(|planned| planned.is_stateful)
     }
 
     /// The event types and limits, as the leader gets them.

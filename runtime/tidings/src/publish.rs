@@ -25,9 +25,12 @@ use crate::codec::EncodeError;
 use crate::event::{Event, EventId};
 
 mod error;
+mod state;
 mod wait;
 
 pub use error::PublishError;
+pub use state::StateError;
+pub use tidings_node::keyed_state::ReadStateError;
 pub use wait::{Position, WaitError};
 
 /// Id and position of a stored event.
@@ -93,11 +96,19 @@ pub struct Publisher {
     topics: Arc<RwLock<HashMap<&'static str, TopicId>>>,
     /// The publisher's name, for operators: the name of a service, or `http`.
     source: Arc<str>,
+    /// Whether handlers use it, which must not wait for other handlers.
+    pub(crate) is_in_worker: bool,
 }
 
 impl Publisher {
     pub(crate) fn new(handle: NodeHandle, source: &str) -> Self {
-        Self { node: handle.publisher(), handle, topics: Arc::default(), source: source.into() }
+        Self {
+            node: handle.publisher(),
+            handle,
+            topics: Arc::default(),
+            source: source.into(),
+            is_in_worker: false,
+        }
     }
 
     /// Publishes an event and waits until it is stored.
@@ -368,7 +379,7 @@ const SPARE_BYTES_MAX: usize = 64 * 1024;
 
 /// Whether each event is decoded once before it is published. That costs more than encoding it, and
 /// most failures are a property of the type, which any test finds.
-const IS_DECODING_CHECKED: bool = cfg!(any(debug_assertions, feature = "testkit"));
+pub(crate) const IS_DECODING_CHECKED: bool = cfg!(any(debug_assertions, feature = "testkit"));
 
 impl EncodedEvent {
     pub(crate) fn of<E: Event>(event: &E) -> Result<Self, PublishError> {

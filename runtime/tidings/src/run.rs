@@ -15,6 +15,7 @@ use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::{Failure, FailureAction, FinalError, Handled};
 use crate::handler::{Handler, HandlerInput, Reaction};
+use crate::row_edits::RowEdits;
 use crate::worker_context::WorkerContext;
 use tidings_admin::handler_journal::RunningBatch;
 
@@ -91,19 +92,26 @@ pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
             let span = worker_context.span(&delivery, 1);
             let mut cx = new_cx(worker_context, events, delivery, Emitted::for_dead_letter());
             let reacted = reaction.call(service, event, &error, &mut cx).instrument(span).await;
+            let reacted = reacted.and_then(|()| cx.check_stateless());
             worker_context.reaction(&cx.delivery, cx.emitted, reacted).await
         })
     })
 }
 
-fn new_cx(
+pub(crate) fn new_cx(
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
     delivery: Delivery,
     emitted: Emitted,
 ) -> Cx {
     let topic = worker_context.topic(delivery.topic, events);
-    Cx { context: Arc::clone(&worker_context.context), topic, delivery, emitted }
+    Cx {
+        context: Arc::clone(&worker_context.context),
+        topic,
+        delivery,
+        emitted,
+        edits: RowEdits::default(),
+    }
 }
 
 /// Handles single events, as long as they have the same type and are not given up.
@@ -121,6 +129,7 @@ async fn run_each<E: Event, S: Send>(
                 let running = worker_context.started(&cx.delivery, events);
                 let call = worker_context.prepare_call(&cx.delivery, 1);
                 let handled = call.run(handler.call(service, event, &mut cx)).await;
+                let handled = handled.and_then(|()| cx.check_stateless());
                 let result =
                     result(worker_context, events, &cx.delivery, cx.emitted, handled).await;
                 running.into_iter().for_each(|running| running.end(&result));

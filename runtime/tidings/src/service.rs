@@ -16,11 +16,13 @@ use tidings_types::limits::{
 };
 use tidings_types::name::{BadName, GroupName, TopicName};
 use tidings_types::retry::RetryClass;
+use tidings_types::timer::TIMER_TYPE;
 
 use crate::context::{Probes, ServiceContext};
 use crate::failure::{Failure, FinalError};
 use crate::mixed_batch::run_mixed_batch;
 use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan, default_policy};
+use crate::planned_handler::PlannedHandler;
 use crate::worker_context::WorkerContext;
 use tidings_node::headers;
 
@@ -29,7 +31,8 @@ use tidings_node::headers;
 /// **`self` belongs to a worker, not to a key.** Each worker is an actor with its own value of the
 /// service, and the events of one key go to any worker of any process. So keep clients and
 /// connection pools in `self`, but never state about a key: the next event of that key would not find
-/// it. A restart of the worker also creates a new value. Keep such state in a database or a projection.
+/// it. A restart of the worker also creates a new value. For such state, make the service
+/// [`Stateful`](crate::state::Stateful).
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -245,6 +248,25 @@ pub enum PlanError {
         /// Name of the group.
         group: &'static str,
     },
+    /// A handler takes no state, although another handler does or its event is a timer.
+    #[error(
+        "group {group}: the handler of {event_type} must be `async fn name(&mut self, state: &mut State, \
+         event: E, cx: &mut Cx)`, because the service is stateful or handles timers"
+    )]
+    HandlerWithoutState {
+        /// Name of the group.
+        group: &'static str,
+        /// The event type of that handler.
+        event_type: &'static str,
+    },
+    /// A stateful service has `broadcast` or `replay_on_start` in its plan.
+    #[error(
+        "group {group}: a stateful service cannot broadcast, because all processes share its state"
+    )]
+    StatefulBroadcast {
+        /// Name of the group.
+        group: &'static str,
+    },
 }
 
 impl PlanError {
@@ -263,10 +285,15 @@ where
     S: Service,
     F: Future<Output = Result<S, Failure>> + Send + 'static,
 {
-    let plan = S::plan(Plan::new());
+    let mut plan = S::plan(Plan::new());
     let group = S::GROUP;
     let name = GroupName::new(group).map_err(|source| PlanError::Group { group, source })?;
-    let topics = topics_of::<S>(&plan)?;
+    let mut topics = topics_of::<S>(&plan)?;
+    check_state(&plan)?;
+    if plan.is_stateful() {
+        topics.push(name.timer_topic().map_err(|source| PlanError::Group { group, source })?);
+        plan.handlers.push(PlannedHandler::of_expiry());
+    }
     if !(1..=GROUP_WORKERS_MAX).contains(&plan.workers) {
         return Err(PlanError::Workers { group, workers: plan.workers });
     }
@@ -283,6 +310,7 @@ where
     }
     let plan = Arc::new(plan);
     Ok(ServiceSpec {
+        pausing_topics: pausing_topics(&plan, &name),
         group: name,
         topics,
         declaration: plan.declaration(),
@@ -292,7 +320,6 @@ where
         tasks: plan.tasks.clone(),
         strategy: plan.strategy,
         policy: lookup(&plan),
-        pausing_topics: pausing_topics(&plan),
         new_handler: new_handler(plan, new_service, probes),
         bridge: None,
         source: None,
@@ -326,6 +353,19 @@ fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
         }
     }
     Ok(())
+}
+
+fn check_state<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+    let (group, is_stateful) = (S::GROUP, plan.is_stateful());
+    let needs_state = |planned: &&PlannedHandler<S>| is_stateful || planned.kind == TIMER_TYPE;
+    if let Some(planned) = plan.handlers.iter().filter(needs_state).find(|it| !it.is_stateful) {
+        return Err(PlanError::HandlerWithoutState { group, event_type: planned.kind });
+    }
+    if is_stateful && plan.is_broadcast {
+        Err(PlanError::StatefulBroadcast { group })
+    } else {
+        Ok(())
+    }
 }
 
 fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
@@ -385,6 +425,7 @@ fn check_batching<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     }
 }
 
+/// The topics of the handlers, without the timer topic.
 fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
     let group = S::GROUP;
     let mut topics = Vec::new();
@@ -395,17 +436,21 @@ fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
         let topic = planned.topic;
         let name = TopicName::new(topic);
         let name = name.map_err(|source| PlanError::Topic { group, topic, source })?;
-        if !topics.contains(&name) {
+        if planned.kind != TIMER_TYPE && !topics.contains(&name) {
             topics.push(name);
         }
     }
     if topics.is_empty() { Err(PlanError::NoEvents { group }) } else { Ok(topics) }
 }
 
-fn pausing_topics<S>(plan: &Plan<S>) -> Vec<TopicName> {
+fn pausing_topics<S>(plan: &Plan<S>, group: &GroupName) -> Vec<TopicName> {
     let pauses = |policy: &HandlerPolicy| policy.on_max_attempts == OnMaxAttempts::PauseKey;
     let pausing = plan.handlers.iter().filter(|planned| pauses(&planned.policy));
-    pausing.filter_map(|planned| TopicName::new(planned.topic).ok()).collect()
+    let topic = |planned: &PlannedHandler<S>| match planned.kind {
+        TIMER_TYPE => group.timer_topic(),
+        _ => TopicName::new(planned.topic),
+    };
+    pausing.flat_map(topic).collect()
 }
 
 fn lookup<S>(plan: &Plan<S>) -> PolicyLookup {
@@ -429,12 +474,14 @@ where
     F: Future<Output = Result<S, Failure>> + Send + 'static,
 {
     Arc::new(move |env| {
-        let context = ServiceContext::new(env, probes.clone()).propagating(&plan.propagated);
+        let context = ServiceContext::new(env, probes.clone()).for_worker(&plan.propagated);
         let (plan, service) = (Arc::clone(&plan), new_service(context.clone()));
         Box::pin(async move {
             let failed = |failure| format!("service {} cannot be created: {failure}", S::GROUP);
             let service = service.await.map_err(failed)?;
-            let worker_context = WorkerContext::new(context, plan.hooks.first().cloned());
+            let handles_timers = plan.handlers.iter().any(|planned| planned.kind == TIMER_TYPE);
+            let worker_context =
+                WorkerContext::new(context, plan.hooks.first().cloned(), handles_timers);
             Ok(Box::new(ServiceHandler { service, plan, worker_context }) as Box<dyn Handler>)
         })
     })

@@ -36,6 +36,7 @@ use crate::failure::{Failure, Handled};
 use crate::plan::{Restart, task_spec};
 use crate::publish::{Published, Publisher};
 use crate::service::{Service, node_task, spec};
+use crate::state::Stateful;
 
 pub use cluster::TestCluster;
 pub use instance::{TestCredential, TestInstance};
@@ -252,7 +253,7 @@ impl TestNode {
     /// Waits, in virtual time, until the group has settled all events: each is handled or a dead
     /// letter.
     ///
-    /// It does not wait for events that are published later. Let their time come with
+    /// It does not wait for timers, or for events that are published later. Let their time come with
     /// `tokio::time::sleep(10.mins()).await`, which takes no real time.
     ///
     /// # Panics
@@ -270,6 +271,25 @@ impl TestNode {
             sleep(poll).await;
             waited += poll;
         }
+    }
+
+    /// The state of a key in a stateful service; `None` if the key has none. It does not wait for events that
+    /// are not handled yet.
+    ///
+    /// # Panics
+    /// If the state cannot be read or decoded.
+    pub async fn state<S: Stateful>(&self, key: impl fmt::Display) -> Option<S::State> {
+        self.publisher.state::<S>(key).await.unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Publishes an event, waits in virtual time until the service `S` has handled it, and returns the state of
+    /// its key.
+    ///
+    /// # Panics
+    /// If the event becomes a dead letter, or is not handled after an hour.
+    pub async fn ask<S: Stateful>(&self, event: impl Event) -> Option<S::State> {
+        let asked = self.publisher.ask::<S>(&event, SETTLE_TIMEOUT).await;
+        asked.unwrap_or_else(|error| panic!("{error}"))
     }
 
     async fn group(&self, group: &str) -> Option<GroupInfo> {

@@ -28,12 +28,14 @@ pub struct WorkerContext {
     /// Number of this worker in the journal.
     worker: u64,
     hook: Option<HookFn>,
+    /// Whether the plan has a handler for timers.
+    pub(crate) handles_timers: bool,
 }
 
 impl WorkerContext {
-    pub(crate) fn new(context: ServiceContext, hook: Option<HookFn>) -> Self {
+    pub(crate) fn new(context: ServiceContext, hook: Option<HookFn>, handles_timers: bool) -> Self {
         let worker = context.journal().map_or(0, |journal| journal.add_worker());
-        Self { context: Arc::new(context), topics: Vec::new(), worker, hook }
+        Self { context: Arc::new(context), topics: Vec::new(), worker, hook, handles_timers }
     }
 
     /// Prepares the call of a handler with `n_events`, which begin with `first`.
@@ -158,7 +160,8 @@ impl WorkerContext {
         result
     }
 
-    fn log(&self, delivery: &Delivery, result: &DeliveryResult, shown: Option<&str>) {
+    /// Logs a result that is no success, with `shown` in place of its error text.
+    pub(crate) fn log(&self, delivery: &Delivery, result: &DeliveryResult, shown: Option<&str>) {
         if let DeliveryResult::Skipped { reason } = result {
             let (group, event_id) = (self.context.group(), delivery.event.id());
             info!(group, event_id, event_type = delivery.event.kind(), reason, "event skipped");

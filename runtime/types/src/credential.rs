@@ -72,8 +72,11 @@ impl Permissions {
         self.topics_of(group).is_some()
     }
 
+    /// The timer topic of a group needs no pattern.
     pub fn may_consume(&self, group: &GroupName, topic: &TopicName) -> bool {
-        self.topics_of(group).into_iter().flatten().any(|pattern| pattern.matches(topic))
+        self.topics_of(group).is_some_and(|patterns| {
+            group.is_timer_topic(topic) || patterns.iter().any(|pattern| pattern.matches(topic))
+        })
     }
 
     /// Whether it may publish to the topic, or read the topic in one of its groups.

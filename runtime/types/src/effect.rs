@@ -169,6 +169,8 @@ pub struct GroupSnapshot {
     pub poison_events: Vec<(TopicId, Offset, u32)>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
+    /// The topic to which its timers fire. Only a stateful group has one.
+    pub timer_topic: Option<TopicId>,
 }
 
 /// A group's position on one topic.
@@ -228,4 +230,9 @@ pub enum CommandReply {
     Done,
     /// The instance is open.
     Instance { instance: NodeId, incarnation: Incarnation },
+    /// The state of a key was set or removed.
+    StateEdited {
+        /// Whether the key had a state or a timer before.
+        had_row: bool,
+    },
 }

@@ -6,7 +6,7 @@
 //! ```text
 //!   frame     header 48 B │ entry data
 //!   entry     header 16 B │ section │ section │ …
-//!   section   kind u8 · flags u8 · 0 u16 · len u32 │ records, acks, transaction or command
+//!   section   kind u8 · flags u8 · 0 u16 · len u32 │ records, acks, transaction, key transactions or command
 //!   records   header 40 B │ event │ event │ …
 //! ```
 
@@ -21,6 +21,10 @@ pub mod records;
 pub mod acks;
 
 pub mod transaction;
+
+pub mod row;
+
+pub mod key_transactions;
 
 pub mod command;
 

@@ -32,6 +32,8 @@ pub mod store;
 
 pub mod layout;
 
+pub mod timer;
+
 pub mod effect;
 
 pub mod sync;

@@ -255,6 +255,24 @@ pub const SCHEDULED_STEP_EVENTS: usize = 512;
 pub const SCHEDULED_STEP_BYTES: usize = MIB;
 /// Bytes of the events that one handler call emits.
 pub const TRANSACTION_BYTES_MAX: usize = MIB;
+/// Largest state of one key, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
+pub const STATE_BYTES_MAX: usize = 256 * KIB;
+/// Timers of one key, including its expiry.
+pub const KEY_TIMERS_MAX: usize = 16;
+/// Longest name of a timer.
+pub const TIMER_NAME_BYTES_MAX: usize = 128;
+/// Timers of one group that are read and fired at a time.
+pub const TIMER_STEP_EVENTS: usize = 1_024;
+/// Bytes of their events.
+pub const TIMER_STEP_BYTES: usize = 256 * KIB;
+/// Bytes of the rows that the leader loads for one group, and again of the outcomes that it has not committed.
+pub const ROWS_BYTES_MAX: usize = 32 * MIB;
+/// Reads of keyed state that the leader does for instances at a time. Further reads are repeated.
+pub const INSTANCE_READS_MAX: usize = 128;
+/// Keys whose rows are read at a time.
+pub const ROW_READ_KEYS_MAX: usize = 2_048;
+/// Such a read ends after about this many bytes.
+pub const ROW_READ_BYTES: usize = 4 * MIB;
 /// Attempts before an event becomes a dead letter, unless the service configures another number.
 pub const ATTEMPTS_DEFAULT: u32 = 20;
 /// First delay of the default back-off.

@@ -170,6 +170,9 @@ name!(
     CredentialName
 );
 
+/// The name of a [timer topic](GroupName::timer_topic) begins with this and a dot.
+pub const TIMER_TOPIC_PREFIX: &str = "tidings.timers";
+
 impl GroupName {
     /// The group that a broadcast service with this name has for an owner, such as `users.n2`.
     /// [`service_of`] is the reverse.
@@ -178,6 +181,21 @@ impl GroupName {
     /// [`BadName::Length`] if the name leaves no room for the name of the owner.
     pub fn owned_by(&self, owner: impl Into<GroupOwner>) -> Result<Self, BadName> {
         Self::new(format!("{self}.{}", owner.into()))
+    }
+
+    /// The topic to which the timers of this group fire if it is stateful, such as `tidings.timers.orders`.
+    ///
+    /// # Errors
+    /// [`BadName::Length`] if the name leaves no room for the prefix.
+    pub fn timer_topic(&self) -> Result<TopicName, BadName> {
+        TopicName::new(format!("{TIMER_TOPIC_PREFIX}.{self}"))
+    }
+
+    /// Whether this is the [timer topic](Self::timer_topic) of the group.
+    pub fn is_timer_topic(&self, topic: &TopicName) -> bool {
+        let group =
+            topic.0.strip_prefix(TIMER_TOPIC_PREFIX).and_then(|rest| rest.strip_prefix('.'));
+        group == Some(&self.0)
     }
 
     /// The owner, if this is a group of a broadcast service.

@@ -5,7 +5,9 @@ use tidings_types::layout::acks::Acks;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, EntryData, SectionKind};
 use tidings_types::layout::headers;
+use tidings_types::layout::key_transactions::KeyTransactions;
 use tidings_types::layout::records::{Event, Records, RecordsBuilder};
+use tidings_types::layout::row::Row;
 use tidings_types::layout::transaction::Transaction;
 
 /// Nothing panics, and decoded data is unchanged after it is encoded again.
@@ -36,6 +38,15 @@ fn look_into(kind: SectionKind, body: Bytes) {
             if let Ok(transaction) = Transaction::parse(body) {
                 transaction.records().iter().flatten().for_each(records);
                 assert_eq!(Transaction::parse(transaction.encode()), Ok(transaction));
+            }
+        }
+        SectionKind::KeyTransactions => {
+            if let Ok(section) = KeyTransactions::parse(body) {
+                let writes = section.transactions.iter().flat_map(|it| &it.write);
+                for row in writes.flat_map(|write| Row::parse(write.row.clone())) {
+                    assert_eq!(Row::parse(row.encode()).map(|it| it.timers), Ok(row.timers));
+                }
+                assert_eq!(KeyTransactions::parse(section.encode()), Ok(section));
             }
         }
         SectionKind::Command => {

@@ -344,6 +344,7 @@ impl Attacker<'_> {
             attempt: self.number() as u32,
             redrive: self.number().checked_sub(1),
             result: (position < n_reported).then(|| self.result()),
+            change: None,
         };
         let events = (0..n_events).map(event).collect();
         ResumeBatch { group, worker: WorkerId::new(0), batch, n_events, n_reported, events }

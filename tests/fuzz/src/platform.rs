@@ -247,7 +247,7 @@ impl Platform {
 
 pub fn outcome(delivery: &Delivery, result: DeliveryResult) -> Outcome {
     let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
-    Outcome { topic, offset, epoch, attempt, result, duration: Duration::ZERO }
+    Outcome { topic, offset, epoch, attempt, result, duration: Duration::ZERO, change: None }
 }
 
 /// Creates the groups, their topics, a credential for each group, and the instances.

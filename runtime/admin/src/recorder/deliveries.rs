@@ -26,13 +26,14 @@ pub(crate) struct GroupRecord {
 pub(crate) enum PauseCause {
     Operator,
     ReadFailed(TopicId),
+    StoreFailed,
 }
 
 impl PauseCause {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Operator => "operator",
-            Self::ReadFailed(_) => "read_error",
+            Self::ReadFailed(_) | Self::StoreFailed => "read_error",
         }
     }
 }

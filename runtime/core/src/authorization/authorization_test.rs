@@ -131,7 +131,15 @@ fn propose(section: Bytes) -> Message {
 
 fn report(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
     let (offset, epoch, duration) = (Offset::ZERO, GroupEpoch::FIRST, Duration::ZERO);
-    let outcome = |result| Outcome { topic: ALLOWED, offset, epoch, attempt: 1, result, duration };
+    let outcome = |result| Outcome {
+        topic: ALLOWED,
+        offset,
+        epoch,
+        attempt: 1,
+        result,
+        duration,
+        change: None,
+    };
     let outcomes = results.iter().cloned().map(outcome).collect();
     let report =
         BatchReport { batch: BatchId::new(1), outcomes, n_returned: 0, is_last: true, duration };
@@ -149,6 +157,7 @@ fn resume(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
         attempt: 1,
         redrive: None,
         result: Some(result),
+        change: None,
     };
     let events = (0..).zip(results.iter().cloned()).map(event).collect();
     let batch = ResumeBatch {

@@ -361,7 +361,7 @@ impl World {
         let result = call(&mut self.dispatcher, now);
         self.wake_at_ms = self.dispatcher.wake_at_ms();
         assert!(self.wake_at_ms.is_none_or(|at_ms| self.now_ms < at_ms), "a wake in the past");
-        let Outbox { messages, proposals, reads, notices } =
+        let Outbox { messages, proposals, reads, notices, .. } =
             std::mem::take(self.dispatcher.outbox());
         for Proposal { kind, may_wait, .. } in &proposals {
             assert!(self.is_leading, "proposed without leading");

@@ -35,6 +35,8 @@ pub(super) struct EventHistory {
     pub(super) event_type: Option<TypeId>,
     /// The last failure that a circuit breaker takes into account.
     pub(super) last_failure: Option<ResultNumber>,
+    /// In a stateful group: its run could not be committed, so it is not delivered with other events of its key.
+    pub(super) must_run_alone: bool,
 }
 
 impl EventHistory {

@@ -210,7 +210,7 @@ mod tests {
         let (remembered, old) = (names(&["a.v1", "c.v1"]), handling(&["a.v1"]));
         let mut types = EventTypes::default();
         types.update(&remembered, &[(0, &old), (1, &old)]);
-        assert_eq!(takers(&types, "c.v1"), []);
+        assert!(takers(&types, "c.v1").is_empty());
         let ignoring = Declaration { ignored: names(&["c.v1"]), ..old.clone() };
         types.update(&remembered, &[(0, &old), (1, &ignoring)]);
         assert_eq!(takers(&types, "c.v1"), [1]);

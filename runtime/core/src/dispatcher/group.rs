@@ -31,15 +31,18 @@ use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group_members::GroupMembers;
 use crate::dispatcher::in_flight::{Reported, SentBatch};
+use crate::dispatcher::key_commits::KeyCommits;
 use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::outcome_queue::OutcomeQueue;
+use crate::dispatcher::pending_proposals::PendingProposal;
 use crate::dispatcher::scheduler::{BatchSize, Scheduler};
 use crate::dispatcher::step::StepContext;
+use crate::dispatcher::timers::Timers;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::output::{Notice, PauseReason};
 use crate::session::{BadMessage, ToMember};
-use crate::task::ReadResult;
+use crate::task::{ReadResult, StoreResult};
 use crate::worker_batches::{BatchId, BatchReport, DeliveryResult, FailedKeys, Outcome};
 
 /// Events that are scanned at least before the next delivery, so that batches can be full.
@@ -60,6 +63,10 @@ pub(super) struct GroupDispatcher {
     pub(super) scheduler: Scheduler,
     pub(super) members: GroupMembers,
     pub(super) outcome_queue: OutcomeQueue,
+    /// Empty unless the group is stateful.
+    pub(super) commits: KeyCommits,
+    /// `None` unless the group is stateful.
+    pub(super) timers: Option<Timers>,
     /// Batches before this one were delivered before the last seek of this term. Only the successes
     /// of these batches still count.
     pub(super) first_batch: Option<BatchId>,
@@ -82,6 +89,11 @@ pub(super) struct GroupDispatcher {
 impl GroupDispatcher {
     /// Applies a snapshot. Subscriptions that are already known keep their state.
     pub(super) fn apply_snapshot(&mut self, snapshot: &GroupSnapshot, step: &mut StepContext<'_>) {
+        if let Some(topic) = snapshot.timer_topic {
+            self.timers.get_or_insert_with(|| Timers::new(topic));
+            self.scheduler.require_rows();
+            self.members.require_state();
+        }
         snapshot.subscriptions.iter().for_each(|it| self.scan.add_subscription(it));
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
@@ -157,6 +169,47 @@ impl GroupDispatcher {
         }
     }
 
+    /// The result of a read of the store.
+    pub(super) fn end_store_read(&mut self, result: StoreResult, step: &mut StepContext<'_>) {
+        match &mut self.timers {
+            Some(timers) if timers.awaits(&result) => timers.end_read(result, step),
+            _ => self.scheduler.end_row_read(result, step),
+        }
+    }
+
+    /// A proposal was applied. Its effects came before.
+    pub(super) fn proposal_applied(
+        &mut self,
+        pending: PendingProposal,
+        step: &mut StepContext<'_>,
+    ) {
+        match pending {
+            PendingProposal::Outcomes(outcomes) => {
+                self.outcome_queue.proposal_applied(outcomes, &mut self.scheduler, step);
+            }
+            PendingProposal::Keys { epoch, keys } => self.keys_applied((epoch, keys), step),
+            PendingProposal::Timers => self.timers.iter_mut().for_each(Timers::proposal_applied),
+        }
+    }
+
+    /// A proposal was refused, or may be lost.
+    pub(super) fn proposal_lost(&mut self, pending: PendingProposal, step: &StepContext<'_>) {
+        let now_ms = step.now_ms;
+        match pending {
+            PendingProposal::Outcomes(outcomes) => {
+                self.outcome_queue.proposal_lost(outcomes, now_ms)
+            }
+            PendingProposal::Keys { keys, .. } => self.keys_lost(&keys, now_ms),
+            PendingProposal::Timers => {
+                self.timers.iter_mut().for_each(|it| it.proposal_lost(now_ms))
+            }
+        }
+    }
+
+    pub(super) const fn is_stateful(&self) -> bool {
+        self.timers.is_some()
+    }
+
     /// Changes the history of an unsettled event, which may not be read yet.
     fn change_history(&mut self, event: EventRef, change: impl FnOnce(&mut EventHistory)) {
         if let Some(id) = self.scheduler.find(event) {
@@ -224,6 +277,10 @@ impl GroupDispatcher {
         self.scheduler.set_workers(self.members.workers().sum());
         let poison_wait_ms = self.poison_events_wait_until_ms(step);
         self.scheduler.hold_poison_events(poison_wait_ms.is_some());
+        // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
+        let must_scan = !self.commits.is_empty() && 0 < self.scheduler.n_unread();
+        while must_scan && self.scan_reported(step) {}
+        let unread_rows = self.commit_keys(step);
         // Delivering makes room for new events, and new events give more to deliver.
         loop {
             let has_scanned = is_served && self.scan_events(may_deliver, step);
@@ -238,10 +295,14 @@ impl GroupDispatcher {
                 break;
             }
         }
-        if is_served {
+        if is_served || must_scan {
             self.scan.request_reads(step);
+        }
+        if is_served {
             self.scheduler.request_loads(step);
         }
+        self.scheduler.request_rows(unread_rows, step);
+        self.timers.iter_mut().for_each(|timers| timers.advance(step));
         self.outcome_queue.propose(&mut self.scheduler, step);
         self.update_pauses(step);
         // A member that is not connected gets this when it resumes.
@@ -262,6 +323,14 @@ impl GroupDispatcher {
             self.scheduler.add_scanned(scanned);
         }
         0 < n_scanned
+    }
+
+    /// Scans the next event on the way to the events that resuming members have reported. Returns whether there
+    /// was one.
+    fn scan_reported(&mut self, step: &mut StepContext<'_>) -> bool {
+        let is_needed = 0 < self.scheduler.n_unread() && !self.scheduler.is_full();
+        let scanned = is_needed.then(|| self.scan.next(step)).flatten();
+        scanned.map(|scanned| self.scheduler.add_scanned(scanned)).is_some()
     }
 
     /// Possible poison events wait while a node is absent that may be restarting: such an event may
@@ -293,6 +362,9 @@ impl GroupDispatcher {
             .chain(poison_wait_ms.filter(|_| self.scheduler.has_waiting_poison_events()))
             .chain(self.scheduler.read_wakes_ms())
             .chain(self.scan.wakes_ms())
+            .chain(self.scheduler.row_wake_ms())
+            .chain(self.commits.wake_ms())
+            .chain(self.timers.as_ref().and_then(|timers| timers.wake_ms(step)))
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())
             .chain(self.scheduler.waits_for_memory().then_some(now_ms + MEMORY_CHECK_MS))
             .chain(self.is_reported_full.then_some(now_ms + FULL_CHECK_MS));
@@ -327,7 +399,7 @@ impl GroupDispatcher {
         // With limits, an event must start when it is delivered.
         let may_prefetch = !self.scheduler.has_limits();
         let (mut has_delivered, mut without_work) = (false, Vec::new());
-        while self.scheduler.may_start_batch() {
+        while self.scheduler.may_start_batch() && self.commits.has_room() {
             let window = (self.scheduler.batches(), may_prefetch);
             let Some(member) = self.members.least_busy(window, &without_work, step.sessions) else {
                 break;
@@ -379,8 +451,7 @@ impl GroupDispatcher {
             let why = (error.reason, error.message.as_str());
             return outcome_queue.dead_letter(first, why, Vec::new(), scheduler, step);
         }
-        let deliveries = ids.iter().map(|&id| scheduler.delivery(id, outcome_queue.epoch()));
-        let deliveries: Vec<_> = deliveries.collect();
+        let deliveries = scheduler.deliveries(ids, outcome_queue.epoch());
         let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
         let redriven = (0..).zip(ids).filter_map(redrive).collect();
         let session = step.sessions.get(&members.get(member).node).expect("it can take events");
@@ -413,7 +484,7 @@ impl GroupDispatcher {
         for (id, outcome) in ended.into_iter().zip(&mut report.outcomes) {
             if let Some(id) = id {
                 self.scheduler.keep_order(id, &mut outcome.result);
-                self.apply_result(id, &mut outcome.result, step);
+                self.take_outcome((id, (member_idx, report.batch)), outcome, step);
             }
         }
         returned.into_iter().for_each(|id| self.scheduler.requeue(id));
@@ -491,8 +562,11 @@ impl GroupDispatcher {
                 self.scheduler.note_success(id);
                 return true;
             }
-            DeliveryResult::Retry { class: FailureClass::RetryIn, .. } => {
-                // The handler has chosen the time. As a probe, the event would take every turn.
+            DeliveryResult::Retry {
+                class: FailureClass::RetryIn | FailureClass::UnreadableState,
+                ..
+            } => {
+                // The worker has chosen the time. As a probe, the event would take every turn.
                 self.scheduler.change_history(id, |history| history.last_failure = None);
                 return false;
             }

@@ -28,6 +28,8 @@ pub(super) struct GroupMembers {
     /// If several members are equally busy, the first of them after this member gets the next
     /// batch.
     last_chosen: MemberIdx,
+    /// The group is stateful, so a service that is not gets no events.
+    needs_state: bool,
 }
 
 /// The service of one node.
@@ -82,6 +84,16 @@ impl GroupMembers {
             }
         }
         removed
+    }
+
+    pub(super) const fn require_state(&mut self) {
+        self.needs_state = true;
+    }
+
+    /// A member's service has started with this declaration, or is draining.
+    pub(super) fn declare(&mut self, member_idx: MemberIdx, declaration: Option<Declaration>) {
+        let is_fit = |it: &Declaration| !self.needs_state || it.is_stateful();
+        self.get_mut(member_idx).declaration = declaration.filter(is_fit);
     }
 
     /// Requires every member to resume before anything is delivered.
@@ -170,9 +182,9 @@ impl GroupMembers {
         service: Option<MemberService>,
         sessions: &Sessions,
     ) -> bool {
-        let member = self.get_mut(member_idx);
-        member.n_workers = service.as_ref().map_or(0, |service| service.n_workers as usize);
-        member.declaration = service.filter(|it| !it.is_draining).map(|it| it.declaration);
+        self.get_mut(member_idx).n_workers = service.as_ref().map_or(0, |it| it.n_workers as usize);
+        self.declare(member_idx, service.filter(|it| !it.is_draining).map(|it| it.declaration));
+        let member = self.get(member_idx);
         let (resumed, is_member) = (member.node, member.is_member(sessions));
         // A restarted node does not hold events of its earlier incarnation.
         let incarnation = sessions.get(&resumed).map(|session| session.id.incarnation);

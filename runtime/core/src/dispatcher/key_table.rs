@@ -171,16 +171,17 @@ impl KeyTable {
         self.events.remove(id);
     }
 
-    /// Removes a key that has no events. It must not be in a queue.
-    pub(super) fn remove_if_unused(&mut self, key: KeyId) {
-        if self.key(key).n_tracked == 0 {
+    /// Removes a key that has no events, and returns its hash. It must not be in a queue.
+    pub(super) fn remove_if_unused(&mut self, key: KeyId) -> Option<u64> {
+        (self.key(key).n_tracked == 0).then(|| {
             let removed = self.keys.remove(key.0 as usize);
             self.ids.remove(&removed.hash);
             self.large.remove(&key);
             if self.keys.is_empty() && ENTRIES_KEPT < self.keys.capacity() {
                 (self.keys, self.ids) = (Slab::new(), HashMap::new());
             }
-        }
+            removed.hash
+        })
     }
 
     /// Adds an event that was just read at the end of its key's queue, as a deferred event. An event
@@ -299,7 +300,7 @@ impl KeyTable {
         Order::new(first + self.n_ordered)
     }
 
-    fn queue_from(&self, first: Option<TrackedId>) -> impl Iterator<Item = TrackedId> {
+    pub(super) fn queue_from(&self, first: Option<TrackedId>) -> impl Iterator<Item = TrackedId> {
         successors(first, |&id| self.events.get(id).next)
     }
 
@@ -391,6 +392,8 @@ pub(super) enum Queue {
     ReadyFor(TypeId),
     /// The payload of the event.
     Load(AttemptKind),
+    /// The row of the key, in a stateful group; with the type of the event if that is restricted.
+    Row(Option<TypeId>),
     /// The end of its back-off.
     BackOff,
     /// An operator.
@@ -410,7 +413,10 @@ pub(super) enum Queue {
 impl Queue {
     /// Whether keys can stay here for long although workers are free.
     pub(super) const fn is_blocked(self) -> bool {
-        !matches!(self, Self::Ready(_) | Self::ReadyAt(_) | Self::ReadyFor(_) | Self::Load(_))
+        !matches!(
+            self,
+            Self::Ready(_) | Self::ReadyAt(_) | Self::ReadyFor(_) | Self::Load(_) | Self::Row(_)
+        )
     }
 }
 

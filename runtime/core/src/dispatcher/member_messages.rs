@@ -240,14 +240,14 @@ fn apply_group_message(
     match message {
         ToLeader::ServiceUp { declaration, .. } => {
             check_declaration(&declaration)?;
-            group.members.get_mut(member_idx).declaration = Some(declaration);
+            group.members.declare(member_idx, Some(declaration));
             group.update_declarations();
             if group.members.was_removed(member_idx, step.sessions) {
                 group.members.send_removed(member_idx, step);
             }
         }
         ToLeader::ServiceDraining { .. } => {
-            group.members.get_mut(member_idx).declaration = None;
+            group.members.declare(member_idx, None);
             group.update_declarations();
         }
         ToLeader::Workers { n_workers, .. } => {

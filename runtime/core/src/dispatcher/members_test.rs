@@ -240,6 +240,27 @@ fn poison_event_waits_under_a_new_leader_until_the_node_is_removed() {
     assert!(world.holder(group, topic, Offset::ZERO).is_some());
 }
 
+/// A member reports as many events to a new leader as its group may track, and then returns them. They can start
+/// again only once they are read, so the scan must not stop at the limit.
+#[test]
+fn resumed_events_at_the_reading_limit_do_not_stop_their_group() {
+    let mut world = World::with_nodes(7, 4, 1);
+    world.set_pools(1 << 20, 8);
+    world.fail_percent = 0;
+    world.lead();
+    world.heal();
+    let (group, topic) = (world.groups[0], world.topics[0]);
+    world.publish_keyed(topic, &["a", "b", "c", "d"]);
+    world.transfer_all();
+    world.follow();
+    world.lead();
+    world.link(NODE);
+    world.transfer_all();
+    assert_eq!(world.dispatcher.groups[&group].scheduler.n_unread(), 4);
+    (0..4).for_each(|worker| world.lose_worker(NODE, group, WorkerId::new(worker)));
+    world.finish();
+}
+
 /// A node that never comes back must not block the key of a possible poison event for ever.
 #[test]
 fn poison_event_does_not_wait_for_a_member_that_is_gone() {
@@ -558,6 +579,7 @@ fn resume_batch(group: GroupId, topic: TopicId, offset: u64, batch: u64) -> Resu
         attempt: 1,
         redrive: None,
         result: None,
+        change: None,
     };
     let (worker, batch) = (WorkerId::new(0), BatchId::new(batch));
     ResumeBatch { group, worker, batch, n_events: 1, n_reported: 0, events: vec![event] }
@@ -716,7 +738,8 @@ fn success_after_a_refused_event_of_its_key_does_not_count() {
             }
             let ResumeEvent { offset, epoch, attempt, .. } = *event;
             let (duration, is_last) = (Duration::ZERO, event.position == 1);
-            let outcomes = vec![Outcome { topic, offset, epoch, attempt, result, duration }];
+            let outcomes =
+                vec![Outcome { topic, offset, epoch, attempt, result, duration, change: None }];
             let report =
                 BatchReport { batch: batch.batch, outcomes, n_returned: 0, is_last, duration };
             reports.push(ToLeader::Report { group, worker: batch.worker, report });
@@ -801,6 +824,7 @@ fn reports_on_other_events_are_refused() {
         attempt: 1,
         result: DeliveryResult::Done,
         duration: Duration::ZERO,
+        change: None,
     };
     let mut tell = |outcomes, is_last| {
         let (worker, duration) = (WorkerId::new(0), Duration::ZERO);
@@ -852,6 +876,7 @@ fn random_messages_cause_no_panic() {
                     attempt: 1,
                     result: result(pick(5)),
                     duration: Duration::ZERO,
+                    change: None,
                 }];
                 let report = BatchReport {
                     batch,

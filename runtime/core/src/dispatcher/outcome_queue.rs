@@ -12,7 +12,9 @@ use std::mem;
 
 use bytes::Bytes;
 use tidings_types::id::TopicId;
-use tidings_types::layout::acks::{Acks, FailedAttempt, FailureClass, NextAttempt, cut_message};
+use tidings_types::layout::acks::{
+    Acks, FailedAttempt, FailureClass, NextAttempt, ack_ranges, cut_message,
+};
 use tidings_types::layout::command::{DeadLetter, DeadReason};
 use tidings_types::layout::records::single_event;
 use tidings_types::layout::transaction::Transaction;
@@ -20,7 +22,7 @@ use tidings_types::limits::{OUTCOMES_DELAY_MAX, SECTION_BYTES_MAX, TRANSACTION_B
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::dispatcher::pending_proposals::{
-    PendingDeadLetter, PendingFailure, PendingProposal, PendingTransaction, ack_ranges,
+    PendingDeadLetter, PendingFailure, PendingOutcomes, PendingTransaction,
 };
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::step::StepContext;
@@ -36,7 +38,7 @@ const TRANSACTION_BYTES_IN_FLIGHT_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
 /// Maximum number of proposed dead letters of one group. While the quota is used up it is 1.
 const DEAD_LETTERS_IN_FLIGHT_MAX: usize = 64;
 /// Pause after a lost proposal.
-const LOST_PAUSE_MS: u64 = OUTCOMES_DELAY_MAX.as_millis() as u64;
+pub(super) const LOST_PAUSE_MS: u64 = OUTCOMES_DELAY_MAX.as_millis() as u64;
 /// Pause after a dead letter that was refused or had no effect.
 const DEAD_LETTER_PAUSE_MS: u64 = 1_000;
 
@@ -234,7 +236,7 @@ impl OutcomeQueue {
                 self.n_transactions_in_flight += 1;
                 self.transaction_bytes_in_flight += pending.n_bytes;
                 let body = pending.transaction.encode();
-                step.propose(PendingProposal::Transaction(pending), body);
+                step.propose_outcomes(PendingOutcomes::Transaction(pending), body);
             }
         }
         let n_dead_letters_max = if self.is_quota_full { 1 } else { DEAD_LETTERS_IN_FLIGHT_MAX };
@@ -246,7 +248,7 @@ impl OutcomeQueue {
                 pending.dead_letter.epoch = self.epoch;
                 self.n_dead_letters_in_flight += 1;
                 let body = pending.command(step.wall_ms).encode().into();
-                step.propose(PendingProposal::DeadLetter(pending), body);
+                step.propose_outcomes(PendingOutcomes::DeadLetter(pending), body);
             }
         }
     }
@@ -285,7 +287,7 @@ impl OutcomeQueue {
                 .map(|pending| pending.failed_attempt.clone())
                 .collect(),
         };
-        step.propose(PendingProposal::Acks { topic, done, failures }, acks.encode());
+        step.propose_outcomes(PendingOutcomes::Acks { topic, done, failures }, acks.encode());
     }
 
     /// The members have changed. Outcomes stay valid, but the log refuses outcomes that were
@@ -299,7 +301,7 @@ impl OutcomeQueue {
     /// group has a new epoch, with which it is proposed again, or it is malformed.
     pub(super) fn proposal_applied(
         &mut self,
-        pending: PendingProposal,
+        pending: PendingOutcomes,
         scheduler: &mut Scheduler,
         step: &StepContext<'_>,
     ) {
@@ -308,7 +310,7 @@ impl OutcomeQueue {
             scheduler.events().awaits_commit(id, delivery_id)
         };
         match pending {
-            PendingProposal::Acks { topic, mut failures, .. } => {
+            PendingOutcomes::Acks { topic, mut failures, .. } => {
                 failures.retain(|it| awaits_commit(scheduler, it.id, it.delivery_id));
                 for pending in failures {
                     let (id, failed_attempt) = (pending.id, &pending.failed_attempt);
@@ -319,7 +321,7 @@ impl OutcomeQueue {
                     }
                 }
             }
-            PendingProposal::Transaction(pending)
+            PendingOutcomes::Transaction(pending)
                 if awaits_commit(scheduler, pending.id, pending.delivery_id) =>
             {
                 if pending.transaction.epoch == self.epoch {
@@ -331,7 +333,7 @@ impl OutcomeQueue {
                     self.put_back(pending);
                 }
             }
-            PendingProposal::DeadLetter(pending)
+            PendingOutcomes::DeadLetter(pending)
                 if awaits_commit(scheduler, pending.id, pending.delivery_id) =>
             {
                 if pending.dead_letter.epoch == self.epoch {
@@ -340,24 +342,24 @@ impl OutcomeQueue {
                 }
                 self.dead_letters.push_back(pending);
             }
-            PendingProposal::Transaction(_) | PendingProposal::DeadLetter(_) => {}
+            PendingOutcomes::Transaction(_) | PendingOutcomes::DeadLetter(_) => {}
         }
     }
 
     /// A proposal was refused or may be lost, so its outcomes are proposed again. If it was applied
     /// after all, the log refuses the repeat, which settles the event.
-    pub(super) fn proposal_lost(&mut self, mut pending: PendingProposal, now_ms: u64) {
+    pub(super) fn proposal_lost(&mut self, mut pending: PendingOutcomes, now_ms: u64) {
         self.propose_after_ms = now_ms + LOST_PAUSE_MS;
-        if let PendingProposal::Acks { topic, done, failures } = &mut pending {
+        if let PendingOutcomes::Acks { topic, done, failures } = &mut pending {
             let pending_acks = self.acks.entry(*topic).or_default();
             pending_acks.done.append(done);
             pending_acks.failures.splice(..0, failures.drain(..));
         }
         self.proposal_ended(&pending);
         match pending {
-            PendingProposal::Acks { .. } => {}
-            PendingProposal::Transaction(pending) => self.put_back(pending),
-            PendingProposal::DeadLetter(pending) => self.dead_letters.push_front(pending),
+            PendingOutcomes::Acks { .. } => {}
+            PendingOutcomes::Transaction(pending) => self.put_back(pending),
+            PendingOutcomes::DeadLetter(pending) => self.dead_letters.push_front(pending),
         }
     }
 
@@ -367,15 +369,15 @@ impl OutcomeQueue {
         self.transactions.insert(idx, pending);
     }
 
-    fn proposal_ended(&mut self, pending: &PendingProposal) {
+    fn proposal_ended(&mut self, pending: &PendingOutcomes) {
         match pending {
-            PendingProposal::Acks { .. } => self.n_acks_in_flight -= 1,
-            PendingProposal::Transaction(pending) => {
+            PendingOutcomes::Acks { .. } => self.n_acks_in_flight -= 1,
+            PendingOutcomes::Transaction(pending) => {
                 self.n_transactions_in_flight -= 1;
                 self.transaction_bytes_in_flight -= pending.n_bytes;
                 self.must_keep_order &= 0 < self.n_transactions_in_flight;
             }
-            PendingProposal::DeadLetter(_) => self.n_dead_letters_in_flight -= 1,
+            PendingOutcomes::DeadLetter(_) => self.n_dead_letters_in_flight -= 1,
         }
     }
 

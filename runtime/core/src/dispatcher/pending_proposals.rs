@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_types::id::{GroupId, Token, TopicId};
-use tidings_types::layout::acks::{AckRange, FailedAttempt};
+use tidings_types::layout::acks::FailedAttempt;
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{GroupEpoch, Offset};
 
+use crate::dispatcher::key_commits::Proposed;
 use crate::dispatcher::tracked_events::TrackedId;
 
 /// Marks the tokens of the dispatcher's proposals. The producer's tokens have the bit above it.
@@ -29,6 +30,19 @@ pub(super) struct PendingProposals {
 /// The content of a proposal.
 #[derive(Debug)]
 pub(super) enum PendingProposal {
+    Outcomes(PendingOutcomes),
+    /// Key transactions, by the hashes of their keys.
+    Keys {
+        epoch: GroupEpoch,
+        keys: Vec<(u64, Proposed)>,
+    },
+    /// Timers that fire.
+    Timers,
+}
+
+/// The content of a proposal of the [outcome queue](crate::dispatcher::outcome_queue).
+#[derive(Debug)]
+pub(super) enum PendingOutcomes {
     /// Acks and failed attempts of one topic.
     Acks {
         topic: TopicId,
@@ -105,18 +119,4 @@ impl PendingProposals {
         self.in_flight.insert(token, (group, pending));
         token
     }
-}
-
-/// Folds offsets into ascending ranges.
-pub(super) fn ack_ranges(offsets: &mut Vec<Offset>) -> Vec<AckRange> {
-    offsets.sort_unstable();
-    offsets.dedup();
-    let mut ranges: Vec<AckRange> = Vec::new();
-    for &offset in offsets.iter() {
-        match ranges.last_mut() {
-            Some(range) if range.start.plus(range.len.into()) == offset => range.len += 1,
-            _ => ranges.push(AckRange { start: offset, len: 1 }),
-        }
-    }
-    ranges
 }

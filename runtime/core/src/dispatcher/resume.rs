@@ -129,8 +129,11 @@ impl GroupDispatcher {
             }
             if let (ResumeAction::New(id), Some(result)) = (action, event.result) {
                 let ResumeEvent { topic, offset, epoch, attempt, .. } = event;
-                let duration = Duration::ZERO;
-                results.push((id, Outcome { topic, offset, epoch, attempt, result, duration }));
+                let (duration, change) = (Duration::ZERO, event.change);
+                results.push((
+                    id,
+                    Outcome { topic, offset, epoch, attempt, result, duration, change },
+                ));
             }
         }
         if is_recalled || events.iter().any(Option::is_some) {
@@ -152,7 +155,7 @@ impl GroupDispatcher {
             if is_before_seek && !outcome.result.is_success() {
                 outcome.result = DeliveryResult::NotStarted;
             }
-            self.apply_result(id, &mut outcome.result, step);
+            self.take_outcome((id, (member, batch)), &mut outcome, step);
             outcome
         };
         let outcomes = results.into_iter().map(apply).collect();
@@ -183,7 +186,7 @@ impl GroupDispatcher {
                 self.scheduler.resume_event(id, member);
                 ResumeAction::New(id)
             }
-            Stage::Done | Stage::DeadLettering | Stage::Failing
+            Stage::Done | Stage::Reported | Stage::DeadLettering | Stage::Failing
                 if counts && event.result.is_some() =>
             {
                 ResumeAction::Known(id)

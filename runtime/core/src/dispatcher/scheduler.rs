@@ -4,7 +4,7 @@
 //! key waits in a [`Queue`], and no other key waits for it.
 //!
 //! ```text
-//!   back-off ─▶ circuit breaker ─▶ poison events ─▶ tenant's limit ─▶ payload ─▶ handler ─▶ ready
+//!   back-off ─▶ circuit breaker ─▶ poison events ─▶ tenant's limit ─▶ payload ─▶ handler ─▶ row ─▶ ready
 //! ```
 //!
 //! [`Scheduler::place`] is the only function that moves a key. Every change of an event ends with it.
@@ -15,6 +15,7 @@ mod backlog;
 mod batch;
 mod cache;
 mod gates;
+mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -66,6 +67,8 @@ pub(super) struct Scheduler {
     /// All events that members have reported and that are not read yet.
     n_unread: usize,
     cache: cache::Cache,
+    /// `None` unless the group is stateful.
+    rows: Option<rows::Rows>,
     filling: batch::Filling,
     /// Keys that may still leave a closed gate in this step.
     n_moves_left: usize,
@@ -135,7 +138,8 @@ impl Scheduler {
         if members.is_empty() {
             return;
         }
-        let restricted = self.types.restricted().map(Queue::ReadyFor);
+        let restricted =
+            self.types.restricted().flat_map(|it| [Queue::ReadyFor(it), Queue::Row(Some(it))]);
         let mut changed: Vec<_> = restricted.flat_map(|it| self.table.queues().keys(it)).collect();
         self.types.update(remembered, members);
         let declarations = members.iter().map(|(_, declaration)| declaration);
@@ -215,6 +219,14 @@ impl Scheduler {
     /// Whether an event of this key is at a member.
     pub(super) fn is_key_in_flight(&self, key_hash: u64) -> bool {
         self.table.find_key(key_hash).is_some_and(|key| 0 < self.table.key(key).n_in_flight())
+    }
+
+    /// Whether these events of one key are the first events of its queue, in this order.
+    pub(super) fn are_next(&self, ids: impl Iterator<Item = TrackedId>) -> bool {
+        let mut ids = ids.peekable();
+        let first = ids.peek().and_then(|&id| self.table.key(self.get(id).key).first());
+        let mut queued = self.table.queue_from(first);
+        ids.all(|id| queued.next() == Some(id))
     }
 
     /// A resuming member holds the event, or its outcome.
@@ -403,7 +415,9 @@ impl Scheduler {
         self.end_turns(id);
         self.table.untrack(id);
         self.place(key);
-        self.table.remove_if_unused(key);
+        if let (Some(hash), Some(rows)) = (self.table.remove_if_unused(key), &mut self.rows) {
+            rows.release(hash);
+        }
     }
 
     /// The outcome of the event is committed or stale, so it can be confirmed.

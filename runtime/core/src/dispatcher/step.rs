@@ -9,11 +9,12 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::MEMBER_UNRECEIVED_BYTES_MAX;
 
 use crate::dispatcher::budget::Budget;
-use crate::dispatcher::pending_proposals::{PendingProposal, PendingProposals};
+use crate::dispatcher::pending_proposals::{PendingOutcomes, PendingProposal, PendingProposals};
 use crate::dispatcher::poison_turns::PoisonTurns;
+use crate::message::CommandResult;
 use crate::output::{Notice, PauseReason};
 use crate::session::{SessionId, ToMember};
-use crate::task::EventRead;
+use crate::task::{EventRead, StoreQuery, StoreRead};
 use crate::worker_batches::BatchId;
 
 /// The time of a step, in milliseconds.
@@ -37,13 +38,25 @@ pub struct Outbox {
     pub proposals: Vec<Proposal>,
     /// Requests for events that are not in memory.
     pub reads: Vec<EventRead>,
+    /// Requests for rows and timers.
+    pub store_reads: Vec<StoreRead>,
+    /// The results of operators' edits.
+    pub replies: Vec<(Token, CommandResult)>,
     /// Notices for logs, metrics and the delivery history. Nothing depends on them.
     pub notices: Vec<Notice>,
+    n_store_reads: u64,
 }
 
 impl Outbox {
     pub(crate) fn send(&mut self, member: NodeId, session: SessionId, message: ToMember) {
         self.messages.push_back((member, session, message));
+    }
+
+    /// Requests a read of the store, and returns its id.
+    pub(super) fn read_store(&mut self, group: GroupId, query: StoreQuery) -> u64 {
+        self.n_store_reads += 1;
+        self.store_reads.push(StoreRead { group, id: self.n_store_reads, query });
+        self.n_store_reads
     }
 }
 
@@ -95,12 +108,21 @@ impl StepContext<'_> {
     /// Proposes a section and keeps its content.
     pub(super) fn propose(&mut self, pending: PendingProposal, body: Bytes) {
         let (kind, may_wait) = match pending {
-            PendingProposal::Acks { .. } => (SectionKind::Acks, true),
-            PendingProposal::Transaction(_) => (SectionKind::Transaction, false),
-            PendingProposal::DeadLetter(_) => (SectionKind::Command, false),
+            PendingProposal::Outcomes(PendingOutcomes::Acks { .. }) => (SectionKind::Acks, true),
+            PendingProposal::Outcomes(PendingOutcomes::Transaction(_)) => {
+                (SectionKind::Transaction, false)
+            }
+            PendingProposal::Keys { .. } => (SectionKind::KeyTransactions, false),
+            PendingProposal::Outcomes(PendingOutcomes::DeadLetter(_)) | PendingProposal::Timers => {
+                (SectionKind::Command, false)
+            }
         };
         let token = self.proposals.add(self.group, pending);
         self.out.proposals.push(Proposal { token, kind, body, may_wait });
+    }
+
+    pub(super) fn propose_outcomes(&mut self, outcomes: PendingOutcomes, body: Bytes) {
+        self.propose(PendingProposal::Outcomes(outcomes), body);
     }
 
     pub(super) fn report_pause(&mut self, reason: PauseReason) {

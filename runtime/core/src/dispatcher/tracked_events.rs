@@ -77,9 +77,12 @@ pub(super) enum Stage {
     DeadLettering,
     /// An attempt failed, which is not committed yet.
     Failing,
+    /// In a stateful group: the outcome is with the [key commits](crate::dispatcher::key_commits), which never
+    /// use [`Stage::Done`]. The event stays in the queue of its key.
+    Reported,
 }
 
-const N_STAGES: usize = 5;
+const N_STAGES: usize = 6;
 
 /// An event that is not settled.
 #[derive(Debug)]
@@ -141,6 +144,10 @@ impl TrackedEvent {
 
     pub(super) fn has_failed(&self) -> bool {
         self.history().is_some_and(EventHistory::has_failed)
+    }
+
+    pub(super) fn must_run_alone(&self) -> bool {
+        self.history().is_some_and(|history| history.must_run_alone)
     }
 
     pub(super) fn is_given_up(&self) -> bool {

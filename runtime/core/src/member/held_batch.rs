@@ -6,7 +6,7 @@ use tidings_types::id::{GroupId, TopicId, WorkerId};
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::session::{Positions, ResumeBatch, ResumeEvent};
-use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, StateChange};
 
 /// One batch with its unconfirmed outcomes.
 #[derive(Debug)]
@@ -19,11 +19,13 @@ pub(super) struct HeldBatch {
     /// Position and redrive number of events that were dead letters before.
     redriven: Vec<(u32, u64)>,
     /// Results of the reported events, by position. `None` if a result need not be kept.
-    results: Vec<Option<DeliveryResult>>,
+    results: Vec<Option<HeldResult>>,
     n_unconfirmed: usize,
     /// The member was removed from the group, so the leader gets no outcomes of this batch.
     pub(super) is_void: bool,
 }
+
+type HeldResult = (DeliveryResult, Option<Box<StateChange>>);
 
 /// The fields that a leader needs to find an event.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +63,7 @@ impl HeldBatch {
         for outcome in &report.outcomes {
             let must_keep = !self.is_void && outcome.result != DeliveryResult::NotStarted;
             self.n_unconfirmed += usize::from(must_keep);
-            self.results.push(must_keep.then(|| outcome.result.clone()));
+            self.results.push(must_keep.then(|| (outcome.result.clone(), outcome.change.clone())));
         }
         self.events.truncate(self.events.len() - report.n_returned as usize);
         assert!(self.results.len() <= self.events.len(), "a report names what was delivered");
@@ -110,17 +112,16 @@ impl HeldBatch {
             redriven.map(|&(_, number)| number)
         };
         let event =
-            |((position, event), result): ((usize, &HeldEvent), Option<&DeliveryResult>)| {
-                ResumeEvent {
-                    position: count(position),
-                    topic: event.topic,
-                    offset: event.offset,
-                    key_hash: event.key_hash,
-                    epoch: event.epoch,
-                    attempt: event.attempt,
-                    redrive: redrive(count(position)),
-                    result: result.cloned(),
-                }
+            |((position, event), result): ((usize, &HeldEvent), Option<&HeldResult>)| ResumeEvent {
+                position: count(position),
+                topic: event.topic,
+                offset: event.offset,
+                key_hash: event.key_hash,
+                epoch: event.epoch,
+                attempt: event.attempt,
+                redrive: redrive(count(position)),
+                result: result.map(|(result, _)| result.clone()),
+                change: result.and_then(|(_, change)| change.clone()),
             };
         ResumeBatch {
             group,

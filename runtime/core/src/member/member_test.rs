@@ -34,6 +34,7 @@ fn delivery(offset: u64) -> Delivery {
         n_crashes: 0,
         given_up: None,
         event,
+        row: None,
     }
 }
 
@@ -45,6 +46,7 @@ fn report(batch: u64, offsets: &[u64], result: &DeliveryResult, is_last: bool) -
         attempt: 1,
         result: result.clone(),
         duration: Duration::ZERO,
+        change: None,
     };
     let (batch, duration) = (BatchId::new(batch), Duration::ZERO);
     let outcomes = offsets.iter().map(outcome).collect();

@@ -1,26 +1,19 @@
 //! Cuts resumes and reports into messages that fit on a link.
 
-use bytes::Bytes;
 use tidings_types::limits::RESUME_PART_BYTES_MAX;
 
 use crate::session::{Resume, ResumeBatch};
-use crate::worker_batches::{BatchReport, DeliveryResult};
+use crate::worker_batches::{BatchReport, DeliveryResult, Outcome, StateChange};
 
 /// Approximate size of an event without the content of its result.
 const EVENT_BYTES: usize = 64;
 
-fn n_bytes(result: &DeliveryResult) -> usize {
-    EVENT_BYTES
-        + match result {
-            DeliveryResult::DoneEmitting(emitted) | DeliveryResult::Reacted(emitted) => {
-                emitted.iter().map(Bytes::len).sum()
-            }
-            DeliveryResult::Retry { message, .. }
-            | DeliveryResult::DeadLetter { message, .. }
-            | DeliveryResult::GiveUp { message, .. } => message.len(),
-            DeliveryResult::Skipped { reason } => reason.len(),
-            DeliveryResult::Done | DeliveryResult::Ignored | DeliveryResult::NotStarted => 0,
-        }
+fn n_bytes(result: Option<&DeliveryResult>, change: Option<&StateChange>) -> usize {
+    EVENT_BYTES + result.map_or(0, DeliveryResult::n_bytes) + change.map_or(0, StateChange::n_bytes)
+}
+
+fn outcome_bytes(outcome: &Outcome) -> usize {
+    n_bytes(Some(&outcome.result), outcome.change.as_deref())
 }
 
 /// The parts of one resume.
@@ -49,7 +42,7 @@ impl ResumeParts {
         };
         let mut piece = empty();
         for event in events {
-            let n_more = event.result.as_ref().map_or(EVENT_BYTES, n_bytes);
+            let n_more = n_bytes(event.result.as_ref(), event.change.as_deref());
             if 0 < self.n_bytes && RESUME_PART_BYTES_MAX < self.n_bytes + n_more {
                 let full = std::mem::replace(&mut piece, empty());
                 self.current.batches.extend(Some(full).filter(|full| !full.events.is_empty()));
@@ -75,7 +68,7 @@ impl ResumeParts {
 
 /// Splits a report if it is too large for one message.
 pub(super) fn split_report(report: BatchReport, mut each: impl FnMut(BatchReport)) {
-    let total: usize = report.outcomes.iter().map(|outcome| n_bytes(&outcome.result)).sum();
+    let total: usize = report.outcomes.iter().map(outcome_bytes).sum();
     if total <= RESUME_PART_BYTES_MAX {
         return each(report);
     }
@@ -84,7 +77,7 @@ pub(super) fn split_report(report: BatchReport, mut each: impl FnMut(BatchReport
         BatchReport { batch, outcomes: Vec::new(), n_returned: 0, is_last: false, duration };
     let mut n_piece = 0;
     for outcome in outcomes {
-        let n_more = n_bytes(&outcome.result);
+        let n_more = outcome_bytes(&outcome);
         if 0 < n_piece && RESUME_PART_BYTES_MAX < n_piece + n_more {
             let outcomes = std::mem::take(&mut piece.outcomes);
             each(BatchReport { outcomes, ..piece });

@@ -8,6 +8,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 
 use crate::declaration::Declaration;
+use crate::input::StateEdit;
 use crate::message::{CommandFailure, CommandResult, Message};
 use crate::output::{Note, Output};
 use crate::process::leader::Leader;
@@ -79,6 +80,20 @@ impl<R> Process<R> {
             Leader::This => {
                 self.step_replica(now, ReplicaInput::ChangeMembership { token, change }, out)
             }
+            _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
+        }
+    }
+
+    pub(super) fn edit_state(
+        &mut self,
+        now: StepTime,
+        (group, edit): (GroupId, StateEdit),
+        reply: R,
+        out: &mut Vec<Output<R>>,
+    ) {
+        let token = self.requests.issue_for(Requester::Caller(reply));
+        match self.leader() {
+            Leader::This => self.work.push_back(Work::EditState(token, group, edit)),
             _ => self.reply(now, token, Err(CommandFailure::NotProposed), out),
         }
     }

@@ -34,6 +34,10 @@ impl<R> Process<R> {
             Work::EventsRead(read, result) => {
                 self.dispatch(now, |dispatcher, now| dispatcher.end_read(now, read, result));
             }
+            Work::StoreRead(result) => self.dispatch(now, |it, now| it.end_store_read(now, result)),
+            Work::EditState(token, group, edit) => {
+                self.dispatch(now, |it, now| it.edit_state(now, token, (group, edit)));
+            }
             Work::FromMember(member, session, message) => {
                 self.pass_to_dispatcher(now, (member, session), message, out);
             }
@@ -140,6 +144,9 @@ impl<R> Process<R> {
         }
         let notices = self.dispatcher.outbox().notices.drain(..);
         out.extend(notices.map(|notice| Output::Note(Note::Delivery(notice))));
+        for (token, result) in std::mem::take(&mut self.dispatcher.outbox().replies) {
+            self.reply(now, token, result, out);
+        }
         self.start_reads(out);
     }
 
@@ -208,9 +215,11 @@ impl<R> Process<R> {
         }
     }
 
-    /// The newest events are in memory. The driver reads older events.
+    /// The newest events are in memory. The driver reads older events, and the store.
     fn start_reads(&mut self, out: &mut Vec<Output<R>>) {
         let Some(reader) = &self.reader else { return };
+        let store_reads = self.dispatcher.outbox().store_reads.drain(..);
+        out.extend(store_reads.map(|read| Output::Run(Task::ReadStore(read))));
         for read in self.dispatcher.outbox().reads.drain(..) {
             let result = match reader.read_tail(read.topic, read.from, read.max_bytes) {
                 TailRead::Hit(blocks) => ReadResult::Blocks(blocks),

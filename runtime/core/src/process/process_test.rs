@@ -324,6 +324,7 @@ fn work_of_an_earlier_term_is_dropped() {
         attempt: 1,
         result,
         duration: Duration::ZERO,
+        change: None,
     };
     let (is_last, duration) = (true, Duration::ZERO);
     let report = BatchReport {

@@ -12,6 +12,8 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
 
+use crate::worker_batches::key_run::StateChange;
+
 /// One delivery of an event to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
@@ -32,6 +34,9 @@ pub struct Delivery {
     /// must be [`DeliveryResult::Reacted`].
     pub given_up: Option<Arc<FinalError>>,
     pub event: Event,
+    /// In a stateful group, the encoded [row](tidings_types::layout::row) of the event's key. The leader sets
+    /// it for the first event of each key in a batch, and the worker for the other events when they start.
+    pub row: Option<Bytes>,
 }
 
 impl Delivery {
@@ -100,6 +105,20 @@ impl DeliveryResult {
     pub const fn is_success(&self) -> bool {
         matches!(self, Self::Done | Self::DoneEmitting(_) | Self::Skipped { .. } | Self::Ignored)
     }
+
+    /// The size of its text, or of its emitted events with their lengths.
+    pub(crate) fn n_bytes(&self) -> usize {
+        match self {
+            Self::DoneEmitting(emitted) | Self::Reacted(emitted) => {
+                emitted.iter().map(|section| size_of::<u32>() + section.len()).sum()
+            }
+            Self::Skipped { reason: text }
+            | Self::Retry { message: text, .. }
+            | Self::DeadLetter { message: text, .. }
+            | Self::GiveUp { message: text, .. } => text.len(),
+            Self::Done | Self::Ignored | Self::NotStarted => 0,
+        }
+    }
 }
 
 /// The outcome of one delivered event.
@@ -112,6 +131,8 @@ pub struct Outcome {
     pub result: DeliveryResult,
     /// How long the handler ran.
     pub duration: Duration,
+    /// In a stateful group, the change of the run that ends with this success.
+    pub change: Option<Box<StateChange>>,
 }
 
 impl Outcome {
@@ -129,6 +150,6 @@ impl Outcome {
             text.shrink_to_fit();
         }
         let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
-        Self { topic, offset, epoch, attempt, result, duration }
+        Self { topic, offset, epoch, attempt, result, duration, change: None }
     }
 }

@@ -32,6 +32,7 @@ fn delivery(offset: u64, key: &str) -> Delivery {
         n_crashes: 0,
         given_up: None,
         event,
+        row: None,
     }
 }
 

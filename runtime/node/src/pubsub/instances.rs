@@ -7,11 +7,13 @@ use bytes::Bytes;
 use ractor::ActorRef;
 use tidings_core::{Input, Leader};
 use tidings_types::id::NodeId;
+use tidings_types::offset::LogIndex;
 use tracing::debug;
 
-use crate::instance_answers::answer;
+use crate::instance_answers::{Answer, answer};
 use crate::instance_links::{InstanceEvent, InstanceLink};
 use crate::instance_question::QUESTION_BYTES_MAX;
+use crate::keyed_state::KeyLookup;
 use crate::messages::ToPubSub;
 use crate::observer::IncidentKind;
 use crate::peer_message::{PeerMessage, PeerRequest};
@@ -97,10 +99,37 @@ impl PubSubActor {
             return self.close_link(from, &reason);
         };
         let replica = state.process.replica().filter(|_| state.process.leader() == Leader::This);
-        match replica.and_then(|replica| answer(&self.shared, replica, from, question)) {
-            Some(answer) => send_parts(&self.shared, from, id, Bytes::from(answer.to_string())),
-            None => self.shared.send(from, &PeerMessage::Reply { id, reply: None }),
+        let answer = replica.and_then(|replica| answer(&self.shared, replica, from, question));
+        match (answer, replica.filter(|replica| replica.has_leader_lease(self.now()))) {
+            (Some(Answer::Ready(answer)), _) => {
+                send_parts(&self.shared, from, id, Bytes::from(answer.to_string()));
+            }
+            (Some(Answer::Key(lookup)), Some(leader)) => {
+                self.answer_from_store((from, id), lookup, leader.status().commit);
+            }
+            _ => self.shared.send(from, &PeerMessage::Reply { id, reply: None }),
         }
+    }
+
+    /// The instance asks again if the store has not reached the entry that is committed now, or if too many
+    /// reads are under way.
+    fn answer_from_store(&self, (to, id): (NodeId, u64), lookup: KeyLookup, commit: LogIndex) {
+        let shared = Arc::clone(&self.shared);
+        let Ok(permit) = Arc::clone(&shared.instance_reads).try_acquire_owned() else {
+            return shared.send(to, &PeerMessage::Reply { id, reply: None });
+        };
+        self.shared.core.spawn(async move {
+            match lookup.read(&shared).await {
+                Ok((applied, _)) if applied < commit => {
+                    shared.send(to, &PeerMessage::Reply { id, reply: None });
+                }
+                result => {
+                    let answer = serde_json::json!(result.map(|(_, reading)| reading));
+                    send_parts(&shared, to, id, answer.to_string().into());
+                }
+            }
+            drop(permit);
+        });
     }
 
     /// Closes the links of instances that are closed, or whose secret is no longer valid.

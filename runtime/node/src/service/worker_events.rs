@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tidings_core::retry::{RetryDecision, decide};
 use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::event::ID_BYTES;
@@ -230,6 +231,11 @@ impl WorkerEvents {
         next.given_up.as_ref().is_none_or(|error| {
             error.reason != DeadReason::Undecodable && (self.parts.policy)(next.event.kind()).reacts
         })
+    }
+
+    /// In a stateful group: the running event leaves this encoded row, if its result is a success.
+    pub fn change_row(&self, row: Bytes) {
+        self.parts.inbox.with_batches(|batches| batches.change_row(row));
     }
 
     /// Returns the next event without starting it.

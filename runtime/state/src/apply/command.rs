@@ -15,11 +15,14 @@ use tidings_types::limits::{
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
 
-use super::{apply_dead_letter, apply_reaction, check_records, purge, schedule_records};
+use super::{
+    apply_dead_letter, apply_reaction, check_records, keyed_state, purge, schedule_records,
+};
 use crate::group::{Group, group_mut};
 use crate::schedule::ScheduledEvent;
 use crate::state::StateMachine;
 use crate::subscription::Subscription;
+use crate::totals::StateTotals;
 
 /// Applies a command section that starts at `at` in its entry's data. A refused command changes
 /// nothing.
@@ -101,6 +104,13 @@ pub(super) fn apply(
             state.close_instance((instance, incarnation), effects);
             Ok(CommandReply::Done)
         }
+        Command::FireTimers { group, index_keys, records } => {
+            let section = last_sections(at, body, &[records]).pop().expect("one for each section");
+            keyed_state::fire_timers(state, (group, index_keys), section, effects)
+        }
+        Command::ResetState { group, positions } => {
+            keyed_state::reset_state(state, group, &positions, effects)
+        }
         Command::SetRetention { topic, retention } => {
             if !state.topics.set_retention(topic, retention) {
                 return Err(Refused::NoSuchTopic { topic });
@@ -136,7 +146,14 @@ fn create_group(
     effects: &mut Vec<Effect>,
 ) -> Result<GroupId, Refused> {
     let known = state.group_ids.get(&name).copied();
-    check_group(state, known, &topics)?;
+    let is_stateful = topics.iter().any(|topic| name.is_timer_topic(topic));
+    match known.and_then(|group| state.groups.get(&group)).map(|found| found.state.is_some()) {
+        Some(true) if !is_stateful => return Err(Refused::Stateful),
+        Some(false) if is_stateful => return Err(Refused::NotStateful),
+        // A replay would apply every event a second time.
+        _ if is_stateful && start == GroupStart::Replay => return Err(Refused::Stateful),
+        _ => check_group(state, known, &topics)?,
+    }
     if start == GroupStart::Beginning {
         check_history(state, known, &topics)?;
     }
@@ -152,7 +169,9 @@ fn create_group(
         let group = GroupId::new(state.last_group.get() + 1);
         state.last_group = group;
         Arc::make_mut(&mut state.group_ids).insert(name.clone(), group);
-        state.groups.insert(group, Arc::new(Group::new(name, state.ts_ms)));
+        let totals = is_stateful.then(StateTotals::default);
+        let created = Group { state: totals, ..Group::new(name, state.ts_ms) };
+        state.groups.insert(group, Arc::new(created));
         group
     });
     let found = group_mut(&mut state.groups, group).expect("known or just made");

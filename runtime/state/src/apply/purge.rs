@@ -7,6 +7,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::Retention;
 
+use super::keyed_state::delete_state;
 use crate::group::{Group, group_mut};
 use crate::quota::Quota;
 use crate::state::StateMachine;
@@ -64,7 +65,7 @@ pub(super) fn remove_group(
     if !group_mut(&mut state.groups, group)?.members.is_empty() {
         return Err(Refused::GroupInUse { group });
     }
-    state.groups.remove(&group);
+    let timer_topic = state.groups.remove(&group).and_then(|it| it.timer_topic(&state.topics));
     Arc::make_mut(&mut state.group_ids).retain(|_, id| *id != group);
     state.quota = Quota::default();
     let StateMachine { groups, topics, quota, .. } = state;
@@ -72,6 +73,11 @@ pub(super) fn remove_group(
         assert!(found.is_sound(topics, quota), "the other groups need no more quota than before");
     }
     effects.push(Effect::GroupRemoved { group });
+    if let Some(topic) = timer_topic {
+        delete_state(group, effects);
+        // The topic stays if another group reads it.
+        let _ = remove_topic(state, topic, effects);
+    }
     Ok(CommandReply::Done)
 }
 
@@ -83,6 +89,9 @@ pub(super) fn unsubscribe(
     let found = group_mut(&mut state.groups, group)?;
     if !found.members.is_empty() {
         return Err(Refused::GroupInUse { group });
+    }
+    if found.timer_topic(&state.topics) == Some(topic) {
+        return Err(Refused::Stateful);
     }
     if 0 < found.dead_letters.n_from(topic, Offset::ZERO) {
         return Err(Refused::HasDeadLetters);

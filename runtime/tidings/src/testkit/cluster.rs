@@ -1,6 +1,7 @@
 //! Several nodes in one test, under one paused clock.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use tidings_admin::NodeInternals;
 use tidings_node::instance::Secret;
@@ -14,6 +15,7 @@ use tokio::time::sleep;
 use crate::error::Result;
 use crate::event::Event;
 use crate::publish::Published;
+use crate::state::Stateful;
 use crate::testkit::instance::{TestCredential, TestInstance, permissions};
 use crate::testkit::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
 
@@ -128,6 +130,22 @@ impl TestCluster {
     /// If events are unsettled after an hour.
     pub async fn wait_until_settled(&self, group: &str) {
         self.any().wait_until_settled(group).await;
+    }
+
+    /// As [`TestNode::state`], at any running node.
+    ///
+    /// # Panics
+    /// If the state cannot be read or decoded.
+    pub async fn state<S: Stateful>(&self, key: impl Display) -> Option<S::State> {
+        self.any().state::<S>(key).await
+    }
+
+    /// As [`TestNode::ask`], at any running node.
+    ///
+    /// # Panics
+    /// If the event becomes a dead letter, or is not handled after an hour.
+    pub async fn ask<S: Stateful>(&self, event: impl Event) -> Option<S::State> {
+        self.any().ask::<S>(event).await
     }
 
     fn any(&self) -> &TestNode {

@@ -155,6 +155,16 @@ pub enum Refused {
     HistoryPurged { topic: TopicName, start: Offset },
     #[error("the group has dead letters of this topic; redrive or discard them first")]
     HasDeadLetters,
+    #[error(
+        "the group keeps no state per key, and an existing group cannot begin to; a stateful service needs \
+         a group with a new name"
+    )]
+    NotStateful,
+    #[error(
+        "the group keeps state per key, so only a stateful service can consume its events, and it must keep \
+         its timer topic; choose another name, or remove the group with `tidings group rm --delete-state`"
+    )]
+    Stateful,
 }
 
 impl From<Forbidden> for Refused {
@@ -198,6 +208,8 @@ impl Refused {
             | Self::NotOnlyPayload
             | Self::GroupInUse { .. }
             | Self::HasDeadLetters
+            | Self::NotStateful
+            | Self::Stateful
             | Self::TopicInUse { .. }
             | Self::Malformed => RetryClass::Never,
         }

@@ -31,6 +31,8 @@ pub enum FailureClass {
     RetryIn = 4,
     /// The process crashed while the handler ran.
     ProcessCrashed = 5,
+    /// The process cannot decode the state of the event's key, so no handler ran.
+    UnreadableState = 6,
 }
 
 impl FailureClass {
@@ -41,6 +43,7 @@ impl FailureClass {
             3 => Some(Self::Timeout),
             4 => Some(Self::RetryIn),
             5 => Some(Self::ProcessCrashed),
+            6 => Some(Self::UnreadableState),
             _ => None,
         }
     }
@@ -52,6 +55,7 @@ impl FailureClass {
             Self::Panic => "panic",
             Self::Timeout => "timeout",
             Self::RetryIn => "retry_in",
+            Self::UnreadableState => "unreadable_state",
             Self::ProcessCrashed => "process_crashed",
         }
     }
@@ -152,6 +156,20 @@ pub struct AckRange {
     pub start: Offset,
     /// Number of events; never 0.
     pub len: u32,
+}
+
+/// Folds offsets into ascending ranges.
+pub fn ack_ranges(offsets: &mut Vec<Offset>) -> Vec<AckRange> {
+    offsets.sort_unstable();
+    offsets.dedup();
+    let mut ranges: Vec<AckRange> = Vec::new();
+    for &offset in offsets.iter() {
+        match ranges.last_mut() {
+            Some(range) if range.start.plus(range.len.into()) == offset => range.len += 1,
+            _ => ranges.push(AckRange { start: offset, len: 1 }),
+        }
+    }
+    ranges
 }
 
 /// A failed attempt on an event that is not settled by it.

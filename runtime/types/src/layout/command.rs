@@ -25,6 +25,9 @@ pub enum Command {
     CreateTopic { name: TopicName },
     /// Creates a group, or adds topics to an existing group and changes its event types. Missing
     /// topics are created.
+    ///
+    /// A group is stateful if it is created with its [timer topic](GroupName::timer_topic). The command is
+    /// refused if it does not agree with an existing group in that.
     CreateGroup {
         name: GroupName,
         /// The topics to subscribe to.
@@ -121,7 +124,7 @@ pub enum Command {
     },
     /// Replaces the retention settings of a topic.
     SetRetention { topic: TopicId, retention: TopicRetention },
-    /// Deletes a group without members, with its positions and dead letters.
+    /// Deletes a group without members, with its positions, dead letters, state and timers.
     RemoveGroup { group: GroupId },
     /// Deletes a topic that no group reads. A purge frees the space of its events.
     RemoveTopic { topic: TopicId },
@@ -162,6 +165,18 @@ pub enum Command {
     /// Deletes the position of a group on a topic. Refused while the group has members, or dead letters of
     /// that topic.
     Unsubscribe { group: GroupId, topic: TopicId },
+    /// Takes timers of a stateful group out of their index, and appends their events.
+    FireTimers {
+        group: GroupId,
+        /// See [`RowTimer::index_key`](super::row::RowTimer::index_key).
+        index_keys: Vec<Vec<u8>>,
+        /// A records section for the group's timer topic. It must be the last field: the log reads it from the
+        /// end of the command.
+        records: Vec<u8>,
+    },
+    /// Deletes all state and timers of a stateful group, and does a [`Command::Seek`] to each position, in one
+    /// step.
+    ResetState { group: GroupId, positions: Vec<(TopicId, Offset)> },
 }
 
 /// A change to one credential. The order is persisted.

@@ -90,6 +90,8 @@ pub enum SectionKind {
     Transaction = 3,
     /// See [`command`](super::command).
     Command = 4,
+    /// See [`key_transactions`](super::key_transactions).
+    KeyTransactions = 5,
 }
 
 impl SectionKind {
@@ -99,6 +101,7 @@ impl SectionKind {
             2 => Some(Self::Acks),
             3 => Some(Self::Transaction),
             4 => Some(Self::Command),
+            5 => Some(Self::KeyTransactions),
             _ => None,
         }
     }

@@ -154,6 +154,10 @@ fn purges() -> impl Strategy<Value = Command> {
         group().prop_map(|group| Command::RemoveGroup { group }),
         topic().prop_map(|topic| Command::RemoveTopic { topic }),
         (group(), topic()).prop_map(|(group, topic)| Command::Unsubscribe { group, topic }),
+        (group(), topic(), any::<u64>()).prop_map(|(group, topic, to)| Command::ResetState {
+            group,
+            positions: vec![(topic, Offset::new(to))]
+        }),
     ]
 }
 
@@ -161,6 +165,9 @@ fn purges() -> impl Strategy<Value = Command> {
 fn publishing() -> impl Strategy<Value = Command> {
     prop_oneof![
         content().prop_map(|records| Command::Schedule { records }),
+        (group(), prop::collection::vec(content(), 0..3), content()).prop_map(
+            |(group, index_keys, records)| Command::FireTimers { group, index_keys, records }
+        ),
         prop::collection::vec("\\PC{0,20}", 0..9).prop_map(|ids| Command::CancelScheduled { ids }),
         (dead_letter(), any::<u64>(), prop::collection::vec(content(), 0..4)).prop_map(
             |(dead_letter, wall_ms, emitted)| Command::AddDeadLetterEmitting {
@@ -288,6 +295,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::OpenInstance { .. } => 24,
         Command::CloseInstance { .. } => 25,
         Command::Unsubscribe { .. } => 26,
+        Command::FireTimers { .. } => 27,
+        Command::ResetState { .. } => 28,
     }
 }
 

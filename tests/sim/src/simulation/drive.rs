@@ -250,7 +250,7 @@ impl Simulation {
                 self.count_reload(group.get(), (topic.get(), from.get()));
                 100 + self.rng.below(4 * MS)
             }
-            Task::ReadScheduled(_) => 100 + self.rng.below(4 * MS),
+            Task::ReadStore(_) | Task::ReadScheduled(_) => 100 + self.rng.below(4 * MS),
         };
         self.schedule(at, delay, ProcessEvent::Read(task));
     }

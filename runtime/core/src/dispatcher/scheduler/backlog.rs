@@ -56,6 +56,9 @@ impl Scheduler {
             Queue::Load(kind) if self.table.queues().is_empty(Queue::Ready(kind)) => {
                 WaitReason::Read
             }
+            Queue::Row(_) if self.table.queues().is_empty(Queue::Ready(AttemptKind::First)) => {
+                WaitReason::Read
+            }
             _ => WaitReason::FreeWorker,
         }
     }

@@ -133,8 +133,23 @@ impl Scheduler {
         batch.ids
     }
 
-    /// The delivery of an event that was just taken.
-    pub(in crate::dispatcher) fn delivery(&self, id: TrackedId, epoch: GroupEpoch) -> Delivery {
+    /// The deliveries of a batch that was just taken.
+    pub(in crate::dispatcher) fn deliveries(
+        &self,
+        ids: &[TrackedId],
+        epoch: GroupEpoch,
+    ) -> Vec<Delivery> {
+        let mut deliveries: Vec<_> = ids.iter().map(|&id| self.delivery(id, epoch)).collect();
+        let mut last_key = None;
+        for (delivery, &id) in deliveries.iter_mut().zip(ids).take_while(|_| self.rows.is_some()) {
+            if last_key.replace(self.get(id).key) != Some(self.get(id).key) {
+                delivery.row = self.row_of(id).cloned();
+            }
+        }
+        deliveries
+    }
+
+    fn delivery(&self, id: TrackedId, epoch: GroupEpoch) -> Delivery {
         let tracked = self.get(id);
         let failures = tracked.history().map(|history| history.failures).unwrap_or_default();
         let since_ms = if 0 < failures.attempts { failures.since_ms } else { self.now_ms };
@@ -148,6 +163,7 @@ impl Scheduler {
             n_crashes: tracked.n_crashes(),
             given_up: tracked.history().and_then(EventHistory::final_error).map(Arc::new),
             event: self.payload(id).expect("a ready event has its payload").clone(),
+            row: None,
         }
     }
 
@@ -214,6 +230,7 @@ impl Scheduler {
     fn take_events(&mut self, (member, key): (MemberIdx, KeyId), batch: &mut OpenBatch) -> bool {
         let first = self.table.key(key).first().expect("a ready key has an event");
         let is_poison_event = 0 < self.get(first).n_crashes();
+        batch.n_bytes += self.row_of(first).map_or(0, |row| row.len());
         if !self.fits(first, batch) || (is_poison_event && !batch.ids.is_empty()) {
             return false;
         }
@@ -223,7 +240,8 @@ impl Scheduler {
         self.table.key_mut(key).member = member;
         self.take_event(first, batch);
         // An event that has failed will probably fail again, and then its followers would return.
-        let mut next = self.get(first).next.filter(|_| !self.get(first).has_failed());
+        let tracked = self.get(first);
+        let mut next = tracked.next.filter(|_| !tracked.has_failed() && !tracked.must_run_alone());
         while let Some(id) = next
             && self.fits(id, batch)
             && self.may_follow(id, member, has_permit)
@@ -250,6 +268,8 @@ impl Scheduler {
         let tenant = self.table.key(tracked.key).tenant.filter(|_| self.is_limited(id));
         tracked.stage() == Stage::Waiting
             && !tracked.has_failed()
+            // Another key with the same hash has another row.
+            && (self.rows.is_none() || (self.row_of(id).is_some() && !tracked.must_run_alone()))
             && restriction.is_none_or(|it| self.types.is_accepted_by(it, member))
             && tenant.is_none_or(|it| has_permit && self.tenants.has_token(it, self.mono_ms))
     }

@@ -48,7 +48,7 @@ impl Scheduler {
     }
 
     /// Whether the group may track no further event.
-    fn is_full(&self) -> bool {
+    pub(in crate::dispatcher) fn is_full(&self) -> bool {
         self.budget.n_events <= self.events().len()
     }
 
@@ -139,6 +139,7 @@ impl Scheduler {
         let queues = self.table.queues();
         let has_memory = self.events().cached().n_bytes < 2 * self.budget.cache_bytes();
         queues.is_empty(Queue::Ready(kind))
+            && queues.is_empty(Queue::Row(None))
             && (has_memory || !queues.has_ready(Queue::ReadyAt(0)..))
     }
 

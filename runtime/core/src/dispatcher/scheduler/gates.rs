@@ -34,6 +34,7 @@ impl Scheduler {
         }
         if let Some(Place { queue, .. }) = place.filter(|_| is_blocked && before != place) {
             self.evict_if_crowded(key);
+            self.rows.iter_mut().for_each(|rows| rows.release(self.table.key(key).hash));
             match (queue, self.table.key(key).first()) {
                 (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
                 (Queue::PoisonEvent, _) if !self.holds_poison_events => {}
@@ -47,6 +48,9 @@ impl Scheduler {
     /// The first gate that is closed. The key takes the turns and the permit that it needs on its way.
     fn find_place(&mut self, key: KeyId) -> Option<Place> {
         let id = self.table.key(key).first().filter(|_| self.table.key(key).n_in_flight() == 0)?;
+        if self.rows.as_ref().is_some_and(|rows| rows.is_locked(self.table.key(key).hash)) {
+            return None;
+        }
         let tracked = self.get(id);
         let order = tracked.order.filter(|_| tracked.stage() == Stage::Waiting)?.get();
         let kind = if tracked.has_failed() { AttemptKind::Retry } else { AttemptKind::First };
@@ -75,8 +79,11 @@ impl Scheduler {
             return at(Queue::ReadyAt(found.member), order).filter(|_| is_accepted);
         }
         match (restriction, tracked.history().filter(|_| kind == AttemptKind::Retry)) {
-            (Some(it), _) if self.has_room_for(it, key, order) => at(Queue::ReadyFor(it), order),
-            (Some(it), _) => at(Queue::Handler(it), order),
+            (Some(it), _) if !self.has_room_for(it, key, order) => at(Queue::Handler(it), order),
+            _ if self.rows.is_some() && self.row_of(id).is_none() => {
+                at(Queue::Row(restriction), order)
+            }
+            (Some(it), _) => at(Queue::ReadyFor(it), order),
             // Other possible poison events wait for this event, so it goes first.
             (None, Some(history)) if 0 < history.n_crashes => at(Queue::Ready(kind), 0),
             (None, Some(history)) => match history.failures.next {
@@ -244,6 +251,7 @@ impl Scheduler {
             Queue::ReadyFor(event_type),
             Queue::Load(AttemptKind::First),
             Queue::Load(AttemptKind::Retry),
+            Queue::Row(Some(event_type)),
         ];
         let n_keys: usize = queues.into_iter().map(|queue| self.table.queues().len(queue)).sum();
         let n_keys_max = if self.has_cache_room() { READY_FOR_TYPE_MAX } else { 1 };

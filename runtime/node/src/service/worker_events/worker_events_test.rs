@@ -31,6 +31,7 @@ fn delivery(offset: u64) -> Delivery {
         n_crashes: 0,
         given_up: None,
         event,
+        row: None,
     }
 }
 

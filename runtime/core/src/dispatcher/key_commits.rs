@@ -1,0 +1,454 @@
+//! Key commits: validates the outcomes of a stateful group, and proposes them as key transactions.
+//!
+//! A worker handles the consecutive events of one key as a *run*, and reports one [`StateChange`] with the
+//! last of them. The run is proposed only if all of this holds:
+//!
+//! - The run is complete.
+//! - Its events are the next unsettled events of the key.
+//! - The committed row is the row that the first handler has seen.
+//! - The key has no other proposal.
+//!
+//! Otherwise its events are delivered again, which uses no attempt. These rules do not depend on where and
+//! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
+//! and for a handler that runs while an operator changes its row.
+//!
+//! A key is [locked](Scheduler::lock_key) while anything of it is here.
+
+#![expect(clippy::disallowed_types, reason = "no decision depends on the order of the map")]
+
+use std::collections::{HashMap, VecDeque};
+use std::mem;
+
+use bytes::Bytes;
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::id::Token;
+use tidings_types::key::key_hash;
+use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::key_transactions::{
+    KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
+};
+use tidings_types::layout::row::{Row, row_hash};
+use tidings_types::limits::{KEY_BYTES_MAX, ROWS_BYTES_MAX, SECTION_BYTES_MAX};
+use tidings_types::offset::GroupEpoch;
+
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
+use crate::dispatcher::pending_proposals::PendingProposal;
+use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::tracked_events::{Stage, TrackedId};
+use crate::input::StateEdit;
+use crate::message::CommandFailure;
+use crate::worker_batches::{BatchId, DeliveryResult, Outcome, StateChange};
+
+/// Proposed sections of one group. Further outcomes wait, and share the next section.
+const SECTIONS_IN_FLIGHT_MAX: usize = 3;
+/// Bytes of the transactions in one section.
+const TRANSACTIONS_BYTES_MAX: usize = SECTION_BYTES_MAX - KEY_TRANSACTIONS_HEADER_BYTES;
+
+/// The outcomes and the edits of one group that are not committed.
+#[derive(Debug, Default)]
+pub(super) struct KeyCommits {
+    /// By the hash of the key.
+    keys: HashMap<u64, HeldKey>,
+    /// The keys without a proposal, oldest first.
+    due: VecDeque<u64>,
+    /// The size of all rows and emitted events.
+    n_bytes: usize,
+    n_sections_in_flight: usize,
+    /// Nothing is proposed before this time.
+    propose_after_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct HeldKey {
+    /// In the order of their reports.
+    results: VecDeque<HeldResult>,
+    /// They follow the results.
+    edits: VecDeque<(Token, StateEdit)>,
+}
+
+/// The result of an event in [`Stage::Reported`].
+#[derive(Debug)]
+struct HeldResult {
+    id: TrackedId,
+    delivery_id: u32,
+    batch: (MemberIdx, BatchId),
+    result: DeliveryResult,
+    change: Option<Box<StateChange>>,
+}
+
+/// The content of a proposed transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Proposed {
+    /// The first results of the key.
+    Run { n_events: usize },
+    /// The first edit of the key.
+    Edit { had_row: bool },
+}
+
+/// How a key continues.
+enum Verdict {
+    Propose(KeyTransaction, Proposed),
+    /// The row of this key must be read first.
+    NeedsRow(Bytes),
+    /// The scan has not reached its events, or the rest of its run is on its way.
+    Wait,
+    /// The first result is a failure, which needs no row.
+    Failure,
+    /// The first results do not count.
+    Redeliver {
+        n_events: usize,
+    },
+    /// The first results cannot be committed as they are.
+    Reject {
+        n_events: usize,
+    },
+    /// The first edit is impossible.
+    RefuseEdit,
+    /// Nothing is left.
+    Unlock,
+}
+
+impl HeldResult {
+    fn n_bytes(&self) -> usize {
+        self.result.n_bytes() + self.change.as_ref().map_or(0, |change| change.n_bytes())
+    }
+}
+
+impl KeyCommits {
+    /// Whether more events may be delivered.
+    pub(super) const fn has_room(&self) -> bool {
+        self.n_bytes < ROWS_BYTES_MAX
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// When proposals that have to wait can be made.
+    pub(super) fn wake_ms(&self) -> Option<u64> {
+        (!self.due.is_empty()).then_some(self.propose_after_ms)
+    }
+
+    /// The callers that wait for an edit.
+    pub(super) fn callers(&self) -> Vec<Token> {
+        let edits = self.keys.values().flat_map(|held| &held.edits);
+        let mut tokens: Vec<_> = edits.map(|&(token, _)| token).collect();
+        tokens.sort_unstable();
+        tokens
+    }
+
+    /// Queues the edit of an operator.
+    pub(super) fn add_edit(&mut self, token: Token, edit: StateEdit, scheduler: &mut Scheduler) {
+        self.n_bytes += edit.n_bytes();
+        self.hold(key_hash(&edit.key, ""), scheduler).edits.push_back((token, edit));
+    }
+
+    fn hold(&mut self, hash: u64, scheduler: &mut Scheduler) -> &mut HeldKey {
+        self.keys.entry(hash).or_insert_with(|| {
+            scheduler.lock_key(hash);
+            self.due.push_back(hash);
+            HeldKey::default()
+        })
+    }
+
+    fn held(&mut self, hash: u64) -> &mut HeldKey {
+        self.keys.get_mut(&hash).expect("a key is held until it is unlocked")
+    }
+
+    fn take_result(&mut self, hash: u64) -> HeldResult {
+        let held = self.held(hash).results.pop_front().expect("the verdict has counted it");
+        self.n_bytes -= held.n_bytes();
+        held
+    }
+
+    fn take_edit(&mut self, hash: u64) -> Token {
+        let (token, edit) = self.held(hash).edits.pop_front().expect("the verdict has seen it");
+        self.n_bytes -= edit.n_bytes();
+        token
+    }
+
+    /// Forgets the results whose events are settled. Returns whether there were any.
+    fn forget_settled(&mut self, hash: u64, scheduler: &Scheduler) -> bool {
+        let (mut n_bytes, results) = (0, &mut self.held(hash).results);
+        let n_before = results.len();
+        results.retain(|held| {
+            let is_open = scheduler.events().awaits_commit(held.id, held.delivery_id);
+            n_bytes += if is_open { 0 } else { held.n_bytes() };
+            is_open
+        });
+        let has_forgotten = results.len() < n_before;
+        self.n_bytes -= n_bytes;
+        has_forgotten
+    }
+
+    fn unlock(&mut self, hash: u64, scheduler: &mut Scheduler) {
+        self.keys.remove(&hash);
+        scheduler.unlock_key(hash);
+    }
+}
+
+impl HeldKey {
+    fn verdict(&self, hash: u64, scheduler: &Scheduler) -> Verdict {
+        let Some(first) = self.results.front() else {
+            let edit = self.edits.front();
+            return edit.map_or(Verdict::Unlock, |(_, edit)| edit_verdict(hash, edit, scheduler));
+        };
+        let is_of_run = |held: &&HeldResult| held.batch == first.batch && held.result.is_success();
+        let n_successes = self.results.iter().take_while(is_of_run).count();
+        let last = self.results.range(..n_successes).position(|held| held.change.is_some());
+        let n_events = last.map_or(n_successes.max(1), |idx| idx + 1);
+        let run = self.results.range(..n_events);
+        let ids = run.clone().map(|held| held.id);
+        if ids.clone().any(|id| scheduler.get(id).order.is_none()) {
+            return if scheduler.is_full() {
+                Verdict::Redeliver { n_events }
+            } else {
+                Verdict::Wait
+            };
+        }
+        if !scheduler.are_next(ids) {
+            return Verdict::Redeliver { n_events };
+        }
+        if n_successes == 0 {
+            return Verdict::Failure;
+        }
+        let change = run.clone().next_back().and_then(|held| held.change.as_deref());
+        let Some(change) = change.filter(|change| change.n_events as usize == n_events) else {
+            // A large report comes in several messages.
+            let may_continue = change.is_none()
+                && n_events == self.results.len()
+                && scheduler.is_key_in_flight(hash);
+            return if may_continue { Verdict::Wait } else { Verdict::Reject { n_events } };
+        };
+        if !change.is_for(hash) {
+            return Verdict::Reject { n_events };
+        }
+        let Some(row) = scheduler.row(hash, &change.key) else {
+            return Verdict::NeedsRow(change.key.clone());
+        };
+        if row_hash(row) != change.seen {
+            return Verdict::Redeliver { n_events };
+        }
+        transaction_of(run, (change, row), scheduler).map_or(Verdict::Reject { n_events }, |it| {
+            Verdict::Propose(it, Proposed::Run { n_events })
+        })
+    }
+}
+
+impl StateChange {
+    /// Whether its key has this hash. An event without a key has the hash of its id, and no row.
+    fn is_for(&self, hash: u64) -> bool {
+        match self.key.len() {
+            0 => self.row.is_none(),
+            n_bytes => n_bytes <= KEY_BYTES_MAX && key_hash(&self.key, "") == hash,
+        }
+    }
+}
+
+/// `None` if the new row is malformed or the transaction is too large. Our workers keep these rules.
+fn transaction_of<'a>(
+    run: impl Iterator<Item = &'a HeldResult>,
+    (change, old): (&StateChange, &Bytes),
+    scheduler: &Scheduler,
+) -> Option<KeyTransaction> {
+    let write = change.row.clone().map(|row| RowWrite::new(old, row)).transpose().ok()?;
+    let (mut events, mut emitted) = (Vec::new(), Vec::new());
+    for held in run {
+        let tracked = scheduler.get(held.id);
+        events.push((tracked.topic, tracked.offset));
+        if let DeliveryResult::DoneEmitting(sections) = &held.result {
+            emitted.extend_from_slice(sections);
+        }
+    }
+    let transaction = KeyTransaction { key: change.key.clone(), events, write, emitted };
+    (transaction.encoded_bytes() <= TRANSACTIONS_BYTES_MAX).then_some(transaction)
+}
+
+fn edit_verdict(hash: u64, edit: &StateEdit, scheduler: &Scheduler) -> Verdict {
+    let key = edit.key.clone();
+    let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
+    let write =
+        Row::parse(old.clone()).and_then(|row| RowWrite::new(old, edit.apply(row).encode()));
+    let Some(write) = write.ok().filter(|_| (1..=KEY_BYTES_MAX).contains(&key.len())) else {
+        return Verdict::RefuseEdit;
+    };
+    let transaction =
+        KeyTransaction { key, events: Vec::new(), write: Some(write), emitted: Vec::new() };
+    Verdict::Propose(transaction, Proposed::Edit { had_row: !old.is_empty() })
+}
+
+/// A section that is being filled.
+#[derive(Default)]
+struct OpenSection {
+    transactions: Vec<KeyTransaction>,
+    keys: Vec<(u64, Proposed)>,
+    n_bytes: usize,
+}
+
+impl GroupDispatcher {
+    /// Takes the outcome of an event in flight. In a stateful group a success waits for its validation, and a
+    /// failure waits for the earlier results of its key.
+    pub(super) fn take_outcome(
+        &mut self,
+        (id, batch): (TrackedId, (MemberIdx, BatchId)),
+        outcome: &mut Outcome,
+        step: &StepContext<'_>,
+    ) {
+        let (result, change) = (&mut outcome.result, outcome.change.take());
+        if !self.is_stateful() {
+            return self.apply_result(id, result, step);
+        }
+        let (hash, tracked) = (self.scheduler.key_hash(id), self.scheduler.get(id));
+        let must_wait = result.is_success()
+            || (*result != DeliveryResult::NotStarted && self.commits.keys.contains_key(&hash));
+        if tracked.is_settled || !must_wait {
+            return self.apply_result(id, result, step);
+        }
+        let delivery_id = tracked.delivery_id;
+        let result = match result {
+            DeliveryResult::DoneEmitting(emitted) => {
+                DeliveryResult::DoneEmitting(mem::take(emitted))
+            }
+            other => other.clone(),
+        };
+        if matches!(result, DeliveryResult::Done | DeliveryResult::DoneEmitting(_)) {
+            self.scheduler.note_success(id);
+        }
+        let held = HeldResult { id, delivery_id, batch, result, change };
+        self.commits.n_bytes += held.n_bytes();
+        self.commits.hold(hash, &mut self.scheduler).results.push_back(held);
+        self.scheduler.await_commit(id, Stage::Reported);
+    }
+
+    /// Proposes the transactions that are valid. Returns the keys whose rows must be read, with their hashes.
+    pub(super) fn commit_keys(&mut self, step: &mut StepContext<'_>) -> Vec<(u64, Bytes)> {
+        let (mut section, mut unread, mut waiting) =
+            (OpenSection::default(), Vec::new(), Vec::new());
+        while self.commits.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX
+            && self.commits.propose_after_ms <= step.now_ms
+            && let Some(&hash) = self.commits.due.front()
+        {
+            self.commits.forget_settled(hash, &self.scheduler);
+            match self.commits.held(hash).verdict(hash, &self.scheduler) {
+                Verdict::Propose(transaction, proposed) => {
+                    let n_bytes = section.n_bytes + transaction.encoded_bytes();
+                    if TRANSACTIONS_BYTES_MAX < n_bytes {
+                        self.propose_section(mem::take(&mut section), step);
+                        continue;
+                    }
+                    section.n_bytes = n_bytes;
+                    section.transactions.push(transaction);
+                    section.keys.push((hash, proposed));
+                }
+                Verdict::NeedsRow(key) => {
+                    unread.push((hash, key));
+                    waiting.push(hash);
+                }
+                Verdict::Wait => waiting.push(hash),
+                Verdict::Unlock => self.commits.unlock(hash, &mut self.scheduler),
+                other => {
+                    self.drop_first(hash, &other, step);
+                    continue;
+                }
+            }
+            self.commits.due.pop_front();
+        }
+        self.commits.due.extend(waiting);
+        self.propose_section(section, step);
+        unread
+    }
+
+    /// Takes the first results or the first edit of a key out, because they need no transaction.
+    fn drop_first(&mut self, hash: u64, verdict: &Verdict, step: &mut StepContext<'_>) {
+        match *verdict {
+            Verdict::Failure => {
+                let mut held = self.commits.take_result(hash);
+                self.apply_result(held.id, &mut held.result, step);
+            }
+            Verdict::Redeliver { n_events } => {
+                for _ in 0..n_events {
+                    self.scheduler.requeue(self.commits.take_result(hash).id);
+                }
+            }
+            // Alone, each event shows whether it is at fault.
+            Verdict::Reject { n_events } => {
+                for _ in 0..n_events {
+                    self.reject(hash, step);
+                }
+            }
+            Verdict::RefuseEdit => {
+                let failure = CommandFailure::Refused(Refused::Malformed);
+                step.out.replies.push((self.commits.take_edit(hash), Err(failure)));
+            }
+            Verdict::Propose(..) | Verdict::NeedsRow(_) | Verdict::Wait | Verdict::Unlock => {}
+        }
+    }
+
+    fn reject(&mut self, hash: u64, step: &StepContext<'_>) {
+        let HeldResult { id, change, .. } = self.commits.take_result(hash);
+        let Self { scheduler, outcome_queue, .. } = self;
+        if scheduler.get(id).must_run_alone() && change.is_some_and(|it| it.n_events == 1) {
+            let why = (DeadReason::Fatal, "the new state or the emitted events cannot be stored");
+            outcome_queue.dead_letter(id, why, Vec::new(), scheduler, step);
+        } else {
+            scheduler.change_history(id, |history| history.must_run_alone = true);
+            scheduler.requeue(id);
+        }
+    }
+
+    fn propose_section(&mut self, section: OpenSection, step: &mut StepContext<'_>) {
+        let OpenSection { transactions, keys, .. } = section;
+        if !keys.is_empty() {
+            let epoch = self.outcome_queue.epoch();
+            let body = KeyTransactions { group: step.group, epoch, transactions }.encode();
+            self.commits.n_sections_in_flight += 1;
+            step.propose(PendingProposal::Keys { epoch, keys }, body);
+        }
+    }
+
+    /// A section was applied. Its effects came before, so the events of its accepted transactions are settled.
+    ///
+    /// If the epoch has changed, the other transactions are validated again. That also repeats an edit that was
+    /// applied just before the change, which is harmless: its key has stayed locked.
+    pub(super) fn keys_applied(
+        &mut self,
+        (epoch, keys): (GroupEpoch, Vec<(u64, Proposed)>),
+        step: &mut StepContext<'_>,
+    ) {
+        self.commits.n_sections_in_flight -= 1;
+        let is_current = epoch == self.outcome_queue.epoch();
+        for (hash, proposed) in keys {
+            let has_settled = self.commits.forget_settled(hash, &self.scheduler);
+            match proposed {
+                Proposed::Run { n_events } if is_current && !has_settled => {
+                    self.drop_first(hash, &Verdict::Reject { n_events }, step);
+                }
+                Proposed::Edit { had_row } if is_current => {
+                    let reply = CommandReply::StateEdited { had_row };
+                    step.out.replies.push((self.commits.take_edit(hash), Ok(reply)));
+                }
+                Proposed::Run { .. } | Proposed::Edit { .. } => {}
+            }
+            let HeldKey { results, edits } = self.commits.held(hash);
+            if results.is_empty() && edits.is_empty() {
+                self.commits.unlock(hash, &mut self.scheduler);
+            } else {
+                self.scheduler.forget_row(hash);
+                self.commits.due.push_back(hash);
+            }
+        }
+    }
+
+    /// A section was not proposed, so its keys are validated again after a pause.
+    pub(super) fn keys_lost(&mut self, keys: &[(u64, Proposed)], now_ms: u64) {
+        self.commits.n_sections_in_flight -= 1;
+        self.commits.propose_after_ms = now_ms + LOST_PAUSE_MS;
+        for &(hash, _) in keys {
+            self.scheduler.forget_row(hash);
+            self.commits.due.push_back(hash);
+        }
+    }
+}

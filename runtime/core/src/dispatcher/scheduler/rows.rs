@@ -1,0 +1,161 @@
+//! Rows: the last gate of a stateful group. An event starts with the committed row of its key.
+//!
+//! ```text
+//!   read ─▶ loaded ─▶ delivered ─▶ locked, until the outcomes are committed ─▶ forgotten
+//! ```
+//!
+//! There is no cache to keep valid: a row is read again after each commit, usually from the write buffer of
+//! the store. Only a [locked](Scheduler::lock_key) key can change, and a read that overlaps the end of a
+//! change does not count.
+
+#![expect(clippy::disallowed_types, reason = "the maps are never iterated")]
+
+use std::collections::{HashMap, HashSet};
+use std::mem;
+
+use bytes::Bytes;
+use tidings_types::limits::{ROW_READ_KEYS_MAX, ROWS_BYTES_MAX};
+
+use super::Scheduler;
+use crate::dispatcher::key_table::{AttemptKind, Queue};
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::store_reader::StoreReader;
+use crate::dispatcher::tracked_events::{KeyId, TrackedId};
+use crate::task::{StoreQuery, StoreResult};
+
+/// The rows of one group that are in memory, by the hashes of their keys.
+#[derive(Debug, Default)]
+pub(super) struct Rows {
+    /// Each row with its key. Keys with the same hash take turns.
+    loaded: HashMap<u64, (Bytes, Bytes)>,
+    n_bytes: usize,
+    locked: HashSet<u64>,
+    reader: StoreReader,
+    /// The keys of the current read.
+    reading: Vec<u64>,
+    /// The keys that may have changed since the current read began.
+    outdated: HashSet<u64>,
+}
+
+impl Rows {
+    pub(super) fn is_locked(&self, hash: u64) -> bool {
+        self.locked.contains(&hash)
+    }
+
+    pub(super) fn get(&self, hash: u64, key: &[u8]) -> Option<&Bytes> {
+        self.loaded.get(&hash).filter(|(loaded, _)| loaded == key).map(|(_, row)| row)
+    }
+
+    /// Frees the memory of a key that does not need its row now.
+    pub(super) fn release(&mut self, hash: u64) {
+        if !self.is_locked(hash) {
+            self.remove(hash);
+        }
+    }
+
+    fn insert(&mut self, hash: u64, (key, row): (Bytes, Bytes)) {
+        self.remove(hash);
+        self.n_bytes += key.len() + row.len();
+        self.loaded.insert(hash, (key, row));
+    }
+
+    fn remove(&mut self, hash: u64) {
+        self.n_bytes -= self.loaded.remove(&hash).map_or(0, |(key, row)| key.len() + row.len());
+    }
+}
+
+impl Scheduler {
+    /// From now on, events wait for their rows.
+    pub(in crate::dispatcher) fn require_rows(&mut self) {
+        self.rows.get_or_insert_default();
+    }
+
+    /// The committed row of a key, if it is loaded.
+    pub(in crate::dispatcher) fn row(&self, hash: u64, key: &[u8]) -> Option<&Bytes> {
+        self.rows.as_ref()?.get(hash, key)
+    }
+
+    /// The committed row of an event's key. `None` if the group is not stateful, or the row or the payload is
+    /// not in memory.
+    pub(in crate::dispatcher) fn row_of(&self, id: TrackedId) -> Option<&Bytes> {
+        self.rows.as_ref()?.get(self.key_hash(id), self.payload(id)?.key())
+    }
+
+    /// No event of the key starts, because its row is about to change.
+    pub(in crate::dispatcher) fn lock_key(&mut self, hash: u64) {
+        self.rows.iter_mut().for_each(|rows| _ = rows.locked.insert(hash));
+        self.place_hash(hash);
+    }
+
+    /// The row of a locked key may have changed.
+    pub(in crate::dispatcher) fn forget_row(&mut self, hash: u64) {
+        let Some(rows) = &mut self.rows else { return };
+        rows.remove(hash);
+        if !rows.reading.is_empty() {
+            rows.outdated.insert(hash);
+        }
+    }
+
+    pub(in crate::dispatcher) fn unlock_key(&mut self, hash: u64) {
+        self.forget_row(hash);
+        self.rows.iter_mut().for_each(|rows| _ = rows.locked.remove(&hash));
+        self.place_hash(hash);
+    }
+
+    /// Reads the rows of these locked keys, and of the oldest keys that wait for their row, unless a read is
+    /// under way.
+    pub(in crate::dispatcher) fn request_rows(
+        &mut self,
+        locked: Vec<(u64, Bytes)>,
+        step: &mut StepContext<'_>,
+    ) {
+        let Some(rows) = self.rows.as_ref().filter(|rows| rows.reader.is_free(step)) else {
+            return;
+        };
+        // Slow handlers can hold all the memory. Free workers then still get a few keys.
+        let is_starved = self.table.queues().is_empty(Queue::Ready(AttemptKind::First));
+        let has_room = rows.n_bytes < if is_starved { 4 * ROWS_BYTES_MAX } else { ROWS_BYTES_MAX };
+        let describe = |key: KeyId| {
+            let key = self.table.key(key);
+            Some((key.hash, Bytes::copy_from_slice(self.payload(key.first()?)?.key())))
+        };
+        // The few keys with a restricted type go first.
+        let restricted = self.types.restricted().map(Some).chain([None]);
+        let waiting = restricted.flat_map(|it| self.table.queues().keys(Queue::Row(it)));
+        let waiting = waiting.take_while(|_| has_room);
+        let wanted = locked.into_iter().chain(waiting.filter_map(describe));
+        let (hashes, keys): (Vec<_>, Vec<_>) = wanted.take(ROW_READ_KEYS_MAX).unzip();
+        if let Some(rows) = self.rows.as_mut().filter(|_| !keys.is_empty()) {
+            rows.reading = hashes;
+            rows.reader.read(StoreQuery::Rows(keys), step);
+        }
+    }
+
+    /// Takes the result of a read, if it is the current read of rows.
+    pub(in crate::dispatcher) fn end_row_read(
+        &mut self,
+        result: StoreResult,
+        step: &mut StepContext<'_>,
+    ) {
+        let Some(rows) = self.rows.as_mut() else { return };
+        let Some(found) = rows.reader.end_read(result, step) else { return };
+        let outdated = mem::take(&mut rows.outdated);
+        for (hash, row) in mem::take(&mut rows.reading).into_iter().zip(found) {
+            if let Some(rows) = self.rows.as_mut().filter(|_| !outdated.contains(&hash))
+                && (rows.is_locked(hash) || self.table.find_key(hash).is_some())
+            {
+                rows.insert(hash, row);
+                self.place_hash(hash);
+            }
+        }
+    }
+
+    /// When a read that has failed is repeated.
+    pub(in crate::dispatcher) fn row_wake_ms(&self) -> Option<u64> {
+        self.rows.as_ref().map(|rows| rows.reader.read_after_ms())
+    }
+
+    fn place_hash(&mut self, hash: u64) {
+        self.table.find_key(hash).into_iter().for_each(|key| self.place(key));
+    }
+}

@@ -1,0 +1,121 @@
+//! Timers: turns the timers of a stateful group into [events](tidings_types::timer) when they are due.
+//!
+//! ```text
+//!   index of timers ──read──▶ one command: out of the index, and appended to the timer topic
+//! ```
+//!
+//! This needs neither rows nor keys. If a timer is cancelled between the read and the command, its event
+//! finds no timer in the row and is skipped. Only the earliest time is in memory, so a group can have any
+//! number of timers, and an idle group reads nothing.
+
+use bytes::Bytes;
+use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
+use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::key::key_hash;
+use tidings_types::layout::command::Command;
+use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::layout::row::RowTimer;
+use tidings_types::limits::TIMER_STEP_BYTES;
+use tidings_types::seam::SplitMix;
+use tidings_types::timer::FiredTimer;
+
+use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
+use crate::dispatcher::pending_proposals::PendingProposal;
+use crate::dispatcher::step::StepContext;
+use crate::dispatcher::store_reader::StoreReader;
+use crate::task::{StoreQuery, StoreResult};
+
+/// Wall time can jump, so it is looked at this often while a timer is set.
+const WAIT_MAX_MS: u64 = 1_000;
+
+/// The timers of one group.
+#[derive(Debug)]
+pub(super) struct Timers {
+    topic: TopicId,
+    /// No timer is due before this wall time, apart from the timers that are being read or fired. `None` if
+    /// there is no other timer.
+    next_ms: Option<u64>,
+    reader: StoreReader,
+    is_firing: bool,
+}
+
+impl Timers {
+    /// Timers of which nothing is known yet.
+    pub(super) fn new(topic: TopicId) -> Self {
+        Self { topic, next_ms: Some(0), reader: StoreReader::default(), is_firing: false }
+    }
+
+    /// The index has a timer with this time.
+    pub(super) fn note(&mut self, due_ms: u64) {
+        self.next_ms = Some(self.next_ms.map_or(due_ms, |next_ms| next_ms.min(due_ms)));
+    }
+
+    /// Reads the timers that are due, unless other timers are on their way.
+    pub(super) fn advance(&mut self, step: &mut StepContext<'_>) {
+        let is_free = !self.is_firing && self.reader.is_free(step);
+        if self.next_ms.take_if(|next_ms| is_free && *next_ms <= step.wall_ms).is_some() {
+            self.reader.read(StoreQuery::Timers { until_ms: step.wall_ms }, step);
+        }
+    }
+
+    pub(super) fn awaits(&self, result: &StoreResult) -> bool {
+        self.reader.awaits(result)
+    }
+
+    /// Fires the timers that were read, as far as they are due and fit into one command.
+    pub(super) fn end_read(&mut self, result: StoreResult, step: &mut StepContext<'_>) {
+        if result.rows.is_err() {
+            self.note(0);
+        }
+        let (mut index_keys, mut records) = (Vec::new(), RecordsBuilder::with_capacity(0));
+        let found = self.reader.end_read(result, step).unwrap_or_default();
+        let n_found = found.len();
+        for (number, (index_key, _)) in (1..).zip(found) {
+            let (timer, key) =
+                RowTimer::parse_index_key(index_key.clone()).expect("the state machine wrote it");
+            // The last timer tells when to read again, because the read may have stopped at its limit.
+            let must_wait = step.wall_ms < timer.due_ms || TIMER_STEP_BYTES <= records.n_bytes();
+            if must_wait || number == n_found {
+                self.note(timer.due_ms);
+            }
+            if must_wait {
+                break;
+            }
+            push_event(&mut records, (timer, &key), &index_key);
+            index_keys.push(index_key.to_vec());
+        }
+        if !index_keys.is_empty() {
+            let records = records.finish(self.topic, ProducerId::NONE, Sequence::new(0)).to_vec();
+            let command = Command::FireTimers { group: step.group, index_keys, records };
+            self.is_firing = true;
+            step.propose(PendingProposal::Timers, command.encode().into());
+        }
+    }
+
+    pub(super) const fn proposal_applied(&mut self) {
+        self.is_firing = false;
+    }
+
+    /// The timers are still in the index, so they are read again.
+    pub(super) fn proposal_lost(&mut self, now_ms: u64) {
+        self.is_firing = false;
+        self.reader.pause(LOST_PAUSE_MS, now_ms);
+        self.note(0);
+    }
+
+    /// The cluster time at which the next timer may be read.
+    pub(super) fn wake_ms(&self, step: &StepContext<'_>) -> Option<u64> {
+        let wait_ms = self.next_ms?.saturating_sub(step.wall_ms).min(WAIT_MAX_MS);
+        Some(self.reader.read_after_ms().max(step.now_ms + wait_ms))
+    }
+}
+
+/// The id of the event depends only on the timer, because no randomness reaches the dispatcher.
+fn push_event(records: &mut RecordsBuilder, (timer, key): (RowTimer, &Bytes), index_key: &[u8]) {
+    let (time_ms, fired) = (timer.due_ms, FiredTimer::new(timer, key));
+    let mut id = [0; ID_BYTES];
+    let id = IdMaker::new(SplitMix::new(key_hash(index_key, ""))).make(time_ms, &mut id);
+    let payload = serde_json::to_vec(&fired).expect("a timer is plain data");
+    let kind = fired.event_type();
+    records.push(&NewEvent { id, kind, key, time_ms, headers: &[], payload: &payload });
+}

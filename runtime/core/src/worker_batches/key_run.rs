@@ -1,0 +1,85 @@
+//! Key run: the consecutive successes of one key in a batch of a stateful group.
+//!
+//! The leader sends the row with the first event of each key, and each further event sees the row that the
+//! event before it has left. Only the last row of a run is reported, so a hot key costs one row per batch.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tidings_types::layout::row::row_hash;
+use tidings_types::limits::TRANSACTION_BYTES_MAX;
+
+use crate::worker_batches::delivery::{Delivery, Outcome};
+
+/// The effect of a run on its row. It is part of the run's last outcome.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateChange {
+    pub key: Bytes,
+    /// The [hash](row_hash) of the row that the first handler has seen.
+    pub seen: u64,
+    /// The number of events in the run.
+    pub n_events: u32,
+    /// The new row; `None` if no handler has changed it.
+    pub row: Option<Bytes>,
+}
+
+impl StateChange {
+    /// The memory that it takes, approximately.
+    pub(crate) fn n_bytes(&self) -> usize {
+        size_of::<Self>() + self.key.len() + self.row.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The run of the current key.
+#[derive(Debug, Default)]
+pub(super) struct KeyRun {
+    /// The row after the last success. `None` in a group without state.
+    row: Option<Bytes>,
+    /// The row that the running handler wants to leave.
+    new_row: Option<Bytes>,
+    /// The next success may continue the run of the last outcome.
+    is_open: bool,
+    /// Bytes of the events that the run has emitted.
+    emitted_bytes: usize,
+}
+
+impl KeyRun {
+    /// Gives an event that starts its row.
+    pub(super) fn start(&mut self, delivery: &mut Delivery) {
+        match &delivery.row {
+            Some(row) => (self.row, self.is_open) = (Some(row.clone()), false),
+            None => delivery.row.clone_from(&self.row),
+        }
+    }
+
+    pub(super) fn change_row(&mut self, row: Bytes) {
+        self.new_row = Some(row);
+    }
+
+    /// Adds the change of the run to a success, and takes it from the `previous` outcome, which is not reported
+    /// yet. A run ends before it becomes too large for one transaction.
+    pub(super) fn finish(
+        &mut self,
+        delivery: &Delivery,
+        (previous, outcome): (Option<&mut Outcome>, &mut Outcome),
+    ) {
+        let new_row = self.new_row.take();
+        let Some(seen) = delivery.row.as_ref().filter(|_| outcome.result.is_success()) else {
+            return;
+        };
+        let row_bytes = new_row.as_ref().unwrap_or(seen).len();
+        let emitted_bytes = self.emitted_bytes + outcome.result.n_bytes();
+        let fits = self.is_open && row_bytes + emitted_bytes <= TRANSACTION_BYTES_MAX;
+        let continued = previous.filter(|_| fits).and_then(|previous| previous.change.take());
+        self.emitted_bytes =
+            if continued.is_some() { emitted_bytes } else { outcome.result.n_bytes() };
+        let mut change = continued.unwrap_or_else(|| {
+            let key = Bytes::copy_from_slice(delivery.event.key());
+            Box::new(StateChange { key, seen: row_hash(seen), n_events: 0, row: None })
+        });
+        change.n_events += 1;
+        if let Some(row) = new_row {
+            (self.row, change.row) = (Some(row.clone()), Some(row));
+        }
+        (outcome.change, self.is_open) = (Some(change), true);
+    }
+}

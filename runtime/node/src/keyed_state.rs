@@ -1,0 +1,125 @@
+//! Reads the state of one key, for routes: from the store of this node, or from the leader of an instance.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+use tidings_state::StateMachine;
+use tidings_types::id::GroupId;
+use tidings_types::layout::row::Row;
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::store::Table;
+
+use crate::error::CommandError;
+use crate::handle::NodeHandle;
+use crate::instance_question::Question;
+use crate::shared::Shared;
+
+/// A request for the state of a key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct KeyQuery {
+    pub(crate) group: GroupName,
+    key: String,
+    event: Option<(TopicName, Offset)>,
+}
+
+/// The result of [`NodeHandle::read_key`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct KeyReading {
+    /// The version of the state's type, and the state as JSON. `None` if the key has no state.
+    pub state: Option<(u32, String)>,
+    /// The last error of the event, if it is a dead letter of the group.
+    pub dead_letter: Option<String>,
+}
+
+/// Why the state of a key cannot be read. Nothing was changed, so the read can be repeated.
+#[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ReadStateError {
+    /// The service has never started in this cluster, or is not stateful.
+    #[error("the cluster has no stateful group with this name")]
+    NotStateful,
+    /// An instance can read only the groups that its credential names.
+    #[error("the credential of this instance does not name the group")]
+    Forbidden,
+    /// No leader answers, or the store cannot be read.
+    #[error("{reason}")]
+    Unavailable {
+        /// The text of the error.
+        reason: String,
+    },
+}
+
+fn unavailable(error: impl ToString) -> ReadStateError {
+    ReadStateError::Unavailable { reason: error.to_string() }
+}
+
+fn no_leader(_: CommandError) -> ReadStateError {
+    unavailable("no leader has answered in time")
+}
+
+/// The part of a [`KeyQuery`] that is left for the store.
+#[derive(Debug)]
+pub(crate) struct KeyLookup {
+    group: GroupId,
+    key: Bytes,
+    dead_letter: Option<String>,
+}
+
+impl KeyQuery {
+    /// Finds the ids in the replicated state.
+    pub(crate) fn resolve(self, state: &StateMachine) -> Result<KeyLookup, ReadStateError> {
+        let group = state.group(&self.group).filter(|group| group.state.is_some());
+        let group = group.ok_or(ReadStateError::NotStateful)?.id;
+        let event = self.event.and_then(|(topic, offset)| Some((state.topic_id(&topic)?, offset)));
+        let dead_letter = state.dead_letters(group).find(|it| Some((it.topic, it.offset)) == event);
+        let dead_letter = dead_letter.map(|it| it.message.clone());
+        Ok(KeyLookup { group, key: self.key.into(), dead_letter })
+    }
+}
+
+impl KeyLookup {
+    /// Reads the store of this node. Also returns the last entry that the result includes.
+    pub(crate) async fn read(
+        self,
+        shared: &Arc<Shared>,
+    ) -> Result<(LogIndex, KeyReading), ReadStateError> {
+        let store = shared.storage().store.clone();
+        let read = move || {
+            let found = store.get(Table::State(self.group), &[self.key]).map_err(unavailable)?;
+            let row = found.value.into_iter().flatten().next().unwrap_or_default();
+            let Row { version, state, .. } = Row::parse(row).map_err(unavailable)?;
+            let json = String::from_utf8_lossy(&state).into_owned();
+            let state = (!json.is_empty()).then_some((version, json));
+            Ok((found.applied, KeyReading { state, dead_letter: self.dead_letter }))
+        };
+        if shared.reads_inline {
+            return read();
+        }
+        shared.core.spawn_blocking(read).await.map_err(unavailable)?
+    }
+}
+
+impl NodeHandle {
+    /// Reads the state of a key, and whether the group has given up this `event`. The result includes everything
+    /// that the cluster had committed when this was called.
+    ///
+    /// # Errors
+    /// See [`ReadStateError`].
+    pub async fn read_key(
+        &self,
+        group: GroupName,
+        key: String,
+        event: Option<(TopicName, Offset)>,
+    ) -> Result<KeyReading, ReadStateError> {
+        let query = KeyQuery { group, key, event };
+        if self.shared.is_instance() {
+            return self.ask(&Question::Key(query)).await.map_err(no_leader)?;
+        }
+        self.catch_up().await.map_err(no_leader)?;
+        let lookup = self.read_state(|state| query.resolve(state)).await.map_err(unavailable)??;
+        Ok(lookup.read(&self.shared).await?.1)
+    }
+}

@@ -1,0 +1,165 @@
+//! Applies the changes of stateful groups: key transactions, timers that fire, and resets.
+//!
+//! The state machine cannot read rows, so it cannot check that a handler has seen the current row. The
+//! leader has validated that, and proposes one transaction of a key at a time. Only a seek can change the
+//! row in between, and a seek changes the epoch.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::acks::ack_ranges;
+use tidings_types::layout::key_transactions::{
+    EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
+};
+use tidings_types::layout::records::Records;
+use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::offset::Offset;
+use tidings_types::store::{KeyRange, StoreWrite, Table};
+
+use super::{accept_records, check_emitted, check_records};
+use crate::group::group_mut;
+use crate::state::StateMachine;
+use crate::totals::StateTotals;
+
+/// Applies a section of key transactions that starts at `at` in its entry's data. A refused transaction has
+/// no effect: the leader sees that its events are still open.
+///
+/// # Errors
+/// If the section is malformed.
+pub(super) fn apply_key_transactions(
+    state: &mut StateMachine,
+    at: u32,
+    body: Bytes,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refused> {
+    let section = KeyTransactions::parse(body).map_err(|_| Refused::Malformed)?;
+    let KeyTransactions { group, epoch, transactions } = section;
+    let found = state.groups.get(&group).filter(|found| found.epoch == epoch);
+    let Some(mut totals) = found.and_then(|found| found.state) else { return Ok(()) };
+    let mut end = at as usize + KEY_TRANSACTIONS_HEADER_BYTES;
+    let mut settled: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
+    for transaction in transactions {
+        end += transaction.encoded_bytes();
+        let Some((timers, emitted)) = check(state, group, &transaction) else { continue };
+        let KeyTransaction { key, events, write, emitted: sections } = transaction;
+        let n_bytes = |section: &Bytes| EMITTED_HEADER_BYTES + section.len();
+        let mut start = end - sections.iter().map(n_bytes).sum::<usize>();
+        for (records, section) in emitted.iter().zip(sections) {
+            let at = (start + EMITTED_HEADER_BYTES) as u32;
+            start += n_bytes(&section);
+            accept_records(state, at, records, section, effects).expect("all of it was checked");
+        }
+        if let Some(write) = write {
+            totals.count(&key, &write, timers.len());
+            write_row((group, key), write, &timers, effects);
+        }
+        for (topic, offset) in events {
+            settled.entry(topic).or_default().push(offset);
+        }
+    }
+    let found = group_mut(&mut state.groups, group).expect("just found");
+    found.state = Some(totals);
+    // Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
+    for (topic, mut offsets) in settled {
+        for range in ack_ranges(&mut offsets) {
+            found.settle(topic, range.start..range.start.plus(range.len.into()), &mut state.quota);
+            effects.push(Effect::Settled { group, topic, range, dead: false });
+        }
+    }
+    Ok(())
+}
+
+/// The timers of the new row and the emitted events, if the whole transaction can be applied.
+fn check(
+    state: &StateMachine,
+    group: GroupId,
+    transaction: &KeyTransaction,
+) -> Option<(Vec<RowTimer>, Vec<Records>)> {
+    let found = state.groups.get(&group)?;
+    for &(topic, offset) in &transaction.events {
+        found.check(topic, offset, found.epoch, &state.topics).ok()?;
+    }
+    let row = transaction.write.as_ref().map(|write| Row::parse(write.row.clone()));
+    let emitted = transaction.emitted.iter().cloned().map(Records::parse);
+    let emitted = emitted.collect::<Result<Vec<_>, _>>().ok()?;
+    check_emitted(state, &emitted).ok()?;
+    Some((row.transpose().ok()?.unwrap_or_default().timers, emitted))
+}
+
+/// Writes a row, and keeps the index of timers in step. A timer that has fired stays out of the index.
+fn write_row(
+    (group, key): (GroupId, Bytes),
+    RowWrite { old_timers, row, .. }: RowWrite,
+    timers: &[RowTimer],
+    effects: &mut Vec<Effect>,
+) {
+    let table = Table::Timers(group);
+    for removed in old_timers.iter().filter(|timer| !timers.contains(timer)) {
+        effects.push(Effect::Write(StoreWrite::Delete { table, key: removed.index_key(&key) }));
+    }
+    for added in timers.iter().filter(|timer| !old_timers.contains(timer)) {
+        let (key, value) = (added.index_key(&key), Bytes::new());
+        effects.push(Effect::Write(StoreWrite::Put { table, key, value }));
+    }
+    let table = Table::State(group);
+    effects.push(Effect::Write(match row.is_empty() {
+        true => StoreWrite::Delete { table, key },
+        false => StoreWrite::Put { table, key, value: row },
+    }));
+}
+
+/// Takes timers out of the index, and appends their events: a records section, with its start in the entry's
+/// data.
+///
+/// # Errors
+/// If the group or its timer topic does not exist, or the section is malformed.
+pub(super) fn fire_timers(
+    state: &mut StateMachine,
+    (group, index_keys): (GroupId, Vec<Vec<u8>>),
+    (at, section): (u32, Bytes),
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
+    let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
+    check_records(&records)?;
+    accept_records(state, at, &records, section, effects)?;
+    let table = Table::Timers(group);
+    let delete = |key: Vec<u8>| Effect::Write(StoreWrite::Delete { table, key: key.into() });
+    effects.extend(index_keys.into_iter().map(delete));
+    Ok(CommandReply::Done)
+}
+
+/// Deletes the state of a group, and moves the group on these topics.
+///
+/// # Errors
+/// If the group is not stateful, or one of the seeks is impossible.
+pub(super) fn reset_state(
+    state: &mut StateMachine,
+    group: GroupId,
+    positions: &[(TopicId, Offset)],
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let StateMachine { groups, topics, quota, .. } = state;
+    let found = group_mut(groups, group)?;
+    found.state.ok_or(Refused::NotStateful)?;
+    for &position in positions {
+        found.check_seek(position, topics)?;
+    }
+    for &position in positions {
+        found.seek(position, topics, quota).expect("just checked");
+    }
+    found.fence();
+    found.state = Some(StateTotals::default());
+    delete_state(group, effects);
+    effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
+    Ok(CommandReply::Done)
+}
+
+/// Deletes all rows and timers of a group.
+pub(super) fn delete_state(group: GroupId, effects: &mut Vec<Effect>) {
+    for table in [Table::State(group), Table::Timers(group)] {
+        effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
+    }
+}

@@ -1,0 +1,62 @@
+//! A handler in a plan: a method of any allowed signature, with its types erased.
+
+use tidings_node::service::HandlerPolicy;
+use tidings_types::name::TIMER_TOPIC_PREFIX;
+use tidings_types::timer::EXPIRY_TYPE;
+
+use crate::event::Event;
+use crate::handler::{Handler, StatefulHandler};
+use crate::plan::default_policy;
+use crate::run::{Runnable, Runner};
+use crate::run_stateful;
+use crate::state::Stateful;
+
+/// An event type and its handler.
+pub struct PlannedHandler<S> {
+    pub(crate) topic: &'static str,
+    pub(crate) kind: &'static str,
+    pub(crate) policy: HandlerPolicy,
+    pub(crate) runner: Runner<S>,
+    /// Whether it takes the state of its event's key.
+    pub(crate) is_stateful: bool,
+}
+
+impl<S> PlannedHandler<S> {
+    /// The handler that tidings adds to a stateful service.
+    pub(crate) fn of_expiry() -> Self {
+        let (policy, runner) = (HandlerPolicy::default(), run_stateful::expiry_runner());
+        Self { topic: TIMER_TOPIC_PREFIX, kind: EXPIRY_TYPE, policy, runner, is_stateful: true }
+    }
+
+    fn of<E: Event>(runner: Runner<S>, is_stateful: bool) -> Self {
+        Self { topic: E::TOPIC, kind: E::TYPE, policy: default_policy(), runner, is_stateful }
+    }
+}
+
+/// A [`Method`](crate::handler::Method) with the arguments `A` that is a handler of `S`. Other crates can neither name nor implement it.
+#[diagnostic::on_unimplemented(
+    message = "this is not a handler of `{S}`",
+    label = "wrong signature"
+)]
+pub trait Plannable<S, A> {
+    fn planned(self) -> PlannedHandler<S>;
+}
+
+impl<S: Send + 'static, F, Service, I: Runnable, Context> Plannable<S, (Service, I, Context)> for F
+where
+    F: for<'a> Handler<'a, S, I>,
+{
+    fn planned(self) -> PlannedHandler<S> {
+        PlannedHandler::of::<I::Event>(I::runner(self), false)
+    }
+}
+
+impl<S: Stateful, F, Service, State, E: Event, Context> Plannable<S, (Service, State, E, Context)>
+    for F
+where
+    F: for<'a> StatefulHandler<'a, S, E>,
+{
+    fn planned(self) -> PlannedHandler<S> {
+        PlannedHandler::of::<E>(run_stateful::runner(self), true)
+    }
+}

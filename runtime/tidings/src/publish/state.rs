@@ -1,0 +1,141 @@
+//! Reads the state of a key, so that a route can answer from a stateful service.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use thiserror::Error;
+use tidings_node::keyed_state::ReadStateError;
+use tidings_types::name::GroupName;
+use tidings_types::offset::Offset;
+
+use super::{PublishError, Published, Publisher, WaitError};
+use crate::event::Event;
+use crate::state::{self, Stateful, UnreadableState};
+
+/// Why [`Publisher::state`] or [`Publisher::ask`] has no state to return.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum StateError {
+    /// The node cannot read the state now, or the credential of this instance does not name the group.
+    #[error("the state of {group} cannot be read: {source}")]
+    Read {
+        /// The group of the service.
+        group: &'static str,
+        /// Why the read has failed.
+        source: ReadStateError,
+    },
+    /// The stored state does not fit the type of this process.
+    #[error("key {key:?} of {group}: {source}")]
+    Unreadable {
+        /// The group of the service.
+        group: &'static str,
+        /// The key that was read.
+        key: String,
+        /// Why it does not fit.
+        source: UnreadableState,
+    },
+    /// `ask` could not publish its event. [`PublishError::retry`] tells whether it may have been stored.
+    #[error(transparent)]
+    Publish(#[from] PublishError),
+    /// The event of `ask` is stored, and was not handled in time. It may still change the state.
+    #[error(transparent)]
+    Wait(#[from] WaitError),
+    /// The event of `ask` has become a dead letter, and has not changed the state.
+    #[error("{group} has given up {topic}@{offset}: {message}")]
+    DeadLetter {
+        /// The group of the service.
+        group: &'static str,
+        /// Topic of the event.
+        topic: &'static str,
+        /// Offset of the event.
+        offset: Offset,
+        /// The last error of its handler.
+        message: String,
+    },
+    /// A handler has called `ask`. Nothing was published.
+    #[error(
+        "a handler cannot ask {group}: two services that wait for each other would stop; emit an event, and \
+         handle the reply"
+    )]
+    AskedByHandler {
+        /// The group of the service that was asked.
+        group: &'static str,
+    },
+}
+
+impl Publisher {
+    /// The state of a key in a stateful service, or `None` if the key has none. It includes every change that
+    /// was committed before the call, whichever node or instance is asked.
+    ///
+    /// An event that is published is not handled yet. To read your own writes, use [`ask`](Self::ask), or first
+    /// [wait for](Self::wait_for) the event.
+    ///
+    /// # Errors
+    /// - [`StateError::Read`] if no leader answers for 5 s, if the group is not stateful, or if the credential of
+    ///   this instance does not name the group.
+    /// - [`StateError::Unreadable`] if the state has a newer version or cannot be decoded.
+    pub async fn state<S: Stateful>(
+        &self,
+        key: impl Display,
+    ) -> Result<Option<S::State>, StateError> {
+        self.read_state::<S>(key.to_string(), None).await
+    }
+
+    /// Publishes an event, waits until the service `S` has handled it, and returns the state of the event's key.
+    /// Later events of the key may have changed that state too.
+    ///
+    /// ```no_run
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "pages", type = "page.viewed.v1", key = page)]
+    /// # struct PageViewed { page: String }
+    /// # struct Views;
+    /// # impl Service for Views {
+    /// #     const GROUP: &'static str = "views";
+    /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan }
+    /// # }
+    /// # impl Stateful for Views { type State = u64; }
+    /// # async fn example(publisher: Publisher, page: String) -> anyhow::Result<()> {
+    /// let n_views: Option<u64> = publisher.ask::<Views>(&PageViewed { page }, 2.secs()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`StateError::AskedByHandler`] for the publisher of a handler.
+    /// - [`StateError::Publish`] as [`publish`](Self::publish).
+    /// - [`StateError::Wait`] if the event is not handled within `timeout` after it was stored. It stays stored.
+    /// - [`StateError::DeadLetter`] if the service has given the event up.
+    /// - The errors of [`state`](Self::state), after the event was handled.
+    pub async fn ask<S: Stateful>(
+        &self,
+        event: &impl Event,
+        timeout: Duration,
+    ) -> Result<Option<S::State>, StateError> {
+        if self.is_in_worker {
+            return Err(StateError::AskedByHandler { group: S::GROUP });
+        }
+        let published = self.publish(event).await?;
+        self.wait_for(S::GROUP, &published, timeout).await?;
+        let key = event.key().to_string();
+        self.read_state::<S>(key, Some(published)).await
+    }
+
+    async fn read_state<S: Stateful>(
+        &self,
+        key: String,
+        after: Option<Published>,
+    ) -> Result<Option<S::State>, StateError> {
+        let group = S::GROUP;
+        let failed = |source| StateError::Read { group, source };
+        let name = GroupName::new(group).map_err(|_| failed(ReadStateError::NotStateful))?;
+        let event = after.and_then(|it| Some((it.topic.to_owned().try_into().ok()?, it.offset)));
+        let found = self.handle.read_key(name, key.clone(), event).await.map_err(failed)?;
+        if let Some((Published { topic, offset, .. }, message)) = after.zip(found.dead_letter) {
+            return Err(StateError::DeadLetter { group, topic, offset, message });
+        }
+        let decoded =
+            found.state.map(|(version, json)| state::decode::<S>(version, json.as_bytes()));
+        decoded.transpose().map_err(|source| StateError::Unreadable { group, key, source })
+    }
+}

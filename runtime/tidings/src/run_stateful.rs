@@ -1,0 +1,179 @@
+//! Runs the handlers of a stateful service: from the row that an event brings to the row that it leaves.
+//!
+//! A worker keeps no state between events, so a failed call has nothing to roll back.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_node::service::WorkerEvents;
+use tidings_types::backoff::Backoff;
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::row::Row;
+use tidings_types::limits::TRANSACTION_BYTES_MAX;
+use tidings_types::timer::{FiredTimer, TIMER_TYPE};
+
+use crate::codec::Json;
+use crate::cx::Cx;
+use crate::emit::Emitted;
+use crate::event::Event;
+use crate::failure::{Failure, FailureAction, Handled};
+use crate::handler::StatefulHandler;
+use crate::run::{Runner, new_cx};
+use crate::state::{self, Stateful, UnreadableState};
+use crate::worker_context::WorkerContext;
+
+/// The delays for an event whose state this process cannot read. The first ones are short, because during a
+/// deploy the next process may be a newer one.
+const UNREADABLE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+
+/// Erases the event type of a handler.
+pub(crate) fn runner<S: Stateful, E: Event>(
+    handler: impl for<'a> StatefulHandler<'a, S, E>,
+) -> Runner<S> {
+    Runner::Each(Box::new(move |service, worker_context, events, mut delivery| {
+        Box::pin(async move {
+            loop {
+                let result =
+                    handle((&mut *service, handler), worker_context, events, delivery).await;
+                delivery = events.finish(result)?;
+                if !delivery.event.is_kind(E::TYPE) || delivery.given_up.is_some() {
+                    return Some(delivery);
+                }
+            }
+        })
+    }))
+}
+
+/// The handler that every stateful service has for the expiry of a key. It needs no decoded state.
+pub(crate) fn expiry_runner<S>() -> Runner<S> {
+    Runner::Each(Box::new(|_, _, events, delivery| {
+        let result = match take_fired(&mut row_of(&delivery), &delivery) {
+            Ok(()) => {
+                events.change_row(Bytes::new());
+                DeliveryResult::Done
+            }
+            Err(skipped) => skipped,
+        };
+        Box::pin(std::future::ready(events.finish(result)))
+    }))
+}
+
+async fn handle<S: Stateful, E: Event>(
+    (service, handler): (&mut S, impl for<'a> StatefulHandler<'a, S, E>),
+    worker_context: &mut WorkerContext,
+    events: &WorkerEvents,
+    delivery: Delivery,
+) -> DeliveryResult {
+    let event = match E::decode(delivery.event.payload()) {
+        Ok(event) => event,
+        Err(error) => return worker_context.undecodable(&delivery, &error),
+    };
+    if delivery.event.key().is_empty() {
+        let failure = Failure::fatal("the event has no key, and a stateful service needs one");
+        return worker_context.failed(&delivery, &failure, events);
+    }
+    let mut row = row_of(&delivery);
+    let is_timer = E::TYPE == TIMER_TYPE;
+    if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery)) {
+        return skipped;
+    }
+    let stored = (!row.state.is_empty()).then(|| state::decode::<S>(row.version, &row.state));
+    let mut state = match stored.transpose() {
+        Ok(state) => state.unwrap_or_default(),
+        Err(error) => return unreadable(worker_context, &delivery, &error),
+    };
+    // A default need not be the same each time, so this very value is compared with the new state.
+    let default = row.state.is_empty().then(|| state::encode::<S>(&state).ok()).flatten();
+    let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
+    let running = worker_context.started(&cx.delivery, events);
+    let call = worker_context.prepare_call(&cx.delivery, 1);
+    let handled = call.run(handler.call(service, &mut state, event, &mut cx)).await;
+    if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
+        events.change_row(row.encode());
+    }
+    let changed = handled.and_then(|()| {
+        let json = (!cx.edits.deletes()).then(|| state::encode::<S>(&state)).transpose();
+        let json = json.map_err(Failure::fatal)?.filter(|json| Some(json) != default.as_ref());
+        (row.version, row.state) = (S::VERSION, json.unwrap_or_default());
+        edit_timers(&mut row, &mut cx, worker_context)
+    });
+    let result = match changed {
+        Ok(()) => commit(row.encode(), (&cx.delivery, cx.emitted), worker_context, events).await,
+        Err(failure) => Err(failure),
+    };
+    let result = result.unwrap_or_else(|it| worker_context.failed(&cx.delivery, &it, events));
+    running.into_iter().for_each(|running| running.end(&result));
+    result
+}
+
+fn row_of(delivery: &Delivery) -> Row {
+    let row = delivery.row.clone().expect("the group was created with its timer topic");
+    Row::parse(row).expect("the log accepts only valid rows")
+}
+
+/// Takes the timer of this event out of the row.
+///
+/// # Errors
+/// The result of the event, if the row no longer has that timer.
+fn take_fired(row: &mut Row, delivery: &Delivery) -> Result<(), DeliveryResult> {
+    let fired = Json::decode::<FiredTimer>(delivery.event.payload()).ok();
+    let fired = fired.filter(|fired| delivery.event.is_kind(fired.event_type()));
+    let idx = fired.and_then(|fired| row.timers.iter().position(|timer| fired.is_of(timer)));
+    let reason = || "the timer was cancelled or replaced".to_owned();
+    idx.map(|idx| drop(row.timers.remove(idx)))
+        .ok_or_else(|| DeliveryResult::Skipped { reason: reason() })
+}
+
+fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Handled {
+    if cx.edits.sets_timer() && !worker_context.handles_timers {
+        return Err(Failure::fatal(
+            "the handler has set a timer, but the plan has no handler that takes a `Timer`",
+        ));
+    }
+    std::mem::take(&mut cx.edits).apply(row, &cx.delivery).map_err(Failure::fatal)
+}
+
+/// The result of a success that leaves this row.
+async fn commit(
+    row: Bytes,
+    (delivery, emitted): (&Delivery, Emitted),
+    worker_context: &WorkerContext,
+    events: &WorkerEvents,
+) -> Result<DeliveryResult, Failure> {
+    let sections = emitted.seal(worker_context.context.publisher()).await?;
+    let n_bytes = row.len() + sections.iter().map(Bytes::len).sum::<usize>();
+    if TRANSACTION_BYTES_MAX < n_bytes {
+        return Err(Failure::fatal(format!(
+            "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
+        )));
+    }
+    if delivery.row.as_ref() != Some(&row) {
+        events.change_row(row);
+    }
+    Ok(if sections.is_empty() {
+        DeliveryResult::Done
+    } else {
+        DeliveryResult::DoneEmitting(sections)
+    })
+}
+
+/// The deploy is at fault and not the event, so it waits for as long as it takes.
+fn unreadable(
+    worker_context: &WorkerContext,
+    delivery: &Delivery,
+    error: &UnreadableState,
+) -> DeliveryResult {
+    let message = format!(
+        "{error}; the state is kept, and the key waits for a deploy that can read it or for \
+         `tidings state set`"
+    );
+    let after = UNREADABLE.delay_after(delivery.attempt - 1);
+    let result = DeliveryResult::Retry { after, class: FailureClass::UnreadableState, message };
+    // The error text may quote the state.
+    let shown = matches!(error, UnreadableState::Undecodable { .. }).then_some(
+        "the state of the key cannot be decoded; see `tidings group show` for the reason",
+    );
+    worker_context.log(delivery, &result, shown);
+    result
+}

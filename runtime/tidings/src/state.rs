@@ -1,0 +1,219 @@
+//! Keyed state: a service whose handlers get the state of their event's key, like an actor for each key.
+//!
+//! **The new state, the timers, the emitted events and the ack are committed together or not at all.** So each
+//! stored event changes the state exactly once, whichever process is killed. Handlers and their external
+//! effects still run *at least* once.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use thiserror::Error;
+use tidings_types::limits::STATE_BYTES_MAX;
+use tidings_types::name::TIMER_TOPIC_PREFIX;
+use tidings_types::timer::{FiredTimer, TIMER_TYPE};
+
+use crate::codec::{DecodeError, EncodeError, Json};
+use crate::event::Event;
+use crate::publish::IS_DECODING_CHECKED;
+use crate::service::Service;
+
+/// A service that keeps a state for each key. Each of its handlers has this signature:
+///
+/// ```text
+/// async fn name(&mut self, state: &mut Self::State, event: E, cx: &mut Cx) -> Handled
+/// ```
+///
+/// ```
+/// # use tidings::prelude::*;
+/// #[derive(Event, Serialize, Deserialize)]
+/// #[event(topic = "pages", type = "page.viewed.v1", key = page)]
+/// struct PageViewed { page: String }
+///
+/// struct Views;
+///
+/// impl Service for Views {
+///     const GROUP: &'static str = "views";
+///
+///     fn plan(plan: Plan<Self>) -> Plan<Self> {
+///         plan.on(Self::viewed)
+///     }
+/// }
+///
+/// impl Stateful for Views {
+///     type State = u64;
+/// }
+///
+/// impl Views {
+///     async fn viewed(&mut self, n_views: &mut u64, _: PageViewed, _: &mut Cx) -> Handled {
+///         *n_views += 1;
+///         Ok(())
+///     }
+/// }
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() {
+///
+/// let node = tidings::testkit::TestNode::start(|| Views).await;
+/// node.publish(PageViewed { page: "home".to_owned() }).await;
+/// assert_eq!(node.ask::<Views>(PageViewed { page: "home".to_owned() }).await, Some(2));
+/// # }
+/// ```
+///
+/// - **Keys.** Events of all topics share a state if their keys are equal as text. An event without a key
+///   becomes a dead letter.
+/// - **Saving.** A new key starts from `Default`. The state is stored if the handler returns `Ok` and has changed
+///   it. After an error, a skip, a panic or a timeout, all changes of that call are discarded.
+/// - **Size.** A state may take 256 KiB as JSON, and 1 MiB together with the events that one call emits.
+///   Otherwise the event becomes a dead letter, and the state stays as it was.
+/// - **Timers.** See [`Cx::set_timer`](crate::cx::Cx::set_timer).
+/// - **Reading.** See [`Publisher::state`](crate::publish::Publisher::state) and
+///   [`Publisher::ask`](crate::publish::Publisher::ask).
+///
+/// A group is stateful from its first start or never: to add state to an existing service, give it a new
+/// [`GROUP`](Service::GROUP). A stateful service can neither take batches nor
+/// [broadcast](crate::plan::Plan::broadcast), and does not start with `[broker]`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` has a handler that takes a state, but is not stateful",
+    note = "add `impl Stateful for {Self} {{ type State = …; }}`"
+)]
+pub trait Stateful: Service {
+    /// The state of one key. It is stored as JSON, under the rules of [`Json::encode`].
+    type State: Default + Serialize + DeserializeOwned + Send + 'static;
+
+    /// The version of [`Self::State`], which is stored with each state. Raise it whenever the type changes, also
+    /// when you add a field: an older process would otherwise drop that field during a deploy.
+    ///
+    /// A process never handles an event whose key has a newer version. The event is retried, without using an
+    /// attempt, until a newer process gets it.
+    const VERSION: u32 = 1;
+
+    /// Decodes the JSON of a state that has an older `version`. By default it is decoded as the current type,
+    /// which is enough for new fields with `#[serde(default)]`. The state is stored with the new version after
+    /// the next success of its key.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # use tidings::codec::{DecodeError, Json};
+    /// # struct Views;
+    /// # impl Service for Views {
+    /// #     const GROUP: &'static str = "views";
+    /// #     fn plan(plan: Plan<Self>) -> Plan<Self> { plan }
+    /// # }
+    /// #[derive(Default, Serialize, Deserialize)]
+    /// struct Page { n_views: u64, n_likes: u64 }
+    ///
+    /// impl Stateful for Views {
+    ///     type State = Page;
+    ///     const VERSION: u32 = 2;
+    ///
+    ///     /// Version 1 was a number.
+    ///     fn upgrade(_version: u32, json: &[u8]) -> Result<Page, DecodeError> {
+    ///         Ok(Page { n_views: Json::decode(json)?, n_likes: 0 })
+    ///     }
+    /// }
+    /// # assert_eq!(Views::upgrade(1, b"7").unwrap().n_views, 7);
+    /// ```
+    ///
+    /// # Errors
+    /// If the state cannot be decoded. It is then never overwritten: the events of its key are retried, without
+    /// using an attempt, until a deploy or `tidings state set` has repaired it.
+    fn upgrade(version: u32, json: &[u8]) -> Result<Self::State, DecodeError> {
+        let _ = version;
+        Json::decode(json)
+    }
+}
+
+/// Why a stored state is not a value of its service's type.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum UnreadableState {
+    /// A newer version of the service has stored it.
+    #[error("the state has version {stored}, and this process knows only versions up to {known}")]
+    Newer {
+        /// The version of the stored state.
+        stored: u32,
+        /// The [`Stateful::VERSION`] of this process.
+        known: u32,
+    },
+    /// Its JSON does not fit the type, or [`Stateful::upgrade`] has failed.
+    #[error("the state has version {version} and cannot be decoded: {reason}")]
+    Undecodable {
+        /// The version of the stored state.
+        version: u32,
+        /// Error text of the codec.
+        reason: String,
+    },
+}
+
+/// Decodes a stored state.
+pub(crate) fn decode<S: Stateful>(version: u32, json: &[u8]) -> Result<S::State, UnreadableState> {
+    if S::VERSION < version {
+        return Err(UnreadableState::Newer { stored: version, known: S::VERSION });
+    }
+    let decoded = if version < S::VERSION { S::upgrade(version, json) } else { Json::decode(json) };
+    decoded.map_err(|DecodeError { reason }| UnreadableState::Undecodable { version, reason })
+}
+
+/// Encodes a state. The error is the text for a dead letter.
+pub(crate) fn encode<S: Stateful>(state: &S::State) -> Result<Bytes, String> {
+    let mut json = Vec::new();
+    let refused = |EncodeError { reason }| format!("the new state cannot be encoded: {reason}");
+    Json::encode(state, &mut json).map_err(refused)?;
+    if STATE_BYTES_MAX < json.len() {
+        return Err(format!(
+            "the new state has {} bytes; the limit is {STATE_BYTES_MAX}",
+            json.len()
+        ));
+    }
+    if IS_DECODING_CHECKED {
+        Json::decode::<S::State>(&json).map_err(EncodeError::undecodable).map_err(refused)?;
+    }
+    Ok(json.into())
+}
+
+/// The event of a timer that is due. A stateful service that [sets timers](crate::cx::Cx::set_timer) has one
+/// handler for all of them:
+///
+/// ```text
+/// async fn timer(&mut self, state: &mut Self::State, timer: Timer, cx: &mut Cx) -> Handled
+/// ```
+///
+/// It is an ordinary event of its key in the topic `tidings.timers.GROUP`: it follows the events that were stored
+/// before it fired, and is retried and becomes a dead letter as the plan says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Timer(pub(crate) FiredTimer);
+
+impl Timer {
+    /// The name under which it was set.
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    /// The key that it belongs to.
+    pub fn key(&self) -> &str {
+        &self.0.key
+    }
+
+    /// The time for which it was set. Its handler never starts earlier.
+    pub fn due(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.due_ms)
+    }
+}
+
+impl Event for Timer {
+    const TOPIC: &'static str = TIMER_TOPIC_PREFIX;
+    const TYPE: &'static str = TIMER_TYPE;
+
+    fn key(&self) -> impl std::fmt::Display {
+        &self.0.key
+    }
+
+    fn encode(&self, _: &mut Vec<u8>) -> Result<(), EncodeError> {
+        Err(EncodeError::new("a timer cannot be published; set it with `Cx::set_timer`"))
+    }
+
+    fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
+        Json::decode(payload).map(Self)
+    }
+}

@@ -1,0 +1,181 @@
+//! A section of key transactions: for each key of a stateful group, the acks of its next events, its new
+//! row, and the events that the handlers emitted.
+//!
+//! Each transaction is applied completely or not at all, whatever happens to the others.
+//!
+//! ```text
+//!   group u32 · epoch u32 · transactions up to the end, each:
+//!     key len u16 · key · n_events u16 · (topic u32 · offset u64) …
+//!     has write u8 · [old len u32 · n_timers u8 · old timer … · row len u32 · row]
+//!     n_emitted u16 · (len u32 · records section without producer and sequence) …
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::byte_reader::{ByteReader, Malformed};
+use super::row::{Row, RowTimer, put_timers, read_timers, timers_bytes};
+use crate::id::{GroupId, TopicId};
+use crate::offset::{GroupEpoch, Offset};
+
+/// Size of the section before its first transaction.
+pub const KEY_TRANSACTIONS_HEADER_BYTES: usize = 8;
+/// Size of the length before each records section.
+pub const EMITTED_HEADER_BYTES: usize = 4;
+
+/// Transactions of different keys of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyTransactions {
+    pub group: GroupId,
+    /// The group's epoch when the leader validated the transactions.
+    pub epoch: GroupEpoch,
+    pub transactions: Vec<KeyTransaction>,
+}
+
+/// Everything that consecutive events of one key have changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyTransaction {
+    pub key: Bytes,
+    /// The events that it settles. The write of an operator has none.
+    pub events: Vec<(TopicId, Offset)>,
+    /// `None` if the row stays as it is.
+    pub write: Option<RowWrite>,
+    /// Records sections, in the order in which they were emitted.
+    pub emitted: Vec<Bytes>,
+}
+
+/// The replacement of a row. It describes the old row, because the state machine cannot read rows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowWrite {
+    /// Size of the old row; 0 if there was none.
+    pub old_bytes: u32,
+    pub old_timers: Vec<RowTimer>,
+    /// The encoded new [`Row`]. No bytes delete the row.
+    pub row: Bytes,
+}
+
+impl RowWrite {
+    /// Replaces an encoded row with another one.
+    ///
+    /// # Errors
+    /// If one of the rows is malformed.
+    pub fn new(old: &Bytes, row: Bytes) -> Result<Self, Malformed> {
+        Row::parse(row.clone())?;
+        let old_timers = Row::parse(old.clone())?.timers;
+        let old_bytes = u32::try_from(old.len()).expect("a parsed row is small");
+        Ok(Self { old_bytes, old_timers, row })
+    }
+}
+
+impl KeyTransaction {
+    /// Its size in a section. The emitted events are its last bytes.
+    pub fn encoded_bytes(&self) -> usize {
+        let of_write = |write: &RowWrite| 8 + timers_bytes(&write.old_timers) + write.row.len();
+        let of_emitted = |section: &Bytes| EMITTED_HEADER_BYTES + section.len();
+        7 + self.key.len()
+            + 12 * self.events.len()
+            + self.write.as_ref().map_or(0, of_write)
+            + self.emitted.iter().map(of_emitted).sum::<usize>()
+    }
+
+    fn put(&self, bytes: &mut BytesMut) {
+        let short = |n| u16::try_from(n).expect("the size of a section limits it");
+        let long = |n| u32::try_from(n).expect("the size of a section limits it");
+        bytes.put_u16_le(short(self.key.len()));
+        bytes.put_slice(&self.key);
+        bytes.put_u16_le(short(self.events.len()));
+        for (topic, offset) in &self.events {
+            bytes.put_u32_le(topic.get());
+            bytes.put_u64_le(offset.get());
+        }
+        bytes.put_u8(self.write.is_some().into());
+        if let Some(RowWrite { old_bytes, old_timers, row }) = &self.write {
+            bytes.put_u32_le(*old_bytes);
+            put_timers(old_timers, bytes);
+            bytes.put_u32_le(long(row.len()));
+            bytes.put_slice(row);
+        }
+        bytes.put_u16_le(short(self.emitted.len()));
+        for section in &self.emitted {
+            bytes.put_u32_le(long(section.len()));
+            bytes.put_slice(section);
+        }
+    }
+
+    fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
+        let n_bytes = reader.u16()?;
+        let key = reader.bytes(n_bytes.into())?;
+        let events = (0..reader.u16()?)
+            .map(|_| Ok((TopicId::new(reader.u32()?), Offset::new(reader.u64()?))));
+        let events = events.collect::<Result<_, _>>()?;
+        let write = match reader.u8()? {
+            0 => None,
+            1 => {
+                let (old_bytes, old_timers) = (reader.u32()?, read_timers(reader)?);
+                Some(RowWrite { old_bytes, old_timers, row: read_sized(reader)? })
+            }
+            _ => return Err(reader.malformed("flag is neither 0 nor 1")),
+        };
+        let emitted = (0..reader.u16()?).map(|_| read_sized(reader)).collect::<Result<_, _>>()?;
+        Ok(Self { key, events, write, emitted })
+    }
+}
+
+fn read_sized(reader: &mut ByteReader) -> Result<Bytes, Malformed> {
+    let n_bytes = reader.u32()?;
+    reader.bytes(n_bytes as usize)
+}
+
+impl KeyTransactions {
+    /// Encodes transactions that fit into [`SECTION_BYTES_MAX`](crate::limits::SECTION_BYTES_MAX).
+    pub fn encode(&self) -> Bytes {
+        let n_bytes: usize = self.transactions.iter().map(KeyTransaction::encoded_bytes).sum();
+        let mut bytes = BytesMut::with_capacity(KEY_TRANSACTIONS_HEADER_BYTES + n_bytes);
+        bytes.put_u32_le(self.group.get());
+        bytes.put_u32_le(self.epoch.get());
+        self.transactions.iter().for_each(|transaction| transaction.put(&mut bytes));
+        bytes.freeze()
+    }
+
+    /// Parses a section. New rows and emitted records are not checked.
+    pub fn parse(section: Bytes) -> Result<Self, Malformed> {
+        let mut reader = ByteReader::new("section of key transactions", section);
+        let (group, epoch) = (GroupId::new(reader.u32()?), GroupEpoch::new(reader.u32()?));
+        let mut transactions = Vec::new();
+        while 0 < reader.n_left() {
+            transactions.push(KeyTransaction::read(&mut reader)?);
+        }
+        Ok(Self { group, epoch, transactions })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn key_transactions_have_their_golden_bytes() {
+        let old_timers = vec![RowTimer { due_ms: 6, token: 7, name: "t".to_owned() }];
+        let transaction = KeyTransaction {
+            key: Bytes::from_static(b"k"),
+            events: vec![(TopicId::new(3), Offset::new(4))],
+            write: Some(RowWrite { old_bytes: 5, old_timers, row: Bytes::from_static(b"row") }),
+            emitted: vec![Bytes::from_static(b"xy")],
+        };
+        let golden = b"\x01\0\0\0\x02\0\0\0\x01\0k\x01\0\x03\0\0\0\x04\0\0\0\0\0\0\0\
+            \x01\x05\0\0\0\x01\0\0\0\0\0\0\0\x06\0\0\0\x07\x01t\x03\0\0\0row\x01\0\x02\0\0\0xy";
+        assert_eq!(KEY_TRANSACTIONS_HEADER_BYTES + transaction.encoded_bytes(), golden.len());
+        let (group, epoch) = (GroupId::new(1), GroupEpoch::new(2));
+        let section = KeyTransactions { group, epoch, transactions: vec![transaction] };
+        assert_eq!(section.encode(), &golden[..]);
+        assert_eq!(KeyTransactions::parse(Bytes::from_static(golden)), Ok(section));
+    }
+
+    proptest! {
+        #[test]
+        fn parsing_arbitrary_bytes_never_panics(bytes in any::<Vec<u8>>()) {
+            let _ = KeyTransactions::parse(bytes.into());
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! A row: the state and the timers of one key of a stateful group.
+//!
+//! ```text
+//!   row     version u32 · n_timers u8 · timer … · state, as JSON up to the end
+//!   timer   due_ms u64 · token u32 · name len u8 · name
+//! ```
+//!
+//! A key without state and timers has no row, which is written as no bytes. The numbers of a timer are
+//! big-endian, unlike all other numbers, because a timer followed by its key is also a key of
+//! [`Table::Timers`](crate::store::Table::Timers), which must sort by time.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::byte_reader::{ByteReader, Malformed};
+use crate::limits::{KEY_TIMERS_MAX, STATE_BYTES_MAX, TIMER_NAME_BYTES_MAX};
+
+const HEADER_BYTES: usize = 5;
+const TIMER_HEADER_BYTES: usize = 13;
+
+/// The decoded row of a key. The default is a key without a row.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Row {
+    /// The version of the state's type. It means nothing without a state.
+    pub version: u32,
+    /// The timers that are set, each until its handler has succeeded. Their names differ.
+    pub timers: Vec<RowTimer>,
+    /// JSON; empty if the key has only timers.
+    pub state: Bytes,
+}
+
+/// A timer of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowTimer {
+    /// Wall time in milliseconds since 1970.
+    pub due_ms: u64,
+    /// Tells this timer from an earlier timer with the same name and time.
+    pub token: u32,
+    /// [`RowTimer::EXPIRY`], or a name of the author.
+    pub name: String,
+}
+
+/// The hash by which the leader recognizes the row that a handler has seen.
+pub fn row_hash(row: &[u8]) -> u64 {
+    xxh3_64(row)
+}
+
+impl Row {
+    /// Encodes a row that keeps [`KEY_TIMERS_MAX`] and [`TIMER_NAME_BYTES_MAX`].
+    pub fn encode(&self) -> Bytes {
+        if self.timers.is_empty() && self.state.is_empty() {
+            return Bytes::new();
+        }
+        let n_bytes = HEADER_BYTES - 1 + timers_bytes(&self.timers) + self.state.len();
+        let mut bytes = BytesMut::with_capacity(n_bytes);
+        bytes.put_u32_le(if self.state.is_empty() { 0 } else { self.version });
+        put_timers(&self.timers, &mut bytes);
+        bytes.put_slice(&self.state);
+        bytes.freeze()
+    }
+
+    /// Parses a row, and checks its limits. The JSON of the state is not checked.
+    pub fn parse(bytes: Bytes) -> Result<Self, Malformed> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        let mut reader = ByteReader::new("row", bytes);
+        let (version, timers) = (reader.u32()?, read_timers(&mut reader)?);
+        if STATE_BYTES_MAX < reader.n_left() {
+            return Err(reader.malformed("the state is too large"));
+        }
+        Ok(Self { version, timers, state: reader.rest() })
+    }
+
+    /// Removes the timer with this name, and returns it.
+    pub fn take_timer(&mut self, name: &str) -> Option<RowTimer> {
+        let idx = self.timers.iter().position(|timer| timer.name == name)?;
+        Some(self.timers.remove(idx))
+    }
+}
+
+impl RowTimer {
+    /// The name of the timer that deletes its row. Authors cannot choose it.
+    pub const EXPIRY: &str = "";
+
+    /// The key under which [`Table::Timers`](crate::store::Table::Timers) has this timer of a key, until the
+    /// timer fires.
+    pub fn index_key(&self, key: &[u8]) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(TIMER_HEADER_BYTES + self.name.len() + key.len());
+        self.put(&mut bytes);
+        bytes.put_slice(key);
+        bytes.freeze()
+    }
+
+    /// The reverse of [`RowTimer::index_key`]: the timer and its key.
+    pub fn parse_index_key(index_key: Bytes) -> Result<(Self, Bytes), Malformed> {
+        let mut reader = ByteReader::new("timer", index_key);
+        Ok((Self::read(&mut reader)?, reader.rest()))
+    }
+
+    /// The time in an [index key](RowTimer::index_key), without parsing the rest.
+    pub fn due_ms_in(index_key: &[u8]) -> u64 {
+        index_key.first_chunk().copied().map_or(0, u64::from_be_bytes)
+    }
+
+    fn put(&self, bytes: &mut BytesMut) {
+        bytes.put_u64(self.due_ms);
+        bytes.put_u32(self.token);
+        bytes.put_u8(u8::try_from(self.name.len()).expect("a checked name is short"));
+        bytes.put_slice(self.name.as_bytes());
+    }
+
+    fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
+        let (due_ms, token) = (reader.u64()?.swap_bytes(), reader.u32()?.swap_bytes());
+        let n_bytes = usize::from(reader.u8()?);
+        if TIMER_NAME_BYTES_MAX < n_bytes {
+            return Err(reader.malformed("the name of a timer is too long"));
+        }
+        let name = String::from_utf8(reader.bytes(n_bytes)?.to_vec());
+        let name = name.map_err(|_| reader.malformed("the name of a timer is not UTF-8"))?;
+        Ok(Self { due_ms, token, name })
+    }
+}
+
+/// The size of timers with their number.
+pub(super) fn timers_bytes(timers: &[RowTimer]) -> usize {
+    1 + timers.iter().map(|timer| TIMER_HEADER_BYTES + timer.name.len()).sum::<usize>()
+}
+
+pub(super) fn put_timers(timers: &[RowTimer], bytes: &mut BytesMut) {
+    bytes.put_u8(u8::try_from(timers.len()).expect("a key has few timers"));
+    timers.iter().for_each(|timer| timer.put(bytes));
+}
+
+pub(super) fn read_timers(reader: &mut ByteReader) -> Result<Vec<RowTimer>, Malformed> {
+    let n_timers = usize::from(reader.u8()?);
+    if KEY_TIMERS_MAX < n_timers {
+        return Err(reader.malformed("too many timers"));
+    }
+    let mut timers: Vec<RowTimer> = Vec::with_capacity(n_timers);
+    for _ in 0..n_timers {
+        let timer = RowTimer::read(reader)?;
+        if timers.iter().any(|other| other.name == timer.name) {
+            return Err(reader.malformed("two timers have the same name"));
+        }
+        timers.push(timer);
+    }
+    Ok(timers)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn timer(due_ms: u64) -> RowTimer {
+        RowTimer { due_ms, token: 3, name: "t".to_owned() }
+    }
+
+    #[test]
+    fn row_has_its_golden_bytes() {
+        let row = Row { version: 1, timers: vec![timer(2)], state: Bytes::from_static(b"{}") };
+        let golden = b"\x01\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\x03\x01t{}";
+        assert_eq!(row.encode(), &golden[..]);
+        assert_eq!(Row::parse(Bytes::from_static(golden)), Ok(row));
+        assert_eq!(Row { version: 7, ..Row::default() }.encode(), Bytes::new());
+    }
+
+    #[test]
+    fn index_keys_sort_by_time() {
+        let (early, late) = (timer(255).index_key(b"z"), timer(256).index_key(b"a"));
+        assert!(early < late);
+        assert_eq!(RowTimer::parse_index_key(late), Ok((timer(256), Bytes::from_static(b"a"))));
+    }
+
+    proptest! {
+        #[test]
+        fn parsing_arbitrary_bytes_never_panics(bytes in any::<Vec<u8>>()) {
+            let _ = Row::parse(bytes.into());
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The event that a timer becomes at its time.
+//!
+//! The leader appends it to the [timer topic](crate::name::GroupName::timer_topic) of its group, where it is
+//! ordered and retried like any event of its key. It takes effect only if the row still has the timer, so
+//! a timer can be cancelled or replaced until its handler starts.
+
+use serde::{Deserialize, Serialize};
+
+use crate::layout::row::RowTimer;
+
+/// The type of the event of a timer that an author has named.
+pub const TIMER_TYPE: &str = "tidings.timer.v1";
+/// The type of the event that deletes a row. Every stateful service handles it, and no other service.
+pub const EXPIRY_TYPE: &str = "tidings.expiry.v1";
+
+/// The payload of both types, as JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FiredTimer {
+    /// The key, with invalid UTF-8 replaced.
+    pub key: String,
+    pub name: String,
+    /// Wall time in milliseconds since 1970.
+    pub due_ms: u64,
+    /// See [`RowTimer::token`].
+    pub token: u32,
+}
+
+impl FiredTimer {
+    pub fn new(timer: RowTimer, key: &[u8]) -> Self {
+        let RowTimer { due_ms, token, name } = timer;
+        Self { key: String::from_utf8_lossy(key).into_owned(), name, due_ms, token }
+    }
+
+    pub fn event_type(&self) -> &'static str {
+        if self.name == RowTimer::EXPIRY { EXPIRY_TYPE } else { TIMER_TYPE }
+    }
+
+    /// Whether this is the event of that timer.
+    pub fn is_of(&self, timer: &RowTimer) -> bool {
+        (self.due_ms, self.token, &self.name) == (timer.due_ms, timer.token, &timer.name)
+    }
+}
