@@ -1,0 +1,59 @@
+//! The REST routes. A write answers with the order as its event has left it.
+//!
+//! The client chooses the ids, so it can repeat a request whose answer it has not got.
+
+use tidings::axum::extract::{Path, State};
+use tidings::axum::http::StatusCode;
+use tidings::axum::routing::put;
+use tidings::axum::{Json, Router};
+use tidings::prelude::*;
+
+use crate::events::{OrderPlaced, PaymentCaptured};
+use crate::saga::{Order, Orders};
+
+type Answer = Result<Json<Order>, (StatusCode, String)>;
+
+#[derive(Deserialize)]
+struct Amount {
+    cents: u64,
+}
+
+/// `PUT` and `GET /orders/{id}`, and `PUT /orders/{id}/payments/{id}` for the payment provider.
+pub fn routes(publisher: Publisher) -> Router {
+    Router::new()
+        .route("/orders/{order_id}", put(place).get(show))
+        .route("/orders/{order_id}/payments/{payment_id}", put(pay))
+        .with_state(publisher)
+}
+
+async fn place(
+    State(publisher): State<Publisher>,
+    Path(order_id): Path<String>,
+    Json(Amount { cents }): Json<Amount>,
+) -> Answer {
+    answer(publisher.ask::<Orders>(&OrderPlaced { order_id, cents }, 2.secs()).await)
+}
+
+async fn pay(
+    State(publisher): State<Publisher>,
+    Path((order_id, payment_id)): Path<(String, String)>,
+    Json(Amount { cents }): Json<Amount>,
+) -> Answer {
+    answer(
+        publisher.ask::<Orders>(&PaymentCaptured { order_id, payment_id, cents }, 2.secs()).await,
+    )
+}
+
+async fn show(State(publisher): State<Publisher>, Path(order_id): Path<String>) -> Answer {
+    answer(publisher.state::<Orders>(order_id).await)
+}
+
+fn answer(read: Result<Option<Order>, StateError>) -> Answer {
+    match read {
+        Ok(Some(order)) => Ok(Json(order)),
+        Ok(None) => Err((StatusCode::NOT_FOUND, "there is no such order".to_owned())),
+        // The event is stored, and will be handled later.
+        Err(error @ StateError::Wait(_)) => Err((StatusCode::ACCEPTED, error.to_string())),
+        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
+    }
+}
