@@ -64,7 +64,7 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 10] = [
+const EDGES: [&str; 11] = [
     "runtime/bridges/",
     "runtime/link/",
     "runtime/node/",
@@ -73,6 +73,7 @@ const EDGES: [&str; 10] = [
     "runtime/command/",
     "runtime/devtools/",
     "runtime/cli/",
+    "runtime/store/benches/",
     "runtime/log/src/thread.rs",
     "runtime/log/src/disk/real.rs",
 ];

@@ -32,7 +32,8 @@ impl Admin {
     /// read in time keep their old values.
     pub async fn refresh_gauges(&self, wait: Duration) {
         let metrics = &self.metrics;
-        let NodeReport { links, certificates, bridges, .. } = self.reports.node();
+        let NodeReport { links, certificates, bridges, log, .. } = self.reports.node();
+        metrics.store_buffer_bytes.set(gauge(log.store_buffer_bytes));
         for link in links {
             let label = PeerLabel { peer: link.peer.to_string() };
             metrics.links_up.get_or_create(&label).set(link.is_up.into());

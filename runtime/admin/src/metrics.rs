@@ -98,6 +98,7 @@ pub(crate) struct Metrics {
     pub(crate) entries_behind: Gauge,
     pub(crate) term: Gauge,
     pub(crate) disk_free_bytes: Gauge,
+    pub(crate) store_buffer_bytes: Gauge,
     pub(crate) safe_to_stop: Gauge,
     pub(crate) problem_severity: Family<ProblemLabel, Gauge>,
     pub(crate) certificate_expiry: Family<CertificateLabel, Gauge>,
@@ -140,6 +141,8 @@ impl Metrics {
         r.register("entries_behind", text, self.entries_behind.clone());
         r.register("term", "Raft term", self.term.clone());
         r.register("disk_free_bytes", "Free bytes on the disk", self.disk_free_bytes.clone());
+        let text = "Memory of the writes that the store has not flushed yet";
+        r.register("store_buffer_bytes", text, self.store_buffer_bytes.clone());
         let text = "1 if publishing and delivery continue when this node stops";
         r.register("safe_to_stop", text, self.safe_to_stop.clone());
         let text = "Severity of each problem in the status, from 1 to 5, while the problem lasts";

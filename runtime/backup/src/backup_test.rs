@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use tidings_log::{
     Disk, Identity, LogOptions, MemoryDisk, OpenError, OpenedLog, ReadError, Writer,
 };
 use tidings_replica::{
-    CommitMark, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions, StateExport,
-    StepTime,
+    CommitMark, EntriesExport, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions,
+    StateExport, StepTime,
 };
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
@@ -20,7 +20,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::Retention;
 
 use crate::{
@@ -142,9 +142,21 @@ impl Source for Node {
     fn state(&mut self, since: Option<CommitMark>) -> Result<Bytes, BackupError> {
         let (mark, state) = (self.replica.commit_mark(), self.replica.state().encode().into());
         let continues = since.is_some_and(|since| self.replica.contains(since));
-        Ok(StateExport { cluster: self.cluster, mark, continues, wall_ms: NOW.wall_ms, state }
-            .encode()
-            .into())
+        let (cluster, wall_ms, last_write) =
+            (self.cluster, NOW.wall_ms, self.replica.store().newest().0);
+        Ok(StateExport { cluster, mark, continues, last_write, wall_ms, state }.encode().into())
+    }
+
+    fn rows(&mut self, _: ClusterId, start: &[u8]) -> Result<Bytes, BackupError> {
+        Ok(self.replica.store().export(Bytes::copy_from_slice(start), 1_000)?.encode().into())
+    }
+
+    fn entries(
+        &mut self,
+        _: ClusterId,
+        indexes: RangeInclusive<LogIndex>,
+    ) -> Result<Bytes, BackupError> {
+        Ok(EntriesExport::read(&self.replica.reader(), indexes, 1_000)?.encode().into())
     }
 
     fn events(

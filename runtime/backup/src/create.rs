@@ -1,56 +1,32 @@
-//! Creates a backup: takes a state, and copies the events of that state that the directory does not have yet.
+//! Creates a backup: takes a state, and copies its rows and the events of that state that the directory does not have yet.
 //!
 //! The cluster does not wait for a backup. If retention deletes events before they are copied, a newer state is
 //! taken, which no longer retains them. The next pass copies only the events that were published meanwhile.
 
 use std::num::NonZeroUsize;
-use std::ops::Range;
 
 use bytes::Bytes;
 use tidings_log::{ArchiveFile, ArchiveSet, Identity};
 use tidings_replica::{CommitMark, StateExport};
 use tidings_state::StateMachine;
-use tidings_types::id::{ClusterId, TopicId};
+use tidings_types::id::TopicId;
 use tidings_types::offset::Offset;
 
 use crate::directory::{BackupDirectory, ManifestName};
-use crate::error::BackupError;
+use crate::error::{BackupError, invalid};
 use crate::manifest::{Manifest, hash_text};
+use crate::rows::RowCopy;
+use crate::source::{Exported, Source};
 use crate::summary::{Progress, Summary, topic_text};
 
 const PASSES_MAX: u32 = 5;
 /// An interrupted backup is continued, except for the files since its progress was last saved.
 const SAVE_EVERY_FILES: usize = if cfg!(test) { 2 } else { 32 };
 
-/// The running cluster.
-pub trait Source {
-    type Error: From<BackupError>;
-
-    /// An encoded [`StateExport`] that has every entry that was committed before this call. `since` is the mark of
-    /// an earlier export.
-    fn state(&mut self, since: Option<CommitMark>) -> Result<Bytes, Self::Error>;
-
-    /// The first of these events.
-    fn events(
-        &mut self,
-        cluster: ClusterId,
-        topic: TopicId,
-        events: Range<Offset>,
-    ) -> Result<Exported, Self::Error>;
-}
-
-/// The answer to a request for events.
-pub enum Exported {
-    /// An archive file that contains the first event.
-    File(Bytes),
-    /// The node has no events before this offset.
-    Deleted { start: Offset },
-}
-
 /// How a backup is made.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupOptions {
-    /// Copy all events again, and use no file of an earlier backup.
+    /// Copy all events and rows again, and use no file of an earlier backup.
     pub is_full: bool,
     /// How many backups are kept afterwards; `None` keeps all.
     pub n_kept: Option<NonZeroUsize>,
@@ -90,10 +66,12 @@ pub fn create<S: Source>(
         .flat_map(Manifest::files)
         .filter(|name| !options.is_full && directory.has_events(name));
     let number = names.last().map_or(1, |name| name.number + 1);
-    let mut copy = Backup { directory, number, files: files.collect(), copied_bytes: 0, progress };
+    let rows = RowCopy::new(directory, base.as_ref(), options.is_full);
+    let mut copy =
+        Backup { directory, number, files: files.collect(), rows, copied_bytes: 0, progress };
     let (mut before, mut gap) = (base.map(|base| (base.cluster, base.mark)), None);
     for n_passes in 1.. {
-        let (export, state) = copy.take_state(source, before)?;
+        let (export, state) = copy.take_state_with_rows(source, before)?;
         if let Some((topic, first)) = gap {
             let topic_text = topic_text(&state, topic);
             if state.retained_start(topic).is_some_and(|start| start <= first) {
@@ -117,11 +95,34 @@ struct Backup<'a, 'p> {
     number: u32,
     /// The files in the directory that have events of the cluster's history.
     files: ArchiveSet,
+    rows: RowCopy<'a>,
+    /// The received bytes, apart from rows.
     copied_bytes: u64,
     progress: Progress<'p>,
 }
 
 impl Backup<'_, '_> {
+    /// As [`Backup::take_state`], and the directory has the rows of that state afterwards.
+    fn take_state_with_rows<S: Source>(
+        &mut self,
+        source: &mut S,
+        before: Option<(String, CommitMark)>,
+    ) -> Result<(StateExport, StateMachine), S::Error> {
+        let (first, state) = self.take_state(source, before)?;
+        if self.rows.update(source, (&first, &state))? {
+            return Ok((first, state));
+        }
+        let n_missing = self.missing_bytes(&state);
+        let on_page = |n_bytes| (self.progress)(n_bytes, n_bytes + n_missing);
+        self.rows.copy_pages(source, (&first, state), on_page)?;
+        let (export, state) =
+            self.take_state(source, Some((first.cluster.to_string(), first.mark)))?;
+        if !export.continues || !self.rows.update(source, (&export, &state))? {
+            return Err(BackupError::RowsTooSlow.into());
+        }
+        Ok((export, state))
+    }
+
     /// `before` is the cluster and the mark of the state to which the files belong.
     fn take_state<S: Source>(
         &mut self,
@@ -152,7 +153,7 @@ impl Backup<'_, '_> {
         state: &StateMachine,
     ) -> Result<Option<(TopicId, Offset)>, S::Error> {
         let (mut gap, mut n_files) = (None, 0);
-        let n_bytes = self.copied_bytes + self.missing_bytes(state);
+        let n_bytes = self.all_bytes() + self.missing_bytes(state);
         self.save_progress(export, state)?;
         for (topic, events) in state.retained() {
             let mut next = self.files.first_missing(topic, events.start);
@@ -160,7 +161,8 @@ impl Backup<'_, '_> {
                 match source.events(export.cluster, topic, next..events.end)? {
                     Exported::File(bytes) => {
                         self.add(bytes, topic, next)?;
-                        (self.progress)(self.copied_bytes, n_bytes.max(self.copied_bytes));
+                        let n_done = self.all_bytes();
+                        (self.progress)(n_done, n_bytes.max(n_done));
                         n_files += 1;
                         if n_files % SAVE_EVERY_FILES == 0 {
                             self.save_progress(export, state)?;
@@ -189,6 +191,10 @@ impl Backup<'_, '_> {
         Ok(())
     }
 
+    const fn all_bytes(&self) -> u64 {
+        self.copied_bytes + self.rows.copied_bytes
+    }
+
     /// An estimate, by the average size of each topic's events.
     fn missing_bytes(&self, state: &StateMachine) -> u64 {
         let missing = state.topics().map(|topic| {
@@ -208,6 +214,8 @@ impl Backup<'_, '_> {
             summary: Summary::of(state),
             state: hash_text(&export.state),
             events: files.map(ToString::to_string).collect(),
+            last_write: export.last_write,
+            rows: self.rows.files().map(|name| name.to_string()).collect(),
         }
     }
 
@@ -227,10 +235,6 @@ impl Backup<'_, '_> {
         self.directory.write_manifest(ManifestName { number, is_complete: true }, &manifest)?;
         let removed = self.directory.prune(options.n_kept.map_or(usize::MAX, NonZeroUsize::get))?;
         let Manifest { time_ms, summary, .. } = manifest;
-        Ok(Created { number, time_ms, summary, copied_bytes: self.copied_bytes, removed })
+        Ok(Created { number, time_ms, summary, copied_bytes: self.all_bytes(), removed })
     }
-}
-
-fn invalid(why: impl ToString) -> BackupError {
-    BackupError::InvalidExport { why: why.to_string() }
 }

@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Disk, small_file};
 use tidings_state::StateMachine;
+use tidings_store::WriteBatch;
 
 use crate::error::{BackupError, failed};
-use crate::manifest::{Manifest, hash_text};
+use crate::manifest::{Manifest, RowsName, hash_text};
 use crate::summary::{Progress, Summary, topic_text};
 
 const EVENTS: &str = "events";
+const ROWS: &str = "rows";
 const STATES: &str = "states";
 
 /// A directory with the backups of one cluster. The caller must have its lock.
@@ -69,10 +71,19 @@ impl BackupDirectory {
     /// If the directory cannot be listed.
     pub fn check(&self, progress: Progress<'_>) -> Result<Vec<Listed>, BackupError> {
         let mut backups = self.list()?;
-        let manifests = backups.iter().filter_map(|it| self.complete(it.number).ok());
-        let files: BTreeSet<_> = manifests.flat_map(|it| it.files().collect::<Vec<_>>()).collect();
-        let (mut n_done, n_bytes) = (0, files.iter().map(|name| name.n_bytes).sum());
-        let mut damaged = BTreeSet::new();
+        let manifests: Vec<_> =
+            backups.iter().filter_map(|it| self.complete(it.number).ok()).collect();
+        let files: BTreeSet<_> = manifests.iter().flat_map(Manifest::files).collect();
+        let rows: BTreeSet<_> = manifests.iter().flat_map(Manifest::rows).collect();
+        let sizes =
+            files.iter().map(|name| name.n_bytes).chain(rows.iter().map(|name| name.n_bytes));
+        let (mut n_done, n_bytes) = (0, sizes.sum());
+        let (mut damaged, mut damaged_rows) = (BTreeSet::new(), BTreeSet::new());
+        for name in rows {
+            damaged_rows.extend(self.read_rows(0, name).err().map(|_| name));
+            n_done += name.n_bytes;
+            progress(n_done, n_bytes);
+        }
         for name in files {
             damaged.extend(self.read_events(0, name).err().map(|_| name));
             n_done += name.n_bytes;
@@ -81,6 +92,8 @@ impl BackupDirectory {
         for Listed { number, content } in &mut backups {
             let checked = self.complete(*number).and_then(|manifest| {
                 self.read_state(*number, &manifest)?;
+                let mut rows = manifest.rows().filter(|name| damaged_rows.contains(name));
+                rows.try_for_each(|name| self.read_rows(*number, name).map(drop))?;
                 let mut files = manifest.files().filter(|name| damaged.contains(name));
                 files.try_for_each(|name| self.read_events(*number, name).map(drop))
             });
@@ -170,6 +183,17 @@ impl BackupDirectory {
         })
     }
 
+    pub(crate) fn read_rows(&self, number: u32, name: RowsName) -> Result<WriteBatch, BackupError> {
+        let file = format!("{ROWS}/{name}");
+        let damaged =
+            |why: &str| BackupError::Damaged { number, file: file.clone(), why: why.to_owned() };
+        let bytes = self.read(number, &file)?;
+        if RowsName::of(&bytes) != name {
+            return Err(damaged("its checksum does not match its name"));
+        }
+        WriteBatch::decode(bytes.into()).map_err(|malformed| damaged(malformed.why))
+    }
+
     fn read(&self, number: u32, file: &str) -> Result<Vec<u8>, BackupError> {
         let bytes = small_file::read(&*self.disk, file).map_err(failed("reading", file))?;
         bytes.ok_or_else(|| BackupError::Damaged {
@@ -181,8 +205,33 @@ impl BackupDirectory {
 
     /// Whether an archive file exists with its size.
     pub(crate) fn has_events(&self, name: &ArchiveName) -> bool {
-        let n_bytes = self.disk.open(&format!("{EVENTS}/{name}")).and_then(|file| file.len_bytes());
-        n_bytes.is_ok_and(|n_bytes| n_bytes == name.n_bytes)
+        self.has(&format!("{EVENTS}/{name}"), name.n_bytes)
+    }
+
+    /// Whether a file of rows exists with its size.
+    pub(crate) fn has_rows(&self, name: RowsName) -> bool {
+        self.has(&format!("{ROWS}/{name}"), name.n_bytes)
+    }
+
+    fn has(&self, path: &str, n_bytes: u64) -> bool {
+        self.disk.open(path).and_then(|file| file.len_bytes()).is_ok_and(|found| found == n_bytes)
+    }
+
+    /// Trusts an existing file with the same name, unless `is_full`.
+    pub(crate) fn write_rows(
+        &self,
+        batch: &WriteBatch,
+        is_full: bool,
+    ) -> Result<RowsName, BackupError> {
+        let bytes = batch.encode();
+        let name = RowsName::of(&bytes);
+        if is_full || !self.has_rows(name) {
+            self.write(ROWS, &name.to_string(), &bytes)?;
+        } else {
+            // A backup may have been killed between the rename and the sync.
+            self.disk.sync_dir(ROWS).map_err(failed("syncing", ROWS))?;
+        }
+        Ok(name)
     }
 
     pub(crate) fn write_events(&self, file: &ArchiveFile) -> Result<(), BackupError> {
@@ -227,10 +276,11 @@ impl BackupDirectory {
         if !has_unknown {
             let needed: BTreeSet<&str> = kept
                 .iter()
-                .flat_map(|it| it.events.iter().chain([&it.state]))
+                .flat_map(|it| it.events.iter().chain(&it.rows).chain([&it.state]))
                 .map(String::as_str)
                 .collect();
             self.remove_others(EVENTS, &needed, |name| name.parse::<ArchiveName>().is_ok())?;
+            self.remove_others(ROWS, &needed, |name| RowsName::parse(name).is_some())?;
             self.remove_others(STATES, &needed, |name| {
                 name.len() == 16 && u64::from_str_radix(name, 16).is_ok()
             })?;

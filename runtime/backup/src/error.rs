@@ -27,6 +27,10 @@ pub enum BackupError {
         "retention has deleted events of topic {topic} before they were copied, {n_passes} times in a row"
     )]
     TooSlow { topic: String, n_passes: u32 },
+    #[error(
+        "the cluster has purged or replaced the log entries that changed its rows while they were copied"
+    )]
+    RowsTooSlow,
     #[error("the node lacks retained events of topic {topic}, from offset {first} on")]
     MissingEvents { topic: String, first: Offset },
     #[error("the node has sent invalid data: {why}")]
@@ -40,8 +44,14 @@ pub enum BackupError {
     Replay(#[from] tidings_replica::OpenError),
     #[error(transparent)]
     Read(#[from] tidings_log::ReadError),
+    #[error(transparent)]
+    Store(#[from] tidings_store::StoreError),
     #[error("{what} failed: {source}")]
     Io { what: String, source: io::Error },
+}
+
+pub(crate) fn invalid(why: impl ToString) -> BackupError {
+    BackupError::InvalidExport { why: why.to_string() }
 }
 
 pub(crate) fn failed(what: &str, path: &str) -> impl FnOnce(io::Error) -> BackupError + use<> {

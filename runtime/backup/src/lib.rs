@@ -1,10 +1,11 @@
 //! Backups of a cluster, and the two ways to a new cluster: from a backup, or from a surviving data directory.
 //!
-//! A backup is the replicated state after one entry, and the events that this state retains. It has no log.
+//! A backup is the replicated state after one entry, the rows of the store, and the events that this state retains. It has no log.
 //!
 //! ```text
 //!   backup-000007.json   the manifest, which is written last, and names the files of this backup
 //!   states/…             the state, named by its hash
+//!   rows/…               write batches of the store, each named by its hash
 //!   events/…             archive files; later backups share them
 //! ```
 //!
@@ -20,6 +21,10 @@ mod manifest;
 
 mod directory;
 
+mod source;
+
+mod rows;
+
 mod create;
 
 mod restore;
@@ -29,9 +34,10 @@ mod recover;
 #[cfg(test)]
 mod backup_test;
 
-pub use create::{BackupOptions, Created, Exported, Source, create};
+pub use create::{BackupOptions, Created, create};
 pub use directory::{BackupDirectory, Listed};
 pub use error::BackupError;
 pub use recover::Survivor;
 pub use restore::{NewNode, restore};
+pub use source::{Exported, Source};
 pub use summary::{Progress, Summary};

@@ -2,10 +2,13 @@
 //!
 //! The file has the manifest as JSON, and a checksum of exactly that text.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_log::ArchiveName;
 use tidings_replica::CommitMark;
+use tidings_types::offset::LogIndex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::summary::Summary;
@@ -25,6 +28,34 @@ pub(crate) struct Manifest {
     pub(crate) state: String,
     /// The names of the archive files.
     pub(crate) events: Vec<String>,
+    /// The last entry of the state that has written to the store.
+    pub(crate) last_write: LogIndex,
+    /// The names of the files of rows, in the order in which they are written to a store.
+    pub(crate) rows: Vec<String>,
+}
+
+/// The name of a file with an encoded write batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RowsName {
+    hash: u64,
+    pub(crate) n_bytes: u64,
+}
+
+impl RowsName {
+    pub(crate) fn of(bytes: &[u8]) -> Self {
+        Self { hash: xxh3_64(bytes), n_bytes: bytes.len() as u64 }
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (hash, n_bytes) = text.strip_suffix(".rows")?.split_once('-')?;
+        Some(Self { hash: u64::from_str_radix(hash, 16).ok()?, n_bytes: n_bytes.parse().ok()? })
+    }
+}
+
+impl fmt::Display for RowsName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}-{}.rows", self.hash, self.n_bytes)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -62,10 +93,15 @@ impl Manifest {
         }
         let manifest: Self = serde_json::from_str(backup.get()).map_err(|it| it.to_string())?;
         let is_state = manifest.state.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_state || manifest.files().count() != manifest.events.len() {
+        let n_names = (manifest.files().count(), manifest.rows().count());
+        if !is_state || n_names != (manifest.events.len(), manifest.rows.len()) {
             return Err("it names a file that no backup can have".to_owned());
         }
         Ok(manifest)
+    }
+
+    pub(crate) fn rows(&self) -> impl Iterator<Item = RowsName> {
+        self.rows.iter().filter_map(|name| RowsName::parse(name))
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = ArchiveName> {

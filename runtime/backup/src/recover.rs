@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tidings_log::{Disk, Identity, ReadError, ReadOnlyLog, Reader};
 use tidings_replica::{RecoveredLog, apply_whole_log};
 use tidings_state::{StateMachine, TopicView};
+use tidings_store::Store;
 use tidings_types::limits::ARCHIVE_FILE_BYTES;
 use tidings_types::offset::{LogIndex, Term};
 
@@ -29,6 +31,7 @@ pub struct Survivor {
     /// Why the node must not start again, if it has halted or was removed.
     pub halt_reason: Option<String>,
     state: StateMachine,
+    store: Store,
     reader: Reader,
 }
 
@@ -36,7 +39,8 @@ impl Survivor {
     /// Applies the whole log of a data directory.
     ///
     /// # Errors
-    /// If the directory has no log, or its state or its newest entries are damaged.
+    /// If the directory has no log, if its state or its newest entries are damaged, or if the node has
+    /// not caught up since a snapshot.
     pub fn open(disk: Arc<dyn Disk>) -> Result<Self, BackupError> {
         let ReadOnlyLog { identity, log, checkpoint, hard_state, replay, is_torn, halt_reason } =
             tidings_log::open_read_only(disk)?;
@@ -44,7 +48,7 @@ impl Survivor {
         let term =
             log.term(index).filter(|_| LogIndex::ZERO < index).ok_or(BackupError::EmptyLog)?;
         let committed = checkpoint.as_ref().map_or(purged.0, |it| it.index).max(hard_state.commit);
-        let state = apply_whole_log(
+        let (state, store) = apply_whole_log(
             identity.node,
             RecoveredLog { log, checkpoint, hard_state, purged, replay },
         )?;
@@ -58,6 +62,7 @@ impl Survivor {
             is_torn,
             halt_reason,
             state,
+            store,
             reader,
         })
     }
@@ -71,10 +76,10 @@ impl Survivor {
         self.state.topics()
     }
 
-    /// Copies the state and its events into the directory of a new node.
+    /// Copies the state, its rows and its events into the directory of a new node.
     ///
     /// # Errors
-    /// If events are missing or damaged, or the new directory cannot be written. No node starts from that directory
+    /// If rows or events are missing or damaged, or the new directory cannot be written. No node starts from that directory
     /// then.
     pub fn recover(&self, new: NewNode, progress: Progress<'_>) -> Result<(), BackupError> {
         let files = self.state.retained().flat_map(|(topic, mut events)| {
@@ -93,6 +98,11 @@ impl Survivor {
                 })
             })
         });
-        new.fill(self.state.clone(), (files, self.summary().bytes), progress)
+        let mut next = Some(Bytes::new()).filter(|_| LogIndex::ZERO < self.store.newest().0);
+        let rows = std::iter::from_fn(|| {
+            let page = self.store.export(next.take()?, ARCHIVE_FILE_BYTES);
+            Some(page.inspect(|page| next = page.next()).map(|page| page.rows).map_err(Into::into))
+        });
+        new.fill(self.state.clone(), rows, (files, self.summary().bytes), progress)
     }
 }

@@ -1,10 +1,11 @@
-//! Makes the data directory of a new cluster's only node from a state and its events.
+//! Makes the data directory of a new cluster's only node from a state, its rows and its events.
 
 use std::sync::Arc;
 
 use tidings_log::{ArchiveFile, Disk, Identity, LogOptions, OpenError, Restore};
 use tidings_replica::first_checkpoint;
 use tidings_state::StateMachine;
+use tidings_store::{Store, WriteBatch};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 
 use crate::directory::BackupDirectory;
@@ -22,10 +23,12 @@ pub struct NewNode {
 }
 
 impl NewNode {
-    /// Fills the directory. `files` must have all events that the state retains, and about `n_bytes`.
+    /// Fills the directory. `rows` must give the rows of the state when they are written in order, and `files`
+    /// must have all events that it retains. Together they have about `n_bytes`.
     pub(crate) fn fill(
         self,
         state: StateMachine,
+        rows: impl Iterator<Item = Result<WriteBatch, BackupError>>,
         (files, n_bytes): (impl Iterator<Item = Result<ArchiveFile, BackupError>>, u64),
         progress: Progress<'_>,
     ) -> Result<(), BackupError> {
@@ -42,14 +45,20 @@ impl NewNode {
             options,
             Identity { cluster, node, incarnation: Incarnation::default() },
         )?;
-        let mut n_done = 0;
+        let (store, mut n_done) = (Store::open(restore.reader())?, 0);
+        for batch in rows {
+            let batch = batch?;
+            n_done += batch.n_bytes() as u64;
+            store.load(batch, state.applied())?;
+            progress(n_done, n_bytes.max(n_done));
+        }
         for file in files {
             let file = file?;
             restore.add(&file)?;
             n_done += file.name().n_bytes;
             progress(n_done, n_bytes.max(n_done));
         }
-        Ok(restore.finish(&first_checkpoint(state, cluster, node))?)
+        Ok(restore.finish(&first_checkpoint((state, &store), cluster, node)?)?)
     }
 }
 
@@ -70,7 +79,11 @@ pub fn restore(
     // A missing file need not cost the time of a whole restore.
     let mut missing = manifest.files().filter(|name| !directory.has_events(name));
     missing.try_for_each(|name| directory.read_events(number, name).map(drop))?;
+    let mut missing = manifest.rows().filter(|&name| !directory.has_rows(name));
+    missing.try_for_each(|name| directory.read_rows(number, name).map(drop))?;
+    let rows = manifest.rows().map(|name| directory.read_rows(number, name));
+    let sizes = manifest.files().map(|it| it.n_bytes).chain(manifest.rows().map(|it| it.n_bytes));
     let files = manifest.files().map(|name| directory.read_events(number, name));
-    new.fill(state, (files, manifest.files().map(|name| name.n_bytes).sum()), progress)?;
+    new.fill(state, rows, (files, sizes.sum()), progress)?;
     Ok((manifest.time_ms, manifest.summary.clone()))
 }

@@ -79,6 +79,8 @@ fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
         ("/v1/scheduled/{id}", UpToDateNode, delete(scheduled::cancel)),
         ("/v1/backup/state", UpToDateNode, get(backup::state)),
         ("/v1/backup/events", UpToDateNode, get(backup::events)),
+        ("/v1/backup/rows", UpToDateNode, get(backup::rows)),
+        ("/v1/backup/entries", UpToDateNode, get(backup::entries)),
         ("/v1/problems/{code}", AnyNode, get(probes::problem)),
         ("/v1/openapi.json", AnyNode, get(openapi::document)),
         ("/ui", AnyNode, get(ui::redirect)),

@@ -49,6 +49,11 @@ impl PageFile {
         self.file.sync()
     }
 
+    /// As [`File::drop_cache`].
+    pub fn drop_cache(&self) {
+        self.file.drop_cache();
+    }
+
     pub fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let write = |bytes: &[u8], at| self.file.write_at(&mut [IoSlice::new(bytes)], at);
         if at < PAGE_BYTES {

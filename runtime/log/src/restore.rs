@@ -15,6 +15,7 @@ use crate::error::OpenError;
 use crate::identity::Identity;
 use crate::open::{OpenedLog, open_unmarked};
 use crate::options::LogOptions;
+use crate::reader::Reader;
 use crate::small_file;
 
 /// A data directory that is being filled.
@@ -40,6 +41,11 @@ impl Restore {
         let options = LogOptions { first_voters: vec![identity.node], ..options };
         let opened = open_unmarked(disk.clone(), options, identity)?;
         Ok(Self { disk, opened })
+    }
+
+    /// A reader of the new log.
+    pub fn reader(&self) -> Reader {
+        self.opened.log.reader()
     }
 
     /// Adds events to the archive.

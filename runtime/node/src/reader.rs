@@ -1,22 +1,25 @@
 //! Reads events from the log: new events from memory, older events from disk.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_log::{Block, Reader, TailRead};
-use tidings_replica::Replica;
+use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
 use tidings_state::TopicView;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
 use tidings_types::name::{TopicName, TopicSource};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 use crate::command_client::CommandClient;
-use crate::error::ReadError;
+use crate::error::{CallError, ReadError};
 use crate::shared::Shared;
+
+/// The size of one page of rows, or of the entries of one request, for a backup.
+const EXPORT_BYTES: usize = 4 << 20;
 
 /// An event, its place in the log, and when it was stored there.
 #[derive(Clone)]
@@ -141,6 +144,30 @@ impl EventReader {
     pub async fn export(&self, topic: TopicId, events: Range<Offset>) -> Result<Bytes, ReadError> {
         let export = move |reader: &Reader| reader.export(topic, events, ARCHIVE_FILE_BYTES);
         Ok(self.read_from_disk(topic, export).await?.bytes().clone())
+    }
+
+    /// The page of the store at `start` for a backup, as an encoded [`tidings_store::ExportedPage`].
+    pub async fn export_rows(&self, start: Bytes) -> Result<Vec<u8>, ReadError> {
+        let store = self.shared.storage().store.clone();
+        self.export_with(move || store.export(start, EXPORT_BYTES).map(|page| page.encode())).await
+    }
+
+    /// The first of these applied entries for a backup, as an encoded [`EntriesExport`].
+    pub async fn export_entries(
+        &self,
+        indexes: RangeInclusive<LogIndex>,
+    ) -> Result<Vec<u8>, ReadError> {
+        let reader = self.shared.storage().reader.clone();
+        let read = move || EntriesExport::read(&reader, indexes, EXPORT_BYTES);
+        self.export_with(|| read().map(|entries| entries.encode())).await
+    }
+
+    async fn export_with<E: ToString + Send + 'static>(
+        &self,
+        read: impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static,
+    ) -> Result<Vec<u8>, ReadError> {
+        let result = self.shared.core.spawn_blocking(read).await.map_err(|_| CallError::Stopped)?;
+        result.map_err(|error| ReadError::Log { reason: error.to_string() })
     }
 
     /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.

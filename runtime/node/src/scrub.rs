@@ -1,8 +1,10 @@
 //! Checks the files of a node in the background, slowly, so that damage is known before anybody needs the data.
 
 use std::io;
+use std::sync::PoisonError;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tidings_log::{Reader, Scrubber};
 use tidings_types::id::TopicId;
 use tidings_types::limits::SCRUB_BYTES_PER_SECOND;
@@ -15,6 +17,9 @@ use crate::handle::NodeHandle;
 
 /// How often the node looks for missing files, and whether a pass is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The rows that one step reads. A flush waits for the step.
+const STORE_STEP_BYTES: u64 = 4 << 20;
 
 /// Begins a pass over all files whenever the last pass is `interval` ago. It ends with the node's threads.
 pub(crate) async fn scrub(node: NodeHandle, interval: Duration) {
@@ -54,6 +59,9 @@ async fn run_due_pass(node: &NodeHandle, reader: Reader, interval: Duration) -> 
         io::Result::Ok(scrubber)
     };
     let mut scrubber = node.core().spawn_blocking(open).await??;
+    if scrubber.is_running() {
+        scrub_store(node).await?;
+    }
     while scrubber.is_running() {
         let wall_ms = node.wall_ms();
         let step = move || scrubber.step(wall_ms).map(|n_bytes| (scrubber, n_bytes));
@@ -67,4 +75,28 @@ async fn run_due_pass(node: &NodeHandle, reader: Reader, interval: Duration) -> 
     let finished_s = scrubber.finished_ms().unwrap_or_default() / 1_000;
     node.shared.metrics.scrubbed_at.set(i64::try_from(finished_s).unwrap_or(i64::MAX));
     Ok(())
+}
+
+/// Reads the rows of the store up to the first damage. After a restart it begins again.
+async fn scrub_store(node: &NodeHandle) -> io::Result<()> {
+    let mut start = Bytes::new();
+    loop {
+        let store = node.store();
+        match node
+            .core()
+            .spawn_blocking(move || store.scrub(start, STORE_STEP_BYTES as usize))
+            .await?
+        {
+            Ok(Some(next)) => start = next,
+            Ok(None) => return Ok(()),
+            // The log remembers a page that cannot be read.
+            Err(_) if node.shared.storage().reader.is_damaged() => return Ok(()),
+            Err(error) => {
+                let last_error = node.shared.store_error.lock();
+                *last_error.unwrap_or_else(PoisonError::into_inner) = Some(error.to_string());
+                return Ok(());
+            }
+        }
+        sleep(Duration::from_millis(1_000 * STORE_STEP_BYTES / SCRUB_BYTES_PER_SECOND)).await;
+    }
 }

@@ -79,7 +79,7 @@ pub(crate) struct Shared {
     pub(crate) checkpoint_error: Mutex<Option<String>>,
     /// Why the last change of the archive has failed.
     pub(crate) archive_error: Mutex<Option<String>>,
-    /// Why the last write to the store has failed.
+    /// Why the last write to the store, or the last check of its file, has failed.
     pub(crate) store_error: Mutex<Option<String>>,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,

@@ -10,6 +10,7 @@ use tidings_store::Store;
 use tidings_types::effect::Effect;
 use tidings_types::layout::entry::stored_ms;
 use tidings_types::offset::{LogIndex, Term};
+use tidings_types::store::StoreWrite;
 
 use crate::interface::Damage;
 
@@ -61,11 +62,7 @@ impl Applier {
                 _ => {}
             }
         }
-        let writes = effects.iter().filter_map(|effect| match effect {
-            Effect::Write(write) => Some(write),
-            _ => None,
-        });
-        self.store.apply((index, term), writes);
+        self.store.apply((index, term), effects.iter().filter_map(as_write));
         if has_changed {
             self.changed = index;
         }
@@ -95,5 +92,12 @@ impl Applier {
     /// The last entry that makes a new checkpoint useful.
     pub(crate) const fn changed(&self) -> LogIndex {
         self.changed
+    }
+}
+
+pub(crate) const fn as_write(effect: &Effect) -> Option<&StoreWrite> {
+    match effect {
+        Effect::Write(write) => Some(write),
+        _ => None,
     }
 }

@@ -70,6 +70,14 @@ impl DiskTask {
             Self::ReadEvents { topic, events, max_bytes } => {
                 (Input::EventsRead(reader.export(topic, events, max_bytes).ok()), None)
             }
+            Self::ExportRows { start, max_bytes } => {
+                let page = store.export(start, max_bytes).ok();
+                (Input::RowsExported(page.map(|page| page.encode().into())), None)
+            }
+            Self::ImportRows { needed, page } => match store.import(needed, page.as_ref()) {
+                Ok(next) => (Input::RowsImported { needed, next }, Some(Written::Store(Ok(())))),
+                Err(error) => (Input::ImportFailed, Some(Written::Store(Err(error)))),
+            },
         }
     }
 }

@@ -91,6 +91,11 @@ impl FlushSchedule {
         }
     }
 
+    /// Whether the last flush has failed, and is not being repeated yet.
+    pub(crate) const fn has_failed(&self) -> bool {
+        matches!(self.phase, Phase::Failed { .. })
+    }
+
     pub(crate) const fn flushed(&mut self) {
         self.phase = Phase::Idle;
     }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use thiserror::Error;
 use tidings_log::{ArchiveFile, Block, Checkpoint, Entry, Persisted, WriteJob};
 use tidings_state::StateMachine;
+use tidings_store::ExportedPage;
 use tidings_types::effect::{CommandReply, Effect, GroupSnapshot, Refused};
 use tidings_types::id::{NodeId, Token, TopicId};
 use tidings_types::layout::entry::SectionKind;
@@ -85,6 +86,16 @@ pub enum Input {
     EventsRead(Option<ArchiveFile>),
     /// [`DiskTask::StoreEvents`] has ended.
     EventsStored { is_ok: bool },
+    /// The result of [`DiskTask::ExportRows`]: an encoded page. `None` if the rows cannot be read.
+    RowsExported(Option<Bytes>),
+    /// [`DiskTask::ImportRows`] has succeeded.
+    RowsImported {
+        needed: LogIndex,
+        /// The start of the next page, if the store needs one.
+        next: Option<Bytes>,
+    },
+    /// [`DiskTask::ImportRows`] has failed. The leader sends the snapshot again.
+    ImportFailed,
     /// Transfers leadership to another voter, before this node stops. Proposals are refused
     /// meanwhile. [`Output::RoleChanged`] reports the success. After one election timeout the
     /// transfer is given up.
@@ -199,6 +210,12 @@ pub enum DiskTask {
     /// Add events of a snapshot with [`tidings_log::Archive::store`]. Reply with [`Input::EventsStored`]. One
     /// at a time.
     StoreEvents { blocks: Vec<Block> },
+    /// Read rows for a snapshot with [`tidings_store::Store::export`]. They return as [`Input::RowsExported`].
+    /// One read at a time.
+    ExportRows { start: Bytes, max_bytes: usize },
+    /// Add rows of a snapshot with [`tidings_store::Store::import`]. Reply with [`Input::RowsImported`] or
+    /// [`Input::ImportFailed`]. One at a time.
+    ImportRows { needed: LogIndex, page: Option<ExportedPage> },
 }
 
 /// Why a proposal was refused before it reached the log.

@@ -53,6 +53,8 @@ mod snapshot_sender;
 
 mod event_fetch;
 
+mod row_fetch;
+
 mod snapshot_receiver;
 
 mod snapshot_transfers;
@@ -89,5 +91,5 @@ pub use new_cluster::{apply_whole_log, first_checkpoint};
 pub use open::{OpenError, RecoveredLog};
 pub use options::{ReplicaOptions, TimeoutProfile};
 pub use replica::Replica;
-pub use state_export::StateExport;
+pub use state_export::{EntriesExport, StateExport};
 pub use status::{CommitMark, ReplicaStatus, Role};

@@ -4,39 +4,55 @@ use std::collections::BTreeSet;
 
 use tidings_log::{Checkpoint, HardState};
 use tidings_state::StateMachine;
-use tidings_store::Store;
+use tidings_store::{Store, StoreError, WriteBatch};
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::offset::{LogIndex, Term};
 
+use crate::apply::as_write;
 use crate::history::History;
 use crate::membership;
 use crate::open::{OpenError, RecoveredLog, open};
 use crate::storage::ConsensusState;
 
 /// Applies all entries of a log, committed or not: a follower learns late that an entry was committed. Afterwards
-/// the readers of the log find all events of the state.
+/// the readers of the log find all events of the state, and the store has its rows. No file is changed.
 ///
 /// # Errors
-/// If the entries cannot be read or are inconsistent.
-pub fn apply_whole_log(node: NodeId, recovered: RecoveredLog) -> Result<StateMachine, OpenError> {
+/// If the entries cannot be read or are inconsistent, or if the store has rows of later entries.
+pub fn apply_whole_log(
+    node: NodeId,
+    recovered: RecoveredLog,
+) -> Result<(StateMachine, Store), OpenError> {
     let hard_state = HardState { commit: recovered.log.last_index(), ..recovered.hard_state };
-    let store = Store::open(recovered.log.reader())?;
+    let store = Store::open_read_only(recovered.log.reader())?;
     let (_, applier) = open(node, RecoveredLog { hard_state, ..recovered }, &store)?;
-    Ok(applier.state().clone())
+    let (applied, (newest, _)) = (applier.state().applied(), store.newest());
+    if applied < newest {
+        return Err(StoreError::CatchingUp { applied, newest }.into());
+    }
+    Ok((applier.state().clone(), store))
 }
 
 /// The checkpoint from which a lone node continues with the state of another cluster; see
-/// [`StateMachine::for_new_cluster`].
-pub fn first_checkpoint(state: StateMachine, cluster: ClusterId, node: NodeId) -> Checkpoint {
-    let (index, term) = (state.applied(), Term::new(1));
+/// [`StateMachine::for_new_cluster`]. The store has the rows of that state, and loses the rows of the
+/// groups that the new cluster does not keep.
+///
+/// # Errors
+/// If the store cannot be written.
+pub fn first_checkpoint(
+    (state, store): (StateMachine, &Store),
+    cluster: ClusterId,
+    node: NodeId,
+) -> Result<Checkpoint, StoreError> {
+    let (index, term, mut effects) = (state.applied(), Term::new(1), Vec::new());
+    let state = state.for_new_cluster(&mut effects).encode();
+    let mut removals = WriteBatch::default();
+    effects.iter().filter_map(as_write).for_each(|write| removals.push(write));
+    if LogIndex::ZERO < store.flushed() {
+        store.load(removals, index)?;
+    }
     let members = (&membership::of_voters(&[node]), &BTreeSet::new());
     let history = History::starting_at((index, term), cluster);
-    let consensus = ConsensusState::encode(members, (&history, index), LogIndex::ZERO);
-    Checkpoint {
-        index,
-        term,
-        consensus,
-        state: state.for_new_cluster().encode(),
-        local: Vec::new(),
-    }
+    let consensus = ConsensusState::encode(members, (&history, index), store.flushed());
+    Ok(Checkpoint { index, term, consensus, state, local: Vec::new() })
 }

@@ -46,7 +46,7 @@ use crate::ready::Consensus;
 use crate::recovery_wire;
 use crate::snapshot_receiver::SnapshotContents;
 use crate::snapshot_transfers::SnapshotTransfers;
-use crate::snapshot_wire;
+use crate::snapshot_wire::{self, SnapshotPayload};
 use crate::status::{CommitMark, ReplicaStatus, Role};
 use crate::wire;
 
@@ -175,10 +175,22 @@ impl Replica {
             Input::SnapshotFailed { index } => self.snapshots.write_failed(index),
             Input::ArchiveUpdated { through, is_ok: true } => self.archive.updated(through),
             Input::ArchiveUpdated { is_ok: false, .. } => self.archive.failed(now.mono),
-            Input::EventsRead(file) => self.snapshots.events_read(file, &mut self.consensus, out),
-            Input::EventsStored { is_ok } => {
-                self.snapshots.events_stored(is_ok, &self.consensus, out)
+            Input::EventsRead(file) => {
+                let answer = file.map(|file| SnapshotPayload::Events(file.bytes().clone()));
+                self.snapshots.answer_read(answer, &mut self.consensus, out);
             }
+            Input::RowsExported(page) => {
+                self.snapshots.answer_read(
+                    page.map(SnapshotPayload::Rows),
+                    &mut self.consensus,
+                    out,
+                );
+            }
+            Input::EventsStored { is_ok } => self.snapshots.stored(is_ok, &self.consensus, out),
+            Input::RowsImported { needed, next } => {
+                self.snapshots.rows_imported((needed, next), &self.consensus, out);
+            }
+            Input::ImportFailed => self.snapshots.stored(false, &self.consensus, out),
             Input::TransferLeadership { to } => self.consensus.transfer(to),
             Input::RecoverWithout(nodes) => self.consensus.recover_without(&nodes),
         }
@@ -306,7 +318,7 @@ impl Replica {
         self.ticked_at = Some(now.mono);
         self.consensus.tick(out);
         if self.is_leader {
-            self.consensus.hand_over_from_bad_disk();
+            self.consensus.hand_over_from_bad_disk(self.flushes.has_failed());
         }
         self.snapshots.tick(&mut self.consensus, out);
         // No Trim entry moves this start: it follows the events that become due.

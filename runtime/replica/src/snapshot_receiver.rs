@@ -1,11 +1,11 @@
 //! Snapshot receiver: collects the parts of a snapshot, validates it, and installs it.
 //!
 //! ```text
-//!   parts in order ─▶ validated ─▶ events fetched ─▶ WriteSnapshot ─▶ accepted by raft-rs ─▶ Reset
+//!   parts in order ─▶ validated ─▶ events, rows fetched ─▶ WriteSnapshot ─▶ accepted by raft-rs ─▶ Reset
 //! ```
 //!
-//! Before raft-rs has accepted the snapshot, the replica only adds to its archive. Until then a crash,
-//! another leader or a damaged part only costs time.
+//! Before raft-rs has accepted the snapshot, the replica only adds to its archive, and gives its store
+//! newer rows. Until then a crash, another leader or a damaged part only costs time.
 
 use bytes::Bytes;
 use raft::eraftpb::ConfState;
@@ -15,6 +15,7 @@ use tidings_types::offset::{LogIndex, Term};
 
 use crate::event_fetch::EventFetch;
 use crate::membership;
+use crate::row_fetch::RowFetch;
 use crate::storage::ConsensusState;
 
 /// A snapshot that is being received.
@@ -29,9 +30,15 @@ pub(crate) struct SnapshotReceiver {
 
 enum Phase {
     Collecting(Vec<u8>),
-    Fetching(SnapshotContents, Box<(Checkpoint, EventFetch)>),
+    Fetching(SnapshotContents, Box<(Checkpoint, Fetch)>),
     Installing(SnapshotContents),
     Installed(SnapshotContents, u64),
+}
+
+/// The data that must be durable before a snapshot is written.
+pub(crate) struct Fetch {
+    pub(crate) events: EventFetch,
+    pub(crate) rows: RowFetch,
 }
 
 /// The decoded parts of a snapshot.
@@ -77,7 +84,8 @@ impl SnapshotReceiver {
             return Ok(());
         }
         let (contents, checkpoint) = validate(self.position, &std::mem::take(bytes))?;
-        let fetch = EventFetch::new(&contents.state);
+        let rows = RowFetch::new(contents.consensus.last_write);
+        let fetch = Fetch { events: EventFetch::new(&contents.state), rows };
         self.phase = Phase::Fetching(contents, Box::new((checkpoint, fetch)));
         Ok(())
     }
@@ -87,15 +95,15 @@ impl SnapshotReceiver {
         self.total
     }
 
-    /// `None` unless the events of the snapshot are being fetched.
-    pub(crate) fn fetch(&mut self) -> Option<&mut EventFetch> {
+    /// `None` unless the events or rows of the snapshot are being fetched.
+    pub(crate) fn fetch(&mut self) -> Option<&mut Fetch> {
         match &mut self.phase {
             Phase::Fetching(_, pending) => Some(&mut pending.1),
             Phase::Collecting(_) | Phase::Installing(_) | Phase::Installed(..) => None,
         }
     }
 
-    /// The archive has all events. Returns the checkpoint, which must be written now.
+    /// The archive has all events, and the store all rows. Returns the checkpoint, which must be written now.
     pub(crate) fn fetched(&mut self) -> Option<Checkpoint> {
         let (phase, checkpoint) =
             match std::mem::replace(&mut self.phase, Phase::Collecting(Vec::new())) {
@@ -154,6 +162,9 @@ fn validate(
         return Err("its state belongs to another entry".to_owned());
     }
     let consensus = ConsensusState::decode(&sent).map_err(|error| error.to_string())?;
+    if sent.index < consensus.last_write {
+        return Err("it needs rows of a later entry".to_owned());
+    }
     if consensus.conf != ConfState::default() && !membership::is_valid(&consensus.conf) {
         return Err("its membership is invalid".to_owned());
     }

@@ -1,4 +1,4 @@
-//! Snapshot sender: sends one checkpoint file to one follower, and then the events that it requests.
+//! Snapshot sender: sends one checkpoint file to one follower, and then the events and rows that it requests.
 //!
 //! ```text
 //!   raft-rs needs a snapshot ─▶ read a part ─▶ send it ─▶ … ─▶ installed, or failed
@@ -10,23 +10,20 @@
 //! nothing else. Until the transfer ends raft-rs sends the follower nothing else, so it must learn
 //! of every failure.
 
-use std::ops::Range;
-
 use bytes::Bytes;
-use tidings_types::id::TopicId;
-use tidings_types::offset::{LogIndex, Offset, Term};
+use tidings_types::offset::{LogIndex, Term};
 
-use crate::snapshot_wire::{PART_BYTES_MAX, SNAPSHOT_BYTES_MAX};
+use crate::snapshot_wire::{PART_BYTES_MAX, SNAPSHOT_BYTES_MAX, Wanted};
 
 /// Maximum number of parts in flight.
 const PARTS_MAX: u64 = 4;
 /// Ticks without progress after which the parts in flight count as lost.
 const RESEND_TICKS: u32 = 4;
-/// Ticks after which a repeated request for events is answered again. The first answer may be on a slow network.
+/// Ticks after which a repeated request is answered again. The first answer may be on a slow network.
 const ANSWER_AGAIN_TICKS: u32 = 12;
 /// Ticks without a reply after which the transfer has failed.
 const SILENCE_TICKS: u32 = 20;
-/// Ticks that a follower may take to write events, or the complete snapshot.
+/// Ticks that a follower may take to write events or rows, or the complete snapshot.
 const INSTALL_TICKS: u32 = 1_200;
 
 /// A transfer to one follower.
@@ -42,8 +39,8 @@ pub(crate) struct SnapshotSender {
     next: u64,
     /// The follower has everything before this.
     received: u64,
-    /// The latest request for events, and whether it is waiting for its answer.
-    request: Option<((TopicId, Range<Offset>), bool)>,
+    /// The latest request, and whether it is waiting for its answer.
+    request: Option<(Wanted, bool)>,
     answered_ticks: u32,
     silent_ticks: u32,
     stalled_ticks: u32,
@@ -122,22 +119,22 @@ impl SnapshotSender {
         self.stalled_ticks = 0;
     }
 
-    /// The follower needs the first of these events.
-    pub(crate) fn requested(&mut self, events: (TopicId, Range<Offset>)) {
+    /// The follower needs events or rows.
+    pub(crate) fn requested(&mut self, wanted: Wanted) {
         self.silent_ticks = 0;
-        if self.request.as_ref().is_none_or(|(latest, _)| *latest != events) {
+        if self.request.as_ref().is_none_or(|(latest, _)| *latest != wanted) {
             (self.stalled_ticks, self.waiting_ticks) = (0, 0);
         } else if self.answered_ticks < ANSWER_AGAIN_TICKS {
             return;
         }
-        self.request = Some((events, true));
+        self.request = Some((wanted, true));
     }
 
     /// Takes the request that waits for its answer.
-    pub(crate) fn take_request(&mut self) -> Option<(TopicId, Range<Offset>)> {
-        let (events, is_waiting) = self.request.as_mut().filter(|(_, is_waiting)| *is_waiting)?;
+    pub(crate) fn take_request(&mut self) -> Option<Wanted> {
+        let (wanted, is_waiting) = self.request.as_mut().filter(|(_, is_waiting)| *is_waiting)?;
         (*is_waiting, self.answered_ticks) = (false, 0);
-        Some(events.clone())
+        Some(wanted.clone())
     }
 
     pub(crate) const fn total(&self) -> Option<u64> {

@@ -9,16 +9,19 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use tidings_log::ArchiveFile;
 use tidings_state::StateMachine;
+use tidings_store::ExportedPage;
 use tidings_types::id::NodeId;
 use tidings_types::offset::{LogIndex, Offset};
 
-use crate::event_fetch::{EventFetch, FetchStep};
+use crate::event_fetch::FetchStep;
 use crate::interface::{Damage, DiskTask, Output};
 use crate::ready::Consensus;
-use crate::snapshot_receiver::{SnapshotContents, SnapshotReceiver};
+use crate::row_fetch::RowStep;
+use crate::snapshot_receiver::{Fetch, SnapshotContents, SnapshotReceiver};
 use crate::snapshot_sender::{SenderTick, SnapshotSender};
 use crate::snapshot_wire::{
-    self, EVENTS_BYTES_MAX, PART_BYTES_MAX, SnapshotMessage, SnapshotPayload,
+    self, EVENTS_BYTES_MAX, PART_BYTES_MAX, ROWS_BYTES_MAX, SnapshotMessage, SnapshotPayload,
+    Wanted,
 };
 use crate::wire;
 
@@ -26,10 +29,10 @@ use crate::wire;
 #[derive(Default)]
 pub(crate) struct SnapshotTransfers {
     sender: Option<SnapshotSender>,
-    /// A part or events are being read. They may belong to a transfer that was given up.
+    /// A part, events or rows are being read. They may belong to a transfer that was given up.
     is_reading: bool,
     receiver: Option<SnapshotReceiver>,
-    /// Received events are being stored. They may belong to a transfer that was given up.
+    /// Received events or rows are being stored. They may belong to a transfer that was given up.
     is_storing: bool,
     /// The peer and the snapshot of each failure that was logged. A transfer that fails is repeated
     /// ten times a second.
@@ -55,7 +58,7 @@ impl SnapshotTransfers {
     }
 
     /// Starts a transfer that raft-rs needs, drops a transfer that it no longer needs, and requests
-    /// the next part or events. `state` is the applied state of this replica.
+    /// the next part, events or rows. `state` is the applied state of this replica.
     pub(crate) fn settle(
         &mut self,
         state: &StateMachine,
@@ -74,43 +77,39 @@ impl SnapshotTransfers {
         if self.is_reading {
             return;
         }
-        let task = if let Some((topic, events)) = sender.take_request() {
-            let start = state.retained_start(topic).unwrap_or(Offset::new(u64::MAX));
-            if events.start < start {
-                return out.push(to_follower(
-                    consensus,
-                    sender,
-                    0,
-                    SnapshotPayload::Trimmed { topic, start },
-                ));
+        let task = match (sender.take_request(), sender.next_read()) {
+            (Some(Wanted::Events { topic, events }), _) => {
+                let start = state.retained_start(topic).unwrap_or(Offset::new(u64::MAX));
+                if events.start < start {
+                    let trimmed = SnapshotPayload::Trimmed { topic, start };
+                    return out.push(to_follower(consensus, sender, 0, trimmed));
+                }
+                DiskTask::ReadEvents { topic, events, max_bytes: EVENTS_BYTES_MAX }
             }
-            DiskTask::ReadEvents { topic, events, max_bytes: EVENTS_BYTES_MAX }
-        } else if let Some(at) = sender.next_read() {
-            DiskTask::ReadCheckpoint { index: sender.position.0, at, max_bytes: PART_BYTES_MAX }
-        } else {
-            return;
+            (Some(Wanted::Rows { start }), _) => {
+                DiskTask::ExportRows { start, max_bytes: ROWS_BYTES_MAX }
+            }
+            (None, Some(at)) => {
+                DiskTask::ReadCheckpoint { index: sender.position.0, at, max_bytes: PART_BYTES_MAX }
+            }
+            (None, None) => return,
         };
         self.is_reading = true;
         out.push(Output::Run(task));
     }
 
-    /// Requested events were read, or cannot be read.
-    pub(crate) fn events_read(
+    /// Requested events or rows were read, or cannot be read.
+    pub(crate) fn answer_read(
         &mut self,
-        file: Option<ArchiveFile>,
+        answer: Option<SnapshotPayload>,
         consensus: &mut Consensus,
         out: &mut Vec<Output>,
     ) {
         self.is_reading = false;
         let Some(sender) = &self.sender else { return };
-        match file {
-            Some(file) => out.push(to_follower(
-                consensus,
-                sender,
-                0,
-                SnapshotPayload::Events(file.bytes().clone()),
-            )),
-            None => self.fail(consensus, "its events cannot be read"),
+        match answer {
+            Some(answer) => out.push(to_follower(consensus, sender, 0, answer)),
+            None => self.fail(consensus, "its events or rows cannot be read"),
         }
     }
 
@@ -172,11 +171,25 @@ impl SnapshotTransfers {
                 return self.receive_part(&message, total, bytes, consensus, out);
             }
             (&SnapshotPayload::Trimmed { topic, start }, _) => {
-                self.receive_answer(&message, |fetch| fetch.trimmed(topic, start), consensus, out);
+                self.receive_answer(
+                    &message,
+                    |fetch| fetch.events.trimmed(topic, start),
+                    consensus,
+                    out,
+                );
             }
             (SnapshotPayload::Events(file), _) => match ArchiveFile::parse(file.clone()) {
-                Ok((_, blocks)) => {
-                    self.receive_answer(&message, |fetch| fetch.received(blocks), consensus, out)
+                Ok((_, blocks)) => self.receive_answer(
+                    &message,
+                    |fetch| fetch.events.received(blocks),
+                    consensus,
+                    out,
+                ),
+                Err(malformed) => tracing::warn!(%from, %malformed, "invalid message dropped"),
+            },
+            (SnapshotPayload::Rows(page), _) => match ExportedPage::decode(page.clone()) {
+                Ok(page) => {
+                    self.receive_answer(&message, |fetch| fetch.rows.received(page), consensus, out)
                 }
                 Err(malformed) => tracing::warn!(%from, %malformed, "invalid message dropped"),
             },
@@ -187,8 +200,8 @@ impl SnapshotTransfers {
                 sender.received(message.at);
                 consensus.snapshot_received(sender.to, message.at);
             }
-            (SnapshotPayload::Request { topic, events }, Some(sender)) => {
-                sender.requested((*topic, events.clone()));
+            (SnapshotPayload::Request(wanted), Some(sender)) => {
+                sender.requested(wanted.clone());
                 consensus.snapshot_received(sender.to, message.at);
             }
             (_, None) => {}
@@ -200,7 +213,7 @@ impl SnapshotTransfers {
     fn receive_answer(
         &mut self,
         message: &SnapshotMessage,
-        take: impl FnOnce(&mut EventFetch) -> bool,
+        take: impl FnOnce(&mut Fetch) -> bool,
         consensus: &Consensus,
         out: &mut Vec<Output>,
     ) {
@@ -214,42 +227,55 @@ impl SnapshotTransfers {
         }
     }
 
-    /// Received events are in the archive. Otherwise the leader sends the snapshot again.
-    pub(crate) fn events_stored(
-        &mut self,
-        is_ok: bool,
-        consensus: &Consensus,
-        out: &mut Vec<Output>,
-    ) {
+    /// Received events or rows are durable. Otherwise the leader sends the snapshot again.
+    pub(crate) fn stored(&mut self, is_ok: bool, consensus: &Consensus, out: &mut Vec<Output>) {
         self.is_storing = false;
         self.receiver.take_if(|receiver| !is_ok && receiver.fetch().is_some());
         self.fetch(consensus, out);
     }
 
-    /// Requests or stores the next events of the snapshot, or writes the snapshot after its last event.
+    /// The store has taken a page, and needs the page at `next`.
+    pub(crate) fn rows_imported(
+        &mut self,
+        (needed, next): (LogIndex, Option<Bytes>),
+        consensus: &Consensus,
+        out: &mut Vec<Output>,
+    ) {
+        if let Some(fetch) = self.receiver.as_mut().and_then(SnapshotReceiver::fetch) {
+            fetch.rows.imported(needed, next);
+        }
+        self.stored(true, consensus, out);
+    }
+
+    /// Requests or stores the next events of the snapshot, then the next rows, and finally writes the snapshot.
     fn fetch(&mut self, consensus: &Consensus, out: &mut Vec<Output>) {
         let Some(receiver) = self.receiver.as_mut().filter(|_| !self.is_storing) else { return };
         let ((leader, term), position, total) =
             (receiver.leader, receiver.position, receiver.total());
-        let Some(fetch) = receiver.fetch() else { return };
-        match fetch.next_step(&consensus.log().reader().archive()) {
+        let Some(Fetch { events, rows }) = receiver.fetch() else { return };
+        let at = total + events.n_received_bytes() + rows.n_received_bytes();
+        let request = |wanted| {
+            let (from, to, payload) =
+                (consensus.node(), wire::node(leader), SnapshotPayload::Request(wanted));
+            let request = SnapshotMessage { from, to, term, position, at, payload };
+            Output::Send { to, bytes: snapshot_wire::encode(&request) }
+        };
+        let task = match events.next_step(&consensus.log().reader().archive()) {
             Some(FetchStep::Request(topic, events)) => {
-                let (from, to, at) =
-                    (consensus.node(), wire::node(leader), total + fetch.n_received_bytes());
-                let payload = SnapshotPayload::Request { topic, events };
-                let request = SnapshotMessage { from, to, term, position, at, payload };
-                out.push(Output::Send { to, bytes: snapshot_wire::encode(&request) });
+                return out.push(request(Wanted::Events { topic, events }));
             }
-            Some(FetchStep::Store(blocks)) => {
-                self.is_storing = true;
-                out.push(Output::Run(DiskTask::StoreEvents { blocks }));
-            }
-            None => out.extend(
-                receiver
-                    .fetched()
-                    .map(|checkpoint| Output::Run(DiskTask::WriteSnapshot { checkpoint })),
-            ),
-        }
+            Some(FetchStep::Store(blocks)) => DiskTask::StoreEvents { blocks },
+            None => match rows.next_step() {
+                Some(RowStep::Request(start)) => return out.push(request(Wanted::Rows { start })),
+                Some(RowStep::Store(task)) => task,
+                None => {
+                    let write = |checkpoint| Output::Run(DiskTask::WriteSnapshot { checkpoint });
+                    return out.extend(receiver.fetched().map(write));
+                }
+            },
+        };
+        self.is_storing = true;
+        out.push(Output::Run(task));
     }
 
     fn receive_part(

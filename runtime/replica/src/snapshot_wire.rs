@@ -1,4 +1,4 @@
-//! Snapshot messages: parts of a snapshot, its retained events, and the replies of the follower.
+//! Snapshot messages: parts of a snapshot, its retained events, the rows of the store, and the replies of the follower.
 //!
 //! ```text
 //!    0 version u8   1 kind u8   2 flags u8   3 0 u8   4 from u32   8 to u32   12 shard u32
@@ -7,10 +7,13 @@
 //!      a request:  topic u32 · first offset u64 · end offset u64
 //!      trimmed:    topic u32 · start u64
 //!      events:     an archive file
+//!      a request for rows:  the start of a page
+//!      rows:       a page
 //! ```
 //!
 //! A snapshot is a checkpoint file of the leader. Its own digest covers all of it, so the parts
-//! have no digest. The follower then requests the events that the checkpoint retains.
+//! have no digest. The follower then requests the events that the checkpoint retains, and the
+//! rows of the store.
 
 use std::ops::Range;
 
@@ -26,6 +29,8 @@ use crate::wire::{COUNT_MAX, FLAG_VOTER, SHARD, VERSION};
 pub(crate) const PART_BYTES_MAX: usize = if cfg!(test) { 1024 } else { 256 * 1024 };
 /// Bytes of events in one message, unless a single section is larger.
 pub(crate) const EVENTS_BYTES_MAX: usize = if cfg!(test) { 32 * 1024 } else { 1024 * 1024 };
+/// Bytes of rows in one message, besides its last row.
+pub(crate) const ROWS_BYTES_MAX: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 /// Maximum size of the file: the state, the membership and the local part of the leader.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = CHECKPOINT_BYTES_MAX as u64 + 32 * 1024 * 1024;
 
@@ -35,6 +40,8 @@ const REFUSED: u8 = 12;
 const REQUEST: u8 = 13;
 const TRIMMED: u8 = 14;
 const EVENTS: u8 = 15;
+const ROWS_REQUEST: u8 = 16;
+const ROWS: u8 = 17;
 const HEADER_BYTES: usize = 48;
 
 /// A message about a snapshot.
@@ -67,17 +74,28 @@ pub(crate) enum SnapshotPayload {
     Received,
     /// From the follower: the snapshot is invalid.
     Refused,
-    /// From the follower: it has the whole file, and needs the first of these events.
-    Request { topic: TopicId, events: Range<Offset> },
+    /// From the follower: it has the whole file, and needs events or rows.
+    Request(Wanted),
     /// From the leader: a committed entry has trimmed the topic's events before `start`.
     Trimmed { topic: TopicId, start: Offset },
     /// From the leader: an archive file with requested events.
     Events(Bytes),
+    /// From the leader: an encoded page with requested rows.
+    Rows(Bytes),
+}
+
+/// The data that a follower requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    /// The first of these events.
+    Events { topic: TopicId, events: Range<Offset> },
+    /// The page of the store that starts at this key.
+    Rows { start: Bytes },
 }
 
 /// Whether this is a snapshot message, valid or not.
 pub(crate) fn is_snapshot_message(bytes: &[u8]) -> bool {
-    bytes.get(1).is_some_and(|kind| (PART..=EVENTS).contains(kind))
+    bytes.get(1).is_some_and(|kind| (PART..=ROWS).contains(kind))
 }
 
 pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
@@ -86,9 +104,11 @@ pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
         SnapshotPayload::Part { .. } => (PART, 0),
         SnapshotPayload::Received => (RECEIVED, 0),
         SnapshotPayload::Refused => (REFUSED, 0),
-        SnapshotPayload::Request { .. } => (REQUEST, 0),
+        SnapshotPayload::Request(Wanted::Events { .. }) => (REQUEST, 0),
+        SnapshotPayload::Request(Wanted::Rows { .. }) => (ROWS_REQUEST, 0),
         SnapshotPayload::Trimmed { .. } => (TRIMMED, 0),
         SnapshotPayload::Events(_) => (EVENTS, 0),
+        SnapshotPayload::Rows(_) => (ROWS, 0),
     };
     let mut bytes = BytesMut::with_capacity(HEADER_BYTES);
     bytes.put_slice(&[VERSION, kind, flags, 0]);
@@ -105,7 +125,7 @@ pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
             bytes.put_u64_le(*acked);
             bytes.put_slice(part);
         }
-        SnapshotPayload::Request { topic, events } => {
+        SnapshotPayload::Request(Wanted::Events { topic, events }) => {
             bytes.put_u32_le(topic.get());
             bytes.put_u64_le(events.start.get());
             bytes.put_u64_le(events.end.get());
@@ -114,7 +134,9 @@ pub(crate) fn encode(message: &SnapshotMessage) -> Bytes {
             bytes.put_u32_le(topic.get());
             bytes.put_u64_le(start.get());
         }
-        SnapshotPayload::Events(file) => bytes.put_slice(file),
+        SnapshotPayload::Request(Wanted::Rows { start: rest })
+        | SnapshotPayload::Events(rest)
+        | SnapshotPayload::Rows(rest) => bytes.put_slice(rest),
         SnapshotPayload::Received | SnapshotPayload::Refused => {}
     }
     bytes.freeze()
@@ -147,11 +169,13 @@ pub(crate) fn decode(bytes: Bytes) -> Result<SnapshotMessage, Malformed> {
         REFUSED => SnapshotPayload::Refused,
         REQUEST => {
             let topic = TopicId::new(reader.u32()?);
-            SnapshotPayload::Request {
-                topic,
-                events: Offset::new(reader.u64()?)..Offset::new(reader.u64()?),
-            }
+            let events = Offset::new(reader.u64()?)..Offset::new(reader.u64()?);
+            SnapshotPayload::Request(Wanted::Events { topic, events })
         }
+        ROWS_REQUEST => {
+            SnapshotPayload::Request(Wanted::Rows { start: reader.bytes(reader.n_left())? })
+        }
+        ROWS => SnapshotPayload::Rows(reader.bytes(reader.n_left())?),
         TRIMMED => SnapshotPayload::Trimmed {
             topic: TopicId::new(reader.u32()?),
             start: Offset::new(reader.u64()?),
@@ -217,11 +241,14 @@ mod tests {
             assert_eq!(decode(bytes), Ok(reply));
         }
         let (topic, start) = (TopicId::new(3), Offset::new(4));
-        let request = SnapshotPayload::Request { topic, events: start..start.next() };
+        let request =
+            SnapshotPayload::Request(Wanted::Events { topic, events: start..start.next() });
         for payload in [
             request,
             SnapshotPayload::Trimmed { topic, start },
             SnapshotPayload::Events("abc".into()),
+            SnapshotPayload::Request(Wanted::Rows { start: "abc".into() }),
+            SnapshotPayload::Rows("abc".into()),
         ] {
             let message = SnapshotMessage { payload, ..part() };
             assert!(is_snapshot_message(&encode(&message)));

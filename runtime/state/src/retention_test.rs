@@ -272,7 +272,7 @@ fn new_cluster_keeps_positions_and_forgets_processes() {
     publish(&mut state, TOPIC, 5);
     ack(&mut state, 0, 3);
     let epoch = state.group_snapshots()[0].epoch;
-    let mut state = StateMachine::decode(&state.for_new_cluster().encode()).unwrap();
+    let mut state = StateMachine::decode(&state.for_new_cluster(&mut Vec::new()).encode()).unwrap();
     let [group] = &state.group_snapshots()[..] else { panic!() };
     assert_eq!(
         (group.group, group.members.len(), group.subscriptions[0].floor.get()),

@@ -45,6 +45,10 @@ impl Backend {
         Self::with(self.0.pages.clone(), self.0.reader.clone(), Arc::clone(&self.0.sync_error))
     }
 
+    pub(crate) fn drop_cache(&self) {
+        self.0.pages.drop_cache();
+    }
+
     /// From now on, the file stays as it is.
     pub(crate) fn stop_writing(&self) {
         self.0.is_writable.store(false, Relaxed);

@@ -3,9 +3,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use tidings_types::id::GroupId;
 use tidings_types::store::{KeyRange, Table};
 
-const PREFIX_BYTES: usize = Table::State(tidings_types::id::GroupId::new(0)).prefix().len();
+pub(crate) const PREFIX_BYTES: usize = Table::State(GroupId::new(0)).prefix().len();
+
+/// Follows the keys of all tables.
+pub(crate) const END: Bytes = Bytes::from_static(&[u8::MAX]);
 
 /// The key with its prefix, in memory of its own.
 pub(crate) fn full(table: Table, key: &[u8]) -> Bytes {

@@ -21,18 +21,30 @@ mod range_set;
 
 mod write_batch;
 
+mod exported_page;
+
 mod backend;
 
 mod row_file;
 
 mod view;
 
+mod layers;
+
+mod files;
+
 mod store;
+
+mod reads;
+
+mod transfer;
 
 #[cfg(test)]
 mod store_test;
 
 pub use error::StoreError;
-pub use store::{Read, Store};
+pub use exported_page::ExportedPage;
+pub use reads::Read;
+pub use store::Store;
 pub use view::Page;
 pub use write_batch::WriteBatch;

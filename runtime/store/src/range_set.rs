@@ -39,7 +39,7 @@ impl RangeSet {
         self.last_from(key).is_some_and(|it| it.contains(key))
     }
 
-    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = Range<&Bytes>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Range<&Bytes>> {
         self.ends_by_start.iter().map(|(start, end)| start..end)
     }
 

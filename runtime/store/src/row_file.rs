@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use redb::{ReadOnlyTable, ReadableDatabase, TableDefinition};
+use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 use tidings_types::offset::{LogIndex, Term};
 
 use crate::backend::Backend;
@@ -30,6 +30,13 @@ pub(crate) struct Coverage {
     pub(crate) complete: LogIndex,
     /// No row comes from an entry after this entry.
     pub(crate) newest: (LogIndex, Term),
+}
+
+impl Coverage {
+    /// The coverage of a file that has pages with both coverages.
+    pub(crate) fn with(self, other: Self) -> Self {
+        Self { complete: self.complete.min(other.complete), newest: self.newest.max(other.newest) }
+    }
 }
 
 /// The rows of a file as of one commit.
@@ -83,6 +90,10 @@ impl RowFile {
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Ok(self.rows.get(key).map_err(failed)?.map(|value| Bytes::copy_from_slice(value.value())))
+    }
+
+    pub(crate) fn last_key(&self) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.rows.last().map_err(failed)?.map(|(key, _)| Bytes::copy_from_slice(key.value())))
     }
 
     pub(crate) fn range(

@@ -12,7 +12,7 @@ use tidings_types::offset::{LogIndex, Term};
 use tidings_types::seam::{Rng, SplitMix};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-use crate::{Page, Store, StoreError};
+use crate::{ExportedPage, Page, Store, StoreError};
 
 const TABLE: Table = Table::State(GroupId::new(255));
 const TABLES: [Table; 3] = [TABLE, Table::State(GroupId::new(256)), Table::Timers(GroupId::new(1))];
@@ -99,7 +99,37 @@ impl Subject {
 
     fn restart(&mut self, outcome: CrashOutcome) {
         self.disk.crash_as(outcome);
+        let n_changes = self.disk.n_changes();
+        let flushed = Store::open_read_only(self.reader.clone()).unwrap().flushed();
+        assert_eq!(self.disk.n_changes(), n_changes);
         self.store = Store::open(self.reader.clone()).unwrap();
+        assert_eq!(self.store.flushed(), flushed);
+    }
+
+    /// Imports from a leader that goes on writing, until an import fails. Returns the number of pages.
+    fn import(
+        &self,
+        leader: &mut Self,
+        needed: LogIndex,
+        rng: &mut SplitMix,
+    ) -> Result<u64, StoreError> {
+        let (mut next, mut n_pages) = (self.store.import(needed, None)?, 0);
+        while let Some(start) = next {
+            leader.apply_random(rng, 20);
+            let page = leader.store.export(start, 100).unwrap();
+            let page = ExportedPage::decode(page.encode().into()).unwrap();
+            next = self.store.import(needed, Some(&page))?;
+            n_pages += 1;
+        }
+        Ok(n_pages)
+    }
+
+    fn scrub(&self) -> Result<(), StoreError> {
+        let mut next = Some(Bytes::new());
+        while let Some(start) = next {
+            next = self.store.scrub(start, 5_000)?;
+        }
+        Ok(())
     }
 
     fn check_scan(&self, table: Table, keys: &KeyRange, (n_rows_max, bytes_max): (usize, usize)) {
@@ -279,4 +309,81 @@ fn read_succeeds_again_after_a_passing_failure() {
     subject.disk.plan(Fault::on(DiskCall::Read));
     assert!(matches!(subject.store.get(TABLE, &[key(7)]), Err(StoreError::Io { .. })));
     subject.check_all();
+}
+
+/// A follower with old rows in its file and its buffer imports from a leader that goes on writing. The power
+/// fails at each change. The follower must have its old rows or the new ones, and must not start the import again.
+#[test]
+fn import_continues_after_a_crash_at_any_change_and_converges() {
+    let mut n_pages_seen = Vec::new();
+    for n_changes in (0..).step_by(3) {
+        let (mut leader, mut follower, rng) =
+            (Subject::new(), Subject::new(), &mut SplitMix::new(5));
+        for number in 0..3 {
+            leader.apply((number..12).map(|it| put(it, vec![number as u8; 30])).collect());
+        }
+        follower.apply(leader.log[0].clone());
+        follower.flush().unwrap();
+        follower.apply(leader.log[1].clone());
+        let needed = leader.store.newest().0;
+        follower.disk.fail_after_torn(n_changes, n_changes * 97);
+        let is_complete = follower.import(&mut leader, needed, rng).is_ok();
+        if !is_complete {
+            let (bytes, names) = (Survivors::Torn, Survivors::Some);
+            follower.restart(CrashOutcome { bytes, names, seed: n_changes });
+            follower.replay(0);
+            if follower.store.flushed() < needed {
+                follower.check_all();
+            }
+            n_pages_seen.push(follower.import(&mut leader, needed, rng).unwrap());
+        }
+        let refused = follower.store.get(TABLE, &[]);
+        assert!(matches!(refused, Err(StoreError::CatchingUp { .. })), "{n_changes}");
+        (follower.log, follower.rows) = (leader.log, leader.rows);
+        follower.replay(3);
+        follower.check_all();
+        assert_eq!(follower.disk.list("store").unwrap(), ["rows.redb"]);
+        if is_complete {
+            break;
+        }
+    }
+    assert!(2 * n_pages_seen.last().unwrap() < n_pages_seen[0], "{n_pages_seen:?}");
+}
+
+/// The pages of an earlier import lack writes that the log no longer has.
+#[test]
+fn import_for_a_later_snapshot_starts_again_and_an_overtaken_import_is_removed() {
+    let (mut leader, mut follower) = (Subject::new(), Subject::new());
+    leader.apply((0..12).map(|it| put(it, vec![1; 30])).collect());
+    let page = leader.store.export(Bytes::new(), 100).unwrap();
+    let import = |needed| follower.store.import(LogIndex::new(needed), Some(&page)).unwrap();
+    assert_eq!((import(1), import(1)), (page.next(), page.next()));
+    assert_eq!(import(2), Some(Bytes::new()));
+    follower.restart(CrashOutcome::NOTHING);
+    follower.apply(leader.log[0].clone());
+    follower.flush().unwrap();
+    assert_eq!(follower.disk.list("store").unwrap(), ["rows.redb"]);
+}
+
+#[test]
+fn page_with_a_changed_row_is_refused() {
+    let mut subject = Subject::new();
+    subject.apply(vec![put(1, "value")]);
+    let mut bytes = subject.store.export(Bytes::new(), 100).unwrap().encode();
+    *bytes.last_mut().unwrap() ^= 1;
+    assert!(ExportedPage::decode(bytes.into()).is_err());
+}
+
+/// Reads are answered from the cache, and would not notice the damage before the next start.
+#[test]
+fn scrubbing_finds_damage_behind_the_cache() {
+    let mut subject = Subject::new();
+    subject.apply((0..30).map(|it| put(it, vec![it as u8; 900])).collect());
+    subject.flush().unwrap();
+    subject.check_all();
+    subject.scrub().unwrap();
+    let file = subject.disk.bytes(STORE_PATH).unwrap();
+    subject.disk.flip(STORE_PATH, 8 * file.windows(9).position(|it| it == [29; 9]).unwrap() as u64);
+    assert!(matches!(subject.scrub(), Err(StoreError::Damaged { .. })));
+    assert!(subject.reader.is_damaged());
 }

@@ -1,16 +1,26 @@
 //! Write batches: the combined result of many writes.
+//!
+//! ```text
+//!   xxh3 u64 over the rest · changes in order, each:  kind u8 · length u32 · key · length u32 · value or end
+//! ```
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
+use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::store::StoreWrite;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::key;
 use crate::range_set::RangeSet;
 
 /// The memory that a row or a range takes besides its bytes.
 const OVERHEAD_BYTES: usize = 144;
+
+const PUT: u8 = 1;
+const DELETE: u8 = 2;
+const DELETE_RANGE: u8 = 3;
 
 /// Deleted ranges, and the rows that were written or deleted after them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,7 +50,52 @@ impl WriteBatch {
         self.n_bytes
     }
 
-    pub(crate) fn set(&mut self, key: Bytes, value: Option<Bytes>) {
+    /// The rows that this batch leaves in an empty store.
+    #[must_use]
+    pub fn without_deletions(self) -> Self {
+        self.rows.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+    }
+
+    /// Equal batches have equal bytes.
+    pub fn encode(&self) -> Vec<u8> {
+        let ranges = self.deleted.iter().map(|keys| (DELETE_RANGE, keys.start, &keys.end[..]));
+        let rows = self.rows.iter().map(|(key, value)| match value {
+            Some(value) => (PUT, key, &value[..]),
+            None => (DELETE, key, &[][..]),
+        });
+        let mut changes = Vec::with_capacity(self.n_bytes);
+        for (kind, key, value) in ranges.chain(rows) {
+            changes.put_u8(kind);
+            put_bytes(&mut changes, key);
+            put_bytes(&mut changes, value);
+        }
+        [&xxh3_64(&changes).to_le_bytes()[..], &changes].concat()
+    }
+
+    /// Reads the result of [`WriteBatch::encode`]. The batch shares the memory of `bytes`.
+    pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
+        let mut reader = ByteReader::new("rows", bytes.clone());
+        if reader.u64()? != xxh3_64(bytes.split_at(size_of::<u64>()).1) {
+            return Err(reader.malformed("the checksum does not match"));
+        }
+        let mut batch = Self::default();
+        while 0 < reader.n_left() {
+            let (kind, key, value) =
+                (reader.u8()?, take_bytes(&mut reader)?, take_bytes(&mut reader)?);
+            match kind {
+                _ if key.len() < key::PREFIX_BYTES => {
+                    return Err(reader.malformed("a key has no table"));
+                }
+                PUT => batch.set(key, Some(value)),
+                DELETE => batch.set(key, None),
+                DELETE_RANGE => batch.delete_range(key..value, |_| true),
+                _ => return Err(reader.malformed("unknown kind of change")),
+            }
+        }
+        Ok(batch)
+    }
+
+    fn set(&mut self, key: Bytes, value: Option<Bytes>) {
         let key_bytes = key.len();
         self.n_bytes += row_bytes(key_bytes, value.as_ref());
         if let Some(earlier) = self.rows.insert(key, value) {
@@ -91,6 +146,25 @@ impl WriteBatch {
         }
         (copy, ranges.next().map_or(end, |range| range.start))
     }
+}
+
+/// From keys that have the prefixes of their tables, and their values.
+impl FromIterator<(Bytes, Bytes)> for WriteBatch {
+    fn from_iter<I: IntoIterator<Item = (Bytes, Bytes)>>(rows: I) -> Self {
+        let mut batch = Self::default();
+        rows.into_iter().for_each(|(key, value)| batch.set(key, Some(value)));
+        batch
+    }
+}
+
+pub(crate) fn put_bytes(target: &mut Vec<u8>, bytes: &[u8]) {
+    target.put_u32_le(u32::try_from(bytes.len()).expect("a row is no larger than its entry"));
+    target.put_slice(bytes);
+}
+
+pub(crate) fn take_bytes(reader: &mut ByteReader) -> Result<Bytes, Malformed> {
+    let n_bytes = reader.u32()?;
+    reader.bytes(n_bytes as usize)
 }
 
 fn row_bytes(key_bytes: usize, value: Option<&Bytes>) -> usize {

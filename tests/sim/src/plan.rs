@@ -82,6 +82,8 @@ pub struct Plan {
     pub(crate) clock_rates: (u64, u64),
     pub(crate) segment_bytes: u64,
     pub(crate) tail_bytes_max: usize,
+    /// The write buffer of a store is flushed at this size.
+    pub(crate) flush_bytes: usize,
     /// For each group, the nodes that run workers.
     pub(crate) serving: Vec<Vec<usize>>,
     /// When a leader deletes events.
@@ -199,6 +201,11 @@ impl Plan {
             clock_rates: rng.pick(&[(1_000, 1_000), (990, 1_010)]).unwrap_or((1_000, 1_000)),
             segment_bytes: rng.pick(&sizes).unwrap_or(96 << 10),
             tail_bytes_max: rng.pick(&[8 << 10, 64 << 10, 64 << 20]).unwrap_or(64 << 20),
+            flush_bytes: match seed % 4 {
+                0 => 512,
+                1 => 4 << 10,
+                _ => 32 << 10,
+            },
             attempts_max: rng.between(2, 5) as u32,
             later_percent: 10,
             retry_min_ms: rng.pick(&[0, 5, 50, 50]).unwrap_or(50),
@@ -260,6 +267,7 @@ impl Plan {
             clock_rates: (1_000, 1_000),
             segment_bytes: 64 << 10,
             tail_bytes_max: 64 << 10,
+            flush_bytes: 4 << 10,
             attempts_max: 3,
             later_percent: 10,
             retry_min_ms: 50,

@@ -128,6 +128,12 @@ counts! {
     archive_writes,
     /// Reads of retained events for a snapshot.
     event_fetches,
+    /// Flushes of a store.
+    flushes,
+    /// Reads of rows for a snapshot.
+    row_fetches,
+    /// Times that the rows of a replica were compared with the rows of another replica or start.
+    row_checks,
     /// Snapshots installed.
     installs,
     /// Reads of entries for lagging followers.

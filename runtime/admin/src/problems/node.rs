@@ -59,6 +59,7 @@ pub(crate) fn node_problems(
     problems.extend(repaired(name, node));
     problems.extend(checkpoint_failed(name, &node.log));
     problems.extend(archive_failed(name, &node.log));
+    problems.extend(store_failed(name, &node.log));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
     problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));
     // A peer that has halted has a problem of its own.
@@ -202,6 +203,17 @@ fn archive_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
         error: Some(log.archive_error.clone()?),
         command: "tidings node ls".to_owned(),
         ..problem(3, "archive_failed", format!("{name} cannot move events to its archive"))
+    })
+}
+
+fn store_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
+    Some(ProblemInfo {
+        detail: "Until it can, it keeps new rows in memory and writes no checkpoint. At 128 MiB it takes no more \
+                 entries. No row is lost. Free some disk space, or check the directory store in its data directory."
+            .to_owned(),
+        error: Some(log.store_error.clone()?),
+        command: "tidings node ls".to_owned(),
+        ..problem(3, "store_failed", format!("{name} cannot use the file of its store"))
     })
 }
 

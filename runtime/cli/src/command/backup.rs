@@ -1,10 +1,12 @@
 //! `tidings backup`: copies a running cluster into a directory, and lists and checks the backups there.
 
 use std::num::NonZeroUsize;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
@@ -19,7 +21,7 @@ use tidings_config::quantity::{parse_size, show_rounded_size};
 use tidings_log::RealDisk;
 use tidings_replica::CommitMark;
 use tidings_types::id::{ClusterId, TopicId};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 use tokio::runtime::Runtime;
 
 use crate::command::backup_text::{backups_in, failure, summary_text, with_bar};
@@ -31,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Copy the state and the events of a running cluster into a directory; list and check backups
 ///
 /// A backup has every event that was acknowledged before it began, with the positions of groups, dead letters,
-/// scheduled events and credentials. It copies only the events that the directory does not have yet.
+/// scheduled events, keyed state and credentials. It copies only the events that the directory does not have yet.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Args {
@@ -43,7 +45,7 @@ pub(crate) struct Args {
     /// Afterwards, remove all but this many backups
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
-    /// Copy all events again, without the files of earlier backups
+    /// Copy all events and rows again, without the files of earlier backups
     #[arg(long)]
     full: bool,
     /// Bytes per second, so that the cluster keeps its speed; 0 for no limit
@@ -228,6 +230,22 @@ impl Source for Cluster {
         let mark = since.and_then(|mark| Some((mark.index, mark.timeline?.get())));
         let query = mark.map(|(index, timeline)| format!("?index={index}&timeline={timeline}"));
         self.get(&format!("/v1/backup/state{}", query.unwrap_or_default())).map_err(Failure::Client)
+    }
+
+    fn rows(&mut self, cluster: ClusterId, start: &[u8]) -> Result<Bytes, Failure> {
+        let start = URL_SAFE_NO_PAD.encode(start);
+        self.get(&format!("/v1/backup/rows?cluster={cluster}&start={start}"))
+            .map_err(Failure::Client)
+    }
+
+    fn entries(
+        &mut self,
+        cluster: ClusterId,
+        indexes: RangeInclusive<LogIndex>,
+    ) -> Result<Bytes, Failure> {
+        let (first, last) = (indexes.start().get(), indexes.end().get());
+        self.get(&format!("/v1/backup/entries?cluster={cluster}&first={first}&last={last}"))
+            .map_err(Failure::Client)
     }
 
     fn events(

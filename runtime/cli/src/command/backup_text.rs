@@ -69,9 +69,11 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
             "choose a new directory; a restored or recovered cluster is a new cluster"
         }
         BackupError::TooSlow { .. } => "raise --rate, or give that topic a longer retention",
-        BackupError::MissingEvents { .. } | BackupError::Read(_) | BackupError::Replay(_) => {
-            "use another node, or restore a backup"
-        }
+        BackupError::RowsTooSlow => "try again with a higher --rate",
+        BackupError::MissingEvents { .. }
+        | BackupError::Store(_)
+        | BackupError::Read(_)
+        | BackupError::Replay(_) => "use another node, or restore a backup",
         BackupError::InvalidExport { .. } => "use the version of tidings that the nodes run",
         BackupError::EmptyLog | BackupError::Open(_) | BackupError::Io { .. } => {
             "no earlier backup and no existing data directory was changed"

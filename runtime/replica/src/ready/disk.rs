@@ -51,12 +51,14 @@ impl Consensus {
     }
 
     /// Passes leadership on if the disk of this leader is full, is damaged, or has not completed a
-    /// write for longer than two elections take.
-    pub(crate) fn hand_over_from_bad_disk(&mut self) {
+    /// write for longer than two elections take. Likewise if the buffer of the store is full and cannot be flushed.
+    pub(crate) fn hand_over_from_bad_disk(&mut self, has_flush_failed: bool) {
         let stalled_max = 2 * TICK * self.timeouts.election_ticks_min() as u32;
         let is_stalled = |since: Duration| stalled_max < self.now.saturating_sub(since);
         let own = self.disk_health(self.raft.raft.id);
-        let cannot_write = own.is_full || self.writes.since().is_some_and(is_stalled);
+        let cannot_write = own.is_full
+            || self.writes.since().is_some_and(is_stalled)
+            || has_flush_failed && self.is_buffer_full();
         if !(cannot_write || own.is_damaged) || self.raft.raft.lead_transferee.is_some() {
             return;
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tidings_types::effect::Effect;
 use tidings_types::offset::GroupEpoch;
 
 use super::purge::remove_group;
@@ -13,9 +14,10 @@ const EPOCHS_SKIPPED: u32 = 1 << 20;
 impl StateMachine {
     /// Forgets all nodes, instances and producers. Topics, positions, dead letters, scheduled events and
     /// credentials stay. The groups of broadcast services go, because their read models were lost with their
-    /// processes. The log is empty: all retained events must be in the archive.
+    /// processes. The log is empty: all retained events must be in the archive. `effects` gets the writes
+    /// that delete the rows of these groups.
     #[must_use]
-    pub fn for_new_cluster(mut self) -> Self {
+    pub fn for_new_cluster(mut self, effects: &mut Vec<Effect>) -> Self {
         (self.nodes, self.instances, self.producers, self.purge_points) = Default::default();
         for group in self.groups.values_mut().map(Arc::make_mut) {
             (group.members, group.removals) = Default::default();
@@ -24,7 +26,7 @@ impl StateMachine {
         }
         let broadcast = self.group_ids.iter().filter(|(name, _)| name.owner().is_some());
         for group in broadcast.map(|(_, &group)| group).collect::<Vec<_>>() {
-            remove_group(&mut self, group, &mut Vec::new()).expect("no group has members");
+            remove_group(&mut self, group, effects).expect("no group has members");
         }
         self.purged = self.applied;
         self.purge_points.add(self.purge_point());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tidings_store::WriteBatch;
 use tidings_types::id::NodeId;
 
 /// The entries that the first replica applied, to compare the other replicas with them.
@@ -10,6 +11,8 @@ pub(crate) struct Agreement {
     /// Node and hash, by entry and position in it.
     applied: BTreeMap<(u64, u64), (NodeId, u64)>,
     states: BTreeMap<u64, (NodeId, u64)>,
+    /// Node and rows, by the last entry that has written to the store.
+    rows: BTreeMap<u64, (NodeId, WriteBatch)>,
 }
 
 impl Agreement {
@@ -34,6 +37,23 @@ impl Agreement {
             return Ok(());
         }
         Err(format!("{first} and {node} have different states after entry {index}"))
+    }
+
+    /// Records the rows of a replica after an entry that has written to the store. Returns whether
+    /// there were earlier rows to compare them with.
+    pub(crate) fn rows(
+        &mut self,
+        node: NodeId,
+        index: u64,
+        rows: WriteBatch,
+    ) -> Result<bool, String> {
+        match self.rows.get(&index) {
+            Some((_, known)) if *known == rows => Ok(true),
+            Some((first, _)) => {
+                Err(format!("{first} and {node} have different rows after entry {index}"))
+            }
+            None => Ok(self.rows.insert(index, (node, rows)).is_some()),
+        }
     }
 }
 

@@ -10,8 +10,11 @@ use tidings_core::worker_batches::{DeliveryResult, WorkerBatches};
 use tidings_core::{
     CommandResult, Input, Leader, Message, Note, Output, Parts, Process, Task, TaskResult, member,
 };
-use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteError, WriteJob, Writer};
-use tidings_replica::{CommitMark, DiskTask, RecoveredLog, Replica, ReplicaOptions, StepTime};
+use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
+use tidings_replica::{
+    CommitMark, DiskTask, OpenError, RecoveredLog, Replica, ReplicaOptions, StepTime,
+};
+use tidings_store::ExportedPage;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
@@ -24,6 +27,8 @@ const NODE: NodeId = NodeId::new(1);
 /// Process of the producer.
 const CLIENT: NodeId = NodeId::new(2);
 const WORKER: WorkerId = WorkerId::new(0);
+/// Small, so that the store is also flushed between checkpoints.
+const FLUSH_BYTES: usize = 2 << 10;
 
 /// A running node.
 pub(crate) struct Node<'a> {
@@ -53,8 +58,12 @@ impl<'a> Node<'a> {
         let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
         let now = step_time(Duration::ZERO);
         let mut opened = Vec::new();
-        let replica = Replica::open(ReplicaOptions::new(NODE, 1), recovered, now, &mut opened);
-        let replica = replica.map_err(|error| Stop::Refused(error.to_string()))?;
+        let options = ReplicaOptions { flush_bytes: FLUSH_BYTES, ..ReplicaOptions::new(NODE, 1) };
+        let replica =
+            Replica::open(options, recovered, now, &mut opened).map_err(|error| match error {
+                OpenError::Store(error) => error.into(),
+                error => Stop::Refused(error.to_string()),
+            })?;
         let reader = replica.reader();
         let parts = Parts {
             node: NODE,
@@ -96,6 +105,11 @@ impl<'a> Node<'a> {
 
     pub(crate) fn replica(&self) -> &Replica {
         self.process.replica().expect("the node has one")
+    }
+
+    /// All rows of the store.
+    pub(crate) fn rows(&self) -> Result<ExportedPage, Stop> {
+        Ok(self.replica().store().export(bytes::Bytes::new(), usize::MAX)?)
     }
 
     /// Stops cleanly.
@@ -177,14 +191,7 @@ impl<'a> Node<'a> {
 
     fn run(&self, task: Task) -> Result<TaskResult, Stop> {
         let result = task.run(self.disk, &self.reader, self.replica().store());
-        match result.fatal_error() {
-            Some(error) => Err(WriteError::Io {
-                what: "a flush".to_owned(),
-                source: std::io::Error::other(error.clone()),
-            }
-            .into()),
-            None => Ok(result),
-        }
+        result.fatal_error().cloned().map_or(Ok(result), |error| Err(error.into()))
     }
 
     fn execute_outputs(&mut self, mut out: Vec<Output<()>>) -> Result<(), Stop> {
@@ -195,6 +202,10 @@ impl<'a> Node<'a> {
             }
             let (state, term) = (self.replica().state().clone(), self.replica().status().term);
             if self.promises.state.applied() < state.applied() {
+                if self.promises.last_write != self.replica().store().newest() {
+                    let ExportedPage { rows, last_write, .. } = self.rows()?;
+                    (self.promises.rows, self.promises.last_write) = (rows, last_write);
+                }
                 self.promises.state = state;
                 self.promises.term = self.promises.term.max(term);
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_state::StateMachine;
+use tidings_store::WriteBatch;
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::ProducerId;
 use tidings_types::offset::{LogIndex, Term};
@@ -25,6 +26,9 @@ pub(crate) struct NodePromises {
     pub(crate) unsynced: Arc<UnsyncedBytes>,
     /// State after the last entry that the node has applied.
     pub(crate) state: StateMachine,
+    /// The rows as of that entry, and the last entry that has written to them.
+    pub(crate) rows: WriteBatch,
+    pub(crate) last_write: (LogIndex, Term),
     pub(crate) term: Term,
     /// The newest checkpoint that the node has reported as durable.
     pub(crate) checkpoint: LogIndex,
@@ -40,6 +44,8 @@ impl Default for NodePromises {
             rng: SplitMix::new(9),
             unsynced: Arc::default(),
             state: StateMachine::new(),
+            rows: WriteBatch::default(),
+            last_write: Default::default(),
             term: Term::ZERO,
             checkpoint: LogIndex::ZERO,
             sent: BTreeMap::new(),

@@ -3,11 +3,13 @@
 //! The test remembers the data that the node has acknowledged: the offsets of each batch, and the
 //! state after the last applied entry. After a crash, the remembered state plus the entries after
 //! it must give the node's current state. This compares ack floors, attempts, dead letters and
-//! producers exactly.
+//! producers exactly. The rows of the store are compared in the same way.
 
 use bytes::Bytes;
 use tidings_log::MemoryDisk;
 use tidings_state::StateMachine;
+use tidings_store::WriteBatch;
+use tidings_types::effect::Effect;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Records;
 use tidings_types::offset::LogIndex;
@@ -62,7 +64,7 @@ impl NodeSubject {
             let known = self.promises.checkpoint;
             return Err(Stop::Refused(format!("checkpoint {known} is gone, {found} is there")));
         }
-        let before = self.promises.state.clone();
+        let before = (self.promises.state.clone(), self.promises.rows.clone());
         let mut node = Node::open(&mut self.promises, disk, opened)?;
         compare(&node, before)?;
         compare_events(&node)?;
@@ -72,8 +74,12 @@ impl NodeSubject {
     }
 }
 
-/// Checks that the state equals the remembered state plus the entries after it.
-fn compare(node: &Node<'_>, mut expected: StateMachine) -> Result<(), Stop> {
+/// Checks that state and rows equal the remembered state and rows plus the entries after them.
+fn compare(
+    node: &Node<'_>,
+    (mut expected, mut rows): (StateMachine, WriteBatch),
+) -> Result<(), Stop> {
+    let mut effects = Vec::new();
     let status = node.replica().status();
     if status.term < node.promises.term {
         let (term, known) = (status.term, node.promises.term);
@@ -99,12 +105,20 @@ fn compare(node: &Node<'_>, mut expected: StateMachine) -> Result<(), Stop> {
             }
             // Membership changes do not affect the state machine.
             let data = if entry.kind == 0 { entry.data } else { Bytes::new() };
-            let applied = expected.apply(entry.index, &data, &mut Vec::new());
+            let applied = expected.apply(entry.index, &data, &mut effects);
             applied.map_err(|error| Stop::wrong(error.to_string()))?;
         }
     }
     if expected.digest() != state.digest() {
         return Err(Stop::wrong(format!("the state differs from the entries after {known}")));
+    }
+    for effect in effects {
+        if let Effect::Write(write) = effect {
+            rows.push(&write);
+        }
+    }
+    if rows.without_deletions() != node.rows()?.rows {
+        return Err(Stop::wrong(format!("the rows differ from the entries after {known}")));
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use tidings_log::disk::Disk;
 use tidings_log::{Identity, LogOptions, MemoryDisk, OpenError, OpenedLog, ReadError, WriteError};
+use tidings_store::StoreError;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 
 /// Small, so that a short run uses many segments.
@@ -47,6 +48,16 @@ impl From<ReadError> for Stop {
         match error {
             ReadError::Io { .. } => Self::Disk(error.to_string()),
             _ => Self::Refused(error.to_string()),
+        }
+    }
+}
+
+impl From<StoreError> for Stop {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Io { .. } | StoreError::SyncFailed { .. } => Self::Disk(error.to_string()),
+            StoreError::Damaged { .. } => Self::Refused(error.to_string()),
+            StoreError::CatchingUp { .. } => Self::Wrong(error.to_string()),
         }
     }
 }

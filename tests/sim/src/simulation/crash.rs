@@ -1,14 +1,15 @@
 //! Starts a node's process, and ends it by crashes and power failures.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::mem;
 use std::sync::Arc;
+use std::{io, mem};
 
 use tidings_core::producer::OpenBatches;
-use tidings_core::{Parts, Process};
+use tidings_core::{Parts, Process, Task};
 use tidings_log::disk::{CrashOutcome, Survivors};
 use tidings_log::{Disk, Identity, OpenError};
-use tidings_replica::{Output, RecoveredLog, Replica, ReplicaOptions};
+use tidings_replica::{DiskTask, Output, RecoveredLog, Replica, ReplicaOptions};
+use tidings_store::StoreError;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::TICK;
@@ -128,7 +129,14 @@ impl Simulation {
         let uncommitted_bytes_max = self.plan.uncommitted_bytes_max();
         let retention = self.plan.retention;
         let options = ReplicaOptions::new(node, seed);
-        let options = ReplicaOptions { uncommitted_bytes_max, retention, ..options };
+        let (flush_bytes, buffer_bytes_max) = (self.plan.flush_bytes, 4 * self.plan.flush_bytes);
+        let options = ReplicaOptions {
+            uncommitted_bytes_max,
+            retention,
+            flush_bytes,
+            buffer_bytes_max,
+            ..options
+        };
         let mut out = Vec::new();
         match Replica::open(options, recovered, now, &mut out) {
             Ok(replica) => {
@@ -148,6 +156,12 @@ impl Simulation {
                     settled: BTreeSet::new(),
                 };
                 Ok(Some((store, (Box::new(replica), out), identity.incarnation)))
+            }
+            Err(tidings_replica::OpenError::Store(
+                error @ (StoreError::Io { .. } | StoreError::SyncFailed { .. }),
+            )) => {
+                let (what, source) = ("opening the store".to_owned(), io::Error::other(error));
+                Err(OpenError::Io { what, source })
             }
             Err(error) => {
                 self.fail(format!("{node} does not start: {error}"));
@@ -191,6 +205,7 @@ impl Simulation {
 
     /// Ends the process. A node notes the events that it was handling, and an instance forgets everything.
     pub(crate) fn end_process(&mut self, at: usize, exit: Exit) {
+        self.compare_rows(at);
         let node = self.node_mut(at);
         (node.nonce, node.admission) = (None, None);
         let Some(running) = node.running.take() else { return };
@@ -229,7 +244,9 @@ impl Simulation {
             drop(store.writer.write(store.writing));
         }
         if let Some(task) = store.checkpoints.pop_front() {
-            disk.memory().fail_after(self.rng.below(12));
+            let is_store =
+                matches!(task, Task::Replica(DiskTask::FlushStore | DiskTask::ImportRows { .. }));
+            disk.memory().fail_after(self.rng.below(if is_store { 40 } else { 12 }));
             drop(task.run(&disk, &store.reader, &store.rows));
         }
         disk.memory().fail_after(u64::MAX);

@@ -17,6 +17,8 @@ use crate::simulation::{MS, Simulation};
 const ENTRIES_BYTES: usize = 32 * 1024;
 /// Bytes per read of a snapshot. Small, so that it has several parts.
 const PART_BYTES: usize = 1_000;
+/// Bytes per page of rows, so that a small store takes many pages.
+const ROWS_BYTES: usize = 512;
 /// On average, delivery is postponed once in this number of steps.
 const STEPS_PER_PAUSE: u64 = 60;
 /// Maximum postponement. One in `LONG_POSTPONEMENTS` has the higher, long maximum.
@@ -218,7 +220,8 @@ impl Simulation {
             Task::Replica(
                 DiskTask::WriteCheckpoint { .. }
                 | DiskTask::WriteSnapshot { .. }
-                | DiskTask::FlushStore,
+                | DiskTask::FlushStore
+                | DiskTask::ImportRows { .. },
             ) => {
                 self.record_checkpoint(at, &task);
                 let delay = MS + self.disk_delay(at);
@@ -242,6 +245,11 @@ impl Simulation {
                 *max_bytes = ENTRIES_BYTES.min(*max_bytes);
                 self.rng.below(10 * MS)
             }
+            Task::Replica(DiskTask::ExportRows { max_bytes, .. }) => {
+                self.stats.row_fetches += 1;
+                *max_bytes = ROWS_BYTES.min(*max_bytes);
+                self.rng.below(10 * MS)
+            }
             Task::Replica(DiskTask::UpdateArchive { .. } | DiskTask::StoreEvents { .. }) => {
                 self.stats.archive_writes += 1;
                 MS + self.disk_delay(at)
@@ -262,6 +270,7 @@ impl Simulation {
         self.require(agrees);
         self.record(HistoryEvent::Digest { node: node.get(), index: index.get(), digest });
         self.checkpoint = self.checkpoint.max(Some(*index));
+        self.compare_rows(at);
     }
 
     /// Completes the oldest pending checkpoint.
@@ -273,6 +282,7 @@ impl Simulation {
         };
         self.stats.checkpoints +=
             u64::from(matches!(task, Task::Replica(DiskTask::WriteCheckpoint { .. })));
+        self.stats.flushes += u64::from(matches!(task, Task::Replica(DiskTask::FlushStore)));
         self.run_now(at, task);
     }
 

@@ -1,8 +1,10 @@
 //! The end of a run: waits until all work is done, then reads every node's log into the history.
 
+use bytes::Bytes;
 use tidings_core::Leader;
 use tidings_log::Block;
 use tidings_state::DeadLetterView;
+use tidings_store::StoreError;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Records;
@@ -157,12 +159,29 @@ impl Simulation {
         for at in self.stores() {
             self.record_status(at);
             self.record_state(at);
+            if let Some(error) = self.compare_rows(at) {
+                self.fail(format!("{} cannot read its rows: {error}", self.id(at)));
+            }
             for topic in self.admin.topics().to_vec() {
                 self.read_topic(at, topic);
             }
         }
         self.record(HistoryEvent::End);
         self.is_done = true;
+    }
+
+    /// Checks that stores with the same last write have the same rows. Returns why the rows cannot be read.
+    pub(crate) fn compare_rows(&mut self, at: usize) -> Option<StoreError> {
+        let page = match self.node(at).store()?.rows.export(Bytes::new(), usize::MAX) {
+            Ok(page) => page,
+            Err(error) => return Some(error),
+        };
+        assert_eq!(page.next(), None, "the rows of a run fit into one page");
+        let index = page.last_write.0.get();
+        let compared = self.agreement.rows(self.id(at), index, page.rows);
+        self.stats.row_checks += u64::from(0 < index && compared == Ok(true));
+        self.require(compared.map(drop));
+        None
     }
 
     /// Adds digest, ack floors and dead letters of a node to the history.

@@ -1,0 +1,105 @@
+//! The files of the store in the data directory.
+//!
+//! A file gets the name of the store's file only after its first commit is durable. So a file with that name
+//! that cannot be opened is damaged, and never unfinished.
+
+use std::io;
+
+use tidings_log::page_file::{PageFile, STORE_DIR, STORE_PATH};
+use tidings_log::{Reader, small_file};
+use tidings_types::offset::LogIndex;
+
+use crate::backend::Backend;
+use crate::error::StoreError;
+use crate::row_file::{Coverage, RowFile};
+use crate::write_batch::WriteBatch;
+
+/// The file of the first flush.
+pub(crate) const NEW_PATH: &str = "store/new.redb";
+/// The file that receives the rows of a snapshot.
+pub(crate) const INCOMING_PATH: &str = "store/incoming.redb";
+
+/// The right to open and to write the files.
+pub(crate) struct Files {
+    /// The log of the same node, for its disk and for its list of damage.
+    reader: Reader,
+    /// The file at [`INCOMING_PATH`], if it is open.
+    pub(crate) incoming: Option<RowFile>,
+}
+
+impl Files {
+    pub(crate) const fn new(reader: Reader) -> Self {
+        Self { reader, incoming: None }
+    }
+
+    /// `None` if the file does not exist.
+    pub(crate) fn backend(&self, path: &str) -> Result<Option<Backend>, StoreError> {
+        match self.reader.disk().open(path) {
+            Ok(file) => Ok(Some(Backend::new(PageFile::new(file), self.reader.clone()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(crate) fn open(&self, path: &str) -> Result<Option<RowFile>, StoreError> {
+        let Some(backend) = self.backend(path)? else { return Ok(None) };
+        // The last process may have ended between a rename and this sync.
+        self.reader.disk().sync_dir(STORE_DIR)?;
+        RowFile::open(&backend).map(Some)
+    }
+
+    /// Opens the store's file with a cache of its own, and without changing it.
+    pub(crate) fn open_read_only(&self) -> Result<Option<RowFile>, StoreError> {
+        let backend = self.backend(STORE_PATH)?.inspect(Backend::stop_writing);
+        backend.as_ref().map(RowFile::open).transpose()
+    }
+
+    pub(crate) fn create(
+        &self,
+        path: &str,
+        batch: &WriteBatch,
+        coverage: Coverage,
+    ) -> Result<RowFile, StoreError> {
+        let disk = self.reader.disk();
+        disk.make_dir(STORE_DIR)?;
+        let pages = PageFile::new(disk.create(path)?);
+        disk.sync_dir(STORE_DIR)?;
+        RowFile::create(&Backend::new(pages, self.reader.clone()), batch, coverage)
+    }
+
+    pub(crate) fn rename_into_place(&self, path: &str) -> Result<(), StoreError> {
+        let disk = self.reader.disk();
+        disk.rename(path, STORE_PATH)?;
+        disk.sync_dir(STORE_DIR).map_err(|error| StoreError::SyncFailed { why: error.to_string() })
+    }
+
+    /// The incoming file, unless it is missing, unfinished or damaged.
+    pub(crate) fn take_incoming(&mut self) -> Result<Option<RowFile>, StoreError> {
+        if let Some(file) = self.incoming.take() {
+            return Ok(Some(file));
+        }
+        match self.open(INCOMING_PATH).inspect_err(|error| self.import_failed(error)) {
+            Err(StoreError::Damaged { .. }) => Ok(None),
+            opened => opened,
+        }
+    }
+
+    /// After damage, an import starts again with its first page.
+    pub(crate) fn import_failed(&self, error: &StoreError) {
+        if matches!(error, StoreError::Damaged { .. }) {
+            self.remove_incoming();
+        }
+    }
+
+    /// Removes the rest of an import that the store's own file has overtaken.
+    pub(crate) fn flushed(&mut self, index: LogIndex) {
+        if self.incoming.take_if(|file| file.coverage.complete <= index).is_some() {
+            self.remove_incoming();
+        }
+    }
+
+    fn remove_incoming(&self) {
+        // If the file stays, the next start finds it again.
+        let _ = small_file::remove(self.reader.disk(), INCOMING_PATH);
+    }
+}

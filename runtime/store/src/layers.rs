@@ -1,0 +1,77 @@
+//! The layers of the store: the write buffer, the frozen buffer and the file.
+
+use std::sync::Arc;
+
+use tidings_types::offset::{LogIndex, Term};
+
+use crate::error::StoreError;
+use crate::row_file::{Coverage, RowFile};
+use crate::write_batch::WriteBatch;
+
+#[derive(Default)]
+pub(crate) struct Layers {
+    pub(crate) applied: LogIndex,
+    pub(crate) buffer: Buffer,
+    /// The buffer that is being flushed.
+    pub(crate) frozen: Option<Arc<Buffer>>,
+    /// `None` until the first flush.
+    pub(crate) file: Option<Arc<RowFile>>,
+    /// Changes whenever writes leave `buffer`.
+    pub(crate) generation: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Buffer {
+    pub(crate) batch: WriteBatch,
+    /// The last entry whose writes are in the batch.
+    pub(crate) last: Option<(LogIndex, Term)>,
+}
+
+/// The layers below the write buffer at one moment. They never change.
+pub(crate) struct Base {
+    pub(crate) applied: LogIndex,
+    /// The last entry that has written to the store.
+    pub(crate) newest: (LogIndex, Term),
+    pub(crate) frozen: Option<Arc<Buffer>>,
+    pub(crate) file: Option<Arc<RowFile>>,
+    pub(crate) generation: u64,
+}
+
+impl Layers {
+    pub(crate) fn coverage(&self) -> Coverage {
+        self.file.as_ref().map(|file| file.coverage).unwrap_or_default()
+    }
+
+    /// The entry from which the newest row comes.
+    pub(crate) fn newest(&self) -> (LogIndex, Term) {
+        let buffered = self.buffer.last.or_else(|| self.frozen.as_ref()?.last);
+        self.coverage().newest.max(buffered.unwrap_or_default())
+    }
+
+    /// Fails while the file has rows of entries that are not applied yet.
+    pub(crate) fn base(&self) -> Result<Base, StoreError> {
+        let (applied, newest) = (self.applied, self.newest());
+        if applied < newest.0 {
+            return Err(StoreError::CatchingUp { applied, newest: newest.0 });
+        }
+        let (frozen, file) = (self.frozen.clone(), self.file.clone());
+        Ok(Base { applied, newest, frozen, file, generation: self.generation })
+    }
+
+    /// Replaces the file by a newer file, and takes out the buffers that would hide its rows. A buffer that
+    /// reaches beyond the file can stay, because it has the last value of each of its keys. Returns the old layers.
+    pub(crate) fn install(&mut self, file: Arc<RowFile>) -> Self {
+        let complete = file.coverage.complete;
+        let is_older = |buffer: &Buffer| buffer.last.is_none_or(|(index, _)| index <= complete);
+        self.generation += 1;
+        Self {
+            buffer: match is_older(&self.buffer) {
+                true => std::mem::take(&mut self.buffer),
+                false => Buffer::default(),
+            },
+            frozen: self.frozen.take_if(|frozen| is_older(frozen)),
+            file: self.file.replace(file),
+            ..Self::default()
+        }
+    }
+}

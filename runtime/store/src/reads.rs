@@ -1,0 +1,115 @@
+//! Reads of rows: by key, and by range.
+//!
+//! Under the lock, a read copies from the write buffer only the part that it needs.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use tidings_types::offset::LogIndex;
+use tidings_types::store::{KeyRange, Table};
+
+use crate::error::StoreError;
+use crate::key;
+use crate::layers::Base;
+use crate::store::Store;
+use crate::view::{Page, View};
+use crate::write_batch::WriteBatch;
+
+/// A scan first copies this many rows and tombstones of the write buffer besides the rows that it wants.
+const EXCERPT_SPARE_ROWS: usize = 128;
+/// A scan without a limit on its rows first expects this many.
+const EXCERPT_ROWS_MAX: usize = 1024;
+
+/// The result of a read. It has every write of the entries up to `applied`, and no write of a later entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Read<T> {
+    pub applied: LogIndex,
+    pub value: T,
+}
+
+/// These calls may block on the disk.
+impl Store {
+    /// The value of each key, in the order of `keys`.
+    ///
+    /// # Errors
+    /// If the node is catching up, or the file is damaged or cannot be read. Damage never looks like a missing row.
+    pub fn get(
+        &self,
+        table: Table,
+        keys: &[Bytes],
+    ) -> Result<Read<Vec<Option<Bytes>>>, StoreError> {
+        let keys: Vec<_> = keys.iter().map(|key| key::full(table, key)).collect();
+        let (base, buffered) =
+            self.base_with(|buffer| keys.iter().map(|key| buffer.get(key)).collect::<Vec<_>>())?;
+        let values = self.read(&base, None, |view| {
+            let rows = keys.iter().zip(buffered);
+            rows.map(|(key, buffered)| buffered.map_or_else(|| view.get(key), Ok)).collect()
+        });
+        Ok(Read { applied: base.applied, value: values? })
+    }
+
+    /// The first rows of a range. It stops at `n_rows_max` rows, or after the row with which keys and values
+    /// exceed `bytes_max`.
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    pub fn scan(
+        &self,
+        table: Table,
+        keys: &KeyRange,
+        n_rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Read<Page>, StoreError> {
+        let (base, mut page) = self.scan_keys(key::range(table, keys), (n_rows_max, bytes_max))?;
+        page.rows.iter_mut().for_each(|(key, _)| *key = key::without_prefix(key));
+        Ok(Read { applied: base.applied, value: page })
+    }
+
+    /// Scans a copy of the first part of the write buffer, and starts again with a longer part if the page
+    /// reaches its end.
+    pub(crate) fn scan_keys(
+        &self,
+        keys: Range<Bytes>,
+        limits: (usize, usize),
+    ) -> Result<(Base, Page), StoreError> {
+        if keys.is_empty() {
+            return Ok((self.layers().base()?, Page::default()));
+        }
+        let mut n_copied = limits.0.min(EXCERPT_ROWS_MAX) + EXCERPT_SPARE_ROWS;
+        loop {
+            let (base, (excerpt, end)) =
+                self.base_with(|buffer| buffer.excerpt(&keys, n_copied))?;
+            let scan = |view: View<'_>| view.scan(keys.start.clone()..end.clone(), limits);
+            let (page, tombstone_runs) = self.read(&base, Some(&excerpt), scan)?;
+            // A queue is deleted at its front. Without this, each scan would pass all these tombstones again.
+            for run in tombstone_runs {
+                let mut layers = self.layers();
+                if layers.generation == base.generation {
+                    layers.buffer.batch.join_tombstones(run);
+                }
+            }
+            if page.has_more || end == keys.end {
+                return Ok((base, page));
+            }
+            n_copied *= 4;
+        }
+    }
+
+    fn base_with<T>(&self, copy: impl FnOnce(&WriteBatch) -> T) -> Result<(Base, T), StoreError> {
+        let layers = self.layers();
+        Ok((layers.base()?, copy(&layers.buffer.batch)))
+    }
+
+    fn read<T>(
+        &self,
+        base: &Base,
+        excerpt: Option<&WriteBatch>,
+        read: impl FnOnce(View<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let frozen = base.frozen.as_ref().map(|it| &it.batch);
+        let batches: Vec<_> = excerpt.into_iter().chain(frozen).collect();
+        read(View { batches: &batches, file: base.file.as_deref() }).inspect_err(|_| {
+            base.file.iter().for_each(|file| self.reopen(&self.files(), file));
+        })
+    }
+}
