@@ -5,10 +5,11 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::thread::sleep;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use rustix::process::Signal;
 use serde_json::json;
+use tidings::api::time_text;
 
 use crate::harness::*;
 use crate::verify::{WelcomeProject, assert_demo_settles, n_faults, verify};
@@ -198,6 +199,51 @@ fn a_leader_that_was_suspended_does_not_answer_as_if_it_still_led() {
         assert!(stored.is_sorted_by(|a, b| a < b), "out of order or twice on {node}: {stored:?}");
         assert!(acknowledged.is_subset(&stored.into_iter().collect()), "{node} misses events");
     }
+}
+
+/// A million events stay pending on three nodes, while 5,000 further events a second become due. The lateness is
+/// measured in the handler. A debug build runs a small load, and does not judge the lateness.
+#[test]
+#[ignore = "release"]
+fn scheduled_events_are_on_time_among_a_million_pending_events() {
+    const HOUR_MS: u64 = 3_600_000;
+    let (n_pending, rate, seconds) = by_profile((5_000, 200, 5), (1_000_000, 5_000, 30));
+    let n_due = rate * seconds;
+    let cluster = Cluster::new(&[]);
+    let node = test_node("reminders", cluster.folder.path());
+    cluster.command("up -n 3 --port 0 --").arg(node.get_program()).args(node.get_args()).text();
+    let wall_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let reminder = |number: u64, at_ms| {
+        let data = json!({ "number": number });
+        json!({ "type": "reminder.due.v1", "deliver_at": time_text(at_ms), "data": data })
+    };
+
+    let (began, later_ms) = (Instant::now(), wall_ms() + HOUR_MS);
+    // The times are in no order, as the times of real reminders.
+    let pending = (0..n_pending).map(|n| reminder(n_due + n, later_ms + n * 7_919 % HOUR_MS));
+    cluster.publish_all("reminders", pending).unwrap();
+    println!("{n_pending} events are scheduled after {:?}", began.elapsed());
+    let first_ms = wall_ms() + 5_000 + 2 * began.elapsed().as_millis() as u64 * n_due / n_pending;
+    let due = (0..n_due).map(|n| reminder(n, first_ms + n * 1_000 / rate));
+    cluster.publish_all("reminders", due).unwrap();
+    assert!(wall_ms() < first_ms, "events were due before all of them were scheduled");
+
+    // Reading the journal earlier would take time from the nodes.
+    sleep(millis(first_ms - wall_ms()) + secs(seconds));
+    let journal = || text_of(cluster.folder.join("handled"));
+    becomes(secs(30), n_due, || journal().lines().count() as u64);
+    let parse = |line: &str| -> (u64, i64) {
+        let (number, late_ms) = line.split_once(' ').unwrap();
+        (number.parse().unwrap(), late_ms.parse().unwrap())
+    };
+    let (numbers, mut late_ms): (BTreeSet<_>, Vec<_>) = journal().lines().map(parse).unzip();
+    assert!(numbers.into_iter().eq(0..n_due));
+    late_ms.sort_unstable();
+    let [least, median, p99, most] =
+        [0, 50, 99, 100].map(|it| late_ms[(late_ms.len() - 1) * it / 100]);
+    println!("late by {least} ms at least, {median} (median), {p99} (p99), and {most} at most");
+    assert_eq!(cluster.list("scheduled ls --limit 1")[0]["deliver_at"], time_text(later_ms));
+    assert!(0 <= least && p99 < by_profile(i64::MAX, 100));
 }
 
 /// 2 GiB were published, 1 GiB is retained, and 5,000 events a second are added while the node joins.

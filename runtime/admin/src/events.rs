@@ -3,15 +3,15 @@
 use tidings_api::{EventInfo, ScheduledEventInfo, time_text};
 use tidings_node::error::{CommandError, ReadError};
 use tidings_node::reader::StoredEvent;
-use tidings_state::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Event;
+use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::admin::{Admin, first_and_count};
+use crate::admin::Admin;
 use crate::error::FindError;
 
 mod delivery_history;
@@ -50,35 +50,27 @@ impl Admin {
     }
 
     /// The events that are appended to their topic later, the next event first. Returns at most
-    /// `max` of them and their total number.
+    /// `max` of them with about 4 MiB, and their total number.
     ///
     /// # Errors
-    /// If the topic does not exist, the node does not reply, or the log cannot be read.
+    /// If the topic does not exist, the node does not reply, or the store cannot be read.
     pub async fn scheduled(
         &self,
         topic: Option<&TopicName>,
         max: usize,
-    ) -> Result<(Vec<ScheduledEventInfo>, usize), FindError> {
+    ) -> Result<(Vec<ScheduledEventInfo>, u64), FindError> {
         let topic = match topic {
             Some(name) => Some(self.find_topic(name).await?.1),
             None => None,
         };
-        let query = move |state: &StateMachine| {
-            let is_wanted = |of: TopicId| topic.is_none_or(|topic| topic == of);
-            let wanted = state.scheduled().filter(|(_, event)| is_wanted(event.topic));
-            first_and_count(wanted.map(|(offset, event)| (offset, event.topic)), max)
-        };
-        let (shown, n_all) = self.node.read_state(query).await?;
-        let mut events = Vec::with_capacity(shown.len());
-        for (offset, topic) in shown {
-            match self.reader.event_at(TopicId::SCHEDULED, offset).await {
-                Ok(event) => events.extend(event.map(|event| self.scheduled_info(topic, &event))),
-                // Published or written again in the meantime, and then purged.
-                Err(ReadError::BelowStart { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok((events, n_all))
+        let mut topics = self.node.read_state(|state| state.scheduled().clone()).await?;
+        topics.retain(|of, _| topic.is_none_or(|topic| topic == *of));
+        let n_all: u64 = topics.values().map(|totals| totals.n_events).sum();
+        let events = self.reader.scheduled(topics.into_keys(), (max, PAGE_BYTES_MAX)).await?;
+        let info =
+            |(scheduled, event): &(ScheduledRef, _)| self.scheduled_info(scheduled.topic, event);
+        // The store can have events that are newer than the totals.
+        Ok((events.iter().map(info).collect(), n_all.max(events.len() as u64)))
     }
 
     /// Cancels the scheduled events with this id. Returns their number.
@@ -86,7 +78,7 @@ impl Admin {
     /// # Errors
     /// If the command fails.
     pub async fn cancel_scheduled(&self, id: String) -> Result<u32, CommandError> {
-        match self.node.run(Command::CancelScheduled { ids: vec![id] }).await? {
+        match self.node.run(Command::CancelScheduled { id }).await? {
             CommandReply::Discarded(n_events) => Ok(n_events),
             _ => Err(CommandError::Unknown),
         }

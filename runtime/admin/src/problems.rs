@@ -22,6 +22,7 @@ mod instance;
 pub(crate) mod log;
 pub(crate) mod node;
 pub(crate) mod retention;
+pub(crate) mod schedule;
 pub(crate) mod text;
 
 /// All problems, the most severe first.

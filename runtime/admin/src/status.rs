@@ -22,6 +22,7 @@ use crate::admin::Admin;
 use crate::bridges::{bridge_check, merge_bridges};
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
+use crate::problems::schedule::schedule_full;
 use crate::problems::{problems, retention, sort};
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
@@ -120,6 +121,9 @@ impl Admin {
         let instances = view.instances();
         let mut problems = problems(&nodes, &instances, &groups, &bridges);
         problems.extend(self.retention_problems(&groups).await?);
+        let full = self.node.read_state(|state| state.full_schedules().clone()).await?;
+        problems
+            .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));
         sort(&mut problems);
         lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
         Ok(OverviewInfo {

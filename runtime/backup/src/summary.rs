@@ -35,7 +35,7 @@ impl Summary {
             groups: groups.len() as u64,
             broadcast_groups: broadcast.len() as u64,
             dead_letters: groups.iter().map(|group| group.n_dead as u64).sum(),
-            scheduled_events: state.n_scheduled() as u64,
+            scheduled_events: state.n_scheduled(),
             credentials: state.credentials().count() as u64,
         }
     }
@@ -43,5 +43,5 @@ impl Summary {
 
 /// The name of a topic for an error.
 pub(crate) fn topic_text(state: &StateMachine, topic: TopicId) -> String {
-    state.topic_name(topic).map_or_else(|| "(scheduled events)".to_owned(), ToString::to_string)
+    state.topic_name(topic).map_or_else(|| topic.to_string(), ToString::to_string)
 }

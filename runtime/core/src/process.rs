@@ -44,6 +44,9 @@ mod scheduler;
 #[cfg(test)]
 mod process_test;
 
+#[cfg(test)]
+mod scheduler_test;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -335,7 +338,7 @@ impl<R> Process<R> {
                 Done::EventsRead(read, result) => {
                     self.work.push_back(Work::EventsRead(read, result))
                 }
-                Done::ScheduledRead(read) => self.scheduled_read(now, read),
+                Done::ScheduledRead(found) => self.scheduled_read(now, found, out),
             },
             Input::Member(input) => self.service_input(input),
             Input::HandlersBlocked(group) => self.handlers_blocked(group),
@@ -372,7 +375,6 @@ impl<R> Process<R> {
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.refuse_expired(now, out);
-            self.append_scheduled(now, out);
         } else if replica_at.is_some_and(|at| at <= now.mono) {
             self.step_replica(now, ReplicaInput::Wake, out);
         }
@@ -383,7 +385,6 @@ impl<R> Process<R> {
             // Each part requests its next wake-up again.
             self.wake_at = Duration::MAX;
             self.work.push_back(Work::Wake);
-            self.append_scheduled(now, out);
         }
     }
 
@@ -391,7 +392,8 @@ impl<R> Process<R> {
         self.wake_at = self.wake_at.min(at);
     }
 
-    /// Repeats until the producer and the replica have no more messages for each other.
+    /// Repeats until the producer and the replica have no more messages for each other. Then the
+    /// scheduler has its turn.
     fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         for _ in 0..ROUNDS_MAX {
             if !self.is_stopping {
@@ -399,7 +401,7 @@ impl<R> Process<R> {
             }
             self.flush_producer(now, out);
             if self.proposals.is_empty() {
-                return;
+                return self.run_scheduler(now, out);
             }
             let proposals = std::mem::take(&mut self.proposals);
             self.step_replica(now, ReplicaInput::Propose(proposals), out);
@@ -484,12 +486,7 @@ impl<R> Process<R> {
             ReplicaOutput::OutcomeApplied { token } => match proposer(token) {
                 Proposer::Producer => {}
                 Proposer::Dispatcher => self.work.push_back(Work::ProposalApplied(token)),
-                Proposer::Request => {
-                    if let Some(Requester::Scheduler) = self.requests.take(token) {
-                        self.scheduled_appended();
-                        self.append_scheduled(now, out);
-                    }
-                }
+                Proposer::Request => drop(self.requests.take(token)),
             },
             ReplicaOutput::ProposalRefused { token, reason } => {
                 self.lost(now, token, Some(reason), out)
@@ -515,6 +512,9 @@ impl<R> Process<R> {
                 out.push(Output::Send { to, message: Message::BatchReply(result.clone()) });
             }
             self.producer.batch_replied(now.mono, result.clone());
+        }
+        if self.leader() == Leader::This {
+            self.scheduler.apply_effects(&effects);
         }
         self.work.push_back(Work::Effects(effects, 0));
     }
@@ -569,6 +569,9 @@ impl<R> Process<R> {
             out.push(Output::Send { to, message: Message::Disconnect });
         }
         self.work.retain(Work::is_for_member);
+        if let Some(replica) = &self.replica {
+            self.scheduler.reset(replica.state());
+        }
         if !is_leader {
             self.dispatcher.stop_leading();
             self.detector.iter_mut().for_each(FailureDetector::stop_leading);

@@ -12,7 +12,7 @@ use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::limits::{SCHEDULED_EVENTS_MAX, TRANSACTION_BYTES_MAX};
+use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::error_codes;
@@ -52,10 +52,6 @@ impl Emitted {
         event.check()?;
 
         let is_scheduled = request.deliver_at.is_some();
-        if is_scheduled && publisher.is_schedule_full() {
-            let detail = format!("the limit of {SCHEDULED_EVENTS_MAX} scheduled events is reached");
-            return Err(Problem::new(error_codes::PUBLISH_REFUSED, detail));
-        }
         let section = self.sections.entry((topic, is_scheduled));
         let section = section.or_insert_with(|| RecordsBuilder::with_capacity(0));
         if is_scheduled {
@@ -81,8 +77,12 @@ impl Emitted {
         publisher: &RawPublisher,
     ) -> Result<Vec<Bytes>, Problem> {
         let mut sealed = Vec::new();
-        for ((name, _), section) in self.sections {
+        for ((name, is_scheduled), section) in self.sections {
             let topic = publisher.topic(&name).await?;
+            if is_scheduled && let Err(refused) = publisher.check_schedule(topic) {
+                let detail = format!("cannot schedule an event of {name}: {refused}");
+                return Err(Problem::new(error_codes::PUBLISH_REFUSED, detail));
+            }
             publisher.add_publisher(topic, group.as_str());
             sealed.push(section.finish(topic, ProducerId::NONE, Sequence::new(0)));
         }

@@ -201,7 +201,7 @@ impl Chunk {
             records.check()?;
             let offset_range = OffsetRange { topic, first, n_events: records.n_events };
             let end = first.checked_plus(records.n_events.into());
-            let end = end.filter(|&end| first < end && records.log_topic() == topic);
+            let end = end.filter(|&end| first < end && records.topic == topic);
             first = end.ok_or(reader.malformed("a block does not belong to it"))?;
             blocks.push(Block { offset_range, index, at, stored_ms, records });
         }

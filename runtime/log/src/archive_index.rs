@@ -29,7 +29,7 @@ pub struct TopicStarts {
 
 impl TopicStarts {
     pub(crate) fn of(&self, topic: TopicId) -> Offset {
-        let was_removed = TopicId::SCHEDULED < topic && topic <= self.last_topic;
+        let was_removed = topic <= self.last_topic;
         let fallback = if was_removed { Offset::new(u64::MAX) } else { Offset::ZERO };
         self.starts.get(&topic).copied().unwrap_or(fallback)
     }

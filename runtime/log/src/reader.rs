@@ -282,7 +282,7 @@ fn block(
     let records = Records::parse(frames.detach(frame.body.slice(start..start + len)));
     let records = records.map_err(|malformed| damaged(malformed.why))?;
     records.check().map_err(|malformed| damaged(malformed.why))?;
-    if records.log_topic() != topic {
+    if records.topic != topic {
         return Err(damaged("the section belongs to another topic"));
     }
     let offset_range = OffsetRange { topic, first: section.first, n_events: section.n_events };

@@ -72,9 +72,12 @@ fn view(replica: &Replica, permissions: &Permissions, topics: BTreeSet<TopicName
         let id = state.topic_id(&name).filter(|_| permissions.may_use(&name))?;
         Some(VisibleTopic { may_publish: permissions.may_publish(&name), name, id })
     };
+    let may_publish =
+        |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_publish(name));
     ClusterView {
         nodes: replica.members().into_keys().collect(),
         n_scheduled: state.n_scheduled(),
+        full_schedules: state.full_schedules().iter().copied().filter(may_publish).collect(),
         topics: topics.into_iter().filter_map(describe).collect(),
     }
 }

@@ -37,7 +37,9 @@ pub(crate) enum Question {
 pub(crate) struct ClusterView {
     pub(crate) nodes: Vec<NodeId>,
     /// The number of scheduled events of the cluster.
-    pub(crate) n_scheduled: usize,
+    pub(crate) n_scheduled: u64,
+    /// The topics whose scheduled events have used up their quota, if the instance may publish to them.
+    pub(crate) full_schedules: BTreeSet<TopicId>,
     /// The topics of the question that exist and that the instance may use.
     pub(crate) topics: Vec<VisibleTopic>,
 }

@@ -4,12 +4,14 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_core::task::scheduled::read_earliest;
 use tidings_log::{Block, Reader, TailRead};
 use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
 use tidings_state::TopicView;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
+use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
 use tidings_types::name::{TopicName, TopicSource};
 use tidings_types::offset::{LogIndex, Offset};
@@ -170,6 +172,18 @@ impl EventReader {
         result.map_err(|error| ReadError::Log { reason: error.to_string() })
     }
 
+    /// The next scheduled events of these topics, within the limits of [`read_earliest`].
+    pub async fn scheduled(
+        &self,
+        topics: impl Iterator<Item = TopicId>,
+        limits: (usize, usize),
+    ) -> Result<Vec<(ScheduledRef, Event)>, ReadError> {
+        let store = self.shared.storage().store.clone();
+        let mut earliest = topics.map(|topic| (topic, ScheduleKey::MIN)).collect();
+        let read = move || read_earliest(&store, &mut earliest, u64::MAX, limits);
+        self.run_blocking(read).await?.map_err(|error| ReadError::Log { reason: error.to_string() })
+    }
+
     /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.
     async fn blocks(
         &self,
@@ -192,18 +206,24 @@ impl EventReader {
         read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let reader = self.shared.storage().reader.clone();
-        let result = if self.shared.reads_inline {
-            read(&reader)
-        } else {
-            let joined = self.shared.core.spawn_blocking(move || read(&reader)).await;
-            joined.map_err(|error| ReadError::Log { reason: error.to_string() })?
-        };
+        let result = self.run_blocking(move || read(&reader)).await?;
         let mut retained_start = None;
         if let Err(tidings_log::ReadError::Purged { .. }) = result {
             let query = move |core: &Replica| core.state().retained_start(topic);
             retained_start = self.commands.inspect_replica(query).await?;
         }
         result.map_err(|error| read_error(self.topic_text(topic), retained_start, error))
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ReadError> {
+        if self.shared.reads_inline {
+            return Ok(read());
+        }
+        let joined = self.shared.core.spawn_blocking(read).await;
+        joined.map_err(|error| ReadError::Log { reason: error.to_string() })
     }
 }
 

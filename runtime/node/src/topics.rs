@@ -16,6 +16,8 @@ pub(crate) struct TopicTable {
     inner: RwLock<Inner>,
     /// Services of this process that have published to each topic, and `http` for clients.
     publishers: RwLock<BTreeMap<TopicId, BTreeSet<String>>>,
+    /// The topics whose scheduled events have used up their quota.
+    full_schedules: RwLock<BTreeSet<TopicId>>,
 }
 
 #[derive(Debug, Default)]
@@ -82,6 +84,17 @@ impl TopicTable {
         }
         drop(inner);
         self.publishers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+    }
+
+    pub(crate) fn is_schedule_full(&self, topic: TopicId) -> bool {
+        self.full_schedules.read().unwrap_or_else(PoisonError::into_inner).contains(&topic)
+    }
+
+    /// This is cheap if nothing has changed.
+    pub(crate) fn set_full_schedules(&self, topics: &BTreeSet<TopicId>) {
+        if *self.full_schedules.read().unwrap_or_else(PoisonError::into_inner) != *topics {
+            self.full_schedules.write().unwrap_or_else(PoisonError::into_inner).clone_from(topics);
+        }
     }
 
     /// Records a publisher of a topic. This is cheap if the publisher is already known.

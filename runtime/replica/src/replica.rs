@@ -21,13 +21,13 @@ use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use tidings_log::{DiskSpace, Reader, TailCut, TopicStarts};
-use tidings_state::{ScheduledEvent, StateMachine};
+use tidings_state::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::{CommandReply, Effect};
-use tidings_types::id::{NodeId, Token, TopicId};
+use tidings_types::id::{NodeId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::TICK;
-use tidings_types::offset::{LogIndex, Offset, Term};
+use tidings_types::offset::{LogIndex, Term};
 use tidings_types::retention::Retention;
 
 use crate::apply::Applier;
@@ -65,10 +65,6 @@ pub struct Replica {
     snapshots: SnapshotTransfers,
     clock: ClusterClock,
     retention: Retention,
-    /// The purge that is due, but would delete scheduled events.
-    held_purge: Option<LogIndex>,
-    /// The first scheduled event that the archive was last told to keep.
-    scheduled_start: Option<Offset>,
     reader: Reader,
     /// The term in which raft-rs has elected it.
     elected: Option<Term>,
@@ -101,8 +97,6 @@ impl Replica {
             consensus: Consensus::new(&options, storage, store),
             clock: ClusterClock::new(applier.state().ts_ms(), now),
             retention: options.retention,
-            held_purge: None,
-            scheduled_start: None,
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max),
             checkpoints,
@@ -233,13 +227,6 @@ impl Replica {
         }
     }
 
-    /// Scheduled events that a purge waits for: they must be written again, because it would delete
-    /// them.
-    pub fn scheduled_to_rewrite(&self) -> impl Iterator<Item = (Offset, &ScheduledEvent)> {
-        let held = self.held_purge.filter(|_| self.is_leader);
-        held.into_iter().flat_map(|index| self.state().scheduled_before(index))
-    }
-
     /// Bytes of events that it accepts before they are committed.
     pub const fn uncommitted_bytes_max(&self) -> usize {
         self.proposals.n_bytes_max()
@@ -321,10 +308,6 @@ impl Replica {
             self.consensus.hand_over_from_bad_disk(self.flushes.has_failed());
         }
         self.snapshots.tick(&mut self.consensus, out);
-        // No Trim entry moves this start: it follows the events that become due.
-        if self.scheduled_start != self.state().retained_start(TopicId::SCHEDULED) {
-            self.trim_archive();
-        }
     }
 
     fn propose(&mut self, proposal: Proposal, now: StepTime, out: &mut Vec<Output>) {
@@ -450,7 +433,7 @@ impl Replica {
         if self.checkpoints.is_due(self.applier.changed(), n_bytes, now.mono) {
             self.proposals.admit_own(Command::Checkpoint, now.mono);
         }
-        if self.is_purge_released() || self.checkpoints.must_check_retention(now.mono) {
+        if self.checkpoints.must_check_retention(now.mono) {
             self.apply_retention(now);
         }
         let mut has_proposed = false;
@@ -575,7 +558,6 @@ impl Replica {
 
     /// Tells the archive which events it need not keep.
     fn trim_archive(&mut self) {
-        self.scheduled_start = self.state().retained_start(TopicId::SCHEDULED);
         let starts = self.state().retained().map(|(topic, events)| (topic, events.start)).collect();
         self.reader
             .archive()
@@ -603,12 +585,6 @@ impl Replica {
         self.reader.space() != DiskSpace::Available || !self.consensus.has_space()
     }
 
-    /// Whether a purge waited for scheduled events, and all of them are written again.
-    fn is_purge_released(&self) -> bool {
-        let is_free = |index| self.applier.state().scheduled_before(index).next().is_none();
-        self.held_purge.is_some_and(is_free)
-    }
-
     /// Proposes the trim and the purge that are due.
     fn apply_retention(&mut self, now: StepTime) {
         let (state, retention, now_ms) =
@@ -616,10 +592,7 @@ impl Replica {
         if !state.expired(&retention, now_ms).is_empty() {
             self.proposals.admit_own(Command::Trim { retention }, now.mono);
         }
-        let due = state.due_purge(&retention, now_ms, self.is_disk_full());
-        let possible = due.and_then(|index| state.possible_purge(index));
-        self.held_purge = due.filter(|_| due != possible);
-        if let Some(index) = possible {
+        if let Some(index) = state.due_purge(&retention, now_ms, self.is_disk_full()) {
             self.proposals.admit_own(Command::Purge { index }, now.mono);
         }
     }

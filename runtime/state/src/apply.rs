@@ -13,7 +13,7 @@ mod new_cluster;
 
 mod purge;
 
-use std::sync::Arc;
+mod scheduled;
 
 use bytes::Bytes;
 use tidings_types::effect::{
@@ -127,7 +127,7 @@ fn apply_records(
 /// events get their offsets.
 ///
 /// # Errors
-/// If the topic does not exist or the header is invalid.
+/// If the topic does not exist, the header is invalid, or the section is scheduled.
 fn accept_records(
     state: &mut StateMachine,
     at: u32,
@@ -135,21 +135,49 @@ fn accept_records(
     section: Bytes,
     effects: &mut Vec<Effect>,
 ) -> Result<OffsetRange, Refused> {
-    check_records(records)?;
-    let topic = records.topic;
-    let no_such_topic = Refused::NoSuchTopic { topic };
-    let offset_range = if records.is_scheduled() {
-        state.topics.get(topic).ok_or(no_such_topic)?;
-        Arc::make_mut(&mut state.schedule).add(records)
-    } else {
-        state
-            .topics
-            .assign_offsets(topic, (records.n_events, records.n_bytes()), state.ts_ms)
-            .ok_or(no_such_topic)?
-    };
+    if records.is_scheduled() {
+        return Err(Refused::Malformed);
+    }
+    check_topic_records(state, records)?;
+    Ok(append_records(state, at, records, section, effects))
+}
+
+/// Appends a section to its topic, after [`check_topic_records`].
+fn append_records(
+    state: &mut StateMachine,
+    at: u32,
+    records: &Records,
+    section: Bytes,
+    effects: &mut Vec<Effect>,
+) -> OffsetRange {
+    let size = (records.n_events, records.n_bytes());
+    let offset_range = state.topics.assign_offsets(records.topic, size, state.ts_ms);
+    let offset_range = offset_range.expect("the topic was checked");
     let accepted = Accepted { offset_range, index: state.applied, at, records: section };
     effects.push(Effect::Accepted(accepted));
-    Ok(offset_range)
+    offset_range
+}
+
+/// Appends or schedules a section that a handler has emitted, after [`check_topic_records`].
+fn emit_records(
+    state: &mut StateMachine,
+    at: u32,
+    records: &Records,
+    section: Bytes,
+    effects: &mut Vec<Effect>,
+) {
+    if records.is_scheduled() {
+        state.schedule.add(records, effects);
+    } else {
+        append_records(state, at, records, section, effects);
+    }
+}
+
+/// [`check_records`], and checks that the topic of the section exists.
+fn check_topic_records(state: &StateMachine, records: &Records) -> Result<(), Refused> {
+    check_records(records)?;
+    let topic = records.topic;
+    state.topics.get(topic).map(drop).ok_or(Refused::NoSuchTopic { topic })
 }
 
 /// Checks that the number of events is positive and possible for the size of the section. Scheduled
@@ -160,27 +188,6 @@ fn check_records(records: &Records) -> Result<(), Refused> {
         && records.n_events as usize <= n_events_max
         && (!records.is_scheduled() || is_readable(records));
     if can_be { Ok(()) } else { Err(Refused::Malformed) }
-}
-
-/// Stores events that are appended to their topic later: one section, with its start in the entry's
-/// data.
-///
-/// # Errors
-/// If the section is invalid, its topic does not exist, or too many events are scheduled.
-fn schedule_records(
-    state: &mut StateMachine,
-    sections: Vec<(u32, Bytes)>,
-    effects: &mut Vec<Effect>,
-) -> Result<CommandReply, Refused> {
-    for (at, section) in sections {
-        let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
-        if !records.is_scheduled() {
-            return Err(Refused::Malformed);
-        }
-        state.schedule.check_room([&records], false)?;
-        accept_records(state, at, &records, section, effects)?;
-    }
-    Ok(CommandReply::Done)
 }
 
 /// Size of a transaction section before the first emitted records, and of the length before each.
@@ -234,19 +241,10 @@ fn apply_transaction(
     let transaction = Transaction::parse(body).map_err(|_| Refused::Malformed)?;
     let emitted = transaction.records().map_err(|_| Refused::Malformed)?;
     for records in &emitted {
-        check_records(records)?;
-        let topic = records.topic;
-        state.topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
+        check_topic_records(state, records)?;
+        state.schedule.check_room(records, true)?;
     }
     let Transaction { group, topic, offset, epoch, .. } = transaction;
-    if group == GroupId::SCHEDULER {
-        // An event that was cancelled meanwhile is not appended.
-        if Arc::make_mut(&mut state.schedule).remove(offset) {
-            accept_emitted(state, at, &emitted, transaction.emitted, effects);
-        }
-        return Ok(());
-    }
-    state.schedule.check_room(&emitted, true)?;
     let checked = match state.groups.get(&group) {
         Some(found) => found.check(topic, offset, epoch, &state.topics),
         None => Err(OutcomeRefused::NoSuchEvent),
@@ -284,8 +282,7 @@ fn accept_emitted(
     for (records, section) in emitted.iter().zip(sections) {
         at += EMITTED_HEADER_BYTES;
         let n_bytes = section.len() as u32;
-        let placed = accept_records(state, at, records, section, effects);
-        assert!(placed.is_ok(), "all of it was checked");
+        emit_records(state, at, records, section, effects);
         at += n_bytes;
     }
 }
@@ -333,7 +330,7 @@ fn apply_dead_letter(
 
 /// Applies the command that dead-letters an event and publishes these sections, each with its start
 /// in the entry's data. Sections of topics that were removed meanwhile are dropped, and so are scheduled
-/// events beyond their limit.
+/// events beyond their quota.
 ///
 /// # Errors
 /// As [`apply_dead_letter`].
@@ -348,9 +345,10 @@ fn apply_reaction(
     if effects.get(n_before).is_some_and(|it| matches!(it, Effect::Settled { dead: true, .. })) {
         for (at, section) in sections {
             if let Ok(records) = Records::parse(section.clone())
-                && state.schedule.check_room([&records], true).is_ok()
+                && check_topic_records(state, &records).is_ok()
+                && state.schedule.check_room(&records, true).is_ok()
             {
-                let _ = accept_records(state, at, &records, section, effects);
+                emit_records(state, at, &records, section, effects);
             }
         }
     }

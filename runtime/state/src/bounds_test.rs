@@ -2,15 +2,16 @@
 
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, OffsetRange, OutcomeRefused, Refused};
-use tidings_types::id::{ProducerId, Sequence};
+use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::layout::records::{FLAG_SCHEDULED, RECORDS_HEADER_BYTES, Records};
+use tidings_types::layout::records::{FLAG_SCHEDULED, RECORDS_HEADER_BYTES, Records, only_event};
+use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX,
     GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX, MESSAGE_BYTES_MAX,
-    PRODUCERS_MAX, SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    PRODUCERS_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
@@ -18,7 +19,7 @@ use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use crate::naive_test::records;
 use crate::producers::{Producers, SequenceCheck};
 use crate::quota::{DEAD_LETTER_OVERHEAD_BYTES, FAILED_MESSAGE_BYTES_MAX, Quota};
-use crate::schedule::HANDLERS_FACTOR;
+use crate::schedule::{HANDLERS_FACTOR, ScheduledTotals};
 use crate::state::StateMachine;
 use crate::support_test::{
     GROUP, TOPIC, ack, add_dead_letter, add_dead_letter_of, apply, command, create_group,
@@ -321,23 +322,47 @@ fn malformed_entries_change_nothing() {
     assert_eq!((state, effects), (before, Vec::new()));
 }
 
-/// The reaction to a dead letter must not be a way around the limit of scheduled events.
+/// A section with one scheduled event.
+fn scheduled(topic: TopicId) -> Vec<u8> {
+    const FLAGS_AT: usize = 33;
+    let mut section = records(topic, 1, ProducerId::NONE, Sequence::new(0)).to_vec();
+    section[FLAGS_AT] = FLAG_SCHEDULED;
+    section
+}
+
+/// A full topic must refuse scheduled events until some have left, and must not affect other topics.
+#[test]
+fn quota_of_scheduled_events_is_per_topic() {
+    let (mut state, other) = (StateMachine::new(), TopicId::new(2));
+    create_group(&mut state, "group", &names("topic", 2)).unwrap();
+    let schedule =
+        |state: &mut _, topic| command(state, Command::Schedule { records: scheduled(topic) });
+    schedule(&mut state, TOPIC).unwrap();
+    let nearly_full = ScheduledTotals { n_events: 1, n_bytes: TOPIC_SCHEDULED_BYTES_MAX - 1 };
+    state.schedule.set_totals(TOPIC, nearly_full);
+    assert_eq!(schedule(&mut state, TOPIC), Ok(CommandReply::Done));
+    assert_eq!(schedule(&mut state, TOPIC), Err(Refused::ScheduleFull));
+    assert_eq!(schedule(&mut state, other), Ok(CommandReply::Done));
+    assert!(StateMachine::decode(&state.encode()).unwrap().full_schedules().iter().eq([&TOPIC]));
+
+    let event = only_event(scheduled(TOPIC).into()).unwrap();
+    let event = ScheduledRef::new(TOPIC, ScheduleKey { at_ms: 0, sequence: 2 }, &event);
+    let remove = |state: &mut StateMachine, events| {
+        let read_at = state.applied();
+        command(state, Command::RemoveScheduled { read_at, events, released: Vec::new() })
+    };
+    assert_eq!(remove(&mut state, vec![event.clone(); 3]), Err(Refused::Malformed));
+    assert_eq!(remove(&mut state, vec![event]), Ok(CommandReply::Done));
+    assert_eq!((state.scheduled()[&TOPIC], state.full_schedules().len()), (nearly_full, 0));
+}
+
+/// The reaction to a dead letter must not be a way around the quota of scheduled events.
 #[test]
 fn scheduled_events_of_reactions_are_limited() {
-    const FLAGS_AT: usize = 33;
-    const EVENT_LENGTH_AT: usize = RECORDS_HEADER_BYTES;
-    const EVENT_BYTES: usize = 1 << 20;
     let (mut state, event) =
         (with_events(2), records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)));
-    let mut large = event.to_vec();
-    large.resize(RECORDS_HEADER_BYTES + EVENT_BYTES, 0);
-    large[FLAGS_AT] = FLAG_SCHEDULED;
-    large[EVENT_LENGTH_AT..][..4].copy_from_slice(&(EVENT_BYTES as u32 - 4).to_le_bytes());
-    let (filler, n_max) = (
-        Records::parse(large.clone().into()).unwrap(),
-        HANDLERS_FACTOR * SCHEDULED_BYTES_MAX / EVENT_BYTES,
-    );
-    (1..n_max).for_each(|_| _ = std::sync::Arc::make_mut(&mut state.schedule).add(&filler));
+    let n_bytes = HANDLERS_FACTOR * TOPIC_SCHEDULED_BYTES_MAX - 1;
+    state.schedule.set_totals(TOPIC, ScheduledTotals { n_events: 1, n_bytes });
     for offset in [0, 1].map(Offset::new) {
         let dead_letter = DeadLetter {
             group: GROUP,
@@ -354,13 +379,10 @@ fn scheduled_events_of_reactions_are_limited() {
             Command::AddDeadLetterEmitting {
                 dead_letter,
                 wall_ms: 7,
-                emitted: vec![large.clone()],
+                emitted: vec![scheduled(TOPIC)],
             },
         )
         .unwrap();
-        assert_eq!(
-            (event_state(&state, offset.get()), state.n_scheduled()),
-            (EventState::Dead, n_max)
-        );
+        assert_eq!((event_state(&state, offset.get()), state.n_scheduled()), (EventState::Dead, 2));
     }
 }

@@ -12,14 +12,13 @@ use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX,
     DEAD_LETTER_BYTES_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX,
     PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
-    SCHEDULED_EVENTS_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
+    TOPIC_SPANS_MAX, TOPICS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
-use crate::schedule::HANDLERS_FACTOR;
 use crate::state::StateMachine;
 
 /// The length before a text or a list.
@@ -51,9 +50,8 @@ const _: () = assert!(
         + ALL_SUBSCRIPTIONS_MAX * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
-        + HANDLERS_FACTOR * SCHEDULED_EVENTS_MAX * (FIELDS_BYTES + ID_BYTES_MAX)
         + TOPICS_MAX
-            * (2 * FIELDS_BYTES
+            * (3 * FIELDS_BYTES
                 + NAME_BYTES_MAX
                 + PURGE_POINTS_MAX * END_BYTES
                 + TOPIC_SPANS_MAX * SPAN_BYTES)
@@ -104,7 +102,7 @@ impl StateMachine {
             return Err(unsound("checkpoints"));
         }
         let topics = &state.topics;
-        if !Arc::make_mut(&mut state.schedule).restore(|topic| topics.get(topic).is_some()) {
+        if !state.schedule.restore(|topic| topics.get(topic).is_some()) {
             return Err(unsound("scheduled events"));
         }
         let mut quota = Quota::default();
@@ -173,8 +171,8 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 112]);
-        assert_eq!(sample().digest(), 0xdf7227477ab4358e);
+        assert_eq!(StateMachine::new().encode(), [0; 120]);
+        assert_eq!(sample().digest(), 0xfa3ea090661085d4);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.

@@ -1,11 +1,10 @@
 //! Garbage in the log, and the purge that removes it.
 //!
-//! Garbage is everything but retained and scheduled events: trimmed events, acks and commands. A purge has to
+//! Garbage is everything but retained events: trimmed events, acks and commands. A purge has to
 //! copy the other bytes, so it is due only if it costs little, or if the garbage takes much space.
 
-use tidings_types::id::TopicId;
 use tidings_types::limits::CHECKPOINT_EVERY_BYTES;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;
 use tidings_types::seam::millis;
 
@@ -16,8 +15,6 @@ use crate::state::StateMachine;
 /// [`FOLLOWER_BYTES`] have followed.
 const FOLLOWER_MS: u64 = 5_000;
 const FOLLOWER_BYTES: u64 = CHECKPOINT_EVERY_BYTES / 2;
-/// Upper bound of the bytes that are written with a scheduled event, when it is written again.
-const SCHEDULED_OVERHEAD_BYTES: u64 = 160;
 
 /// The size of consecutive entries.
 #[derive(Clone, Copy)]
@@ -64,12 +61,6 @@ impl StateMachine {
         due
     }
 
-    /// The last entry of the longest purge that ends at `last` or earlier, and deletes no scheduled event.
-    pub fn possible_purge(&self, last: LogIndex) -> Option<LogIndex> {
-        let ahead = self.checkpoints().filter(|&index| self.purged < index && index <= last);
-        ahead.take_while(|&index| self.scheduled_before(index).next().is_none()).last()
-    }
-
     /// The size of the entries between the last purge and a later point.
     fn size_up_to(&self, point: &PurgePoint) -> Size {
         let base = self.purge_points.get(self.purged);
@@ -81,12 +72,7 @@ impl StateMachine {
             }
             None => 0,
         };
-        let scheduled = self
-            .schedule
-            .before(point.end_of(TopicId::SCHEDULED).map_or(Offset::ZERO, |it| it.offset));
-        let scheduled =
-            scheduled.map(|(_, event)| u64::from(event.n_bytes) + SCHEDULED_OVERHEAD_BYTES);
-        let kept_bytes: u64 = point.ends.iter().map(retained_bytes).chain(scheduled).sum();
+        let kept_bytes: u64 = point.ends.iter().map(retained_bytes).sum();
         let all_bytes = point.log_bytes - base.map_or(0, |base| base.log_bytes);
         Size { all_bytes, garbage_bytes: all_bytes.saturating_sub(kept_bytes) }
     }

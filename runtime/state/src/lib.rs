@@ -78,7 +78,7 @@ pub use checkpoint::DecodeError;
 pub use dead_letters::DeadLetterView;
 pub use instances::Instance;
 pub use retention::{Expired, HeldBack};
-pub use schedule::ScheduledEvent;
+pub use schedule::ScheduledTotals;
 pub use state::StateMachine;
 pub use totals::StateTotals;
 pub use view::{

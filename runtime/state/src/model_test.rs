@@ -69,14 +69,12 @@ enum Op {
         topic: u32,
         n_events: u32,
     },
-    CancelScheduled {
-        ids: Vec<u32>,
-    },
-    /// A scheduled event is appended to its topic, or written again.
-    TakeScheduled {
-        offset: u64,
-        topic: u32,
-        is_written_again: bool,
+    CancelScheduled,
+    /// Each pair says of one scheduled event whether it is removed, and whether it is then appended.
+    RemoveScheduled {
+        choices: Vec<(bool, bool)>,
+        /// The entries that were applied since the read.
+        n_since: u64,
     },
     Redrive {
         group: u32,
@@ -221,12 +219,9 @@ fn outcome() -> impl Strategy<Value = Op> {
             }),
         3 => (topic_number(), prop_oneof![1 => Just(0), 9 => 1_u32..4])
             .prop_map(|(topic, n_events)| Op::Schedule { topic, n_events }),
-        1 => prop::collection::vec(0_u32..4, 0..2).prop_map(|ids| Op::CancelScheduled { ids }),
-        6 => (0_u64..12, topic_number(), prop::bool::weighted(0.3)).prop_map(
-            |(offset, topic, is_written_again)| {
-                Op::TakeScheduled { offset, topic, is_written_again }
-            }
-        ),
+        1 => Just(Op::CancelScheduled),
+        6 => (prop::collection::vec(any::<(bool, bool)>(), 0..6), prop_oneof![Just(0), 0_u64..4])
+            .prop_map(|(choices, n_since)| Op::RemoveScheduled { choices, n_since }),
         3 => (group_number(), topic_number(), n_left)
             .prop_map(|(group, topic, n_left)| Op::Finish { group, topic, n_left }),
         3 => (group_number(), dead_letters.clone())
@@ -305,7 +300,7 @@ fn entry() -> impl Strategy<Value = (u64, Vec<Op>, bool)> {
     let ops = prop::collection::vec(op(), 0..5);
     (
         step,
-        prop_oneof![36 => ops, 4 => sweep(), 1 => wind_down(), 1 => Just(late_repeat())],
+        prop_oneof![36 => ops, 4 => sweep(), 1 => wind_down(), 1 => Just(late_repeat()), 1 => Just(early_retry())],
         any::<bool>(),
     )
 }
@@ -330,6 +325,17 @@ fn wind_down() -> impl Strategy<Value = Vec<Op>> {
 fn late_repeat() -> Vec<Op> {
     let batch = |behind| Op::Records { producer: 1, behind, topic: 9, n_events: 1 };
     [3; 33].into_iter().chain([35, 36]).map(batch).collect()
+}
+
+/// Retries an event that has failed, which random operations rarely do.
+fn early_retry() -> Vec<Op> {
+    let offsets = || 0..10;
+    let failures = offsets().map(|offset| (offset, 0, true)).collect();
+    vec![
+        Op::Records { producer: 0, behind: 3, topic: 1, n_events: 1 },
+        Op::Acks { group: 1, topic: 1, ranges: Vec::new(), failures },
+        Op::RetryNow { group: 1, events: offsets().map(|offset| (1, offset)).collect() },
+    ]
 }
 
 /// Settles nearly everything, trims, and purges up to the last checkpoint, which random operations rarely
@@ -405,27 +411,14 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
             (SectionKind::Acks, acks.encode())
         }
         Op::Transaction { group, topic, offset, fence, emitted } => {
-            let emitted = emitted.iter().map(|&(topic, n)| plain_records(topic, n));
+            let records = if offset % 3 == 1 { scheduled_records } else { plain_records };
+            let emitted = emitted.iter().map(|&(topic, n)| records(topic, n));
             let transaction = Transaction {
                 group: GroupId::new(group),
                 topic: TopicId::new(topic),
                 offset: Offset::new(offset),
                 epoch: epoch(model, group, fence),
                 emitted: emitted.collect(),
-            };
-            (SectionKind::Transaction, transaction.encode())
-        }
-        Op::TakeScheduled { offset, topic, is_written_again } => {
-            let section = match is_written_again {
-                true => scheduled_records(topic, 1),
-                false => plain_records(topic, 1),
-            };
-            let transaction = Transaction {
-                group: GroupId::SCHEDULER,
-                topic: TopicId::SCHEDULED,
-                offset: Offset::new(offset),
-                epoch: GroupEpoch::ZERO,
-                emitted: vec![section],
             };
             (SectionKind::Transaction, transaction.encode())
         }
@@ -463,9 +456,10 @@ fn command(op: Op, model: &Model) -> Command {
             };
             Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: offset % 4 == 1 }
         }
-        op @ (Op::Reaction { .. } | Op::Schedule { .. } | Op::CancelScheduled { .. }) => {
-            publishing_command(op, model)
-        }
+        op @ (Op::Reaction { .. }
+        | Op::Schedule { .. }
+        | Op::CancelScheduled
+        | Op::RemoveScheduled { .. }) => publishing_command(op, model),
         Op::Redrive { group, dead_letters } => {
             Command::Redrive { group: GroupId::new(group), dead_letters: event_refs(&dead_letters) }
         }
@@ -544,8 +538,17 @@ fn publishing_command(op: Op, model: &Model) -> Command {
         Op::Schedule { topic, n_events } => {
             Command::Schedule { records: scheduled_records(topic, n_events).to_vec() }
         }
-        Op::CancelScheduled { ids } => {
-            Command::CancelScheduled { ids: ids.iter().map(|id| format!("e{id}")).collect() }
+        Op::CancelScheduled => Command::CancelScheduled { id: "e0".to_owned() },
+        Op::RemoveScheduled { choices, n_since } => {
+            let removed = || model.scheduled().zip(&choices).filter(|(_, choice)| choice.0);
+            let released = removed().filter(|(_, choice)| choice.1);
+            Command::RemoveScheduled {
+                read_at: LogIndex::new(model.index().get().saturating_sub(1 + n_since)),
+                events: removed().map(|(event, _)| event.clone()).collect(),
+                released: released
+                    .map(|(it, _)| plain_records(it.topic.get(), 1).to_vec())
+                    .collect(),
+            }
         }
         other => panic!("{other:?} publishes nothing"),
     }
@@ -669,7 +672,7 @@ fn compare_doctored(
 }
 
 /// All kinds of effects, with the reason if something was refused.
-const KINDS: [&str; 46] = [
+const KINDS: [&str; 48] = [
     "Accepted",
     "BatchReply ResultExpired",
     "BatchReply Malformed",
@@ -694,6 +697,7 @@ const KINDS: [&str; 46] = [
     "CommandApplied NotOnlyPayload",
     "CommandApplied Redriven",
     "CommandApplied Retried",
+    "CommandApplied ScheduleChanged",
     "CommandApplied StaleIncarnation",
     "CommandApplied Topic",
     "CommandApplied TopicInUse",
@@ -716,6 +720,7 @@ const KINDS: [&str; 46] = [
     "Settled",
     "TopicCreated",
     "TopicRemoved",
+    "Write",
 ];
 
 fn kind(effect: &Effect) -> String {
@@ -762,7 +767,12 @@ fn random_entries_cause_every_kind_of_effect() {
 #[test]
 fn model_detects_a_state_that_misbehaves() {
     type Misbehaviour = (&'static str, fn(&mut Op));
-    let misbehaviours: [Misbehaviour; 3] = [
+    let misbehaviours: [Misbehaviour; 4] = [
+        ("scheduled events are removed after an outdated read", |op| {
+            if let Op::RemoveScheduled { n_since, .. } = op {
+                *n_since = 0;
+            }
+        }),
         ("a batch is accepted after a gap", |op| {
             if let Op::Records { behind, .. } = op {
                 *behind = 3.max(*behind);

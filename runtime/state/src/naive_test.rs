@@ -13,14 +13,17 @@ use tidings_types::layout::acks::{AckRange, Acks, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::PURGE_POINTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::retention::{Retention, TopicRetention};
+use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use crate::dead_letters::DeadLetterView;
 use crate::quota::DEAD_LETTER_OVERHEAD_BYTES;
+use crate::schedule::ScheduledTotals;
 use crate::state::StateMachine;
 use crate::view::{EventState, GroupView, SubscriptionView, TopicView};
 
@@ -35,11 +38,13 @@ pub(super) struct Model {
     topics: Vec<(TopicName, u64)>,
     /// The start of each topic that does not start at 0.
     topic_starts: BTreeMap<TopicId, u64>,
-    /// All Checkpoint entries, with the number of scheduled events.
-    checkpoints: Vec<(LogIndex, usize)>,
+    /// All Checkpoint entries.
+    checkpoints: Vec<LogIndex>,
     purged: LogIndex,
-    /// All events that were ever scheduled: topic and id, until they are taken.
-    scheduled: Vec<Option<(TopicId, String)>>,
+    /// All events that were ever scheduled, until they are removed.
+    scheduled: Vec<Option<ScheduledRef>>,
+    /// All entries that have removed scheduled events.
+    scheduled_removals: Vec<LogIndex>,
     retention: BTreeMap<TopicId, TopicRetention>,
     /// The retained sections of all topics, each with its end, its size and its cluster time.
     sections: Vec<(TopicId, u64, u64, u64)>,
@@ -116,14 +121,13 @@ impl Model {
 
     pub(super) fn finish(&mut self) {
         if self.effects.contains(&Effect::Checkpoint) {
-            self.checkpoints.push((self.index, self.scheduled.len()));
+            self.checkpoints.push(self.index);
         }
     }
 
     /// The entries up to which a purge is possible, newest first.
     pub(super) fn checkpoints(&self) -> Vec<LogIndex> {
-        let newest =
-            self.checkpoints.iter().rev().take(PURGE_POINTS_MAX).map(|checkpoint| checkpoint.0);
+        let newest = self.checkpoints.iter().rev().take(PURGE_POINTS_MAX).copied();
         newest.filter(|index| self.purged <= *index).collect()
     }
 
@@ -219,24 +223,12 @@ impl Model {
     fn accept(&mut self, at: u32, section: Bytes) -> Result<OffsetRange, Refused> {
         let records = Records::parse(section.clone()).unwrap();
         let (topic, n_events) = (records.topic, records.n_events);
-        if records.check().is_err() || n_events == 0 {
+        if records.check().is_err() || n_events == 0 || records.is_scheduled() {
             return Err(Refused::Malformed);
         }
-        let mut end = self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
-        if records.is_scheduled() {
-            end = self.scheduled.len() as u64;
-            let ids = records.events().map(|event| event.unwrap().id().to_owned());
-            self.scheduled.extend(ids.map(|id| Some((topic, id))));
-        } else {
-            self.topics[topic.get() as usize - 1].1 += u64::from(n_events);
-            self.sections.push((
-                topic,
-                end + u64::from(n_events),
-                section.len() as u64,
-                self.ts_ms,
-            ));
-        }
-        let topic = records.log_topic();
+        let end = self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
+        self.topics[topic.get() as usize - 1].1 += u64::from(n_events);
+        self.sections.push((topic, end + u64::from(n_events), section.len() as u64, self.ts_ms));
         let offset_range = OffsetRange { topic, first: Offset::new(end), n_events };
         let index = self.index;
         self.effects.push(Effect::Accepted(Accepted { offset_range, index, at, records: section }));
@@ -312,22 +304,15 @@ impl Model {
         }
         let (group, topic, offset) = (transaction.group, transaction.topic, transaction.offset);
         let event_ref = (topic, offset.get());
-        if group == GroupId::SCHEDULER {
-            if self.scheduled.get_mut(offset.get() as usize).and_then(Option::take).is_none() {
-                return Ok(());
-            }
-        } else if let Some(why) = self.refusal(group, event_ref, transaction.epoch) {
+        if let Some(why) = self.refusal(group, event_ref, transaction.epoch) {
             self.effects.push(Effect::OutcomeRefused { group, topic, offset, why });
             return Ok(());
         }
         let mut at = at + 24;
         for section in transaction.emitted {
             let n_bytes = section.len() as u32;
-            self.accept(at + 4, section).unwrap();
+            self.emit(at + 4, section).unwrap();
             at += 4 + n_bytes;
-        }
-        if group == GroupId::SCHEDULER {
-            return Ok(());
         }
         self.group(group).unwrap().settle(event_ref);
         let range = AckRange { start: offset, len: 1 };
@@ -335,13 +320,63 @@ impl Model {
         Ok(())
     }
 
-    /// Deletes the scheduled events with one of these ids.
-    fn cancel(&mut self, ids: &[String]) -> Result<CommandReply, Refused> {
-        let is_its = |event: &&mut Option<(TopicId, String)>| {
-            event.as_ref().is_some_and(|(_, id)| ids.contains(id))
-        };
-        let cancelled = self.scheduled.iter_mut().filter(is_its).map(Option::take);
-        Ok(CommandReply::Discarded(cancelled.count() as u32))
+    /// Appends or schedules a section of a handler.
+    fn emit(&mut self, at: u32, section: Bytes) -> Result<(), Refused> {
+        match Records::parse(section.clone()).unwrap().is_scheduled() {
+            true => self.schedule(section).map(drop),
+            false => self.accept(at, section).map(drop),
+        }
+    }
+
+    fn schedule(&mut self, section: Bytes) -> Result<CommandReply, Refused> {
+        let records = Records::parse(section).unwrap();
+        let topic = records.topic;
+        if records.n_events == 0 {
+            return Err(Refused::Malformed);
+        }
+        self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
+        for event in records.events().map(Result::unwrap) {
+            let key =
+                ScheduleKey { at_ms: event.time_ms, sequence: self.scheduled.len() as u64 + 1 };
+            let scheduled = ScheduledRef::new(topic, key, &event);
+            self.effects.extend(scheduled.puts(&event).map(Effect::Write));
+            self.scheduled.push(Some(scheduled));
+        }
+        Ok(CommandReply::Done)
+    }
+
+    /// The scheduled events that are not removed.
+    pub(super) fn scheduled(&self) -> impl Iterator<Item = &ScheduledRef> {
+        self.scheduled.iter().flatten()
+    }
+
+    /// The entry that is being applied.
+    pub(super) fn index(&self) -> LogIndex {
+        self.index
+    }
+
+    /// The command ends at `end` in its entry.
+    fn remove_scheduled(
+        &mut self,
+        (read_at, events): (LogIndex, Vec<ScheduledRef>),
+        released: Vec<Vec<u8>>,
+        end: u32,
+    ) -> Result<CommandReply, Refused> {
+        if self.scheduled_removals.iter().any(|&index| read_at < index) {
+            return Err(Refused::ScheduleChanged);
+        }
+        self.scheduled_removals.push(self.index);
+        for event in events {
+            let removed = self.scheduled[event.key.sequence as usize - 1].take().unwrap();
+            self.effects.extend(removed.deletes().map(Effect::Write));
+        }
+        let mut at = end - released.iter().map(|section| 8 + section.len() as u32).sum::<u32>();
+        for section in released {
+            let n_bytes = section.len() as u32;
+            self.accept(at + 8, section.into()).unwrap();
+            at += 8 + n_bytes;
+        }
+        Ok(CommandReply::Done)
     }
 
     /// A dead letter with which events are published. `at` is the start of the command.
@@ -402,11 +437,11 @@ impl Model {
             Command::AddDeadLetterEmitting { dead_letter, wall_ms, emitted } => {
                 self.reaction((dead_letter, wall_ms), emitted, at + body.len() as u32)
             }
-            Command::Schedule { records } => {
-                let at = at + (body.len() - records.len()) as u32;
-                self.accept(at, records.into()).map(|_| CommandReply::Done)
+            Command::Schedule { records } => self.schedule(records.into()),
+            Command::RemoveScheduled { read_at, events, released } => {
+                self.remove_scheduled((read_at, events), released, at + body.len() as u32)
             }
-            Command::CancelScheduled { ids } => self.cancel(&ids),
+            Command::CancelScheduled { .. } => Err(Refused::Malformed),
             Command::Redrive { group, dead_letters } => self.redrive(group, dead_letters),
             Command::ReportCrash { events } => {
                 self.report_crash(&events);
@@ -643,11 +678,6 @@ impl Model {
         if !self.checkpoints().contains(&index) {
             return Err(Refused::NotACheckpoint { index });
         }
-        let (_, n_scheduled) =
-            self.checkpoints.iter().find(|checkpoint| checkpoint.0 == index).unwrap();
-        if self.scheduled[..*n_scheduled].iter().any(Option::is_some) {
-            return Err(Refused::PurgesScheduled);
-        }
         self.purged = index;
         self.effects.push(Effect::Purge { index });
         Ok(CommandReply::Done)
@@ -735,8 +765,13 @@ impl Model {
         }
         self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
         self.removed_topics.insert(topic);
-        for event in &mut self.scheduled {
-            event.take_if(|(of, _)| *of == topic);
+        if 0 < self.scheduled.iter_mut().filter_map(|it| it.take_if(|it| it.topic == topic)).count()
+        {
+            self.scheduled_removals.push(self.index);
+            for table in [Table::Scheduled(topic), Table::ScheduledIds(topic)] {
+                self.effects
+                    .push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
+            }
         }
         self.effects.push(Effect::TopicRemoved { topic });
         Ok(CommandReply::Done)
@@ -940,12 +975,14 @@ impl Model {
             })
             .collect();
         assert_eq!(state.topics().collect::<Vec<_>>(), topics);
-        let mut scheduled: Vec<_> = state.scheduled().collect();
-        scheduled.sort_by_key(|(offset, _)| *offset);
-        let scheduled = scheduled.iter().map(|(at, it)| (at.get(), it.topic, it.id.to_string()));
-        let known = (0..).zip(&self.scheduled);
-        let known = known.filter_map(|(at, event)| Some((at, event.as_ref()?)));
-        assert!(scheduled.eq(known.map(|(at, (topic, id))| (at, *topic, id.clone()))));
+        let mut scheduled = BTreeMap::<_, ScheduledTotals>::new();
+        for event in self.scheduled() {
+            let totals = scheduled.entry(event.topic).or_default();
+            totals.n_events += 1;
+            totals.n_bytes += event.n_bytes();
+        }
+        assert_eq!(*state.scheduled(), scheduled);
+        assert_eq!(state.n_scheduled(), self.scheduled().count() as u64);
         let mut checkpoints = self.checkpoints();
         checkpoints.reverse();
         assert_eq!(state.checkpoints().collect::<Vec<_>>(), checkpoints);

@@ -251,18 +251,17 @@ fn retained_events_are_copied_when_much_garbage_is_between_them() {
     assert_eq!(state.due_purge(&by_age, LATER_MS, false), Some(points[3]));
 }
 
-/// Otherwise each purge would write them again, and so cause the next purge.
+/// The store has them, so the log does not need to.
 #[test]
-fn scheduled_events_are_no_garbage() {
+fn scheduled_events_hold_no_purge_back() {
     let mut state = two_topics();
-    let earlier = checkpoint(&mut state);
     for _ in 0..20 {
         command(&mut state, Command::Schedule { records: section(OTHER, true) }).unwrap();
     }
     let index = checkpoint(&mut state);
-    assert_ne!(state.due_purge(&by_size(1), LATER_MS, true), Some(index));
-    assert_eq!(state.possible_purge(index), Some(earlier));
-    assert_eq!(command(&mut state, Command::Purge { index }), Err(Refused::PurgesScheduled));
+    assert_eq!(state.due_purge(&by_size(1), LATER_MS, true), Some(index));
+    assert_eq!(command(&mut state, Command::Purge { index }), Ok(CommandReply::Done));
+    assert_eq!(state.n_scheduled(), 20);
 }
 
 #[test]

@@ -1,134 +1,151 @@
-//! Scheduled events: each waits for its time and is then appended to its topic.
+//! Scheduled events: each waits in the store for its time, and is then appended to its topic.
 //!
-//! ```text
-//!   publish_at ──▶ scheduled ──at its time──▶ appended to its topic
-//!                    │   ▲
-//!                    └───┘  written again before a purge deletes it
-//! ```
-//!
-//! The state has only their times and places. Their content is in the log, which knows them as the
-//! events of [`TopicId::SCHEDULED`].
+//! The state has only their totals. It cannot see whether a row exists, so the leader reads the rows
+//! that it wants to remove, and names the entry at which it has read them. If another removal was
+//! applied after that entry, the removal is refused. So each event leaves once, and new events cause no
+//! conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::effect::{OffsetRange, Refused};
+use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Records;
-use tidings_types::limits::{SCHEDULED_BYTES_MAX, SCHEDULED_EVENTS_MAX};
-use tidings_types::offset::Offset;
+use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
+use tidings_types::limits::TOPIC_SCHEDULED_BYTES_MAX;
+use tidings_types::offset::LogIndex;
+use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-/// All scheduled events.
+/// Events that handlers emit are refused only from this multiple of the quota on, because the
+/// handler's work is already done. Normally its process sees before that that the quota is used up, and
+/// retries the event later.
+pub(crate) const HANDLERS_FACTOR: u64 = 2;
+
+/// The totals of all scheduled events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Schedule {
-    /// The next offset of [`TopicId::SCHEDULED`].
-    end: Offset,
-    events: BTreeMap<Offset, ScheduledEvent>,
+    /// The sequence of the newest event.
+    last_sequence: u64,
+    /// The last entry that has removed events.
+    removed_at: LogIndex,
+    /// Only topics that have scheduled events.
+    topics: BTreeMap<TopicId, ScheduledTotals>,
     #[serde(skip)]
-    by_time: BTreeSet<(u64, Offset)>,
+    n_events: u64,
+    /// The topics that have used up their quota.
     #[serde(skip)]
-    n_bytes: usize,
+    full: BTreeSet<TopicId>,
 }
 
-/// An event that waits for its time.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScheduledEvent {
-    /// Wall time in milliseconds since 1970.
-    pub at_ms: u64,
-    /// The topic that it is appended to.
-    pub topic: TopicId,
-    pub n_bytes: u32,
-    pub id: Arc<str>,
+/// The scheduled events of one topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledTotals {
+    pub n_events: u64,
+    /// The bytes that they take of the topic's quota.
+    pub n_bytes: u64,
 }
-
-/// Events that handlers emit are refused only above this multiple of the limits, because the
-/// handler's work is already done. Normally its node sees before that that the limit is reached, and
-/// retries the event later.
-pub(crate) const HANDLERS_FACTOR: usize = 2;
 
 impl Schedule {
-    /// The first offset that still has an event, or the end.
-    pub(crate) fn start(&self) -> Offset {
-        self.events.keys().next().copied().unwrap_or(self.end)
+    pub(crate) const fn n_events(&self) -> u64 {
+        self.n_events
     }
 
-    pub(crate) const fn end(&self) -> Offset {
-        self.end
+    pub(crate) const fn topics(&self) -> &BTreeMap<TopicId, ScheduledTotals> {
+        &self.topics
     }
 
-    /// Checks that the limits allow these events. Events that a handler emits may exceed the
-    /// limits.
-    pub(crate) fn check_room<'a>(
-        &self,
-        records: impl IntoIterator<Item = &'a Records>,
-        is_emitted: bool,
-    ) -> Result<(), Refused> {
-        let (mut n_events, mut n_bytes) = (0, 0);
-        for records in records.into_iter().filter(|records| records.is_scheduled()) {
-            n_events += records.n_events as usize;
-            n_bytes += records.events_bytes();
-        }
+    pub(crate) const fn full(&self) -> &BTreeSet<TopicId> {
+        &self.full
+    }
+
+    /// Checks that a section is not scheduled, or that its topic has quota left. Events that a handler
+    /// emits may exceed the quota.
+    pub(crate) fn check_room(&self, records: &Records, is_emitted: bool) -> Result<(), Refused> {
         let factor = if is_emitted { HANDLERS_FACTOR } else { 1 };
-        let has_room = self.events.len() + n_events <= factor * SCHEDULED_EVENTS_MAX
-            && self.n_bytes + n_bytes <= factor * SCHEDULED_BYTES_MAX;
-        // Other transactions must not fail because too many events are scheduled.
-        if has_room || n_events == 0 { Ok(()) } else { Err(Refused::TooManyScheduled) }
+        let is_full = || factor * TOPIC_SCHEDULED_BYTES_MAX <= self.totals(records.topic).n_bytes;
+        if records.is_scheduled() && is_full() { Err(Refused::ScheduleFull) } else { Ok(()) }
     }
 
-    /// Adds the events of a section that [`is_readable`] accepts.
-    pub(crate) fn add(&mut self, records: &Records) -> OffsetRange {
-        let first = self.end;
-        for (event, offset) in records.events().flatten().zip(first.get()..) {
-            let n_bytes = event.encoded_bytes();
-            let scheduled = ScheduledEvent {
-                at_ms: event.time_ms,
-                topic: records.topic,
-                n_bytes: u32::try_from(n_bytes).expect("an event is below 1 MiB"),
-                id: event.id().into(),
-            };
-            self.by_time.insert((scheduled.at_ms, Offset::new(offset)));
-            self.events.insert(Offset::new(offset), scheduled);
-            self.n_bytes += n_bytes;
+    /// Stores the events of a section that [`is_readable`] accepts.
+    pub(crate) fn add(&mut self, records: &Records, effects: &mut Vec<Effect>) {
+        let mut totals = self.totals(records.topic);
+        for event in records.events().flatten() {
+            self.last_sequence += 1;
+            let key = ScheduleKey { at_ms: event.time_ms, sequence: self.last_sequence };
+            let scheduled = ScheduledRef::new(records.topic, key, &event);
+            totals.n_events += 1;
+            totals.n_bytes += scheduled.n_bytes();
+            effects.extend(scheduled.puts(&event).map(Effect::Write));
         }
-        self.end = first.plus(records.n_events.into());
-        OffsetRange { topic: TopicId::SCHEDULED, first, n_events: records.n_events }
+        self.set_totals(records.topic, totals);
     }
 
-    /// Removes an event. `false`: it was appended or cancelled before.
-    pub(crate) fn remove(&mut self, offset: Offset) -> bool {
-        let Some(removed) = self.events.remove(&offset) else { return false };
-        self.by_time.remove(&(removed.at_ms, offset));
-        self.n_bytes -= removed.n_bytes as usize;
-        true
+    /// Removes, in the entry `index`, events that the store had after the entry `read_at`.
+    ///
+    /// # Errors
+    /// If events were removed since, or the totals rule out that these events exist. Nothing is changed.
+    pub(crate) fn remove(
+        &mut self,
+        events: &[ScheduledRef],
+        (read_at, index): (LogIndex, LogIndex),
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refused> {
+        if read_at < self.removed_at {
+            return Err(Refused::ScheduleChanged);
+        }
+        let mut left = BTreeMap::new();
+        for event in events {
+            let totals = left.entry(event.topic).or_insert_with(|| self.totals(event.topic));
+            totals.n_events = totals.n_events.checked_sub(1).ok_or(Refused::Malformed)?;
+            totals.n_bytes =
+                totals.n_bytes.checked_sub(event.n_bytes()).ok_or(Refused::Malformed)?;
+        }
+        left.into_iter().for_each(|(topic, totals)| self.set_totals(topic, totals));
+        self.removed_at = index;
+        effects.extend(events.iter().flat_map(ScheduledRef::deletes).map(Effect::Write));
+        Ok(())
     }
 
-    /// Removes all events for which `is_removed` holds, and returns their number.
-    pub(crate) fn remove_where(&mut self, is_removed: impl Fn(&ScheduledEvent) -> bool) -> u32 {
-        let removed = self.events.iter().filter(|(_, event)| is_removed(event));
-        let removed: Vec<_> = removed.map(|(&offset, _)| offset).collect();
-        removed.into_iter().map(|offset| u32::from(self.remove(offset))).sum()
+    /// Removes all events of a topic, in the entry `index`.
+    pub(crate) fn remove_topic(
+        &mut self,
+        topic: TopicId,
+        index: LogIndex,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.topics.contains_key(&topic) {
+            self.set_totals(topic, ScheduledTotals::default());
+            self.removed_at = index;
+            let clear =
+                |table| Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL });
+            effects.extend([Table::Scheduled(topic), Table::ScheduledIds(topic)].map(clear));
+        }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.events.len()
+    fn totals(&self, topic: TopicId) -> ScheduledTotals {
+        self.topics.get(&topic).copied().unwrap_or_default()
     }
 
-    /// The events in the order of their times.
-    pub(crate) fn by_time(&self) -> impl Iterator<Item = (Offset, &ScheduledEvent)> {
-        self.by_time.iter().filter_map(|&(_, offset)| Some((offset, self.events.get(&offset)?)))
+    pub(crate) fn set_totals(&mut self, topic: TopicId, totals: ScheduledTotals) {
+        self.n_events = self.n_events - self.totals(topic).n_events + totals.n_events;
+        self.topics.remove(&topic);
+        self.full.remove(&topic);
+        if 0 < totals.n_events {
+            self.topics.insert(topic, totals);
+            self.full.extend((TOPIC_SCHEDULED_BYTES_MAX <= totals.n_bytes).then_some(topic));
+        }
     }
 
-    /// The events that a purge would delete if [`TopicId::SCHEDULED`] then started at this offset.
-    pub(crate) fn before(&self, start: Offset) -> impl Iterator<Item = (Offset, &ScheduledEvent)> {
-        self.events.range(..start).map(|(&offset, event)| (offset, event))
-    }
-
-    /// Rebuilds derived fields after decoding. `false`: the decoded events are invalid.
+    /// Rebuilds derived fields after decoding. `false`: the decoded totals are invalid.
     pub(crate) fn restore(&mut self, is_topic: impl Fn(TopicId) -> bool) -> bool {
-        self.by_time = self.events.iter().map(|(&offset, event)| (event.at_ms, offset)).collect();
-        self.n_bytes = self.events.values().map(|event| event.n_bytes as usize).sum();
-        self.events.iter().all(|(offset, event)| *offset < self.end && is_topic(event.topic))
+        for (topic, totals) in std::mem::take(&mut self.topics) {
+            let n_possible = self.last_sequence - self.n_events;
+            if !is_topic(topic) || !(1..=n_possible).contains(&totals.n_events) {
+                return false;
+            }
+            self.set_totals(topic, totals);
+        }
+        true
     }
 }
 

@@ -1,6 +1,6 @@
 //! The replicated state that all applied entries have produced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::instances::{Credentials, Instance};
 use crate::producers::Producers;
 use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
-use crate::schedule::{Schedule, ScheduledEvent};
+use crate::schedule::{Schedule, ScheduledTotals};
 use crate::topics::Topics;
 
 /// The state machine. Equal entries in equal order give equal states.
@@ -38,8 +38,7 @@ pub struct StateMachine {
     pub(crate) purged: LogIndex,
     /// Bytes of all entries ever applied.
     pub(crate) log_bytes: u64,
-    /// Shared between clones until it changes.
-    pub(crate) schedule: Arc<Schedule>,
+    pub(crate) schedule: Schedule,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) instances: Arc<BTreeMap<NodeId, Instance>>,
     #[serde(skip)]
@@ -80,18 +79,14 @@ impl StateMachine {
         self.purged
     }
 
-    /// The events that every replica must have, for each topic. [`TopicId::SCHEDULED`] comes first.
+    /// The events that every replica must have, for each topic.
     pub fn retained(&self) -> impl Iterator<Item = (TopicId, Range<Offset>)> {
-        let topics = self.topics.iter().map(|(id, topic)| (id, topic.start..topic.end));
-        [(TopicId::SCHEDULED, self.schedule.start()..self.schedule.end())].into_iter().chain(topics)
+        self.topics.iter().map(|(id, topic)| (id, topic.start..topic.end))
     }
 
     /// The first event of a topic that every replica must have. `None` if the topic does not exist.
     pub fn retained_start(&self, topic: TopicId) -> Option<Offset> {
-        match topic {
-            TopicId::SCHEDULED => Some(self.schedule.start()),
-            topic => self.topics.get(topic).map(|found| found.start),
-        }
+        self.topics.get(topic).map(|found| found.start)
     }
 
     /// The last id that a topic has got. Ids are never used again.
@@ -100,35 +95,28 @@ impl StateMachine {
     }
 
     /// Number of scheduled events.
-    pub fn n_scheduled(&self) -> usize {
-        self.schedule.len()
+    pub const fn n_scheduled(&self) -> u64 {
+        self.schedule.n_events()
     }
 
-    /// The scheduled events in the order of their times. The log has them under
-    /// [`TopicId::SCHEDULED`].
-    pub fn scheduled(&self) -> impl Iterator<Item = (Offset, &ScheduledEvent)> {
-        self.schedule.by_time()
+    /// The topics that have scheduled events. The events are in the store.
+    pub const fn scheduled(&self) -> &BTreeMap<TopicId, ScheduledTotals> {
+        self.schedule.topics()
     }
 
-    /// The scheduled events that must be written again before a purge up to this entry.
-    pub fn scheduled_before(
-        &self,
-        index: LogIndex,
-    ) -> impl Iterator<Item = (Offset, &ScheduledEvent)> {
-        let end = self.purge_points.get(index).and_then(|point| point.end_of(TopicId::SCHEDULED));
-        self.schedule.before(end.map_or(Offset::ZERO, |end| end.offset))
+    /// The topics whose scheduled events have used up their quota.
+    pub const fn full_schedules(&self) -> &BTreeSet<TopicId> {
+        self.schedule.full()
     }
 
     /// The log after the last applied entry.
     pub(crate) fn purge_point(&self) -> PurgePoint {
-        let scheduled =
-            TopicEnd { topic: TopicId::SCHEDULED, offset: self.schedule.end(), n_bytes: 0 };
         let ends = self.topics.iter().map(|(topic, found)| TopicEnd {
             topic,
             offset: found.end,
             n_bytes: found.spans.end_bytes(),
         });
-        let ends = Arc::new([scheduled].into_iter().chain(ends).collect());
+        let ends = Arc::new(ends.collect());
         PurgePoint { index: self.applied, ts_ms: self.ts_ms, log_bytes: self.log_bytes, ends }
     }
 }

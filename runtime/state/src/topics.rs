@@ -43,7 +43,7 @@ impl Topics {
     }
 
     pub(crate) fn was_removed(&self, topic: TopicId) -> bool {
-        topic != TopicId::SCHEDULED && topic <= self.last && !self.by_id.contains_key(&topic)
+        (1..=self.last.get()).contains(&topic.get()) && !self.by_id.contains_key(&topic)
     }
 
     /// The next offset of the topic; 0 if it does not exist.

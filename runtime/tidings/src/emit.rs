@@ -9,7 +9,7 @@ use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::key::key_hash;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::limits::{SCHEDULED_EVENTS_MAX, TRANSACTION_BYTES_MAX};
+use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::TopicName;
 use tidings_types::seam::{Rng, SplitMix};
 
@@ -153,14 +153,15 @@ impl Emitted {
         if let Some(problem) = self.problem {
             return Err(Failure::fatal(problem));
         }
-        if self.sections.iter().any(|section| section.is_scheduled) && publisher.is_schedule_full()
-        {
-            let why = format!("limit of {SCHEDULED_EVENTS_MAX} scheduled events reached");
-            return Err(Failure::retryable(why));
-        }
         let mut sealed = Vec::with_capacity(self.sections.len());
         for section in self.sections {
             let topic = publisher.topic_named(section.topic, &section.name).await?;
+            if section.is_scheduled
+                && let Err(refused) = publisher.check_schedule(topic)
+            {
+                let why = format!("cannot schedule an event of {}: {refused}", section.name);
+                return Err(Failure::retryable(why));
+            }
             sealed.push(section.builder.finish(topic, ProducerId::NONE, Sequence::new(0)));
         }
         Ok(sealed)

@@ -12,6 +12,7 @@ use serde::Serialize;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::publish;
+use tidings_types::effect::Refused;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
@@ -167,8 +168,8 @@ impl Publisher {
     /// deletes them.
     ///
     /// # Errors
-    /// The errors of [`publish`](Self::publish), and [`PublishError::Node`] if the schedule is full.
-    /// The event may still be stored if [`PublishError::retry`] returns `Unknown`.
+    /// The errors of [`publish`](Self::publish), and [`PublishError::Node`] if the scheduled events of
+    /// the topic have used up its quota of 4 GiB. The event may still be stored if [`PublishError::retry`] returns `Unknown`.
     pub async fn publish_at<E: Event>(
         &self,
         time: SystemTime,
@@ -255,8 +256,8 @@ impl Publisher {
         self.node.wall_ms()
     }
 
-    pub(crate) fn is_schedule_full(&self) -> bool {
-        self.node.is_schedule_full()
+    pub(crate) fn check_schedule(&self, topic: TopicId) -> Result<(), Refused> {
+        self.node.check_schedule(topic)
     }
 
     /// The topic of an event type, which is created if it does not exist.

@@ -378,7 +378,7 @@ async fn purge(node: &TestNode) {
     node.core().trim().await;
     node.core().command(Command::Checkpoint).await.expect("the node runs");
     let index = *node.core().checkpoints().await.last().expect("it was just made");
-    node.core().command(Command::Purge { index }).await.expect("nothing is scheduled");
+    node.core().command(Command::Purge { index }).await.expect("it is a checkpoint");
 }
 
 async fn read(node: &TestNode, from: u64) -> Result<usize, ReadError> {

@@ -46,8 +46,8 @@ impl FailureRecord {
 pub enum Effect {
     /// The result of a producer's batch. A refusal consumes the sequence too.
     BatchReply(BatchReply),
-    /// Events got their offsets. Sent for each accepted records section, including sections in a
-    /// transaction.
+    /// Events got their offsets. Sent for each accepted records section that is not scheduled,
+    /// including sections in a transaction.
     Accepted(Accepted),
     /// A topic was created.
     TopicCreated { topic: TopicId, name: TopicName },

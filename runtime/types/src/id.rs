@@ -112,16 +112,6 @@ impl FromStr for NodeId {
     }
 }
 
-impl TopicId {
-    /// Under this id the log keeps events that are appended to their topic later. It is not a topic.
-    pub const SCHEDULED: Self = Self(0);
-}
-
-impl GroupId {
-    /// Not a group: in a transaction, it takes an event out of [`TopicId::SCHEDULED`].
-    pub const SCHEDULER: Self = Self(0);
-}
-
 impl Sequence {
     pub const fn next(self) -> Self {
         Self(self.0 + 1)

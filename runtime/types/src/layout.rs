@@ -1,6 +1,6 @@
 //! Binary layouts of everything that is written to disk or sent to other nodes.
 //!
-//! All numbers are little-endian. The layouts are written by hand because files outlive codec
+//! Numbers are little-endian, except in keys. The layouts are written by hand because files outlive codec
 //! libraries. Tests pin each layout with golden bytes.
 //!
 //! ```text
@@ -25,6 +25,8 @@ pub mod transaction;
 pub mod row;
 
 pub mod key_transactions;
+
+pub mod scheduled;
 
 pub mod command;
 

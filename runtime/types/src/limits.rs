@@ -244,15 +244,20 @@ pub const ALL_SUBSCRIPTIONS_MAX: usize = 100_000;
 pub const GROUP_TYPES_MAX: usize = 2_000;
 /// Event types that all groups together remember.
 pub const ALL_TYPES_MAX: usize = 100_000;
-/// Events that wait for their time, over all topics.
-pub const SCHEDULED_EVENTS_MAX: usize = 100_000;
-/// Bytes of these events. They are written again before a purge deletes them, so they must be small
-/// beside the log.
-pub const SCHEDULED_BYTES_MAX: usize = 128 * MIB;
-/// Scheduled events that are read and proposed at a time.
-pub const SCHEDULED_STEP_EVENTS: usize = 512;
-/// Bytes of these events. A single larger event is proposed alone.
+/// Bytes that the scheduled events of one topic take in the store. Further events are refused.
+pub const TOPIC_SCHEDULED_BYTES_MAX: u64 = 4 * 1024 * MIB as u64;
+/// Due events that one command appends to their topics.
+pub const SCHEDULED_STEP_EVENTS: usize = 1_024;
+/// Bytes that these events take in the store, which is more than they take in the command. A single
+/// larger event is appended alone.
 pub const SCHEDULED_STEP_BYTES: usize = MIB;
+/// Cancelled events that the same command removes.
+pub const CANCELLED_STEP_EVENTS: usize = 512;
+const _: () = assert!(
+    SCHEDULED_STEP_BYTES <= EVENT_BYTES_MAX
+        && SECTION_BYTES_MAX + CANCELLED_STEP_EVENTS * (ID_BYTES_MAX + 64) < ENTRY_BYTES_MAX,
+    "due and cancelled events must fit into one entry"
+);
 /// Bytes of the events that one handler call emits.
 pub const TRANSACTION_BYTES_MAX: usize = MIB;
 /// Largest state of one key, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].

@@ -265,8 +265,7 @@ fn snapshot_is_installed_despite_purges_and_crashes() {
     faults.extend(
         (1..12).map(|n| (4 * SECOND + n * 60 * MS, Fault::Power(FaultTarget::Node(4), 30 * MS))),
     );
-    // Scheduled events would hold the purges back.
-    let frequent_purges = |plan| Plan { checkpoint_every_us: 100 * MS, later_percent: 0, ..plan };
+    let frequent_purges = |plan| Plan { checkpoint_every_us: 100 * MS, ..plan };
     let stats = run_faults(3, frequent_purges, &faults);
     assert!(stats.installs >= 3 && stats.checkpoints > 20, "{stats:?}");
 }

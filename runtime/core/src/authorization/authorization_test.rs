@@ -203,7 +203,12 @@ fn an_instance_runs_only_its_own_commands() {
         Command::SetPaused { group: OWN, is_paused: true },
         Command::RemoveGroup { group: OWN },
         Command::ReportCrash { events: Vec::new() },
-        Command::CancelScheduled { ids: Vec::new() },
+        Command::CancelScheduled { id: String::new() },
+        Command::RemoveScheduled {
+            read_at: LogIndex::ZERO,
+            events: Vec::new(),
+            released: Vec::new(),
+        },
         Command::ChangeCredential { name: credential(), change: CredentialChange::Revoke },
         Command::OpenInstance { credential: credential(), nonce: InstanceNonce::new([9; 16]) },
         create_group("billing", "orders", GroupStart::Replay),
@@ -259,7 +264,7 @@ fn malformed_sections_do_not_reach_the_log() {
     {
         assert_eq!(cluster.refusal(propose(section)), Some(Refused::Malformed));
     }
-    // A scheduled batch would pass the limit of scheduled events, which only the command checks.
+    // A scheduled batch is invalid: only a command or a handler can schedule events.
     let other_producer =
         Message::Propose { id: Token::new(1), producer: ProducerId::NONE, section: valid };
     for message in [propose(section(ALLOWED, true)), propose(Bytes::new()), other_producer] {

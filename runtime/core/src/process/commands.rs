@@ -45,13 +45,26 @@ impl<R> Process<R> {
     ) -> Token {
         let token = self.requests.issue_for(requester);
         match self.leader() {
-            Leader::This => self.propose(token, SectionKind::Command, command.encode().into()),
+            Leader::This => self.take_command(now, (token, command), out),
             Leader::Peer(to) => {
                 out.push(Output::Send { to, message: Message::Command { id: token, command } });
             }
             Leader::Unknown => self.reply(now, token, Err(CommandFailure::NotProposed), out),
         }
         token
+    }
+
+    /// This process leads, and takes the command of a request.
+    pub(super) fn take_command(
+        &mut self,
+        now: StepTime,
+        (token, command): (Token, Command),
+        out: &mut Vec<Output<R>>,
+    ) {
+        match command {
+            Command::CancelScheduled { id } => self.cancel_scheduled(now, (token, id), out),
+            command => self.propose(token, SectionKind::Command, command.encode().into()),
+        }
     }
 
     /// There is a leader: sends the commands that have waited for a leader.
@@ -149,7 +162,7 @@ impl<R> Process<R> {
                 }
             },
             Requester::CrashReport => self.crash_report_replied(now, &result, out),
-            Requester::Scheduler => self.scheduled_appended(),
+            Requester::Scheduler => self.scheduled_removed(now, result, out),
             Requester::PeerCommand(to, id) => {
                 out.push(Output::Send { to, message: Message::CommandReply { id, result } });
             }

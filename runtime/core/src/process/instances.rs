@@ -75,7 +75,7 @@ impl<R> Process<R> {
             }
         };
         match verdict {
-            Ok(Verdict::Allow(message)) => self.client_message(from, message),
+            Ok(Verdict::Allow(message)) => self.client_message(now, from, message, out),
             Ok(Verdict::Refuse(message)) => out.push(Output::Send { to: from, message }),
             Err(reason) => out.push(Output::CloseLink { peer: from, reason }),
         }

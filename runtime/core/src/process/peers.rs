@@ -38,7 +38,7 @@ impl<R> Process<R> {
                 self.leader_message(now, from, message, out);
             }
             message if self.connected_peers.is_connected(from) => {
-                self.client_message(from, message)
+                self.client_message(now, from, message, out)
             }
             // A late message of a connection that has ended.
             _ => {}
@@ -130,7 +130,13 @@ impl<R> Process<R> {
         }
     }
 
-    pub(super) fn client_message(&mut self, from: NodeId, message: Message) {
+    pub(super) fn client_message(
+        &mut self,
+        now: StepTime,
+        from: NodeId,
+        message: Message,
+        out: &mut Vec<Output<R>>,
+    ) {
         match message {
             Message::Propose { id, producer, section } => {
                 self.connected_peers.set_producer(from, producer);
@@ -139,7 +145,7 @@ impl<R> Process<R> {
             }
             Message::Command { id, command } => {
                 let token = self.requests.issue_for(Requester::PeerCommand(from, id));
-                self.propose(token, SectionKind::Command, command.encode().into());
+                self.take_command(now, (token, command), out);
             }
             Message::ToLeader { session, message } => {
                 self.connected_peers.set_session(from, session);

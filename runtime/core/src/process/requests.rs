@@ -21,7 +21,7 @@ pub(crate) enum Requester<R> {
     Leave(GroupId),
     /// This process, to report the crash of the last process.
     CrashReport,
-    /// This process, to append scheduled events.
+    /// This process, to remove scheduled events.
     Scheduler,
     /// Another process, which gave the command this token.
     PeerCommand(NodeId, Token),

@@ -1,41 +1,34 @@
-//! Scheduled events: while this process leads, it appends each event to its topic at its time.
-//!
-//! One batch at a time is read from the log, proposed and applied. The state machine takes each event
-//! out of the schedule in the same transaction, so repeating a batch changes nothing.
+//! Runs the scheduler while this process leads: starts its reads, proposes its commands, and replies for it.
 
 use std::time::Duration;
 
+use tidings_log::DiskSpace;
 use tidings_replica::StepTime;
-use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
+use tidings_types::id::Token;
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::layout::records::RecordsBuilder;
-use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::TICK;
-use tidings_types::offset::GroupEpoch;
+use tidings_types::limits::{SCHEDULED_STEP_BYTES, TICK};
 
+use crate::message::CommandResult;
 use crate::output::Output;
 use crate::process::Process;
 use crate::process::leader::Leader;
 use crate::process::requests::Requester;
-use crate::process::scheduler::{RETRY_AFTER, Scheduler, next_events};
-use crate::task::{ReadScheduled, Task};
+use crate::task::Task;
+use crate::task::scheduled::Found;
 
 impl<R> Process<R> {
-    /// Reads the next events whose time has come, unless other events are being appended.
-    pub(super) fn append_scheduled(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        let Some(replica) = self.replica.as_deref() else { return };
-        let Scheduler { is_busy, paused_until } = self.scheduler;
-        if self.search.leader() != Leader::This || is_busy || now.mono < paused_until {
-            return;
-        }
-        let events = next_events(replica, now.wall_ms);
-        if !events.is_empty() {
-            self.scheduler.is_busy = true;
-            out.push(Output::Run(Task::ReadScheduled(events)));
-            return;
-        }
-        let next = replica.state().scheduled().next();
-        let after_ms = next.and_then(|(_, next)| next.at_ms.checked_sub(now.wall_ms));
+    /// Starts to read the events that are due or cancelled, or notes when the next event is due.
+    pub(super) fn run_scheduler(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        let leads = self.leader() == Leader::This;
+        let Some(replica) = self.replica.as_deref().filter(|_| leads) else { return };
+        let release_bytes = || match replica.reader().space() {
+            // The log must have room for publishers and outcomes, too.
+            DiskSpace::Available => SCHEDULED_STEP_BYTES.min(replica.uncommitted_bytes_max() / 8),
+            DiskSpace::PublishPaused | DiskSpace::DeliveryPaused => 0,
+        };
+        let read = self.scheduler.start((now.mono, now.wall_ms), replica.state(), release_bytes);
+        out.extend(read.map(|read| Output::Run(Task::ReadScheduled(read))));
+        let after_ms = self.scheduler.next_ms().and_then(|at_ms| at_ms.checked_sub(now.wall_ms));
         // The next tick looks again: also for events that wait for disk space.
         let is_soon = |after: &Duration| Duration::ZERO < *after && *after < TICK;
         if let Some(after) = after_ms.map(Duration::from_millis).filter(is_soon) {
@@ -43,43 +36,46 @@ impl<R> Process<R> {
         }
     }
 
-    /// Proposes the events that were read.
-    pub(super) fn scheduled_read(&mut self, now: StepTime, read: ReadScheduled) {
-        self.scheduler.is_busy = false;
-        if read.has_failed {
-            self.scheduler.paused_until = now.mono + RETRY_AFTER;
-        }
-        if self.search.leader() != Leader::This {
-            return;
-        }
-        let n_events = read.events.len();
-        for (number, (offset, topic, event)) in (1..).zip(read.events) {
-            let mut records = RecordsBuilder::with_capacity(event.encoded_bytes());
-            records.push(&event.as_new());
-            if now.wall_ms < event.time_ms {
-                // The event is only written again, because a purge is about to delete it.
-                records.mark_scheduled();
-            }
-            let section = records.finish(topic, ProducerId::NONE, Sequence::new(0));
-            let transaction = Transaction {
-                group: GroupId::SCHEDULER,
-                topic: TopicId::SCHEDULED,
-                offset,
-                epoch: GroupEpoch::ZERO,
-                emitted: vec![section],
-            };
-            let token = if number == n_events {
-                self.scheduler.is_busy = true;
-                self.requests.issue_for(Requester::Scheduler)
-            } else {
-                self.requests.issue()
-            };
-            self.propose(token, SectionKind::Transaction, transaction.encode());
+    /// Takes a request to cancel scheduled events. Its reply follows when they are removed.
+    pub(super) fn cancel_scheduled(
+        &mut self,
+        now: StepTime,
+        (token, id): (Token, String),
+        out: &mut Vec<Output<R>>,
+    ) {
+        if let Some(result) = self.scheduler.cancel(token, id) {
+            self.reply(now, token, result, out);
         }
     }
 
-    /// The last event of a batch was appended, or its proposal was lost.
-    pub(super) fn scheduled_appended(&mut self) {
-        self.scheduler.is_busy = false;
+    /// Proposes to remove the events that a read has found. `None`: the read has failed.
+    pub(super) fn scheduled_read(
+        &mut self,
+        now: StepTime,
+        found: Option<Found>,
+        out: &mut Vec<Output<R>>,
+    ) {
+        let Some(replica) = self.replica.as_deref() else { return };
+        let Some(found) = found else {
+            let replies = self.scheduler.read_failed(now.mono, replica.state());
+            return replies.into_iter().for_each(|(token, it)| self.reply(now, token, it, out));
+        };
+        if let Some(command) = self.scheduler.found(now.wall_ms, found) {
+            let token = self.requests.issue_for(Requester::Scheduler);
+            self.propose(token, SectionKind::Command, command.encode().into());
+        }
+    }
+
+    /// The scheduler's command was applied, refused or lost.
+    pub(super) fn scheduled_removed(
+        &mut self,
+        now: StepTime,
+        result: CommandResult,
+        out: &mut Vec<Output<R>>,
+    ) {
+        let Some(replica) = self.replica.as_deref() else { return };
+        for (token, result) in self.scheduler.replied(now.mono, result, replica.state()) {
+            self.reply(now, token, result, out);
+        }
     }
 }

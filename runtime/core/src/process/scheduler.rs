@@ -1,38 +1,224 @@
-//! Scheduler: chooses the scheduled events that are appended to their topics next.
+//! Scheduler: decides which scheduled events the leader removes next, because they are due or cancelled.
+//!
+//! ```text
+//!   idle ──an event is due, or a cancellation waits──▶ reading ──▶ proposed ──applied──▶ idle
+//! ```
+//!
+//! One command at a time has both kinds of removal, each with a limit of its own. So neither kind makes the
+//! read of the other kind outdated, and neither can starve the other. The scheduler knows when the next event
+//! is due, so it reads nothing until then.
 
+use std::collections::VecDeque;
+use std::mem;
 use std::time::Duration;
 
-use tidings_log::DiskSpace;
-use tidings_replica::Replica;
-use tidings_state::ScheduledEvent;
-use tidings_types::id::TopicId;
-use tidings_types::limits::{SCHEDULED_STEP_BYTES, SCHEDULED_STEP_EVENTS};
-use tidings_types::offset::Offset;
+use tidings_state::StateMachine;
+use tidings_types::effect::{CommandReply, Effect};
+use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::records::{Event, RecordsBuilder};
+use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
+use tidings_types::limits::{CANCELLED_STEP_EVENTS, ID_BYTES_MAX, TICK};
+use tidings_types::offset::LogIndex;
+use tidings_types::store::{StoreWrite, Table};
 
-/// Pause after events could not be read.
-pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
+use crate::message::{CommandFailure, CommandResult};
+use crate::task::scheduled::{Earliest, Found, ScheduleRead};
 
-/// The batch that is being appended.
+/// Pause after the store could not be read.
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// Cancellations that wait for their turn. Further cancellations are refused at once.
+const CANCELLATIONS_MAX: usize = 4_096;
+/// An id is looked up in each topic that has scheduled events. With many such topics, a read takes fewer ids, so
+/// that the due events in it are not late.
+const LOOKUPS_MAX: usize = 1_024;
+
+/// The replies to requests for a cancellation.
+pub(crate) type Replies = Vec<(Token, CommandResult)>;
+
 #[derive(Debug, Default)]
 pub(crate) struct Scheduler {
-    pub(crate) is_busy: bool,
+    phase: Phase,
+    /// Without the topics that are being read.
+    earliest: Earliest,
+    /// The earliest time in `earliest`.
+    next_ms: Option<u64>,
+    /// Oldest first, including the cancellations that are under way.
+    cancellations: VecDeque<Cancellation>,
     /// Nothing is read before this time.
-    pub(crate) paused_until: Duration,
+    paused_until: Duration,
 }
 
-/// The events whose time has come, then the events that must be written again.
-pub(crate) fn next_events(replica: &Replica, wall_ms: u64) -> Vec<(Offset, TopicId)> {
-    let has_space = replica.reader().space() == DiskSpace::Available;
-    let is_due = |(_, event): &(Offset, &ScheduledEvent)| has_space && event.at_ms <= wall_ms;
-    let due = replica.state().scheduled().take_while(is_due);
-    // The log must have room for publishers and outcomes, too.
-    let n_bytes_max = SCHEDULED_STEP_BYTES.min(replica.uncommitted_bytes_max() / 8);
-    let mut n_bytes = 0;
-    let fits = |(_, event): &(Offset, &ScheduledEvent)| {
-        let is_first = n_bytes == 0;
-        n_bytes += event.n_bytes as usize;
-        is_first || n_bytes <= n_bytes_max
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    /// The read sees this entry and all earlier entries.
+    Reading(LogIndex),
+    /// The read was started in an earlier term, so its result is not needed.
+    Abandoned,
+    /// The fields are as in [`Found`].
+    Proposed { n_cancelled: Vec<u32>, is_cut: bool },
+}
+
+#[derive(Debug)]
+struct Cancellation {
+    token: Token,
+    id: String,
+    /// The events that are removed so far. An id can have more events than one command removes.
+    n_events: u32,
+}
+
+impl Scheduler {
+    /// Forgets everything, because the role of this process has changed.
+    pub(crate) fn reset(&mut self, state: &StateMachine) {
+        let is_reading = matches!(self.phase, Phase::Reading(_) | Phase::Abandoned);
+        let phase = if is_reading { Phase::Abandoned } else { Phase::Idle };
+        *self = Self { phase, ..Self::default() };
+        self.suspect_all(state);
+    }
+
+    /// Learns of new scheduled events.
+    pub(crate) fn apply_effects(&mut self, effects: &[Effect]) {
+        for effect in effects {
+            if let Effect::Write(StoreWrite::Put { table: Table::Scheduled(topic), key, .. }) =
+                effect
+            {
+                self.expect(*topic, ScheduleKey::parse(key).unwrap_or(ScheduleKey::MIN));
+            }
+        }
+    }
+
+    /// Queues a request to cancel the events with this id, or returns its reply at once.
+    pub(crate) fn cancel(&mut self, token: Token, id: String) -> Option<CommandResult> {
+        if ID_BYTES_MAX < id.len() {
+            return Some(Ok(CommandReply::Discarded(0)));
+        }
+        if CANCELLATIONS_MAX <= self.cancellations.len() {
+            return Some(Err(CommandFailure::NotProposed));
+        }
+        self.cancellations.push_back(Cancellation { token, id, n_events: 0 });
+        None
+    }
+
+    /// The wall time at which the next event can be due.
+    pub(crate) const fn next_ms(&self) -> Option<u64> {
+        self.next_ms
+    }
+
+    /// Starts the next read, if there is something to remove and nothing is under way. `release_bytes` is called
+    /// only if an event can be due. It limits the due events, and is 0 if they have to wait.
+    pub(crate) fn start(
+        &mut self,
+        (now, wall_ms): (Duration, u64),
+        state: &StateMachine,
+        release_bytes: impl FnOnce() -> usize,
+    ) -> Option<ScheduleRead> {
+        if !matches!(self.phase, Phase::Idle) || now < self.paused_until {
+            return None;
+        }
+        let is_due = self.next_ms.is_some_and(|next_ms| next_ms <= wall_ms);
+        let bytes_max = if is_due { release_bytes() } else { 0 };
+        if bytes_max == 0 && self.cancellations.is_empty() {
+            return None;
+        }
+        let mut due = Earliest::new();
+        if 0 < bytes_max {
+            (due, self.earliest) = mem::take(&mut self.earliest)
+                .into_iter()
+                .partition(|(_, key)| key.at_ms <= wall_ms);
+            self.next_ms = self.earliest.values().map(|key| key.at_ms).min();
+        }
+        let topics: Vec<_> = state.scheduled().keys().copied().collect();
+        let n_ids = (LOOKUPS_MAX / topics.len().max(1)).clamp(1, CANCELLED_STEP_EVENTS);
+        let ids = self.cancellations.iter().take(n_ids).map(|it| it.id.clone()).collect();
+        self.phase = Phase::Reading(state.applied());
+        Some(ScheduleRead { due, wall_ms, bytes_max, ids, topics })
+    }
+
+    /// The command that removes the events that a read has found, if a command is needed.
+    pub(crate) fn found(&mut self, wall_ms: u64, found: Found) -> Option<Command> {
+        let Phase::Reading(read_at) = mem::take(&mut self.phase) else { return None };
+        let Found { mut due, earliest, cancelled, n_cancelled, is_cut } = found;
+        // The clock can have gone back during the read.
+        let early = due.split_off(due.partition_point(|(it, _)| it.key.at_ms <= wall_ms));
+        let left = earliest.into_iter().chain(early.iter().map(|(it, _)| (it.topic, it.key)));
+        left.for_each(|(topic, key)| self.expect(topic, key));
+        // A cancellation that has found nothing needs a command too: only its commit proves that this process
+        // still leads, and so knows all events.
+        if due.is_empty() && n_cancelled.is_empty() {
+            return None;
+        }
+        self.phase = Phase::Proposed { n_cancelled, is_cut };
+        let released = sections(&due);
+        let events = due.into_iter().map(|(it, _)| it).chain(cancelled.into_values()).collect();
+        Some(Command::RemoveScheduled { read_at, events, released })
+    }
+
+    /// The store could not be read.
+    pub(crate) fn read_failed(&mut self, now: Duration, state: &StateMachine) -> Replies {
+        let Phase::Reading(_) = mem::take(&mut self.phase) else { return Replies::new() };
+        self.paused_until = now + READ_AGAIN_AFTER;
+        self.suspect_all(state);
+        self.fail_cancellations(&CommandFailure::NotProposed)
+    }
+
+    /// The command has its result.
+    pub(crate) fn replied(
+        &mut self,
+        now: Duration,
+        result: CommandResult,
+        state: &StateMachine,
+    ) -> Replies {
+        let Phase::Proposed { n_cancelled, is_cut } = &self.phase else { return Replies::new() };
+        let replies = match result {
+            Ok(_) => {
+                self.cancellations.iter_mut().zip(n_cancelled).for_each(|(it, n)| it.n_events += n);
+                let done = self.cancellations.drain(..n_cancelled.len() - usize::from(*is_cut));
+                done.map(|it| (it.token, Ok(CommandReply::Discarded(it.n_events)))).collect()
+            }
+            Err(failure) => {
+                self.paused_until = now + TICK;
+                self.suspect_all(state);
+                match failure {
+                    // A topic was removed meanwhile, so everything is read again.
+                    CommandFailure::Refused(_) => Replies::new(),
+                    failure => self.fail_cancellations(&failure),
+                }
+            }
+        };
+        self.phase = Phase::Idle;
+        replies
+    }
+
+    fn fail_cancellations(&mut self, failure: &CommandFailure) -> Replies {
+        let fail = |it: Cancellation| match it.n_events {
+            0 => (it.token, Err(failure.clone())),
+            _ => (it.token, Err(CommandFailure::Unknown)),
+        };
+        self.cancellations.drain(..).map(fail).collect()
+    }
+
+    /// Any topic with scheduled events can have a due event, until the next read has looked.
+    fn suspect_all(&mut self, state: &StateMachine) {
+        state.scheduled().keys().for_each(|&topic| self.expect(topic, ScheduleKey::MIN));
+    }
+
+    /// The topic can have an event with this key.
+    fn expect(&mut self, topic: TopicId, key: ScheduleKey) {
+        let earliest = self.earliest.entry(topic).or_insert(key);
+        *earliest = key.min(*earliest);
+        self.next_ms = Some(self.next_ms.map_or(key.at_ms, |next_ms| next_ms.min(key.at_ms)));
+    }
+}
+
+/// One records section for each run of events of one topic, so that the log keeps the order of their times.
+fn sections(due: &[(ScheduledRef, Event)]) -> Vec<Vec<u8>> {
+    let runs = due.chunk_by(|(left, _), (right, _)| left.topic == right.topic);
+    let section = |run: &[(ScheduledRef, Event)]| {
+        let mut records = RecordsBuilder::with_capacity(0);
+        run.iter().for_each(|(_, event)| records.push(&event.as_new()));
+        Some(records.finish(run.first()?.0.topic, ProducerId::NONE, Sequence::new(0)).into())
     };
-    let events = due.chain(replica.scheduled_to_rewrite()).take(SCHEDULED_STEP_EVENTS);
-    events.take_while(fits).map(|(offset, event)| (offset, event.topic)).collect()
+    runs.filter_map(section).collect()
 }

@@ -29,7 +29,7 @@ const fn limit_default() -> usize {
 struct ScheduledList {
     events: Vec<ScheduledEventInfo>,
     /// Events that are not in `events`.
-    more: usize,
+    more: u64,
 }
 
 /// Lists scheduled events, the next event first.
@@ -43,7 +43,7 @@ pub(crate) async fn list(
     }
     let name = name.map(topic).transpose()?;
     let (events, n_all) = api.admin().scheduled(name.as_ref(), limit).await?;
-    let more = n_all - events.len();
+    let more = n_all - events.len() as u64;
     ok(&ScheduledList { events, more })
 }
 

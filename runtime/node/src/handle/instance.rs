@@ -20,6 +20,7 @@ impl NodeHandle {
         let topics = shared.topics.names().into_iter().chain(more.iter().cloned()).collect();
         let view: ClusterView = self.ask(&Question::View { topics: Clone::clone(&topics) }).await?;
         shared.topics.renew(&topics, view.topics);
+        shared.topics.set_full_schedules(&view.full_schedules);
         shared.metrics.scheduled_events.set(i64::try_from(view.n_scheduled).unwrap_or(i64::MAX));
         shared.uplink.iter().for_each(|uplink| uplink.set_nodes(view.nodes.clone()));
         Ok(())

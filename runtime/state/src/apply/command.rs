@@ -15,11 +15,8 @@ use tidings_types::limits::{
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
 
-use super::{
-    apply_dead_letter, apply_reaction, check_records, keyed_state, purge, schedule_records,
-};
+use super::{apply_dead_letter, apply_reaction, check_records, keyed_state, purge, scheduled};
 use crate::group::{Group, group_mut};
-use crate::schedule::ScheduledEvent;
 use crate::state::StateMachine;
 use crate::subscription::Subscription;
 use crate::totals::StateTotals;
@@ -94,10 +91,13 @@ pub(super) fn apply(
         Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
         Command::Unsubscribe { group, topic } => purge::unsubscribe(state, (group, topic), effects),
         Command::RemoveTopic { topic } => purge::remove_topic(state, topic, effects),
-        Command::Schedule { records } => {
-            schedule_records(state, last_sections(at, body, &[records]), effects)
+        Command::Schedule { records } => scheduled::add(state, records.into(), effects),
+        Command::RemoveScheduled { read_at, events, released } => {
+            let released = last_sections(at, body, &released);
+            scheduled::remove(state, (read_at, &events), released, effects)
         }
-        Command::CancelScheduled { ids } => Ok(cancel_scheduled(state, &ids)),
+        // The leader proposes a `RemoveScheduled` instead.
+        Command::CancelScheduled { .. } => Err(Refused::Malformed),
         Command::ChangeCredential { name, change } => state.change_credential(name, change),
         Command::OpenInstance { credential, nonce } => state.open_instance(credential, nonce),
         Command::CloseInstance { instance, incarnation } => {
@@ -430,12 +430,6 @@ fn seek(
     found.seek(event_ref, topics, quota)?;
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
     Ok(())
-}
-
-fn cancel_scheduled(state: &mut StateMachine, ids: &[String]) -> CommandReply {
-    let schedule = Arc::make_mut(&mut state.schedule);
-    let is_cancelled = |event: &ScheduledEvent| ids.iter().any(|id| **id == *event.id);
-    CommandReply::Discarded(schedule.remove_where(is_cancelled))
 }
 
 /// Size of the length before a list of bytes, in the encoding of commands.

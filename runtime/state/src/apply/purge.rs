@@ -32,9 +32,6 @@ pub(super) fn purge(
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     state.purge_points.get(index).ok_or(Refused::NotACheckpoint { index })?;
-    if state.scheduled_before(index).next().is_some() {
-        return Err(Refused::PurgesScheduled);
-    }
     state.purged = index;
     state.purge_points.drop_before(index);
     effects.push(Effect::Purge { index });
@@ -115,7 +112,7 @@ pub(super) fn remove_topic(
     if !state.topics.remove(topic) {
         return Err(Refused::NoSuchTopic { topic });
     }
-    Arc::make_mut(&mut state.schedule).remove_where(|event| event.topic == topic);
+    state.schedule.remove_topic(topic, state.applied, effects);
     effects.push(Effect::TopicRemoved { topic });
     Ok(CommandReply::Done)
 }

@@ -5,8 +5,6 @@ use std::time::Duration;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
-use tidings_node::error::CommandError;
-use tidings_types::effect::Refused;
 use tidings_types::layout::command::Command;
 use tokio::time::{Instant, sleep};
 
@@ -90,17 +88,18 @@ async fn scheduled_events_can_be_listed_and_cancelled() {
     assert_eq!(node.admin().scheduled(None, 9).await.unwrap().1, 0);
 }
 
-/// The log must not be purged as long as it has the only copy of a scheduled event.
+/// A scheduled event must outlive the entry that has stored it, and a crash after that.
 #[tokio::test(start_paused = true)]
-async fn purge_of_a_scheduled_event_is_refused() {
+async fn scheduled_event_outlives_a_purge() {
     let node = TestNode::start(patients(&Journal::default())).await;
     let wall = std::time::SystemTime::UNIX_EPOCH + Duration::from_millis(node.handle().wall_ms());
     node.publisher().publish_at(wall + 10.mins(), &dose("cid", 3)).await.unwrap();
     node.core().command(Command::Checkpoint).await.unwrap();
     let index = *node.core().checkpoints().await.last().unwrap();
-    let purge = async || node.core().command(Command::Purge { index }).await.map(drop);
-    assert_eq!(purge().await, Err(CommandError::Refused(Refused::PurgesScheduled)));
-    sleep(10.mins() + 1.secs()).await;
-    node.wait_until_settled("patients").await;
-    assert_eq!(purge().await, Ok(()));
+    node.core().command(Command::Purge { index }).await.unwrap();
+    sleep(1.mins()).await;
+    let crashed = node.crash().await;
+    let node = TestNode::builder().service(patients(&Journal::default())).start_on(crashed).await;
+    sleep(9.mins() + 1.secs()).await;
+    assert_eq!(node.published::<Dose>().await, [dose("cid", 3)]);
 }

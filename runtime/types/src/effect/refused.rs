@@ -7,8 +7,7 @@ use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX,
     DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX,
-    GROUPS_MAX, INSTANCES_MAX, PERMISSIONS_MAX, SCHEDULED_BYTES_MAX, SCHEDULED_EVENTS_MAX,
-    TOPICS_MAX,
+    GROUPS_MAX, INSTANCES_MAX, PERMISSIONS_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -108,12 +107,12 @@ pub enum Refused {
     #[error("cannot remove the topic: groups read it; `tidings topic show` lists them")]
     TopicInUse { topic: TopicId, group: GroupId },
     #[error(
-        "limit of {SCHEDULED_EVENTS_MAX} scheduled events or {SCHEDULED_BYTES_MAX} bytes reached"
+        "the scheduled events of the topic have reached its quota of {} GiB",
+        TOPIC_SCHEDULED_BYTES_MAX >> 30
     )]
-    TooManyScheduled,
-    /// The purge would delete events that wait for their time.
-    #[error("cannot purge: scheduled events must be written again before")]
-    PurgesScheduled,
+    ScheduleFull,
+    #[error("scheduled events were removed after they were read")]
+    ScheduleChanged,
     #[error(
         "event type limit reached: {GROUP_TYPES_MAX} types per group, {ALL_TYPES_MAX} over all \
          groups; `tidings group forget` removes types that are no longer used"
@@ -179,8 +178,7 @@ impl Refused {
         match self {
             Self::ResultExpired { .. } | Self::ProducerExpired => RetryClass::Unknown,
             Self::SequenceGap { .. }
-            | Self::PurgesScheduled
-            | Self::TooManyScheduled
+            | Self::ScheduleFull
             | Self::TooManyInstances
             | Self::DeadLettersFull
             | Self::Outcome(OutcomeRefused::DeadLettersFull) => RetryClass::SameRequest,
@@ -189,6 +187,7 @@ impl Refused {
             | Self::NotACheckpoint { .. }
             | Self::NoSuchDeadLetter { .. }
             | Self::NoSuchOffset { .. }
+            | Self::ScheduleChanged
             | Self::NoSuchType { .. }
             | Self::NoSuchCredential { .. }
             | Self::Outcome(_)

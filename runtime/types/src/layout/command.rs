@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::Malformed;
+use super::scheduled::ScheduledRef;
 use crate::codec;
 use crate::credential::{Credential, Permissions, Verifier};
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
@@ -55,7 +56,7 @@ pub enum Command {
     /// Every replica writes a checkpoint at this entry.
     Checkpoint,
     /// Deletes the log up to this entry. Each replica first copies the retained events to its archive.
-    /// Refused unless `index` is a known Checkpoint entry, and no scheduled event comes before it.
+    /// Refused unless `index` is a known Checkpoint entry.
     Purge {
         /// The last entry to delete.
         index: LogIndex,
@@ -130,8 +131,7 @@ pub enum Command {
     RemoveTopic { topic: TopicId },
     /// Stores events that are appended to their topic later, each at its time.
     Schedule {
-        /// A records section that is marked as scheduled. It must be the last field: the log reads it
-        /// from the end of the command.
+        /// A records section that is marked as scheduled.
         records: Vec<u8>,
     },
     /// [`Command::AddDeadLetter`], and publishes the events with which the service reacts to it.
@@ -143,11 +143,9 @@ pub enum Command {
         /// the command.
         emitted: Vec<Vec<u8>>,
     },
-    /// Deletes scheduled events.
-    CancelScheduled {
-        /// Ids of events. Unknown ids are ignored.
-        ids: Vec<String>,
-    },
+    /// Deletes the scheduled events with this id. It never reaches the log: the leader looks the events
+    /// up, and replies when a [`Command::RemoveScheduled`] has removed them.
+    CancelScheduled { id: String },
     /// Removes an event type from the types that a group remembers. Its events then no longer wait
     /// for a member that handles them.
     ForgetType { group: GroupId, event_type: String },
@@ -177,6 +175,16 @@ pub enum Command {
     /// Deletes all state and timers of a stateful group, and does a [`Command::Seek`] to each position, in one
     /// step.
     ResetState { group: GroupId, positions: Vec<(TopicId, Offset)> },
+    /// Takes events that are due or cancelled out of the store, and appends the due events to their topics.
+    RemoveScheduled {
+        /// The store had the events after this entry. The command is refused if scheduled events were
+        /// removed since.
+        read_at: LogIndex,
+        events: Vec<ScheduledRef>,
+        /// The due events, as records sections. It must be the last field: the log reads them from the end
+        /// of the command.
+        released: Vec<Vec<u8>>,
+    },
 }
 
 /// A change to one credential. The order is persisted.

@@ -12,6 +12,7 @@ use super::entry::{EntryBuilder, EntryData, SectionKind};
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use super::headers;
 use super::records::{Records, RecordsBuilder};
+use super::scheduled::{ScheduleKey, ScheduledRef};
 use super::transaction::Transaction;
 use crate::credential::Verifier;
 use crate::event::NewEvent;
@@ -161,6 +162,17 @@ fn purges() -> impl Strategy<Value = Command> {
     ]
 }
 
+fn scheduled() -> impl Strategy<Value = ScheduledRef> {
+    (topic(), any::<(u64, u64, u32)>(), "[a-z]{1,20}").prop_map(
+        |(topic, (at_ms, sequence, event_bytes), id)| ScheduledRef {
+            topic,
+            key: ScheduleKey { at_ms, sequence },
+            id,
+            event_bytes,
+        },
+    )
+}
+
 /// Commands that publish events.
 fn publishing() -> impl Strategy<Value = Command> {
     prop_oneof![
@@ -168,7 +180,17 @@ fn publishing() -> impl Strategy<Value = Command> {
         (group(), prop::collection::vec(content(), 0..3), content()).prop_map(
             |(group, index_keys, records)| Command::FireTimers { group, index_keys, records }
         ),
-        prop::collection::vec("\\PC{0,20}", 0..9).prop_map(|ids| Command::CancelScheduled { ids }),
+        "\\PC{0,20}".prop_map(|id| Command::CancelScheduled { id }),
+        (
+            any::<u64>(),
+            prop::collection::vec(scheduled(), 0..4),
+            prop::collection::vec(content(), 0..4)
+        )
+            .prop_map(|(read_at, events, released)| Command::RemoveScheduled {
+                read_at: LogIndex::new(read_at),
+                events,
+                released,
+            }),
         (dead_letter(), any::<u64>(), prop::collection::vec(content(), 0..4)).prop_map(
             |(dead_letter, wall_ms, emitted)| Command::AddDeadLetterEmitting {
                 dead_letter,
@@ -297,6 +319,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::Unsubscribe { .. } => 26,
         Command::FireTimers { .. } => 27,
         Command::ResetState { .. } => 28,
+        Command::RemoveScheduled { .. } => 29,
     }
 }
 

@@ -27,7 +27,7 @@ pub const RECORDS_HEADER_BYTES: usize = 40;
 /// Flag: publishers chose some of the ids, for a duplicate check that does not exist yet.
 pub const FLAG_FOREIGN_IDS: u8 = 1;
 /// Flag: each event is appended to the topic later, at its time. Until then it is
-/// [scheduled](TopicId::SCHEDULED).
+/// [in the store](super::scheduled).
 pub const FLAG_SCHEDULED: u8 = 2;
 
 /// Encodes events into one section without intermediate copies.
@@ -159,11 +159,6 @@ impl Records {
     /// Whether its events are appended to the topic later.
     pub const fn is_scheduled(&self) -> bool {
         self.flags & FLAG_SCHEDULED != 0
-    }
-
-    /// Under which topic the log has these events.
-    pub const fn log_topic(&self) -> TopicId {
-        if self.is_scheduled() { TopicId::SCHEDULED } else { self.topic }
     }
 
     /// Checks the crc, the number of events and the layout of each event.

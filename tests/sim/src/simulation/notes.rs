@@ -8,6 +8,7 @@ use tidings_types::effect::{Accepted, Effect};
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::records::Records;
 use tidings_types::offset::GroupEpoch;
+use tidings_types::store::{StoreWrite, Table};
 use tidings_verify::history::HistoryEvent;
 
 use crate::payload;
@@ -75,6 +76,12 @@ impl Simulation {
                     self.check_crash_has_happened(*group);
                     self.crash_counted(group.get(), (topic.get(), offset.get()));
                 }
+                Effect::Write(StoreWrite::Put {
+                    table: Table::Scheduled(topic), value, ..
+                }) => {
+                    self.check_permitted(*topic);
+                    self.note_scheduled(value);
+                }
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::RetentionChanged => self.stats.trims += 1,
                 Effect::Lost { group, topic, .. } => self.fail(format!(
@@ -95,9 +102,6 @@ impl Simulation {
             return self.fail(format!("{node} accepted an invalid batch"));
         };
         self.check_permitted(records.topic);
-        if records.is_scheduled() {
-            self.note_scheduled(&records);
-        }
         let contents = records.events().flatten().map(|event| payload::decode(event.payload()));
         let events: Vec<u64> = contents.map(|content| content.event).collect();
         let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
@@ -107,12 +111,9 @@ impl Simulation {
         let agrees = self.agreement.applied(node, position, hash);
         self.require(agrees);
         self.remember_batch(at, accepted, hash);
-        // The checker knows only topics, and the events of this section are in no topic yet.
-        if !records.is_scheduled() {
-            self.check_appended(accepted, &events);
-            self.events_appended(accepted, &records);
-            self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
-        }
+        self.check_appended(accepted, &events);
+        self.events_appended(accepted, &records);
+        self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
     }
 
     /// There is no redrive in the simulation, so a replica must settle each event only once.

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use tidings_core::{CommandFailure, CommandResult, Input};
 use tidings_types::effect::{Accepted, CommandReply};
 use tidings_types::layout::command::Command;
-use tidings_types::layout::records::Records;
+use tidings_types::layout::records::only_event;
 
 use crate::node::Caller;
 use crate::payload;
@@ -63,14 +64,15 @@ impl Simulation {
         }
     }
 
-    /// A node has applied scheduled events, perhaps because they were written again.
-    pub(crate) fn note_scheduled(&mut self, records: &Records) {
-        for event in records.events().flatten() {
-            let number = payload::decode(event.payload()).event;
-            let ScheduledEvents { waiting, published, cancelled, .. } = &mut self.scheduled;
-            if !published.contains_key(&number) && !cancelled.contains(&number) {
-                waiting.insert(number, event.time_ms);
-            }
+    /// A node has stored the row of a scheduled event.
+    pub(crate) fn note_scheduled(&mut self, row: &Bytes) {
+        let Some(event) = only_event(row.clone()) else {
+            return self.fail("the row of a scheduled event is invalid".to_owned());
+        };
+        let number = payload::decode(event.payload()).event;
+        let ScheduledEvents { waiting, published, cancelled, .. } = &mut self.scheduled;
+        if !published.contains_key(&number) && !cancelled.contains(&number) {
+            waiting.insert(number, event.time_ms);
         }
     }
 
@@ -105,8 +107,8 @@ impl Simulation {
     pub(crate) fn cancel_scheduled(&mut self) {
         let Some((&event, _)) = self.scheduled.waiting.last_key_value() else { return };
         self.scheduled.cancelling = Some(event);
-        let ids = vec![format!("event-{event}")];
-        self.admin.request(AdminRequest::Command(Command::CancelScheduled { ids }));
+        let id = format!("event-{event}");
+        self.admin.request(AdminRequest::Command(Command::CancelScheduled { id }));
     }
 
     /// The reply to [`Simulation::cancel_scheduled`]. If the first reply was lost, the event may be

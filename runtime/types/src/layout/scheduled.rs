@@ -1,0 +1,181 @@
+//! The two rows that a scheduled event has in the store.
+//!
+//! Keys are big-endian, so that the store keeps them in the order of their numbers.
+//!
+//! ```text
+//!   Table::Scheduled      at_ms u64 · sequence u64                    a records section with the event
+//!   Table::ScheduledIds   id len u8 · id · at_ms u64 · sequence u64   size of the event u32
+//! ```
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::byte_reader::Malformed;
+use super::records::{Event, Records, single_event};
+use crate::id::TopicId;
+use crate::store::{KeyRange, StoreWrite, Table};
+
+const KEY_BYTES: usize = 16;
+/// The bytes of both rows besides the event and its id, rounded up.
+const OVERHEAD_BYTES: u64 = 96;
+
+/// The place of an event in the order in which scheduled events are appended to their topics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ScheduleKey {
+    /// When the event is due: wall time in milliseconds since 1970.
+    pub at_ms: u64,
+    /// Counts the scheduled events of all topics, from 1.
+    pub sequence: u64,
+}
+
+impl ScheduleKey {
+    /// Comes before the key of every event.
+    pub const MIN: Self = Self { at_ms: 0, sequence: 0 };
+
+    /// Comes after the key of every event that is due at this wall time.
+    pub const fn after(wall_ms: u64) -> Self {
+        Self { at_ms: wall_ms, sequence: u64::MAX }
+    }
+
+    /// The smallest key after the key of an event.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self { sequence: self.sequence.saturating_add(1), ..self }
+    }
+
+    /// The key in [`Table::Scheduled`].
+    pub fn encode(self) -> Bytes {
+        [self.at_ms.to_be_bytes(), self.sequence.to_be_bytes()].concat().into()
+    }
+
+    /// Parses a key of [`Table::Scheduled`].
+    pub fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
+        let key = u128::from_be_bytes(bytes.try_into().map_err(|_| malformed("invalid key"))?);
+        Ok(Self { at_ms: (key >> u64::BITS) as u64, sequence: key as u64 })
+    }
+}
+
+/// Names the rows of a scheduled event. It has all that the state machine needs to remove them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledRef {
+    pub topic: TopicId,
+    pub key: ScheduleKey,
+    pub id: String,
+    /// Size of the event in a records section.
+    pub event_bytes: u32,
+}
+
+impl ScheduledRef {
+    pub fn new(topic: TopicId, key: ScheduleKey, event: &Event) -> Self {
+        let event_bytes = u32::try_from(event.encoded_bytes()).expect("an event fits an entry");
+        Self { topic, key, id: event.id().to_owned(), event_bytes }
+    }
+
+    /// Parses a row of [`Table::Scheduled`], and checks the crc of its event.
+    pub fn parse_row(
+        topic: TopicId,
+        (key, value): (Bytes, Bytes),
+    ) -> Result<(Self, Event), Malformed> {
+        let records = Records::parse(value)?;
+        records.check()?;
+        let event = records.events().next().ok_or(malformed("no event"))??;
+        Ok((Self::new(topic, ScheduleKey::parse(&key)?, &event), event))
+    }
+
+    /// The keys of the events with this id in [`Table::ScheduledIds`]. `None` if no id is that long.
+    pub fn keys_of_id(id: &str) -> Option<KeyRange> {
+        let end = ScheduleKey::after(u64::MAX);
+        Some(KeyRange { start: id_key(id, ScheduleKey::MIN)?, end: Some(id_key(id, end)?) })
+    }
+
+    /// Parses a row of [`Table::ScheduledIds`].
+    pub fn parse_id_row(topic: TopicId, (key, value): (Bytes, Bytes)) -> Result<Self, Malformed> {
+        let parts = key.get(1..).and_then(<[u8]>::split_last_chunk::<KEY_BYTES>);
+        let (id, key) = parts.ok_or(malformed("invalid key"))?;
+        let id = str::from_utf8(id).map_err(|_| malformed("id is not UTF-8"))?.to_owned();
+        let size = value.as_ref().try_into().map_err(|_| malformed("invalid size"))?;
+        Ok(Self { topic, key: ScheduleKey::parse(key)?, id, event_bytes: u32::from_le_bytes(size) })
+    }
+
+    /// The bytes that the event takes of its topic's quota.
+    pub fn n_bytes(&self) -> u64 {
+        u64::from(self.event_bytes) + self.id.len() as u64 + OVERHEAD_BYTES
+    }
+
+    /// The writes that store the event.
+    pub fn puts(&self, event: &Event) -> impl Iterator<Item = StoreWrite> {
+        let size = Bytes::copy_from_slice(&self.event_bytes.to_le_bytes());
+        let rows = self.keys().zip([single_event(self.topic, &event.as_new()), size]);
+        rows.map(|((table, key), value)| StoreWrite::Put { table, key, value })
+    }
+
+    /// The writes that remove the event.
+    pub fn deletes(&self) -> impl Iterator<Item = StoreWrite> {
+        self.keys().map(|(table, key)| StoreWrite::Delete { table, key })
+    }
+
+    fn keys(&self) -> impl Iterator<Item = (Table, Bytes)> {
+        let by_id = id_key(&self.id, self.key).map(|key| (Table::ScheduledIds(self.topic), key));
+        [(Table::Scheduled(self.topic), self.key.encode())].into_iter().chain(by_id)
+    }
+}
+
+/// The length comes first, so that no id is the beginning of another id.
+fn id_key(id: &str, key: ScheduleKey) -> Option<Bytes> {
+    let len = [u8::try_from(id.len()).ok()?];
+    Some([&len, id.as_bytes(), &key.encode()].concat().into())
+}
+
+const fn malformed(why: &'static str) -> Malformed {
+    Malformed { what: "scheduled event", why }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::event::NewEvent;
+    use crate::layout::records::only_event;
+
+    const TOPIC: TopicId = TopicId::new(7);
+
+    #[test]
+    fn rows_have_their_golden_bytes() {
+        let new =
+            NewEvent { id: "ab", kind: "t", key: b"", time_ms: 258, headers: b"", payload: b"p" };
+        let section = single_event(TOPIC, &new);
+        let event = only_event(section.clone()).unwrap();
+        let scheduled = ScheduledRef::new(TOPIC, ScheduleKey { at_ms: 258, sequence: 3 }, &event);
+        let by_time = (Bytes::from_static(b"\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03"), section);
+        let id_key = Bytes::from([b"\x02ab", &by_time.0[..]].concat());
+        let by_id = (id_key.clone(), Bytes::from_static(b"\x20\0\0\0"));
+        let put = |table, (key, value): (Bytes, Bytes)| StoreWrite::Put { table, key, value };
+        assert!(scheduled.puts(&event).eq([
+            put(Table::Scheduled(TOPIC), by_time.clone()),
+            put(Table::ScheduledIds(TOPIC), by_id.clone()),
+        ]));
+        assert_eq!(ScheduledRef::parse_id_row(TOPIC, by_id).as_ref(), Ok(&scheduled));
+        assert_eq!(ScheduledRef::parse_row(TOPIC, by_time), Ok((scheduled, event)));
+
+        let finds = |id: &str| ScheduledRef::keys_of_id(id).is_some_and(|it| it.contains(&id_key));
+        assert!(finds("ab"));
+        assert!(!["", "a", "ab\0", "abc", &"a".repeat(258)].into_iter().any(finds));
+    }
+
+    proptest! {
+        #[test]
+        fn encoded_keys_keep_their_order(numbers in any::<[(u64, u64); 2]>()) {
+            let [left, right] = numbers.map(|(at_ms, sequence)| ScheduleKey { at_ms, sequence });
+            prop_assert_eq!(left.encode().cmp(&right.encode()), left.cmp(&right));
+            prop_assert_eq!(ScheduleKey::parse(&left.encode()), Ok(left));
+        }
+
+        #[test]
+        fn parsing_arbitrary_rows_never_panics(key in any::<Vec<u8>>(), value in any::<Vec<u8>>()) {
+            let row = (Bytes::from(key), Bytes::from(value));
+            let _ = ScheduledRef::parse_id_row(TOPIC, row.clone());
+            let _ = ScheduledRef::parse_row(TOPIC, row);
+        }
+    }
+}
