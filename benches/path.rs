@@ -107,7 +107,7 @@ fn publish(group: &mut Group<'_>) {
                 let event = NewEvent { id: ids.make(NOW_MS, &mut buffer), ..*event };
                 event.check().expect("it is good");
                 let permit = gate.try_acquire(event.encoded_bytes()).expect("there is room");
-                black_box(open.push(&event, false, permit, NOW));
+                black_box(open.push(&event, permit, NOW));
             }
             open.take()
         });
@@ -139,7 +139,10 @@ fn publish_one(
     producer.send(NOW, TOPIC, batch);
     producer.next_proposal().expect("there is a leader");
     let result = Ok(OffsetRange { topic: TOPIC, first: Offset::ZERO, n_events: N });
-    producer.batch_replied(NOW, BatchReply { producer: producer.producer(), sequence, result });
+    producer.batch_replied(
+        NOW,
+        BatchReply { producer: producer.producer(), sequence, result, duplicates: Vec::new() },
+    );
     producer.take_published().next().expect("the batch has its reply")
 }
 
@@ -149,7 +152,7 @@ fn sealed_batch(gate: &ByteGate) -> SealedBatch<BatchResult> {
     for (key, payload) in PAYLOADS.iter() {
         let mut buffer = [0; ID_BYTES];
         let permit = gate.try_acquire(0).expect("there is room");
-        open.push(&event(ids.make(NOW_MS, &mut buffer), key, payload), false, permit, NOW);
+        open.push(&event(ids.make(NOW_MS, &mut buffer), key, payload), permit, NOW);
     }
     open.take().expect("it has events")
 }
@@ -404,8 +407,13 @@ impl Delivered {
         self.now.mono_ms += 1;
         self.index = LogIndex::new(self.index.get() + 1);
         let offset_range = OffsetRange { topic: TOPIC, first: self.next, n_events: N };
-        let accepted =
-            Accepted { offset_range, index: self.index, at: 40, records: records.clone() };
+        let accepted = Accepted {
+            offset_range,
+            index: self.index,
+            at: 40,
+            n_skipped_bytes: 0,
+            records: records.clone(),
+        };
         self.next = self.next.plus(N.into());
         self.dispatcher.apply_effects(self.now, &[Effect::Accepted(accepted)]);
         let (mut n_settled, mut n_delivered) = (0, 0);

@@ -11,6 +11,7 @@ use tidings_node::bridge_status::bridge_name;
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::reader::StoredEvent;
 use tidings_state::TopicView;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::records::{Event, only_event};
@@ -149,12 +150,14 @@ impl Admin {
         };
         let (target, dead_letter) =
             (publisher.topic(&target).await?, store.dead_letter(&event, forced));
-        publisher.publish(target, &dead_letter.as_new()).await.map_err(|error| match error {
-            PublishError::Unknown => CommandError::Unknown,
-            PublishError::Refused(refused) => refused.into(),
-            PublishError::Stopping => CallError::Stopped.into(),
-            _ => CommandError::NotProposed,
-        })?;
+        publisher.publish(target, &dead_letter.as_new(), DuplicateCheck::Off).await.map_err(
+            |error| match error {
+                PublishError::Unknown => CommandError::Unknown,
+                PublishError::Refused(refused) => refused.into(),
+                PublishError::Stopping => CallError::Stopped.into(),
+                _ => CommandError::NotProposed,
+            },
+        )?;
         store.dead_lettered(origin);
         Ok(())
     }

@@ -17,6 +17,7 @@ use tidings_node::service::{
     Handler, HandlerPolicy, NewTask, OnMaxAttempts, ServiceSpec, TaskSpec, WorkerEvents,
 };
 use tidings_node::testkit::{TestCore, TestOptions};
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::GroupStart;
@@ -152,7 +153,7 @@ async fn publish_with(node: &TestNode, key: &str, payload: &str, headers: &[u8])
         headers,
         payload: payload.as_bytes(),
     };
-    publisher.publish(topic, &event).await.unwrap().offset
+    publisher.publish(topic, &event, DuplicateCheck::Off).await.unwrap().position.offset
 }
 
 /// Waits, in virtual time, until the group has settled all events.

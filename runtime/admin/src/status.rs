@@ -23,7 +23,7 @@ use crate::bridges::{bridge_check, merge_bridges};
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
 use crate::problems::schedule::schedule_full;
-use crate::problems::{problems, retention, sort};
+use crate::problems::{duplicates, problems, retention, sort};
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
 use crate::view::{ClusterView, VIEW_TIMEOUT, role_text, space_text};
@@ -124,6 +124,7 @@ impl Admin {
         let full = self.node.read_state(|state| state.full_schedules().clone()).await?;
         problems
             .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));
+        problems.extend(self.duplicate_window_problem().await?);
         sort(&mut problems);
         lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
         Ok(OverviewInfo {
@@ -154,6 +155,12 @@ impl Admin {
         let missed =
             missed.into_iter().filter_map(|(name, it)| Some(retention::missed(it, group(&name)?)));
         Ok(held.chain(missed).collect())
+    }
+
+    async fn duplicate_window_problem(&self) -> Result<Option<ProblemInfo>, CallError> {
+        let now_ms = self.node.cluster_ms();
+        let window = self.node.read_state(move |state| state.shortened_duplicate_window(now_ms));
+        Ok(window.await?.map(duplicates::shortened_window))
     }
 
     /// The last hour, since this node was started.

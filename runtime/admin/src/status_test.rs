@@ -11,6 +11,7 @@ use tidings_log::disk::{DiskCall, Fault};
 use tidings_log::{Disk, MemoryDisk};
 use tidings_node::handle::NodeHandle;
 use tidings_node::testkit::{TestNetwork, TestOptions};
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
@@ -126,7 +127,7 @@ impl Cluster {
         let time_ms = publisher.wall_ms();
         let id = publisher.new_id(time_ms, &mut buffer);
         let event = NewEvent { id, kind: "test.v1", key: b"", time_ms, headers: b"", payload };
-        publisher.publish(topic, &event).await.unwrap();
+        publisher.publish(topic, &event, DuplicateCheck::Off).await.unwrap();
     }
 
     /// Flips a bit in the first event, or flips it back.

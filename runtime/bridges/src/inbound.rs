@@ -1,7 +1,7 @@
 //! From a broker to a topic: a task that stores messages, and then acknowledges them.
 //!
-//! If the broker fails, it reconnects and reads from the first message without an acknowledgement. So a
-//! message can become two events with one id, and none is lost.
+//! If the broker fails, it reconnects and reads from the first message without an acknowledgement. So no
+//! message is lost, and the log drops the messages that it recognizes as duplicates.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -128,7 +128,10 @@ struct Batch {
     n_stored: usize,
     /// Offset of the last stored event.
     offset: Option<u64>,
+    /// Messages that the broker has delivered before.
     n_repeated: u64,
+    /// Messages that the topic had already.
+    n_duplicates: u64,
     /// Position of the last message.
     position: Option<String>,
 }
@@ -141,6 +144,7 @@ impl Batch {
             n_stored: 0,
             offset: None,
             n_repeated: messages.iter().filter(|message| message.is_repeated).count() as u64,
+            n_duplicates: 0,
             position: messages.last().map(|message| message.position.clone()),
         };
         for message in messages.into_iter().filter(|message| !message.is_instruction) {
@@ -163,10 +167,12 @@ impl Batch {
         while let Some(rest) = self.events.get(self.n_stored..).filter(|rest| !rest.is_empty()) {
             let request = first_request(rest);
             let n_sent = request.len();
-            match publisher.publish_all(topic, &request).await {
+            let checks: Vec<_> = rest.iter().take(n_sent).map(Received::duplicate_check).collect();
+            match publisher.publish_all(topic, &request, &checks).await {
                 Ok(stored) => {
                     self.n_stored += n_sent;
-                    self.offset = stored.last().map(|last| last.offset.get());
+                    self.n_duplicates += stored.iter().filter(|it| it.is_duplicate).count() as u64;
+                    self.offset = stored.last().map(|last| last.position.offset.get());
                 }
                 // A broker that stores the topic has its own limits.
                 Err(PublishError::RefusedByBroker { reason, indexes }) => {
@@ -189,8 +195,9 @@ impl Batch {
     fn report(self, bridge: &Bridge) {
         let at = (self.position, self.offset);
         bridge.status.copied(self.n_stored as u64, at, wall_ms());
-        if 0 < self.n_repeated {
-            bridge.status.repeated(self.n_repeated);
+        let n_repeated = self.n_repeated.max(self.n_duplicates);
+        if 0 < n_repeated {
+            bridge.status.repeated(n_repeated);
         }
     }
 }
@@ -241,7 +248,7 @@ pub(crate) async fn refuse(
         headers: b"",
         payload: payload.as_bytes(),
     };
-    publisher.publish_all(topic, &[event]).await?;
+    publisher.publish_all(topic, &[event], &[]).await?;
     bridge.status.refused();
     warn!(bridge = bridge.name, position, reason, "message cannot become an event");
     Ok(())

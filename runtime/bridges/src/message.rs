@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use tidings_config::quantity::parse_time_ms;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
@@ -59,6 +60,8 @@ pub(crate) struct Message {
     pub(crate) key: String,
     /// When the broker stored it, in milliseconds since 1970.
     pub(crate) time_ms: u64,
+    /// The broker does not say that time, so `time_ms` is the time of reading.
+    pub(crate) is_time_unknown: bool,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) payload: Bytes,
     /// The broker has delivered the message before, so it may have been copied before.
@@ -101,6 +104,7 @@ pub(crate) struct Received {
     kind: String,
     pub(crate) key: String,
     time_ms: u64,
+    is_time_unknown: bool,
     pub(crate) headers: Vec<u8>,
     pub(crate) payload: Bytes,
 }
@@ -110,7 +114,9 @@ impl Received {
     /// is only unique among the messages that come from the same place. An empty id, type or source
     /// counts as missing.
     pub(crate) fn new(message: Message, style: &HeaderStyle, (kind, source): (&str, &str)) -> Self {
-        let Message { position, id, key, time_ms, headers, payload, error, .. } = message;
+        let Message {
+            position, id, key, time_ms, is_time_unknown, headers, payload, error, ..
+        } = message;
         let mut event = Self {
             id: id.filter(|id| !id.is_empty()).unwrap_or_else(|| position.clone()),
             position,
@@ -118,6 +124,7 @@ impl Received {
             kind: kind.to_owned(),
             key,
             time_ms,
+            is_time_unknown,
             headers: Vec::new(),
             payload,
         };
@@ -138,7 +145,11 @@ impl Received {
                 "id" => event.id = value,
                 "type" => event.kind = value,
                 "partitionkey" => event.key = value,
-                "time" => event.time_ms = parse_time(&value).unwrap_or(time_ms),
+                "time" => {
+                    let own_ms = parse_time(&value);
+                    event.time_ms = own_ms.unwrap_or(time_ms);
+                    event.is_time_unknown = is_time_unknown && own_ms.is_none();
+                }
                 "specversion" => {}
                 _ => event.put(&attribute, &value),
             }
@@ -166,6 +177,12 @@ impl Received {
             Some(reason) => Err(reason.clone()),
             None => self.event().check().map_err(|reason| reason.to_string()),
         }
+    }
+
+    /// An equal id is not enough: senders reuse ids, and positions repeat in a stream that was created
+    /// again. Headers are not compared, because a broker may add some when it delivers again.
+    pub(crate) const fn duplicate_check(&self) -> DuplicateCheck {
+        if self.is_time_unknown { DuplicateCheck::Content } else { DuplicateCheck::ContentAndTime }
     }
 
     pub(crate) fn event(&self) -> NewEvent<'_> {
@@ -382,6 +399,19 @@ mod tests {
         assert_eq!(received.check(), Ok(()));
         let known = Message { id: Some("m1".to_owned()), ..message };
         assert_eq!(Received::new(known, &NATS, DEFAULTS).event().id, "m1");
+    }
+
+    /// The time of reading differs each time, so it must not be compared. Every other time must be.
+    #[test]
+    fn only_a_time_of_the_message_tells_duplicates_apart() {
+        let check = |is_time_unknown, time: &str| {
+            let headers = vec![("ce_time".to_owned(), time.to_owned())];
+            let message = Message { is_time_unknown, headers, ..Message::default() };
+            Received::new(message, &KAFKA, DEFAULTS).duplicate_check()
+        };
+        assert_eq!(check(false, "no time"), DuplicateCheck::ContentAndTime);
+        assert_eq!(check(true, "2026-01-02T03:04:05Z"), DuplicateCheck::ContentAndTime);
+        assert_eq!(check(true, "no time"), DuplicateCheck::Content);
     }
 
     #[test]

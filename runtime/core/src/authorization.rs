@@ -76,7 +76,12 @@ impl<'a> Principal<'a> {
                     return Err(BadMessage::InvalidSection);
                 };
                 let (producer, sequence) = (records.producer, records.sequence);
-                let refusal = |refused| BatchReply { producer, sequence, result: Err(refused) };
+                let refusal = |refused| BatchReply {
+                    producer,
+                    sequence,
+                    result: Err(refused),
+                    duplicates: Vec::new(),
+                };
                 self.check_section(section).err().map(refusal).map(Message::BatchReply)
             }
             Message::Command { id, command } => self.check_command(command).err().map(|refused| {

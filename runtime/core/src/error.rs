@@ -5,14 +5,16 @@
 //! not stored.
 
 use thiserror::Error;
-use tidings_types::effect::{OffsetRange, Refused};
+use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::limits::{NODE_ADMITTED_BYTES_MAX, PUBLISH_TIMEOUT, SECTION_BYTES_MAX};
 use tidings_types::name::TopicName;
 use tidings_types::retry::RetryClass;
 
+use crate::stored::StoredBatch;
+
 /// The result of a batch: the offsets of its events, or why they are not stored.
-pub type BatchResult = Result<OffsetRange, PublishError>;
+pub type BatchResult = Result<StoredBatch, PublishError>;
 
 /// Why a publish failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -18,6 +18,8 @@
 //! which run on other threads.
 
 // In reading order; each module uses only the modules above it.
+pub mod stored;
+
 pub mod error;
 
 pub mod retry;

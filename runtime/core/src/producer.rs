@@ -48,6 +48,7 @@ use tidings_types::sync::{BatchCell, NextBatch, Permit, SealedBatch};
 use crate::error::{BatchResult, PublishError};
 use crate::message::NotProposed;
 use crate::output::PublishedBatch;
+use crate::stored::StoredBatch;
 
 pub(crate) use open_batches::BatchSender;
 pub use open_batches::{OpenBatches, refuse};
@@ -234,7 +235,7 @@ impl<R: Rng> Producer<R> {
     }
 
     fn apply_reply(&mut self, reply: BatchReply) {
-        let BatchReply { producer, sequence, result } = reply;
+        let BatchReply { producer, sequence, result, duplicates } = reply;
         let mut numbers = self.in_flight.iter().map(|batch| batch.number);
         let idx = numbers.position(|number| number == Some(sequence));
         let Some(idx) = idx.filter(|_| producer == self.producer) else {
@@ -265,6 +266,7 @@ impl<R: Rng> Producer<R> {
         let may_have_missed_log = matches!(result, Err(Refused::Malformed | Refused::Forbidden(_)));
         self.is_renewing |= may_have_missed_log;
         let mut batch = self.in_flight.remove(idx).expect("just found");
+        let result = result.map(|offset_range| StoredBatch::new(offset_range, duplicates));
         let result = result.map_err(|refused| match refused {
             Refused::ResultExpired { .. } => PublishError::Unknown,
             _ if may_have_missed_log && batch.is_possibly_stored => PublishError::Unknown,

@@ -57,7 +57,7 @@ impl Emitted {
         if is_scheduled {
             section.mark_scheduled();
         }
-        section.push(&event);
+        section.push_with(&event, request.duplicate_check());
         let n_bytes: usize = self.sections.values().map(RecordsBuilder::n_bytes).sum();
         if TRANSACTION_BYTES_MAX < n_bytes {
             let detail = format!("{n_bytes} emitted bytes exceed {TRANSACTION_BYTES_MAX} bytes");

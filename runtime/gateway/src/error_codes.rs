@@ -66,7 +66,7 @@ codes! {
     STOPPING = "T0126" 503 SameRequest "node is stopping"
         "send the same request again; nothing was stored";
     OUTCOME_UNKNOWN = "T0127" 504 Unknown "publish outcome unknown"
-        "read the topic, or send the same events with the same ids: they may be stored twice";
+        "send the same events again: events with ids of your own are stored only once";
     PUBLISH_REFUSED = "T0128" 503 SameRequest "publish refused"
         "check the status: after 504 the events may be stored, otherwise they are not";
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::error::Category;
 use serde_json::value::RawValue;
 use tidings_config::quantity::{TIME_MS_MAX, parse_time_ms};
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 
@@ -48,6 +49,10 @@ impl EventRequest<'_> {
             headers: &self.headers,
             payload: &self.payload,
         }
+    }
+
+    pub(crate) const fn duplicate_check(&self) -> DuplicateCheck {
+        DuplicateCheck::of_id(self.id.is_some())
     }
 
     /// The event's time: when it is delivered, if that is later.

@@ -306,6 +306,33 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
     }
 }
 
+/// An id must be stored once, alone or anywhere in a batch, and the answer must name its one position.
+#[test]
+fn an_id_is_stored_once() {
+    let served = served();
+    let event = |id: Option<&str>| json!({"id": id, "type": "a.v1", "data": id}).to_string();
+    let one = |id| served.post(EVENTS, &event(Some(id))).json();
+    assert_eq!(one("a"), json!({"id": "a", "topic": "users", "offset": 0}));
+    assert_eq!(one("a"), json!({"id": "a", "topic": "users", "offset": 0, "duplicate": true}));
+
+    let lines = [Some("a"), Some("b"), None, Some("b"), Some("c")].map(event).join("\n");
+    let (new, old) = (|n| json!({"offset": n}), |n| json!({"offset": n, "duplicate": true}));
+    let events = [old(0), new(1), new(2), old(1), new(3)];
+    let expected = json!({"topic": "users", "first_offset": 0, "count": 5, "events": events});
+    assert_eq!(served.post_lines(EVENTS, &lines).json(), expected);
+    let page = served.get(&format!("{EVENTS}?from=0")).json();
+    let stored = page["events"].as_array().unwrap().iter().map(|event| event["data"].as_str());
+    assert_eq!(stored.collect::<Vec<_>>(), [Some("a"), Some("b"), None, Some("c")]);
+
+    let later = |when| {
+        let event = json!({"id": "d", "type": "a.v1", "data": 7, "deliver_at": when});
+        served.post(EVENTS, &event.to_string()).json()
+    };
+    let mut expected = later("2099-01-02T03:04:05Z");
+    expected["duplicate"] = true.into();
+    assert_eq!(later("1h"), expected);
+}
+
 /// An event with `deliver_at` must wait, be listed and be cancelled, and appear at its time. A batch
 /// with both kinds of events must be refused as a whole.
 #[test]

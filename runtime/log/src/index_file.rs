@@ -333,7 +333,7 @@ mod tests {
                 at: 24,
                 len: 99,
                 n_events: 3,
-                n_skipped: 0,
+                n_skipped_bytes: 0,
                 newest_stored_ms,
             };
             sections.push(TopicId::new(topic), section);

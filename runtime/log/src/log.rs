@@ -306,7 +306,7 @@ impl Log {
             at: accepted.at,
             len: u32::try_from(accepted.records.len()).expect("a section fits a frame"),
             n_events: accepted.offset_range.n_events,
-            n_skipped: 0,
+            n_skipped_bytes: accepted.n_skipped_bytes,
             newest_stored_ms: stored_ms,
         };
         let is_in_tail = self.tail_entry(accepted.index).is_some();

@@ -275,12 +275,21 @@ fn block(
 ) -> Result<Block, ReadError> {
     let segment = frames.segment.number;
     let damaged = |why| ReadError::Damaged { segment, position: section.position, why };
-    let (start, len) = (section.at as usize, section.len as usize);
-    if frame.body.len() < start.saturating_add(len) {
+    let (start, n_skipped) = (section.at as usize, section.n_skipped_bytes as usize);
+    let end = start + n_skipped + section.len as usize;
+    if frame.body.len() < end {
         return Err(damaged("the section exceeds its entry"));
     }
-    let records = Records::parse(frames.detach(frame.body.slice(start..start + len)));
-    let records = records.map_err(|malformed| damaged(malformed.why))?;
+    let parse = |bytes| Records::parse(bytes).map_err(|malformed| damaged(malformed.why));
+    let bytes = frame.body.slice(start..end);
+    let stored = parse(bytes.clone())?;
+    let records = if stored.n_events == section.n_events {
+        parse(frames.detach(bytes))?
+    } else {
+        // The section has duplicates. The state machine has checked its crc, and the frame has its own.
+        let n_bytes = stored.events_bytes();
+        parse(stored.run(n_skipped.min(n_bytes)..n_bytes, section.n_events))?
+    };
     records.check().map_err(|malformed| damaged(malformed.why))?;
     if records.topic != topic {
         return Err(damaged("the section belongs to another topic"));

@@ -2,8 +2,11 @@
 //!
 //! ```text
 //!   section   first offset u64 · frame position u64 · at u32 · length u32
-//!             events u32 · skipped u32 (duplicates; always 0 so far) · newest stored time u64
+//!             events u32 · skipped bytes u32 · newest stored time u64
 //! ```
+//!
+//! Duplicates stay in their entry, but get no offset. A section with duplicates has a location for each
+//! run of events between them.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +18,7 @@ use tidings_types::offset::{Offset, Position};
 /// Size of an encoded section.
 pub(crate) const SECTION_BYTES: usize = 40;
 
-/// Location of one accepted records section.
+/// Location of one accepted records section, or of a run of its events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SectionLocation {
     /// Offset of the first event.
@@ -24,10 +27,11 @@ pub(crate) struct SectionLocation {
     pub(crate) position: Position,
     /// Start of the section in the frame's body.
     pub(crate) at: u32,
+    /// Size of the section's header and of these events.
     pub(crate) len: u32,
     pub(crate) n_events: u32,
-    /// Events that were not accepted.
-    pub(crate) n_skipped: u32,
+    /// Size of the section's events before the run.
+    pub(crate) n_skipped_bytes: u32,
     /// The latest stored time of this section and the earlier sections of its topic in the segment.
     /// Stored times can step back, but this maximum cannot, so it allows a binary search.
     pub(crate) newest_stored_ms: u64,
@@ -42,7 +46,7 @@ impl SectionLocation {
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         bytes.extend(self.first.get().to_le_bytes());
         bytes.extend(self.position.get().to_le_bytes());
-        for number in [self.at, self.len, self.n_events, self.n_skipped] {
+        for number in [self.at, self.len, self.n_events, self.n_skipped_bytes] {
             bytes.extend(number.to_le_bytes());
         }
         bytes.extend(self.newest_stored_ms.to_le_bytes());
@@ -55,7 +59,7 @@ impl SectionLocation {
             at: reader.u32()?,
             len: reader.u32()?,
             n_events: reader.u32()?,
-            n_skipped: reader.u32()?,
+            n_skipped_bytes: reader.u32()?,
             newest_stored_ms: reader.u64()?,
         })
     }

@@ -126,7 +126,8 @@ impl Model {
                 ids.extend(records.events().map(|event| event.unwrap().id().to_owned()));
                 let (at, records) = (section.at, section.body);
                 self.places.insert((offset_range.topic, offset_range.first), (entry.index, at));
-                let accepted = Accepted { offset_range, index: entry.index, at, records };
+                let accepted =
+                    Accepted { offset_range, index: entry.index, at, n_skipped_bytes: 0, records };
                 log.accepted(&accepted, stored_ms(&entry.data));
             }
         }

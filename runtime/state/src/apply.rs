@@ -1,7 +1,7 @@
 //! Applies committed entries section by section, each completely or not at all.
 //!
-//! A published batch gets its offsets once, however often it is sent. An outcome settles its event
-//! or counts a failed attempt. [`command`] has the administrative commands.
+//! A published batch gets its offsets once, however often it is sent, and a duplicate gets none. An
+//! outcome settles its event or counts a failed attempt. [`command`] has the administrative commands.
 
 mod command;
 
@@ -16,6 +16,7 @@ mod purge;
 mod scheduled;
 
 use bytes::Bytes;
+use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, OffsetRange, OutcomeRefused, Refused,
 };
@@ -31,6 +32,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use crate::dead_letters::DeadLetterView;
 use crate::group::group_mut;
 use crate::producers::SequenceCheck;
+use crate::recent_ids::{Run, runs};
 use crate::schedule::is_readable;
 use crate::state::StateMachine;
 
@@ -39,8 +41,8 @@ impl StateMachine {
     /// proposes at the start of its term, only changes [`StateMachine::applied`].
     ///
     /// A malformed section is skipped and reported, either in the reply to its batch or as
-    /// [`Effect::CommandApplied`] with its index. Only the header of a records section is checked:
-    /// the leader has checked the events before, and every reader does so again.
+    /// [`Effect::CommandApplied`] with its index. Usually only the header of a records section is
+    /// checked: the leader has checked the events before, and every reader does so again.
     ///
     /// # Errors
     /// If the entry itself is malformed, which its crc rules out; nothing is changed.
@@ -63,6 +65,7 @@ impl StateMachine {
         self.ts_ms = self.ts_ms.max(entry.ts_ms);
         self.log_bytes += data.len() as u64;
         self.producers.expire(self.ts_ms);
+        self.recent_ids.expire(self.ts_ms);
         let n_before = effects.len();
         for (number, section) in (0_u16..).zip(entry.sections) {
             let body = section.body;
@@ -109,22 +112,27 @@ fn apply_records(
     if producer == ProducerId::NONE {
         return accept_records(state, at, &records, body, effects).map(|_| ());
     }
-    let result = match state.producers.check(producer, sequence, state.ts_ms) {
-        SequenceCheck::Known(answer) => answer,
+    let answer = match state.producers.check(producer, sequence, state.ts_ms) {
+        SequenceCheck::Known(answer) => answer.and_then(|offsets| {
+            let duplicates = state.recent_ids.recall(&records, offsets, state.ts_ms);
+            Ok((offsets, duplicates.ok_or(Refused::ResultExpired { sequence })?))
+        }),
         SequenceCheck::Next => {
             let answer = accept_records(state, at, &records, body, effects);
-            state.producers.record((producer, sequence), answer.clone(), state.ts_ms);
+            let kept = answer.as_ref().map(|&(offsets, _)| offsets).map_err(Refused::clone);
+            state.producers.record((producer, sequence), kept, state.ts_ms);
             answer
         }
     };
-    effects.push(Effect::BatchReply(BatchReply { producer, sequence, result }));
+    let (result, duplicates) = match answer {
+        Ok((offsets, duplicates)) => (Ok(offsets), duplicates),
+        Err(refused) => (Err(refused), Vec::new()),
+    };
+    effects.push(Effect::BatchReply(BatchReply { producer, sequence, result, duplicates }));
     Ok(())
 }
 
-/// Assigns offsets to the events of a section.
-///
-/// `FLAG_FOREIGN_IDS` has no effect yet. A duplicate check of such ids belongs here, before the
-/// events get their offsets.
+/// Assigns offsets to the events of a section. Returns them, and the duplicates, which get none.
 ///
 /// # Errors
 /// If the topic does not exist, the header is invalid, or the section is scheduled.
@@ -134,7 +142,7 @@ fn accept_records(
     records: &Records,
     section: Bytes,
     effects: &mut Vec<Effect>,
-) -> Result<OffsetRange, Refused> {
+) -> Result<(OffsetRange, Vec<Duplicate>), Refused> {
     if records.is_scheduled() {
         return Err(Refused::Malformed);
     }
@@ -142,20 +150,29 @@ fn accept_records(
     Ok(append_records(state, at, records, section, effects))
 }
 
-/// Appends a section to its topic, after [`check_topic_records`].
+/// Appends a section to its topic without its duplicates, after [`check_topic_records`].
 fn append_records(
     state: &mut StateMachine,
     at: u32,
     records: &Records,
     section: Bytes,
     effects: &mut Vec<Effect>,
-) -> OffsetRange {
-    let size = (records.n_events, records.n_bytes());
-    let offset_range = state.topics.assign_offsets(records.topic, size, state.ts_ms);
-    let offset_range = offset_range.expect("the topic was checked");
-    let accepted = Accepted { offset_range, index: state.applied, at, records: section };
-    effects.push(Effect::Accepted(accepted));
-    offset_range
+) -> (OffsetRange, Vec<Duplicate>) {
+    let (topic, first) = (records.topic, state.topics.end(records.topic));
+    let duplicates = state.recent_ids.admit(records, first, state.ts_ms);
+    let (mut all, mut n_bytes) = (OffsetRange { topic, first, n_events: 0 }, 0);
+    for Run { n_skipped_bytes, n_events, section } in runs(records, section, &duplicates) {
+        let offset_range = OffsetRange { first: first.plus(all.n_events.into()), n_events, topic };
+        all.n_events += n_events;
+        n_bytes += section.len();
+        let index = state.applied;
+        let accepted = Accepted { offset_range, index, at, n_skipped_bytes, records: section };
+        effects.push(Effect::Accepted(accepted));
+    }
+    if 0 < all.n_events {
+        state.topics.assign_offsets(topic, (all.n_events, n_bytes), state.ts_ms);
+    }
+    (all, duplicates)
 }
 
 /// Appends or schedules a section that a handler has emitted, after [`check_topic_records`].
@@ -180,13 +197,14 @@ fn check_topic_records(state: &StateMachine, records: &Records) -> Result<(), Re
     state.topics.get(topic).map(drop).ok_or(Refused::NoSuchTopic { topic })
 }
 
-/// Checks that the number of events is positive and possible for the size of the section. Scheduled
-/// events are read here, because the state needs their times.
+/// Checks that the number of events is positive and possible for the size of the section. Events are
+/// read only if the state needs their times or their ids.
 fn check_records(records: &Records) -> Result<(), Refused> {
     let n_events_max = records.events_bytes() / EVENT_FIXED_BYTES;
     let can_be = 0 < records.n_events
         && records.n_events as usize <= n_events_max
-        && (!records.is_scheduled() || is_readable(records));
+        && (!records.is_scheduled() || is_readable(records))
+        && (!records.has_duplicate_checks() || records.check().is_ok());
     if can_be { Ok(()) } else { Err(Refused::Malformed) }
 }
 
@@ -240,10 +258,7 @@ fn apply_transaction(
 ) -> Result<(), Refused> {
     let transaction = Transaction::parse(body).map_err(|_| Refused::Malformed)?;
     let emitted = transaction.records().map_err(|_| Refused::Malformed)?;
-    for records in &emitted {
-        check_topic_records(state, records)?;
-        state.schedule.check_room(records, true)?;
-    }
+    check_emitted(state, &emitted)?;
     let Transaction { group, topic, offset, epoch, .. } = transaction;
     let checked = match state.groups.get(&group) {
         Some(found) => found.check(topic, offset, epoch, &state.topics),
@@ -263,11 +278,10 @@ fn apply_transaction(
 /// Checks that the events which a handler has emitted can be stored.
 fn check_emitted(state: &StateMachine, emitted: &[Records]) -> Result<(), Refused> {
     for records in emitted {
-        check_records(records)?;
-        let topic = records.topic;
-        state.topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
+        check_topic_records(state, records)?;
+        state.schedule.check_room(records, true)?;
     }
-    state.schedule.check_room(emitted, true)
+    Ok(())
 }
 
 /// Accepts the checked events of a transaction section that starts at `at`.

@@ -10,15 +10,16 @@ use thiserror::Error;
 use tidings_types::codec;
 use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX,
-    DEAD_LETTER_BYTES_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX,
-    PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
-    TOPIC_SPANS_MAX, TOPICS_MAX,
+    DEAD_LETTER_BYTES_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX,
+    NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX,
+    PURGE_POINTS_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
+use crate::recent_ids::RECENT_ID_BYTES;
 use crate::state::StateMachine;
 
 /// The length before a text or a list.
@@ -45,6 +46,7 @@ const _: () = assert!(
     DEAD_LETTER_BYTES_MAX
         + FAILED_MESSAGE_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
+        + DUPLICATE_WINDOW_IDS_MAX * RECENT_ID_BYTES
         + GROUPS_MAX * (4 * FIELDS_BYTES + NAME_BYTES_MAX)
         + ALL_TYPES_MAX * (LENGTH_BYTES + ID_BYTES_MAX)
         + ALL_SUBSCRIPTIONS_MAX * FIELDS_BYTES
@@ -95,6 +97,9 @@ impl StateMachine {
         }
         if !state.producers.restore() {
             return Err(unsound("producers"));
+        }
+        if !state.recent_ids.restore() {
+            return Err(unsound("recent ids"));
         }
         let first_point = state.checkpoints().next();
         let starts_with_purge = state.purged == LogIndex::ZERO || first_point == Some(state.purged);
@@ -171,8 +176,8 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 120]);
-        assert_eq!(sample().digest(), 0xfa3ea090661085d4);
+        assert_eq!(StateMachine::new().encode(), [0; 129]);
+        assert_eq!(sample().digest(), 0xa04dc9a1b8010078);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.

@@ -8,6 +8,7 @@
 //!   entry ──▶ StateMachine::apply ──▶ effects, in log order
 //!                 │
 //!     records       topics: next offset        producers: next sequence, last results
+//!                   recent ids: the events that publishers may send again
 //!     acks,         groups: cursors, attempts, dead letters, redriven events
 //!     transactions
 //!     key transactions   groups: cursors, totals    the store: rows, timers
@@ -32,6 +33,8 @@ mod topics;
 mod purge_points;
 
 mod producers;
+
+mod recent_ids;
 
 mod schedule;
 
@@ -67,6 +70,9 @@ mod bounds_test;
 
 #[cfg(test)]
 mod faults_test;
+
+#[cfg(test)]
+mod duplicates_test;
 
 #[cfg(test)]
 mod retention_test;

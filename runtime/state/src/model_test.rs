@@ -8,6 +8,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{BatchReply, Effect};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
@@ -18,11 +19,12 @@ use tidings_types::layout::command::{
 use tidings_types::layout::entry::{
     ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES, SectionKind,
 };
-use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::layout::records::{RECORDS_HEADER_BYTES, Records, RecordsBuilder};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::retention::{FOREVER, Retention, TopicRetention};
+use tidings_types::seam::{Rng, SplitMix};
 
 use crate::dead_letters::DeadLetterView;
 use crate::naive_test::{Model, records};
@@ -383,8 +385,9 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
         Op::Records { producer, behind, topic, n_events } => {
             let producer = ProducerId::new([producer; 16]);
             let sequence = (model.next_sequence(producer) + 3).saturating_sub(behind);
-            let bytes = records(TopicId::new(topic), n_events, producer, Sequence::new(sequence));
-            (SectionKind::Records, bytes)
+            let encode = if sequence % 3 == 0 { records } else { records_with_chosen_ids };
+            let new = || encode(TopicId::new(topic), n_events, producer, Sequence::new(sequence));
+            (SectionKind::Records, model.sent(producer, sequence).unwrap_or_else(new))
         }
         Op::Acks { group, topic, ranges, failures } => {
             let range = |&(start, len): &_| AckRange { start: Offset::new(start), len };
@@ -580,6 +583,25 @@ fn epoch(model: &Model, group: u32, n_ago: Fence) -> GroupEpoch {
     GroupEpoch::new(model.epoch(GroupId::new(group)).saturating_sub(n_ago))
 }
 
+/// Most of these events have one of a few ids, so they repeat within a batch and between batches.
+fn records_with_chosen_ids(
+    topic: TopicId,
+    n_events: u32,
+    producer: ProducerId,
+    sequence: Sequence,
+) -> Bytes {
+    let mut rng = SplitMix::new(sequence.get() << 8 | u64::from(n_events));
+    let mut builder = RecordsBuilder::with_capacity(0);
+    for _ in 0..2 * n_events {
+        let (id, check) = (format!("c{}", rng.below(12)), DuplicateCheck::of_id(rng.below(4) != 0));
+        let payload = &b"ppp"[rng.below(3) as usize..];
+        let event =
+            NewEvent { id: &id, kind: "t.v1", key: b"k", time_ms: 0, headers: b"", payload };
+        builder.push_with(&event, check);
+    }
+    builder.finish(topic, producer, sequence)
+}
+
 /// Records without a producer, as in a transaction or a dead letter.
 fn plain_records(topic: u32, n_events: u32) -> Bytes {
     records(TopicId::new(topic), n_events, ProducerId::NONE, Sequence::new(0))
@@ -650,8 +672,8 @@ fn compare_doctored(
         model.compare_views(&state);
         for effect in &effects {
             if let Effect::Accepted(accepted) = effect {
-                let at = accepted.at as usize;
-                assert_eq!(data[at..at + accepted.records.len()], accepted.records);
+                let at = (accepted.at + accepted.n_skipped_bytes) as usize + RECORDS_HEADER_BYTES;
+                assert!(data[at..].starts_with(&accepted.records[RECORDS_HEADER_BYTES..]));
             }
             report(effect);
         }
@@ -674,6 +696,7 @@ fn compare_doctored(
 /// All kinds of effects, with the reason if something was refused.
 const KINDS: [&str; 48] = [
     "Accepted",
+    "BatchReply Duplicate",
     "BatchReply ResultExpired",
     "BatchReply Malformed",
     "BatchReply NoSuchTopic",
@@ -698,6 +721,7 @@ const KINDS: [&str; 48] = [
     "CommandApplied Redriven",
     "CommandApplied Retried",
     "CommandApplied ScheduleChanged",
+    "CommandApplied Scheduled",
     "CommandApplied StaleIncarnation",
     "CommandApplied Topic",
     "CommandApplied TopicInUse",
@@ -725,6 +749,9 @@ const KINDS: [&str; 48] = [
 
 fn kind(effect: &Effect) -> String {
     let text = match effect {
+        Effect::BatchReply(BatchReply { duplicates, .. }) if !duplicates.is_empty() => {
+            "BatchReply Duplicate".to_owned()
+        }
         Effect::BatchReply(BatchReply { result: Ok(offsets), .. }) => {
             format!("BatchReply {offsets:?}")
         }
@@ -744,7 +771,7 @@ fn random_entries_cause_every_kind_of_effect() {
     let mut runner = TestRunner::deterministic();
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
     let (mut n_purged, mut n_edited) = (0, 0);
-    for _ in 0..240 {
+    for _ in 0..300 {
         let entries = entries().new_tree(&mut runner).unwrap().current();
         let state = compare(entries, &mut |effect| *seen.entry(kind(effect)).or_default() += 1);
         for group in state.groups() {

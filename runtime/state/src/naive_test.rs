@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, FailedEvent, FailureRecord, GroupSnapshot,
     OffsetRange, OutcomeRefused, RedrivenEvent, Refused, SubscriptionSnapshot,
@@ -12,7 +13,7 @@ use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, Topi
 use tidings_types::layout::acks::{AckRange, Acks, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::layout::records::{Event, Records, RecordsBuilder};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::PURGE_POINTS_MAX;
@@ -28,8 +29,10 @@ use crate::state::StateMachine;
 use crate::view::{EventState, GroupView, SubscriptionView, TopicView};
 
 const HOUR_MS: u64 = 3_600_000;
+const DUPLICATE_WINDOW_MS: u64 = 600_000;
 
 type EventRef = (TopicId, u64);
+type Answer = Result<(OffsetRange, Vec<Duplicate>), Refused>;
 
 #[derive(Debug, Default)]
 pub(super) struct Model {
@@ -50,6 +53,8 @@ pub(super) struct Model {
     sections: Vec<(TopicId, u64, u64, u64)>,
     removed_topics: BTreeSet<TopicId>,
     producers: BTreeMap<ProducerId, Producer>,
+    /// Every stored event with a chosen id: its topic and id, its offset and its cluster time.
+    chosen_ids: Vec<(TopicId, String, u64, u64)>,
     groups: Vec<Group>,
     nodes: BTreeMap<NodeId, Incarnation>,
     effects: Vec<Effect>,
@@ -59,7 +64,8 @@ pub(super) struct Model {
 #[derive(Debug, Default)]
 struct Producer {
     last_batch_ms: u64,
-    answers: Vec<Result<OffsetRange, Refused>>,
+    answers: Vec<Answer>,
+    sections: Vec<Bytes>,
 }
 
 #[derive(Debug)]
@@ -102,6 +108,18 @@ pub(super) fn records(
     builder.finish(topic, producer, sequence)
 }
 
+/// A section with the header of `whole`, and some of its events.
+fn part_of<'a>(
+    whole: &Records,
+    events: impl Iterator<Item = &'a (Event, DuplicateCheck)>,
+) -> Bytes {
+    let mut builder = RecordsBuilder::with_capacity(0);
+    events.for_each(|(event, check)| builder.push_with(&event.as_new(), *check));
+    let mut section = builder.finish(whole.topic, whole.producer, whole.sequence).to_vec();
+    section[33] = whole.flags;
+    section.into()
+}
+
 impl Model {
     /// All dead letters.
     pub(super) fn dead(&self) -> impl Iterator<Item = (GroupId, TopicId, Offset)> {
@@ -141,6 +159,11 @@ impl Model {
 
     pub(super) fn next_sequence(&self, producer: ProducerId) -> u64 {
         self.producers.get(&producer).map_or(0, |producer| producer.answers.len() as u64)
+    }
+
+    /// The batch that the producer has sent with this number.
+    pub(super) fn sent(&self, producer: ProducerId, sequence: u64) -> Option<Bytes> {
+        self.producers.get(&producer)?.sections.get(sequence as usize).cloned()
     }
 
     pub(super) fn epoch(&self, group: GroupId) -> u32 {
@@ -208,31 +231,110 @@ impl Model {
         } else if number + 32 < next {
             Err(Refused::ResultExpired { sequence })
         } else if number < next {
-            self.producers[&producer].answers[number as usize].clone()
+            let answer = self.producers[&producer].answers[number as usize].clone();
+            answer.and_then(|answer| self.answer_again(&records, answer))
         } else {
-            let answer = self.accept(at, body);
+            let answer = self.accept(at, body.clone());
             let producer = self.producers.entry(producer).or_default();
             producer.last_batch_ms = ts_ms;
             producer.answers.push(answer.clone());
+            producer.sections.push(body);
             answer
         };
-        self.effects.push(Effect::BatchReply(BatchReply { producer, sequence, result }));
+        let duplicates = result.clone().map(|(_, duplicates)| duplicates).unwrap_or_default();
+        let result = result.map(|(offsets, _)| offsets);
+        self.effects.push(Effect::BatchReply(BatchReply {
+            producer,
+            sequence,
+            result,
+            duplicates,
+        }));
         Ok(())
     }
 
-    fn accept(&mut self, at: u32, section: Bytes) -> Result<OffsetRange, Refused> {
+    /// The offset of the recent event with this chosen id.
+    fn original(&self, topic: TopicId, id: &str) -> Option<u64> {
+        let mut recent =
+            self.chosen_ids.iter().filter(|it| self.ts_ms - it.3 <= DUPLICATE_WINDOW_MS);
+        recent.find(|it| it.0 == topic && it.1 == id).map(|it| it.2)
+    }
+
+    /// A batch with duplicates gets its answer again only while its ids are known.
+    fn answer_again(&self, records: &Records, answer: (OffsetRange, Vec<Duplicate>)) -> Answer {
+        let (offsets, mut duplicates) = answer;
+        if duplicates.is_empty() {
+            return Ok((offsets, duplicates));
+        }
+        for (idx, (event, check)) in (0..).zip(records.events_with_checks()) {
+            let duplicate = duplicates.iter_mut().find(|duplicate| duplicate.idx == idx);
+            match (self.original(records.topic, event.id()), duplicate) {
+                _ if check == DuplicateCheck::Off => {}
+                (Some(original), Some(duplicate)) => duplicate.original = original,
+                (Some(own), None) if offsets.contains(Offset::new(own)) => {}
+                _ => return Err(Refused::ResultExpired { sequence: records.sequence }),
+            }
+        }
+        Ok((offsets, duplicates))
+    }
+
+    /// Appends the events of a section one by one, except for the duplicates.
+    fn accept_chosen(&mut self, at: u32, records: &Records, first: u64) -> Answer {
+        let (topic, mut end) = (records.topic, first);
+        let (mut duplicates, mut events, mut n_skipped) = (Vec::new(), Vec::new(), 0);
+        for (idx, (event, check)) in (0..).zip(records.events_with_checks()) {
+            let n_bytes = event.encoded_bytes() as u32;
+            match self.original(topic, event.id()).filter(|_| check != DuplicateCheck::Off) {
+                Some(original) => duplicates.push(Duplicate { idx, original }),
+                None => {
+                    if check != DuplicateCheck::Off {
+                        self.chosen_ids.push((topic, event.id().to_owned(), end, self.ts_ms));
+                    }
+                    events.push((idx, n_skipped, end, (event, check)));
+                    end += 1;
+                }
+            }
+            n_skipped += n_bytes;
+        }
+        let mut n_bytes = 0;
+        for run in events.chunk_by(|event, next| event.0 + 1 == next.0) {
+            let (_, n_skipped_bytes, first, _) = run[0];
+            let n_events = run.len() as u32;
+            let offset_range = OffsetRange { topic, first: Offset::new(first), n_events };
+            let (index, records) = (self.index, part_of(records, run.iter().map(|it| &it.3)));
+            n_bytes += records.len() as u64;
+            let accepted = Accepted { offset_range, index, at, n_skipped_bytes, records };
+            self.effects.push(Effect::Accepted(accepted));
+        }
+        if first < end {
+            self.topics[topic.get() as usize - 1].1 = end;
+            self.sections.push((topic, end, n_bytes, self.ts_ms));
+        }
+        let n_events = events.len() as u32;
+        Ok((OffsetRange { topic, first: Offset::new(first), n_events }, duplicates))
+    }
+
+    fn accept(&mut self, at: u32, section: Bytes) -> Answer {
         let records = Records::parse(section.clone()).unwrap();
         let (topic, n_events) = (records.topic, records.n_events);
         if records.check().is_err() || n_events == 0 || records.is_scheduled() {
             return Err(Refused::Malformed);
         }
         let end = self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
+        if records.has_duplicate_checks() {
+            return self.accept_chosen(at, &records, end);
+        }
         self.topics[topic.get() as usize - 1].1 += u64::from(n_events);
         self.sections.push((topic, end + u64::from(n_events), section.len() as u64, self.ts_ms));
         let offset_range = OffsetRange { topic, first: Offset::new(end), n_events };
         let index = self.index;
-        self.effects.push(Effect::Accepted(Accepted { offset_range, index, at, records: section }));
-        Ok(offset_range)
+        self.effects.push(Effect::Accepted(Accepted {
+            offset_range,
+            index,
+            at,
+            n_skipped_bytes: 0,
+            records: section,
+        }));
+        Ok((offset_range, Vec::new()))
     }
 
     /// Why an outcome of an event does not count, if so.
@@ -342,7 +444,7 @@ impl Model {
             self.effects.extend(scheduled.puts(&event).map(Effect::Write));
             self.scheduled.push(Some(scheduled));
         }
-        Ok(CommandReply::Done)
+        Ok(CommandReply::Scheduled(Vec::new()))
     }
 
     /// The scheduled events that are not removed.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::GroupSnapshot;
@@ -15,6 +16,7 @@ use crate::instances::{Credentials, Instance};
 use crate::producers::Producers;
 use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
+use crate::recent_ids::RecentIds;
 use crate::schedule::{Schedule, ScheduledTotals};
 use crate::topics::Topics;
 
@@ -28,6 +30,7 @@ pub struct StateMachine {
     pub(crate) ts_ms: u64,
     pub(crate) topics: Topics,
     pub(crate) producers: Producers,
+    pub(crate) recent_ids: RecentIds,
     pub(crate) groups: Groups,
     /// The last assigned id.
     pub(crate) last_group: GroupId,
@@ -61,6 +64,12 @@ impl StateMachine {
     /// Cluster time of the last entry, in milliseconds. Never decreases.
     pub const fn ts_ms(&self) -> u64 {
         self.ts_ms
+    }
+
+    /// How far back duplicates are recognized at this cluster time. `None` if that is the whole
+    /// [`DUPLICATE_WINDOW`](tidings_types::limits::DUPLICATE_WINDOW).
+    pub fn shortened_duplicate_window(&self, now_ms: u64) -> Option<Duration> {
+        self.recent_ids.shortened_window(now_ms)
     }
 
     /// Everything the dispatcher needs to start serving all groups.

@@ -82,13 +82,14 @@ impl Emitted {
                 let mut ids = IdMaker::new(SplitMix::new(seeds.next_u64() ^ variant));
                 let mut text = [0; ID_BYTES];
                 ids.make(cause.event.time_ms, &mut text);
-                EventId::new(text)
+                EventId::generated(text)
             }
             None => {
                 let publisher = context.publisher();
                 publisher.new_id(later_ms.unwrap_or_else(|| publisher.wall_ms()))
             }
         };
+        let id = event.chosen_id().map_or(id, EventId::chosen);
         let time_ms = later_ms.unwrap_or_else(|| context.publisher().wall_ms());
         let headers =
             headers::of_emitted(event.headers(), cause, (context.group(), context.propagated()));
@@ -114,7 +115,7 @@ impl Emitted {
                 "{n_bytes} bytes in one transaction exceed {TRANSACTION_BYTES_MAX} bytes"
             ));
         }
-        Self::builder::<E>(&mut self.sections, is_scheduled)?.push(&new);
+        Self::builder::<E>(&mut self.sections, is_scheduled)?.push_with(&new, id.duplicate_check());
         encoded.put_back();
         Ok(())
     }

@@ -3,6 +3,7 @@
 use std::fmt::{self, Display};
 
 use serde::{Serialize, Serializer};
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::ID_BYTES;
 
 use crate::codec::{DecodeError, EncodeError};
@@ -92,6 +93,38 @@ pub trait Event: Sized + Send + Sync + 'static {
     fn headers(&self) -> &[(String, String)] {
         &[]
     }
+
+    /// Gives the event an id of your own instead of a generated id, so that it is safe to publish it again.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "orders", type = "order.placed.v1", key = id)]
+    /// # struct OrderPlaced { id: u64 }
+    /// # async fn example(publisher: Publisher) -> Result<(), PublishError> {
+    /// let event = OrderPlaced { id: 7 }.with_id("order-7-placed");
+    /// let first = publisher.publish(&event).await?;
+    /// let again = publisher.publish(&event).await?;
+    /// assert!(again.is_duplicate && again.offset == first.offset);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A topic stores an id once, whatever the type and the content of the second event. It remembers
+    /// the id for ten minutes, or until the cluster has got 200,000 newer ids. Events with different
+    /// `source` headers are never duplicates of each other. An emitted event has its group as source, and is
+    /// left out if it is a duplicate. A topic that another broker stores is not checked.
+    ///
+    /// An id has 1 to 255 visible ASCII characters. Publishing refuses an event with any other id.
+    fn with_id(self, id: impl Display) -> WithId<Self> {
+        WithId { event: self, id: id.to_string() }
+    }
+
+    /// The id to publish the event with; `None` for a generated id. A handler reads the id of its event
+    /// with [`Cx::event_id`](crate::cx::Cx::event_id) instead.
+    fn chosen_id(&self) -> Option<&str> {
+        None
+    }
 }
 
 /// An event and the headers to publish with it. See [`Event::with_header`].
@@ -131,21 +164,76 @@ impl<E: Event> Event for WithHeaders<E> {
     fn headers(&self) -> &[(String, String)] {
         &self.headers
     }
+
+    fn chosen_id(&self) -> Option<&str> {
+        self.event.chosen_id()
+    }
 }
 
-/// Id of a published event: a UUID of version 7 ([RFC 9562](https://www.rfc-editor.org/rfc/rfc9562)), as
-/// 36 characters of text.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct EventId([u8; ID_BYTES]);
+/// An event and the id to publish it with. See [`Event::with_id`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WithId<E> {
+    event: E,
+    id: String,
+}
+
+#[diagnostic::do_not_recommend]
+impl<E: Event> Event for WithId<E> {
+    const TOPIC: &'static str = E::TOPIC;
+    const TYPE: &'static str = E::TYPE;
+
+    fn key(&self) -> impl Display {
+        self.event.key()
+    }
+
+    fn encode(&self, target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        self.event.encode(target)
+    }
+
+    fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
+        Ok(Self { event: E::decode(payload)?, id: String::new() })
+    }
+
+    fn headers(&self) -> &[(String, String)] {
+        self.event.headers()
+    }
+
+    fn chosen_id(&self) -> Option<&str> {
+        Some(&self.id)
+    }
+}
+
+/// Id of a published event: the text from [`Event::with_id`], or else a UUID of version 7
+/// ([RFC 9562](https://www.rfc-editor.org/rfc/rfc9562)) as 36 characters.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct EventId(IdText);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum IdText {
+    /// Needs no allocation.
+    Generated([u8; ID_BYTES]),
+    Chosen(Box<str>),
+}
 
 impl EventId {
-    pub(crate) const fn new(text: [u8; ID_BYTES]) -> Self {
-        Self(text)
+    pub(crate) const fn generated(text: [u8; ID_BYTES]) -> Self {
+        Self(IdText::Generated(text))
+    }
+
+    pub(crate) fn chosen(text: &str) -> Self {
+        Self(IdText::Chosen(text.into()))
+    }
+
+    pub(crate) const fn duplicate_check(&self) -> DuplicateCheck {
+        DuplicateCheck::of_id(matches!(self.0, IdText::Chosen(_)))
     }
 
     /// The id as text.
     pub fn as_str(&self) -> &str {
-        str::from_utf8(&self.0).expect("a UUID is ASCII")
+        match &self.0 {
+            IdText::Generated(text) => str::from_utf8(text).expect("a UUID is ASCII"),
+            IdText::Chosen(text) => text,
+        }
     }
 }
 

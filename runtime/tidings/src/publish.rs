@@ -6,9 +6,10 @@ use std::fmt::Write;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
+use tidings_core::stored::StoredEvent;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::publish;
@@ -35,23 +36,41 @@ pub use tidings_node::keyed_state::ReadStateError;
 pub use wait::{Position, WaitError};
 
 /// Id and position of a stored event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Published {
+///
+/// `T` is the text of the topic's name. Only [`Publisher::publish_raw`] needs a `String`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Published<T = &'static str> {
     /// Id of the event.
     pub id: EventId,
     /// Topic of the event.
-    pub topic: &'static str,
+    pub topic: T,
     /// Partition of the topic; 0 unless another broker stores it.
     pub partition: u32,
     /// Offset of the event in its topic, or in that partition.
     pub offset: Offset,
+    /// The topic had an event with this [id](Event::with_id) already, so nothing was stored. The
+    /// offset belongs to that event. In JSON, this is `"duplicate": true`, or absent.
+    #[serde(rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
+    pub is_duplicate: bool,
+}
+
+/// Id and time of an event that is published later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scheduled {
+    /// Id of the event.
+    pub id: EventId,
+    /// When the event is published, in whole milliseconds.
+    pub time: SystemTime,
+    /// An event with this [id](Event::with_id) was scheduled already, so nothing was stored. The time
+    /// belongs to that event.
+    pub is_duplicate: bool,
 }
 
 /// An event without a Rust type.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RawEvent<'a> {
     /// By default a new id. Give an event that may be published twice the same id both times, so that
-    /// services recognize it.
+    /// it is stored once: see [`Event::with_id`].
     pub id: Option<&'a str>,
     /// Event type, such as `order.placed.v1`.
     pub event_type: &'a str,
@@ -114,7 +133,8 @@ impl Publisher {
 
     /// Publishes an event and waits until it is stored.
     ///
-    /// Dropping the future after its first poll does not cancel the publish.
+    /// Dropping the future after its first poll does not cancel the publish. An event
+    /// [with an id](Event::with_id) can be published again after any error, and is stored once.
     ///
     /// # Errors
     /// - [`PublishError::Encode`] if the event cannot be encoded.
@@ -138,9 +158,9 @@ impl Publisher {
         let topic = self.topic::<E>().await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.node.wall_ms();
-        let id = self.new_id(time_ms);
+        let id = self.id_or_new(event.chosen_id(), time_ms);
         let new = encoded.event::<E>(&id, time_ms);
-        let receipt = self.node.submit(topic, &new).await?;
+        let receipt = self.node.submit(topic, &new, id.duplicate_check()).await?;
         encoded.put_back();
         Ok(Receipt { receipt, id, topic: E::TOPIC })
     }
@@ -154,18 +174,22 @@ impl Publisher {
         let topic = self.topic::<E>().await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.node.wall_ms();
-        let id = self.new_id(time_ms);
-        let receipt = self.node.try_submit(topic, &encoded.event::<E>(&id, time_ms))?;
+        let id = self.id_or_new(event.chosen_id(), time_ms);
+        let new = encoded.event::<E>(&id, time_ms);
+        let receipt = self.node.try_submit(topic, &new, id.duplicate_check())?;
         encoded.put_back();
         Ok(Receipt { receipt, id, topic: E::TOPIC })
     }
 
-    /// Stores an event that is published at `time`, or at once if that has passed. Returns its id.
+    /// Stores an event that is published at `time`, or at once if that has passed.
     ///
     /// Restarts neither lose nor repeat it. `time` is compared with the time on which the nodes agree;
     /// for a delay, add it to [`ServiceContext::now`](crate::context::ServiceContext::now), which
     /// is that time. `tidings scheduled ls` lists such events, and `tidings scheduled cancel`
     /// deletes them.
+    ///
+    /// An event [with an id](Event::with_id) is a duplicate only of another scheduled event. After a
+    /// cancel, its id can be scheduled again.
     ///
     /// # Errors
     /// The errors of [`publish`](Self::publish), and [`PublishError::Node`] if the scheduled events of
@@ -174,17 +198,20 @@ impl Publisher {
         &self,
         time: SystemTime,
         event: &E,
-    ) -> Result<EventId, PublishError> {
+    ) -> Result<Scheduled, PublishError> {
         let topic = self.topic::<E>().await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = wall_ms(time);
-        let id = self.new_id(time_ms.max(self.wall_ms()));
-        self.node.schedule(topic, &[encoded.event::<E>(&id, time_ms)]).await?;
+        let id = self.id_or_new(event.chosen_id(), time_ms.max(self.wall_ms()));
+        let new = [encoded.event::<E>(&id, time_ms)];
+        let duplicate = self.node.schedule(topic, &new, &[id.duplicate_check()]).await?.pop();
         encoded.put_back();
-        Ok(id)
+        let time_ms = duplicate.map_or(time_ms, |duplicate| duplicate.original);
+        let time = SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms);
+        Ok(Scheduled { id, time, is_duplicate: duplicate.is_some() })
     }
 
-    /// Publishes all events or none, in order and with consecutive offsets.
+    /// Publishes all events or none, in order and with consecutive offsets. Duplicates are left out.
     ///
     /// If a broker stores the topic, each event is stored on its own, in order per key. After an
     /// error, some of them may already have been stored.
@@ -199,15 +226,17 @@ impl Publisher {
         let topic = self.topic::<E>().await?;
         let time_ms = self.node.wall_ms();
         let encoded_events = events.iter().map(EncodedEvent::of).collect::<Result<Vec<_>, _>>()?;
-        let ids: Vec<EventId> = events.iter().map(|_| self.new_id(time_ms)).collect();
+        let id_of = |event: &E| self.id_or_new(event.chosen_id(), time_ms);
+        let ids: Vec<EventId> = events.iter().map(id_of).collect();
+        let checks: Vec<_> = ids.iter().map(EventId::duplicate_check).collect();
         let pairs = encoded_events.iter().zip(&ids);
         let new: Vec<_> = pairs.map(|(encoded, id)| encoded.event::<E>(id, time_ms)).collect();
-        let stored = self.node.publish_all(topic, &new).await?;
+        let stored = self.node.publish_all(topic, &new, &checks).await?;
         let published = |(id, stored)| published(id, E::TOPIC, stored);
         Ok(ids.into_iter().zip(stored).map(published).collect())
     }
 
-    /// Publishes an event without a Rust type, such as one from another program, to any topic. Returns its offset.
+    /// Publishes an event without a Rust type, such as one from another program, to any topic.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -226,14 +255,14 @@ impl Publisher {
         &self,
         topic: &str,
         event: &RawEvent<'_>,
-    ) -> Result<Offset, PublishError> {
+    ) -> Result<Published<String>, PublishError> {
         let name = topic_name(topic, event.event_type)?;
         let headers = headers::encode(event.headers.iter().copied())
             .map_err(tidings_core::error::PublishError::from)?;
         let time_ms = self.node.wall_ms();
-        let new_id = self.new_id(time_ms);
+        let id = self.id_or_new(event.id, time_ms);
         let event = NewEvent {
-            id: event.id.unwrap_or(new_id.as_str()),
+            id: id.as_str(),
             kind: event.event_type,
             key: event.key.as_bytes(),
             time_ms,
@@ -242,14 +271,19 @@ impl Publisher {
         };
         event.check().map_err(tidings_core::error::PublishError::from)?;
         let topic = self.find_or_create(&name).await?;
-        Ok(self.node.publish(topic, &event).await?.offset)
+        let stored = self.node.publish(topic, &event, id.duplicate_check()).await?;
+        Ok(published(id, name.to_string(), stored))
+    }
+
+    fn id_or_new(&self, chosen: Option<&str>, time_ms: u64) -> EventId {
+        chosen.map_or_else(|| self.new_id(time_ms), EventId::chosen)
     }
 
     /// A new id for an event of this time.
     pub(crate) fn new_id(&self, time_ms: u64) -> EventId {
         let mut text = [0; ID_BYTES];
         self.node.new_id(time_ms, &mut text);
-        EventId::new(text)
+        EventId::generated(text)
     }
 
     pub(crate) fn wall_ms(&self) -> u64 {
@@ -344,8 +378,8 @@ pub struct Receipt {
 
 impl Receipt {
     /// Id of the event.
-    pub const fn id(&self) -> EventId {
-        self.id
+    pub const fn id(&self) -> &EventId {
+        &self.id
     }
 }
 
@@ -353,14 +387,14 @@ impl Future for Receipt {
     type Output = Result<Published, PublishError>;
 
     fn poll(mut self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<Self::Output> {
-        let (id, topic) = (self.id, self.topic);
         let result = Pin::new(&mut self.receipt).poll(ctx);
-        result.map(|stored| Ok(published(id, topic, stored?)))
+        result.map(|stored| Ok(published(self.id.clone(), self.topic, stored?)))
     }
 }
 
-const fn published(id: EventId, topic: &'static str, stored: EventPosition) -> Published {
-    Published { id, topic, partition: stored.partition, offset: stored.offset }
+fn published<T>(id: EventId, topic: T, stored: StoredEvent) -> Published<T> {
+    let StoredEvent { position: EventPosition { partition, offset }, is_duplicate } = stored;
+    Published { id, topic, partition, offset, is_duplicate }
 }
 
 /// Encoded key and content of an event. The thread's next event reuses the buffers.

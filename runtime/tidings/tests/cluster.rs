@@ -180,3 +180,87 @@ async fn one_node_grows_to_three() {
     assert_complete(&journal, 200);
     assert_eq!(cluster.node(3).published::<OrderPlaced>().await.len(), 200);
 }
+
+/// An id must be stored once through any node and an instance, also after the leader has crashed. A node
+/// that has restarted reads the events between duplicates from its disk.
+#[tokio::test(start_paused = true)]
+async fn an_id_is_stored_once_through_any_process() {
+    let journal = Journal::default();
+    let mut cluster = start(&journal).await;
+    let order = |number| OrderPlaced { customer: 0, number }.with_id(format!("order-{number}"));
+    let leader = cluster.leader().await;
+    let first = cluster.node(leader).publish(order(0)).await;
+    assert_eq!((first.id.as_str(), first.is_duplicate), ("order-0", false));
+    cluster.crash(leader).await;
+    cluster.leader().await;
+    for node in cluster.running() {
+        assert_eq!(node.publish(order(0)).await, Published { is_duplicate: true, ..first.clone() });
+    }
+
+    let credential = cluster.create_credential("shop", &[], &["orders"]).await;
+    let instance = cluster.start_instance(&credential, TestNode::builder()).await.unwrap();
+    let mixed = instance.publisher().publish_all(&[1, 0, 2, 1, 3].map(order)).await.unwrap();
+    let mixed: Vec<_> = mixed.iter().map(|it| (it.offset.get(), it.is_duplicate)).collect();
+    assert_eq!(mixed, [(1, false), (0, true), (2, false), (1, true), (3, false)]);
+
+    cluster.restart(leader).await;
+    cluster.wait_until_settled("shipping").await;
+    assert_complete(&journal, 4);
+    cluster.stop(leader).await;
+    cluster.restart(leader).await;
+    let stored = cluster.node(leader).published::<OrderPlaced>().await;
+    assert_eq!(stored.iter().map(|order| order.number).collect::<Vec<_>>(), [0, 1, 2, 3]);
+}
+
+/// Announces each order again as the order 100, under one id.
+struct Announcer;
+
+impl Service for Announcer {
+    const GROUP: &'static str = "announcer";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::order_placed)
+    }
+}
+
+impl Announcer {
+    async fn order_placed(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
+        cx.emit(OrderPlaced { number: 100, ..order }.with_id("announcement"));
+        Ok(())
+    }
+}
+
+/// Without the check, the handler would react to its own event for ever.
+#[tokio::test(start_paused = true)]
+async fn emitted_and_scheduled_ids_are_stored_once() {
+    let node = TestNode::start(|| Announcer).await;
+    let order = OrderPlaced { customer: 0, number: 1 }.with_id("order-1");
+    let time = std::time::UNIX_EPOCH + Duration::from_millis(node.handle().wall_ms() + 1_000);
+    for (later, is_duplicate) in [(0, false), (9, true)] {
+        let scheduled = node.publisher().publish_at(time + later.secs(), &order).await.unwrap();
+        assert_eq!((scheduled.time, scheduled.is_duplicate), (time, is_duplicate));
+    }
+    tokio::time::sleep(20.secs()).await;
+    node.wait_until_settled("announcer").await;
+    let stored = node.published::<OrderPlaced>().await;
+    assert_eq!(stored.iter().map(|order| order.number).collect::<Vec<_>>(), [1, 100]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_reports_a_shortened_duplicate_window() {
+    let node = TestNode::builder().start().await;
+    let is_reported = async || {
+        let problems = node.admin().status().await.unwrap().problems;
+        problems.iter().any(|problem| problem.kind == "duplicate_window")
+    };
+    let order = |number| OrderPlaced { customer: 0, number }.with_id(number);
+    for first in (0..200_000).step_by(10_000) {
+        let orders: Vec<_> = (first..first + 10_000).map(order).collect();
+        node.publisher().publish_all(&orders).await.unwrap();
+    }
+    assert!(!is_reported().await);
+    node.publish(order(200_000)).await;
+    assert!(is_reported().await);
+    tokio::time::sleep(12.mins()).await;
+    assert!(!is_reported().await);
+}

@@ -196,11 +196,14 @@ async fn events_without_a_type_reach_services() {
     let headers = [("origin", "import")];
     let (id, kind, payload) = (Some("import-7"), "greeting.sent.v1", br#"{"to":"ann"}"#.as_slice());
     let event = RawEvent { id, event_type: kind, key: "ann", headers: &headers, payload };
-    for offset in 0..2 {
+    for (offset, id) in (0..).zip([Some("import-6"), id]) {
+        let event = RawEvent { id, ..event };
         let stored = publisher.publish_raw("greetings", &event).await.expect("it is valid");
-        assert_eq!(stored.get(), offset);
+        assert_eq!(stored.offset.get(), offset);
         assert_eq!(next(&mut receiver).await, "ann");
     }
+    let again = publisher.publish_raw("greetings", &event).await.expect("it is valid");
+    assert_eq!((again.offset.get(), again.is_duplicate), (1, true));
     let answer = ask(running.addr(), "GET", "/v1/topics/greetings/events?from=1", ("", ""));
     assert!(answer.contains("import-7") && answer.contains("origin"), "{answer}");
     let refused = publisher.publish_raw("No Topic", &event).await.expect_err("it is no name");

@@ -457,7 +457,7 @@ async fn publishing_returns_the_position_or_the_reason() {
         [publisher.submit(&ask("ann", "1")).await, publisher.try_submit(&ask("ann", "2")).await];
     for (n, receipt) in (0..).zip(receipts) {
         let receipt = receipt.unwrap();
-        let id = receipt.id();
+        let id = receipt.id().clone();
         let published = receipt.await.unwrap();
         assert_eq!((published.id, published.topic, published.offset.get()), (id, "jobs", n));
     }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use crate::duplicate::Duplicate;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
 use crate::name::{GroupName, TopicName};
@@ -47,7 +48,8 @@ pub enum Effect {
     /// The result of a producer's batch. A refusal consumes the sequence too.
     BatchReply(BatchReply),
     /// Events got their offsets. Sent for each accepted records section that is not scheduled,
-    /// including sections in a transaction.
+    /// including sections in a transaction. If a section has duplicates, it is sent for each run of events
+    /// between them.
     Accepted(Accepted),
     /// A topic was created.
     TopicCreated { topic: TopicId, name: TopicName },
@@ -119,8 +121,10 @@ pub enum Effect {
 pub struct BatchReply {
     pub producer: ProducerId,
     pub sequence: Sequence,
-    /// The offsets of its events, or why it was refused.
+    /// The offsets of its events without the duplicates, or why it was refused.
     pub result: Result<OffsetRange, Refused>,
+    /// In the order of the batch.
+    pub duplicates: Vec<Duplicate>,
 }
 
 /// The offsets of a batch: consecutive offsets of one topic.
@@ -145,7 +149,9 @@ pub struct Accepted {
     pub index: LogIndex,
     /// Start of their records section in the entry's data.
     pub at: u32,
-    /// The records section; shares the entry's memory.
+    /// Size of the events that precede them in that section; 0 unless the section has duplicates.
+    pub n_skipped_bytes: u32,
+    /// A records section with exactly these events. Without duplicates, it shares the entry's memory.
     pub records: Bytes,
 }
 
@@ -235,4 +241,6 @@ pub enum CommandReply {
         /// Whether the key had a state or a timer before.
         had_row: bool,
     },
+    /// The events are scheduled, except for these duplicates.
+    Scheduled(Vec<Duplicate>),
 }

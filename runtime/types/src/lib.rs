@@ -28,6 +28,8 @@ pub mod key;
 
 pub mod event;
 
+pub mod duplicate;
+
 pub mod store;
 
 pub mod layout;

@@ -63,6 +63,10 @@ pub const PRODUCER_RESULTS_KEPT: usize = 32;
 pub const PRODUCERS_MAX: usize = 25_000;
 /// A producer expires after this time without a batch.
 pub const PRODUCER_IDLE_MAX: Duration = Duration::from_secs(3_600);
+/// How long the log remembers an id that a publisher has chosen, to recognize duplicates.
+pub const DUPLICATE_WINDOW: Duration = Duration::from_secs(600);
+/// Such ids of all topics. With more, the oldest ids are forgotten early.
+pub const DUPLICATE_WINDOW_IDS_MAX: usize = 200_000;
 /// Bytes of events that one node has accepted from callers and not yet confirmed.
 pub const NODE_ADMITTED_BYTES_MAX: usize = 64 * MIB;
 /// Bytes of uncommitted proposals on a leader.

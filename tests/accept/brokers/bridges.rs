@@ -42,6 +42,9 @@ fn nothing_is_lost_when_the_node_is_killed() {
     let n_repeated = route.assert_copied(&node, n_kills * DUPLICATES_PER_FAULT);
     let (_, deduplicates) = route.broker.kind.replays_and_deduplicates();
     assert!(n_repeated == 0 || !deduplicates);
+    // RabbitMQ gives a message without an id another position each time.
+    let (has_positions, _) = route.broker.kind.replays_and_deduplicates();
+    assert!(n_read(&node) == route.n_messages || !has_positions, "a message was stored twice");
 }
 
 #[test]

@@ -110,8 +110,8 @@ fn different_events_with_equal_ids_are_kept_apart() {
     node.publish_fields("slash", [event("/a", "b/c"), event("/a/b", "c")]);
     node.publish_fields("both", [json!({})]);
 
-    // One UUIDv7 comes from two sources, and is repeated once.
-    node.bridge_becomes("uuid", json!({ "copied": 3 }));
+    // One UUIDv7 comes from two sources, and is repeated once, which the topic does not store.
+    node.bridge_becomes("uuid", json!({ "copied": 2 }));
     nats.wait_for_messages("uuid", 2);
     nats.wait_for_messages("slash", 2);
     // One id comes from two streams, without a source.

@@ -163,7 +163,7 @@ impl Platform {
             .map(|key| event(key))
             .collect();
         let permit = ByteGate::new(1).try_acquire(1).expect("the gate is new");
-        self.batches.of(topic).push_all(&events, false, permit, self.now.mono);
+        self.batches.of(topic).push_all(&events, &[], permit, self.now.mono);
         self.step(HONEST, Input::BatchReady(topic));
     }
 

@@ -98,6 +98,8 @@ pub struct Plan {
     pub(crate) attempts_max: u32,
     /// Percentage of publish calls whose event is published later.
     pub(crate) later_percent: u64,
+    /// Share of calls that are followed by a request with chosen ids, some of them repeated.
+    pub(crate) chosen_ids_percent: u64,
     /// Lower bound of the first back-off.
     pub(crate) retry_min_ms: u64,
     /// Minimum number of acknowledged calls. With fewer, the run would prove nothing.
@@ -125,7 +127,14 @@ impl Plan {
             }
             4..10 if n_stores > 1 => {
                 let faults = fault::with_majority_rollback(plan.faults, rng, plan.load_us);
-                Self { groups: Vec::new(), serving: Vec::new(), later_percent: 0, faults, ..plan }
+                Self {
+                    groups: Vec::new(),
+                    serving: Vec::new(),
+                    later_percent: 0,
+                    chosen_ids_percent: 0,
+                    faults,
+                    ..plan
+                }
             }
             10..20 => plan.steady(),
             20..30 => plan.steady().troubled(rng),
@@ -208,6 +217,7 @@ impl Plan {
             },
             attempts_max: rng.between(2, 5) as u32,
             later_percent: 10,
+            chosen_ids_percent: 15,
             retry_min_ms: rng.pick(&[0, 5, 50, 50]).unwrap_or(50),
             acknowledged_min: 20,
             checkpoint_every_us: rng
@@ -270,6 +280,7 @@ impl Plan {
             flush_bytes: 4 << 10,
             attempts_max: 3,
             later_percent: 10,
+            chosen_ids_percent: 0,
             retry_min_ms: 50,
             acknowledged_min: 50,
             checkpoint_every_us: 3_600 * SECOND,

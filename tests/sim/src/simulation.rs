@@ -10,6 +10,8 @@ mod disk_damage;
 
 mod drive;
 
+mod duplicates;
+
 mod finish;
 
 mod group_admin;
@@ -58,6 +60,7 @@ pub(crate) use admin::Admin;
 pub(crate) use publish::Calls;
 
 use admin::AdminRequest;
+use duplicates::ChosenIds;
 use instances::Instances;
 use scheduled::ScheduledEvents;
 use scheduling::Scheduling;
@@ -98,6 +101,7 @@ pub(crate) struct Simulation {
     /// Newest epoch of each group, and its members at that epoch.
     memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
     n_emitted: u32,
+    chosen_ids: ChosenIds,
     scheduled: ScheduledEvents,
     scheduling: Scheduling,
     /// Groups that the operator has told to forget the new event type.
@@ -165,6 +169,7 @@ impl Simulation {
             instances: Instances::default(),
             memberships: BTreeMap::new(),
             n_emitted: 0,
+            chosen_ids: ChosenIds::default(),
             scheduled: ScheduledEvents::default(),
             scheduling: Scheduling::default(),
             forgetting: BTreeSet::new(),

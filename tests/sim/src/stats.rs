@@ -40,6 +40,8 @@ counts! {
     refused,
     /// Calls with an unknown outcome.
     unknown,
+    /// Events that were published again, and whose answer said so.
+    duplicates,
     /// Scheduled events that were published.
     scheduled,
     /// Handler attempts that were started.

@@ -25,6 +25,7 @@ fn one_node_keeps_all_invariants() {
 fn three_nodes_keep_all_invariants() {
     let stats = run_all(3, 2_025..2_050);
     assert!(stats.acked > 4_000 && stats.powercuts > 20 && stats.cuts > 10, "{stats:?}");
+    assert!(stats.duplicates > 100, "{stats:?}");
 }
 
 /// As above, with five nodes.
@@ -62,6 +63,7 @@ fn seed_repeats_a_run() {
 fn every_situation_occurs() {
     let stats = run_all(1, 4_060..4_120);
     let counts = [
+        ("duplicates", stats.duplicates, 100),
         ("slow_attempts", stats.slow_attempts, 100),
         ("hanging_attempts", stats.hanging_attempts, 10),
         ("failing_attempts", stats.failing_attempts, 100),

@@ -249,7 +249,7 @@ mod tests {
         let topic = publisher.topic(&TopicName::new("users").unwrap()).await.unwrap();
         let event =
             NewEvent { id: "e-1", kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload: b"1" };
-        publisher.publish_all(topic, &[event]).await.unwrap();
+        publisher.publish_all(topic, &[event], &[]).await.unwrap();
         let find = async |id, limit| admin.find_event(id, limit).await.map(|it| it.offset);
         assert_eq!(find("e-1", LOOKUP_MAX).await, Ok(Offset::ZERO));
         assert!(matches!(find("e-2", LOOKUP_MAX).await, Err(FindError::NotFound { .. })));

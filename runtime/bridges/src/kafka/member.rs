@@ -130,6 +130,7 @@ fn to_message(message: &BorrowedMessage<'_>) -> Message {
         id: None,
         key,
         time_ms: message.timestamp().to_millis().and_then(|ms| ms.try_into().ok()).unwrap_or(0),
+        is_time_unknown: false,
         headers,
         payload: message.payload().unwrap_or_default().to_vec().into(),
         // The broker does not know whether the message was delivered before.

@@ -53,6 +53,7 @@ pub(super) fn to_message(delivery: Delivery, position: String) -> Message {
             Some(secs) => secs.saturating_mul(1_000),
             None => wall_ms(),
         },
+        is_time_unknown: properties.timestamp().is_none(),
         headers,
         payload: delivery.data.into(),
         is_repeated: delivery.redelivered,

@@ -71,18 +71,22 @@ impl Copies {
         copies: &[NewEvent<'_>],
         origins: &[Origin],
     ) -> Result<Vec<EventPosition>, PublishError> {
-        let publisher = node.publisher();
+        // Copies are read again on purpose, so they never count as duplicates.
+        let append = async || -> Result<Vec<_>, PublishError> {
+            let stored = node.publisher().publish_all(topic, copies, &[]).await?;
+            Ok(stored.into_iter().map(|event| event.position).collect())
+        };
         let poison_events = self.poison_events.lock().await;
         let poison_event_of =
             |origin: &Origin| poison_events.get(&(topic, origin.position)).copied();
         let Some(PoisonEvent { group, .. }) = origins.iter().find_map(poison_event_of) else {
             drop(poison_events);
-            return publisher.publish_all(topic, copies).await;
+            return append().await;
         };
         // No copy may be delivered before its crashes are known. The lock keeps other partitions
         // from ending the suspension early.
         let _suspension = node.control().suspend_delivery(group);
-        let stored = publisher.publish_all(topic, copies).await?;
+        let stored = append().await?;
         let mut events = Vec::new();
         for (origin, &EventPosition { offset, .. }) in origins.iter().zip(&stored) {
             let Some(old) = poison_event_of(origin) else { continue };

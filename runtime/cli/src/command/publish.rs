@@ -34,7 +34,7 @@ pub(crate) struct Args {
     /// Key; events with the same key are handled in order
     #[arg(short, long)]
     key: Option<String>,
-    /// Event id; generated if omitted
+    /// Event id; generated if omitted. An id that the topic has got within ten minutes is not stored again
     #[arg(long)]
     id: Option<String>,
     /// Publish it later: at this time (2026-01-02T03:04:05Z), or after this delay (10m)
@@ -68,6 +68,8 @@ struct Published {
     #[serde(skip_serializing_if = "Option::is_none")]
     partition: Option<u32>,
     offset: u64,
+    #[serde(default, rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
+    is_duplicate: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,21 +77,33 @@ struct Scheduled {
     id: String,
     topic: String,
     deliver_at: String,
+    #[serde(default, rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
+    is_duplicate: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 struct BatchPublished {
-    topic: String,
     /// Absent if the events are published later.
     first_offset: Option<u64>,
     count: u64,
+    /// Absent without duplicates.
+    #[serde(default)]
+    events: Vec<EventResult>,
+}
+
+#[derive(Debug, Deserialize)]
+struct EventResult {
+    #[serde(default, rename = "duplicate")]
+    is_duplicate: bool,
 }
 
 #[derive(Debug, Serialize)]
 struct FilePublished {
     topic: String,
     lines: u64,
+    /// The events that were stored now.
     events: u64,
+    duplicates: u64,
     first_offset: Option<u64>,
     wall_s: f64,
 }
@@ -108,8 +122,9 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
     let path = events_path(&args.topic);
     if args.deliver_at.is_some() {
         let scheduled: Scheduled = client.post(&path, JSON, body).await?;
-        context.output.one(&scheduled, |Scheduled { id, topic, deliver_at }| {
-            format!("stored, to be published to {topic} at {deliver_at}  id {id}")
+        context.output.one(&scheduled, |Scheduled { id, topic, deliver_at, is_duplicate }| {
+            let stored = if *is_duplicate { "duplicate: already stored" } else { "stored" };
+            format!("{stored}, to be published to {topic} at {deliver_at}  id {id}")
         })?;
         let cancel = format!("tidings scheduled cancel {}", shell_quote(&scheduled.id));
         context.output.next(&["tidings scheduled ls", &cancel]);
@@ -117,11 +132,15 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
     }
     let published: Published = client.post(&path, JSON, body).await?;
     let duration = began.elapsed();
-    context.output.one(&published, |Published { id, topic, partition, offset }| {
-        let position = EventPosition::new(partition.unwrap_or_default(), *offset);
-        let ms = duration.as_secs_f64() * 1e3;
-        format!("stored {topic} @{position}  id {id}  in {ms:.1} ms")
-    })?;
+    context.output.one(
+        &published,
+        |Published { id, topic, partition, offset, is_duplicate }| {
+            let position = EventPosition::new(partition.unwrap_or_default(), *offset);
+            let ms = duration.as_secs_f64() * 1e3;
+            let stored = if *is_duplicate { "duplicate: already stored as" } else { "stored" };
+            format!("{stored} {topic} @{position}  id {id}  in {ms:.1} ms")
+        },
+    )?;
     context.output.next(&[&format!("tidings event {}", shell_quote(&published.id))]);
     Ok(())
 }
@@ -163,7 +182,7 @@ async fn publish_file(
     let mut chunks = Chunks::new(reader, file);
     let mut last_line_stored = 0;
     let (began, path) = (Instant::now(), events_path(topic));
-    let (mut n_events, mut first_offset) = (0, None);
+    let (mut n_events, mut duplicates, mut first_offset) = (0, 0, None);
     loop {
         // An invalid line is found before its request is sent.
         let chunk = chunks.next().map_err(|cause| partly(last_line_stored, &[], cause))?;
@@ -174,19 +193,26 @@ async fn publish_file(
             .await
             .map_err(|cause| partly(last_line_stored, &lines, cause.into()))?;
         last_line_stored = lines.last().copied().unwrap_or(last_line_stored);
-        n_events += published.count;
+        let n_duplicates =
+            published.events.iter().filter(|event| event.is_duplicate).count() as u64;
+        n_events += published.count.saturating_sub(n_duplicates);
+        duplicates += n_duplicates;
         first_offset = first_offset.or(published.first_offset);
         bar.inc(n_bytes as u64);
     }
     bar.finish_and_clear();
     let (topic, wall_s) = (topic.to_owned(), began.elapsed().as_secs_f64());
     let lines = chunks.n_lines;
-    let done = FilePublished { topic, lines, events: n_events, first_offset, wall_s };
+    let done = FilePublished { topic, lines, events: n_events, duplicates, first_offset, wall_s };
     context.output.one(&done, |done| {
         let per_second = count((done.events as f64 / done.wall_s.max(1e-9)) as u64);
         let FilePublished { topic, events, wall_s, .. } = done;
         let events = count_noun(*events, "event");
-        format!("stored {events} in {topic}  in {wall_s:.2} s  ({per_second}/s)")
+        let left_out = match done.duplicates {
+            0 => String::new(),
+            n_duplicates => format!(", and left out {}", count_noun(n_duplicates, "duplicate")),
+        };
+        format!("stored {events} in {topic}{left_out}  in {wall_s:.2} s  ({per_second}/s)")
     })?;
     if let Some(from) = first_offset {
         context.output.next(&[&format!("tidings tail {} --from {from}", done.topic)]);

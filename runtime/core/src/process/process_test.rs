@@ -145,7 +145,7 @@ impl Node {
         let event =
             NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload: b"" };
         let permit = ByteGate::new(1 << 20).try_acquire(1).unwrap();
-        self.batches.of(TOPIC).push_all(&vec![event; n_events], false, permit, self.now);
+        self.batches.of(TOPIC).push_all(&vec![event; n_events], &[], permit, self.now);
         self.step(Input::BatchReady(TOPIC));
     }
 

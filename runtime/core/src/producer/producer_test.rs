@@ -128,7 +128,7 @@ impl World {
             self.producer.take_published().collect::<Vec<_>>()
         {
             let batch = self.cells.iter().position(|other| Arc::ptr_eq(other, &cell)).unwrap();
-            self.end(batch as u64, result);
+            self.end(batch as u64, result.map(|stored| stored.offset_range));
         }
         while let Some((proposal, section)) = self.producer.next_proposal() {
             assert!(is_proposal(proposal));
@@ -188,7 +188,7 @@ impl World {
         let payload = &batch.to_le_bytes();
         let event = NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload };
         let open = OpenBatch::new();
-        open.push(&event, false, ByteGate::new(1).try_acquire(1).unwrap(), opened);
+        open.push(&event, ByteGate::new(1).try_acquire(1).unwrap(), opened);
         let sealed = open.take().unwrap();
         self.cells.push(Arc::clone(&sealed.cell));
         self.step(|producer, now| producer.send(now, topic, sealed));
@@ -239,7 +239,12 @@ impl World {
         if let Err(Refused::ProducerExpired | Refused::SequenceGap { .. }) = result {
             *self.n_left.get_mut(&sent.batch).unwrap() -= 1;
         }
-        self.replies.push_back(BatchReply { producer: sent.producer, sequence, result });
+        self.replies.push_back(BatchReply {
+            producer: sent.producer,
+            sequence,
+            result,
+            duplicates: Vec::new(),
+        });
     }
 
     fn take(&mut self, sent: &Sent) -> Answer {

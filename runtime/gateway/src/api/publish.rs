@@ -1,6 +1,7 @@
 //! Publishes events: `POST /v1/topics/{topic}/events`.
 //!
-//! A batch is stored completely or not at all.
+//! A batch is stored completely or not at all. A duplicate is not stored again, and gets the answer of
+//! its original.
 //! The status is a promise: 201 is sent only after the events are committed, and an error after
 //! which events may be stored is a 504. Nothing is published before the body is complete; after
 //! that, a client that disconnects does not cancel the publish.
@@ -14,7 +15,9 @@ use tidings_admin::error::FindError;
 use tidings_api::is_zero;
 use tidings_api::time_text;
 use tidings_core::error::PublishError;
+use tidings_core::stored::StoredEvent;
 use tidings_node::publish::RawPublisher;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::limits::PUBLISH_TIMEOUT;
@@ -36,9 +39,8 @@ const ANSWER_TIMEOUT: Duration = PUBLISH_TIMEOUT.saturating_add(Duration::from_s
 struct PublishedOne<'a> {
     id: &'a str,
     topic: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
-    partition: u32,
-    offset: u64,
+    #[serde(flatten)]
+    result: EventResult,
 }
 
 #[derive(Serialize)]
@@ -46,21 +48,37 @@ struct PublishedAll<'a> {
     topic: &'a str,
     #[serde(skip_serializing_if = "is_zero")]
     partition: u32,
-    first_offset: u64,
+    /// `None` if the events are published later.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_offset: Option<u64>,
     count: usize,
+    /// Only with duplicates. Otherwise the offsets follow from the first offset.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    events: Vec<EventResult>,
 }
 
-#[derive(Serialize)]
-struct ScheduledOne<'a> {
-    id: &'a str,
-    topic: &'a str,
-    deliver_at: String,
+/// An event has either an offset or a time.
+#[derive(Default, Serialize)]
+struct EventResult {
+    #[serde(skip_serializing_if = "is_zero")]
+    partition: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deliver_at: Option<String>,
+    #[serde(rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
+    is_duplicate: bool,
 }
 
-#[derive(Serialize)]
-struct ScheduledAll<'a> {
-    topic: &'a str,
-    count: usize,
+impl EventResult {
+    fn stored(StoredEvent { position, is_duplicate }: StoredEvent) -> Self {
+        let EventPosition { partition, offset } = position;
+        Self { partition, offset: Some(offset.get()), deliver_at: None, is_duplicate }
+    }
+
+    fn scheduled(time_ms: u64, is_duplicate: bool) -> Self {
+        Self { deliver_at: Some(time_text(time_ms)), is_duplicate, ..Self::default() }
+    }
 }
 
 pub(crate) async fn publish(
@@ -101,21 +119,17 @@ async fn publish_one(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
     let mut id = [0; ID_BYTES];
     let id = new_id(publisher, &request, now_ms, &mut id)?;
     let event = request.as_new(id, now_ms);
-    if request.deliver_at.is_some() {
-        schedule(publisher, topic, std::slice::from_ref(&event)).await?;
-        let deliver_at = time_text(event.time_ms);
-        let scheduled = ScheduledOne { id: event.id, topic: name.as_str(), deliver_at };
-        return Ok(json(StatusCode::CREATED, &scheduled));
-    }
-    let receipt = match timeout(ADMISSION_TIMEOUT, publisher.submit(topic, &event)).await {
-        Ok(receipt) => receipt?,
-        Err(_) => return Err(PublishError::Busy.into()),
+    let check = request.duplicate_check();
+    let result = if request.deliver_at.is_some() {
+        schedule(publisher, topic, &[event], &[check]).await?.pop().unwrap_or_default()
+    } else {
+        let receipt = timeout(ADMISSION_TIMEOUT, publisher.submit(topic, &event, check)).await;
+        let receipt = receipt.map_err(|_| PublishError::Busy)??;
+        let stored =
+            timeout(ANSWER_TIMEOUT, receipt).await.map_err(|_| PublishError::Unknown)??;
+        EventResult::stored(stored)
     };
-    let stored = timeout(ANSWER_TIMEOUT, receipt).await.map_err(|_| PublishError::Unknown)??;
-    let EventPosition { partition, offset } = stored;
-    let (topic, offset) = (name.as_str(), offset.get());
-    let published = PublishedOne { id: event.id, topic, partition, offset };
-    Ok(json(StatusCode::CREATED, &published))
+    Ok(json(StatusCode::CREATED, &PublishedOne { id: event.id, topic: name.as_str(), result }))
 }
 
 async fn publish_all(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -> ApiResult {
@@ -128,21 +142,21 @@ async fn publish_all(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
     let events = request.iter().zip(ids).map(|(event, id)| Ok(event.as_new(id?, now_ms)));
     let events = events.collect::<Result<Vec<_>, Problem>>()?;
     check_all(&request, &events)?;
-    if request.iter().any(|event| event.deliver_at.is_some()) {
-        schedule(publisher, topic, &events).await?;
-        let scheduled = ScheduledAll { topic: name.as_str(), count: events.len() };
-        return Ok(json(StatusCode::CREATED, &scheduled));
-    }
-
-    let answer = timeout(ANSWER_TIMEOUT, publisher.publish_all(topic, &events)).await;
-    let stored = answer.map_err(|_| PublishError::Unknown)??;
-    let first = stored.first().copied().unwrap_or_default();
-    let published = PublishedAll {
-        topic: name.as_str(),
-        partition: first.partition,
-        first_offset: first.offset.get(),
-        count: stored.len(),
+    let checks: Vec<_> = request.iter().map(EventRequest::duplicate_check).collect();
+    let mut results = if request.iter().any(|event| event.deliver_at.is_some()) {
+        schedule(publisher, topic, &events, &checks).await?
+    } else {
+        let answer = timeout(ANSWER_TIMEOUT, publisher.publish_all(topic, &events, &checks)).await;
+        let stored = answer.map_err(|_| PublishError::Unknown)??;
+        stored.into_iter().map(EventResult::stored).collect()
     };
+    let (partition, first_offset) =
+        results.first().map_or((0, None), |it| (it.partition, it.offset));
+    if results.iter().all(|result| !result.is_duplicate) {
+        results.clear();
+    }
+    let (topic, count) = (name.as_str(), events.len());
+    let published = PublishedAll { topic, partition, first_offset, count, events: results };
     Ok(json(StatusCode::CREATED, &published))
 }
 
@@ -170,9 +184,15 @@ async fn schedule(
     publisher: &RawPublisher,
     topic: TopicId,
     events: &[NewEvent<'_>],
-) -> Result<(), PublishError> {
-    let answer = timeout(ANSWER_TIMEOUT, publisher.schedule(topic, events)).await;
-    answer.unwrap_or(Err(PublishError::Unknown))
+    checks: &[DuplicateCheck],
+) -> Result<Vec<EventResult>, PublishError> {
+    let answer = timeout(ANSWER_TIMEOUT, publisher.schedule(topic, events, checks)).await;
+    let mut duplicates = answer.unwrap_or(Err(PublishError::Unknown))?.into_iter().peekable();
+    let result = |(idx, event): (u32, &NewEvent<'_>)| match duplicates.next_if(|it| it.idx == idx) {
+        Some(duplicate) => EventResult::scheduled(duplicate.original, true),
+        None => EventResult::scheduled(event.time_ms, false),
+    };
+    Ok((0..).zip(events).map(result).collect())
 }
 
 /// Checks the size of each event, to name the line of the first bad event, and of the whole batch.

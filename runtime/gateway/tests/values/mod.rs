@@ -3,6 +3,7 @@
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
@@ -43,10 +44,12 @@ fn events_can_be_published_as_they_were_read() {
         br#"[1e400, "\ud83d"]"#,
         largest.as_bytes(),
     ];
-    for payload in payloads {
+    for (number, payload) in payloads.into_iter().enumerate() {
+        let id = &format!("e{number}");
         let (key, headers) = ("ü".as_bytes(), b"\x01\0\x02\0abc");
-        let event = NewEvent { id: "e", kind: "a.v1", key, time_ms: 5, headers, payload };
-        served.services_runtime.block_on(publisher.publish(topic, &event)).unwrap();
+        let event = NewEvent { id, kind: "a.v1", key, time_ms: 5, headers, payload };
+        let publish = publisher.publish(topic, &event, DuplicateCheck::Id);
+        served.services_runtime.block_on(publish).unwrap();
     }
     assert_eq!(served.post("/v1/topics", r#"{"name":"copy"}"#).status, 201);
     let page = served.ask("GET", EVENTS, "accept: application/x-ndjson\r\n", "");

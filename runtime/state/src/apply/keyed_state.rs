@@ -18,7 +18,7 @@ use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-use super::{accept_records, check_emitted, check_records};
+use super::{accept_records, check_emitted, emit_records};
 use crate::group::group_mut;
 use crate::state::StateMachine;
 use crate::totals::StateTotals;
@@ -49,7 +49,7 @@ pub(super) fn apply_key_transactions(
         for (records, section) in emitted.iter().zip(sections) {
             let at = (start + EMITTED_HEADER_BYTES) as u32;
             start += n_bytes(&section);
-            accept_records(state, at, records, section, effects).expect("all of it was checked");
+            emit_records(state, at, records, section, effects);
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
@@ -123,7 +123,6 @@ pub(super) fn fire_timers(
 ) -> Result<CommandReply, Refused> {
     state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
     let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
-    check_records(&records)?;
     accept_records(state, at, &records, section, effects)?;
     let table = Table::Timers(group);
     let delete = |key: Vec<u8>| Effect::Write(StoreWrite::Delete { table, key: key.into() });

@@ -12,8 +12,8 @@ use crate::state::StateMachine;
 const EPOCHS_SKIPPED: u32 = 1 << 20;
 
 impl StateMachine {
-    /// Forgets all nodes, instances and producers. Topics, positions, dead letters, scheduled events and
-    /// credentials stay. The groups of broadcast services go, because their read models were lost with their
+    /// Forgets all nodes, instances and producers. Topics, positions, dead letters, scheduled events, recent
+    /// ids and credentials stay. The groups of broadcast services go, because their read models were lost with their
     /// processes. The log is empty: all retained events must be in the archive. `effects` gets the writes
     /// that delete the rows of these groups.
     #[must_use]

@@ -1,15 +1,18 @@
 //! Applies the commands that store scheduled events, and that release or cancel them.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::layout::records::Records;
 use tidings_types::layout::scheduled::ScheduledRef;
-use tidings_types::offset::LogIndex;
+use tidings_types::offset::{LogIndex, Offset};
 
 use super::{append_records, check_topic_records};
+use crate::recent_ids::runs;
 use crate::state::StateMachine;
 
-/// Stores the events of a section, which are appended to their topic later.
+/// Stores the events of a section, which are appended to their topic later. Duplicates are left out.
 ///
 /// # Errors
 /// If the section is invalid, or its topic does not exist or has used up its quota.
@@ -18,12 +21,16 @@ pub(super) fn add(
     section: Bytes,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let records = Records::parse(section).ok().filter(Records::is_scheduled);
+    let records = Records::parse(section.clone()).ok().filter(Records::is_scheduled);
     let records = records.ok_or(Refused::Malformed)?;
     check_topic_records(state, &records)?;
     state.schedule.check_room(&records, false)?;
-    state.schedule.add(&records, effects);
-    Ok(CommandReply::Done)
+    let duplicates = state.recent_ids.admit(&records, Offset::ZERO, state.ts_ms);
+    for run in runs(&records, section, &duplicates) {
+        let run = Records::parse(run.section).expect("it is part of a valid section");
+        state.schedule.add(&run, effects);
+    }
+    Ok(CommandReply::Scheduled(duplicates))
 }
 
 /// Removes events that the store had after the entry `read_at`, and appends the sections with the due events,
@@ -45,6 +52,11 @@ pub(super) fn remove(
         checked.push((at, records, section));
     }
     state.schedule.remove(events, (read_at, state.applied), effects)?;
+    let due = checked.iter().flat_map(|(_, records, _)| records.events().flatten());
+    let due_ids: BTreeSet<String> = due.map(|event| event.id().to_owned()).collect();
+    for cancelled in events.iter().filter(|event| !due_ids.contains(&*event.id)) {
+        state.recent_ids.forget_scheduled(cancelled.topic, &cancelled.id);
+    }
     for (at, records, section) in checked {
         append_records(state, at, &records, section, effects);
     }

@@ -87,6 +87,7 @@ async fn redelivered_events_change_a_projection_once() {
 }
 
 /// Programs choose their ids independently of each other. Only the same id from the same source is a repeat.
+/// It comes after the log has forgotten the id, so the projection must recognize it.
 #[tokio::test(start_paused = true)]
 async fn equal_ids_from_two_sources_both_change_a_projection() {
     let dir = tempfile::tempdir().unwrap();
@@ -99,7 +100,8 @@ async fn equal_ids_from_two_sources_both_change_a_projection() {
             headers: &[("source", source)],
             payload: br#"{"who":"ada","number":1}"#,
         };
-        node.publisher().publish_raw("doses", &event).await.unwrap();
+        assert!(!node.publisher().publish_raw("doses", &event).await.unwrap().is_duplicate);
+        sleep(6.mins()).await;
     }
     node.wait_until_settled("counter").await;
     drop(node.stop().await);

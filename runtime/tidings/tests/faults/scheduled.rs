@@ -70,7 +70,7 @@ async fn scheduled_events_can_be_listed_and_cancelled() {
     let mut ids = Vec::new();
     for minutes in [30, 10, 20] {
         let time = wall + minutes.mins();
-        ids.push(node.publisher().publish_at(time, &dose("bob", minutes as u32)).await.unwrap());
+        ids.push(node.publisher().publish_at(time, &dose("bob", minutes as u32)).await.unwrap().id);
     }
     node.publisher().publish_at(wall - 5.mins(), &dose("bob", 5)).await.unwrap();
     sleep(100.millis()).await;

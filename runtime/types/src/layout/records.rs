@@ -6,17 +6,21 @@
 //!   36 crc32c u32 over the events
 //!   40 events, each:
 //!        len u32 (of the rest) · key hash u64 · time u64 · id len u8 · type len u8
-//!        key len u16 · headers len u16 · 0 u16 · id · type · key · headers · payload
+//!        key len u16 · headers len u16 · duplicate check u8 · 0 u8
+//!        id · type · key · headers · payload
 //! ```
 //!
 //! The crc is computed when a batch is encoded and checked by every reader. The crc of a frame
 //! protects only one disk; this crc protects the events end to end.
+
+use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::byte_reader::{ByteReader, Malformed};
+use crate::duplicate::DuplicateCheck;
 pub use crate::event::EVENT_FIXED_BYTES;
 use crate::event::NewEvent;
 use crate::id::{ProducerId, Sequence, TopicId};
@@ -24,8 +28,10 @@ use crate::key::key_hash;
 
 /// Size of the section header.
 pub const RECORDS_HEADER_BYTES: usize = 40;
-/// Flag: publishers chose some of the ids, for a duplicate check that does not exist yet.
-pub const FLAG_FOREIGN_IDS: u8 = 1;
+/// Position of the [`DuplicateCheck`] in an event.
+const DUPLICATE_CHECK_AT: usize = EVENT_FIXED_BYTES - 2;
+/// Flag: some events have a [`DuplicateCheck`]. Without it, the state machine reads only the header.
+pub const FLAG_DUPLICATE_CHECKS: u8 = 1;
 /// Flag: each event is appended to the topic later, at its time. Until then it is
 /// [in the store](super::scheduled).
 pub const FLAG_SCHEDULED: u8 = 2;
@@ -58,8 +64,21 @@ impl RecordsBuilder {
         Self { bytes, n_events: 0, flags: 0 }
     }
 
-    /// Appends an event that passed [`NewEvent::check`].
+    /// Appends an event that passed [`NewEvent::check`], and that never counts as a duplicate.
     pub fn push(&mut self, event: &NewEvent<'_>) {
+        self.push_with(event, DuplicateCheck::Off);
+    }
+
+    /// Appends events that passed [`NewEvent::check`]. `checks` has an item for each event, or is empty
+    /// if all ids are generated.
+    pub fn push_all(&mut self, events: &[NewEvent<'_>], checks: &[DuplicateCheck]) {
+        for (idx, event) in events.iter().enumerate() {
+            self.push_with(event, checks.get(idx).copied().unwrap_or(DuplicateCheck::Off));
+        }
+    }
+
+    /// Appends an event that passed [`NewEvent::check`].
+    pub fn push_with(&mut self, event: &NewEvent<'_>, check: DuplicateCheck) {
         let len = event.encoded_bytes() - 4;
         let bytes = &mut self.bytes;
         bytes.reserve(len + 4);
@@ -70,18 +89,16 @@ impl RecordsBuilder {
         bytes.put_u8(u8::try_from(event.kind.len()).expect("a checked type is short"));
         bytes.put_u16_le(u16::try_from(event.key.len()).expect("a checked key is short"));
         bytes.put_u16_le(u16::try_from(event.headers.len()).expect("checked headers are short"));
-        bytes.put_u16_le(0);
+        bytes.put_u16_le(check as u16);
         bytes.put_slice(event.id.as_bytes());
         bytes.put_slice(event.kind.as_bytes());
         bytes.put_slice(event.key);
         bytes.put_slice(event.headers);
         bytes.put_slice(event.payload);
         self.n_events += 1;
-    }
-
-    /// Marks that a publisher chose the id of an event.
-    pub fn mark_foreign_ids(&mut self) {
-        self.flags |= FLAG_FOREIGN_IDS;
+        if check != DuplicateCheck::Off {
+            self.flags |= FLAG_DUPLICATE_CHECKS;
+        }
     }
 
     /// The events are appended to their topic later, each at its time.
@@ -161,6 +178,11 @@ impl Records {
         self.flags & FLAG_SCHEDULED != 0
     }
 
+    /// Whether any of its events can be a duplicate.
+    pub const fn has_duplicate_checks(&self) -> bool {
+        self.flags & FLAG_DUPLICATE_CHECKS != 0
+    }
+
     /// Checks the crc, the number of events and the layout of each event.
     pub fn check(&self) -> Result<(), Malformed> {
         let malformed = |why| Malformed { what: "records section", why };
@@ -182,6 +204,28 @@ impl Records {
     /// Iterates over the events without copying them. Stops after the first malformed event.
     pub fn events(&self) -> Events {
         Events { reader: ByteReader::new("event", self.events.clone()), has_failed: false }
+    }
+
+    /// The events with their checks. Stops at the first malformed event.
+    pub fn events_with_checks(&self) -> impl Iterator<Item = (Event, DuplicateCheck)> {
+        let mut at = 0;
+        self.events().flatten().map(move |event| {
+            let number = self.events.get(at + DUPLICATE_CHECK_AT).copied().unwrap_or_default();
+            at += event.encoded_bytes();
+            (event, DuplicateCheck::from_number(number))
+        })
+    }
+
+    /// A new section with a run of `n_events` consecutive events. `bytes` counts from the first event
+    /// of this section.
+    ///
+    /// # Panics
+    /// If `bytes` exceeds [`Records::events_bytes`].
+    pub fn run(&self, bytes: Range<usize>, n_events: u32) -> Bytes {
+        let mut run = RecordsBuilder::with_capacity(RECORDS_HEADER_BYTES + bytes.len());
+        run.bytes.put_slice(self.events.get(bytes).expect("the run is part of the section"));
+        (run.n_events, run.flags) = (n_events, self.flags);
+        run.finish(self.topic, self.producer, self.sequence)
     }
 
     /// A copy that does not keep the rest of its log entry in memory.
@@ -383,6 +427,22 @@ mod tests {
         golden.extend(b"\x09\0\0\0\0\0\0\0\x01\x04\x01\0\0\0\0\0it.v1kpp");
         assert_eq!(section, golden);
         assert_eq!(section[36..40], crc32c::crc32c(&section[40..]).to_le_bytes());
+    }
+
+    /// A run must have the same bytes as a section that never had the other events, with the checks.
+    #[test]
+    fn run_equals_a_section_of_its_events() {
+        let events = [event("a", b"", b"1"), event("b", b"k", b"22"), event("c", b"", b"333")];
+        let checks = [DuplicateCheck::Off, DuplicateCheck::Id, DuplicateCheck::ContentAndTime];
+        let section = |from: usize| {
+            let mut builder = RecordsBuilder::with_capacity(0);
+            builder.push_all(&events[from..], &checks[from..]);
+            builder.finish(TopicId::new(1), ProducerId::new([7; 16]), Sequence::new(2))
+        };
+        let whole = Records::parse(section(0)).unwrap();
+        assert!(whole.has_duplicate_checks());
+        assert!(whole.events_with_checks().map(|(_, check)| check).eq(checks));
+        assert_eq!(whole.run(events[0].encoded_bytes()..whole.events_bytes(), 2), section(1));
     }
 
     /// A renumbered batch must have the same bytes as one encoded with the new number.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use super::batch_cell::BatchCell;
 use super::byte_gate::Permit;
 use super::primitives::{Mutex, lock};
+use crate::duplicate::DuplicateCheck;
 use crate::event::NewEvent;
 use crate::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder};
 use crate::limits::{BATCH_BYTES_FULL, SECTION_BYTES_MAX};
@@ -85,25 +86,20 @@ impl<T> OpenBatch<T> {
         Self { state: Mutex::new(state) }
     }
 
-    /// Appends an event that passed [`NewEvent::check`]. `foreign`: the publisher chose its id.
-    pub fn push(
-        &self,
-        event: &NewEvent<'_>,
-        foreign: bool,
-        permit: Permit,
-        now: Duration,
-    ) -> PushResult<T> {
-        self.push_all(std::slice::from_ref(event), foreign, permit, now)
+    /// Appends an event that passed [`NewEvent::check`]. It never counts as a duplicate.
+    pub fn push(&self, event: &NewEvent<'_>, permit: Permit, now: Duration) -> PushResult<T> {
+        self.push_all(std::slice::from_ref(event), &[], permit, now)
     }
 
-    /// Appends the events of one request, all into the same batch.
+    /// Appends the events of one request, all into the same batch. `checks` is as in
+    /// [`RecordsBuilder::push_all`].
     ///
     /// # Panics
     /// If `events` is empty or exceeds [`SECTION_BYTES_MAX`]; see [`section_bytes`].
     pub fn push_all(
         &self,
         events: &[NewEvent<'_>],
-        foreign: bool,
+        checks: &[DuplicateCheck],
         permit: Permit,
         now: Duration,
     ) -> PushResult<T> {
@@ -116,12 +112,7 @@ impl<T> OpenBatch<T> {
         let has_closed = state.close_unless_fits(n_bytes);
         let batch = state.last_with(permit, now);
         let idx = batch.builder.n_events();
-        for event in events {
-            batch.builder.push(event);
-        }
-        if foreign {
-            batch.builder.mark_foreign_ids();
-        }
+        batch.builder.push_all(events, checks);
         batch.is_full = batch.builder.n_bytes() >= BATCH_BYTES_FULL;
         let must_kick = was_empty || has_closed || batch.is_full;
         PushResult { cell: Arc::clone(&batch.cell), idx, must_kick }
@@ -201,7 +192,7 @@ mod tests {
             let event = sample(payload);
             let permit =
                 self.gate.try_acquire(event.encoded_bytes()).expect("the gate is large enough");
-            self.batch.push(&event, false, permit, NOW)
+            self.batch.push(&event, permit, NOW)
         }
     }
 
@@ -257,7 +248,7 @@ mod tests {
         let half = vec![0; BATCH_BYTES_FULL / 2];
         let request = [sample(&half), sample(&half), sample(&half)];
         let permit = fixture.gate.try_acquire(section_bytes(&request)).unwrap();
-        let pushed = fixture.batch.push_all(&request, true, permit, NOW);
+        let pushed = fixture.batch.push_all(&request, &[], permit, NOW);
         assert!(pushed.must_kick);
         assert_eq!(pushed.idx, 0);
         assert_eq!(fixture.batch.take().unwrap().builder.n_events(), 1);
@@ -305,7 +296,7 @@ mod models {
                 let (batch, n_notifications) = (Arc::clone(&batch), Arc::clone(&n_notifications));
                 let permit = gate.try_acquire(100).unwrap();
                 thread::spawn(move || {
-                    let pushed = batch.push(&sample(b""), false, permit, Duration::ZERO);
+                    let pushed = batch.push(&sample(b""), permit, Duration::ZERO);
                     n_notifications.fetch_add(usize::from(pushed.must_kick), Ordering::Relaxed);
                 })
             });

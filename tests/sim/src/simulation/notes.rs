@@ -105,13 +105,14 @@ impl Simulation {
         let contents = records.events().flatten().map(|event| payload::decode(event.payload()));
         let events: Vec<u64> = contents.map(|content| content.event).collect();
         let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
-        let position = (accepted.index.get(), u64::from(accepted.at));
+        let position = (accepted.index.get(), u64::from(accepted.at + accepted.n_skipped_bytes));
         let hash = u64::from(crc32c::crc32c(&accepted.records)) << 32 ^ first ^ u64::from(topic);
         self.trace.note(hash);
         let agrees = self.agreement.applied(node, position, hash);
         self.require(agrees);
         self.remember_batch(at, accepted, hash);
         self.check_appended(accepted, &events);
+        self.check_stored_once(accepted.offset_range, &events);
         self.events_appended(accepted, &records);
         self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
     }

@@ -104,6 +104,9 @@ impl Simulation {
         if let Some(private) = self.tries_private_topic(at) {
             self.publish(at, private, 1);
         }
+        if 0 < self.plan.chosen_ids_percent && self.rng.percent(self.plan.chosen_ids_percent) {
+            self.publish_with_ids(at, topic);
+        }
         // Sometimes another call follows at once and joins the batch.
         if self.rng.percent(15) {
             self.publish(at, topic, 1);
@@ -158,7 +161,7 @@ impl Simulation {
         let running = self.running_mut(at)?;
         running.n_calls += 1;
         let (publisher, place) = (running.publisher, Some(running.n_calls));
-        let pushed = running.batches.of(topic).push_all(&events_new, false, permit, now);
+        let pushed = running.batches.of(topic).push_all(&events_new, &[], permit, now);
         running.open_calls.push(OpenCall { cell: pushed.cell, call, idx: pushed.idx });
         if pushed.must_kick {
             self.send_input(at, Input::BatchReady(topic));
@@ -180,6 +183,7 @@ impl Simulation {
 
     /// Completes all calls of a batch.
     pub(crate) fn batch_completed(&mut self, at: usize, batch: PublishedBatch) {
+        self.check_answers_with_ids(&batch);
         let PublishedBatch { cell, result, permit, .. } = batch;
         drop(permit);
         let Some(running) = self.running_mut(at) else { return };
@@ -187,8 +191,8 @@ impl Simulation {
         let ended: Vec<OpenCall> = running.open_calls.extract_if(.., is_in_it).collect();
         for OpenCall { call, idx, .. } in ended {
             match &result {
-                Ok(placed) => {
-                    self.call_completed(call, Ok(placed.first.get() + u64::from(idx)), true)
+                Ok(stored) => {
+                    self.call_completed(call, Ok(stored.event(idx).position.offset.get()), true)
                 }
                 Err(error) => {
                     let may_be_stored = matches!(error, PublishError::Unknown);

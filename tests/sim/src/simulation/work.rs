@@ -251,18 +251,23 @@ impl Simulation {
         if later_ms.is_some() {
             builder.mark_scheduled();
         }
+        // The event gets no result of its own: it is committed with the ack, or published later.
+        self.record_unanswered((event, key), topic);
+        let section = builder.finish(TopicId::new(topic), ProducerId::NONE, Sequence::new(0));
+        (event, section)
+    }
+
+    /// Records an event with its key, for which the history gets no result.
+    pub(crate) fn record_unanswered(&mut self, event: (u64, u64), topic: u32) {
         self.n_emitted += 1;
         let (publisher, op) = (EMITTERS + self.n_emitted, self.calls.emitting());
-        // The event gets no result of its own: it is committed with the ack, or published later.
         self.record(HistoryEvent::Publish {
             op,
             publisher,
-            events: vec![(event, key)],
+            events: vec![event],
             topic,
             place: None,
         });
-        let section = builder.finish(TopicId::new(topic), ProducerId::NONE, Sequence::new(0));
-        (event, section)
     }
 
     /// Ends a handler call, in the way that was chosen at its start.
