@@ -16,7 +16,7 @@ use std::{fs, thread};
 pub(crate) use cli::{Cli, Run, Servers, binary, number, program_beside_binary, tidings};
 pub(crate) use cluster::{Cluster, NODES, RELAXED};
 pub(crate) use disk::{SmallDisk, Strace};
-pub(crate) use node::{Node, RUNTIME, demo, free_port, test_node};
+pub(crate) use node::{Node, RUNTIME, demo, free_port, post_events, test_node};
 pub(crate) use process::{Folder, Process, signal};
 pub(crate) use sign_ups::{Outcome, Request, SignUps};
 pub(crate) use wait::{becomes, eventually, meanwhile, millis, secs, wait_until};

@@ -28,6 +28,7 @@ mod cluster;
 mod consumers;
 mod deployment;
 mod disk_faults;
+mod duplicates;
 mod handlers;
 mod history;
 mod instances;

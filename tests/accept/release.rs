@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tidings::api::time_text;
 
+use crate::duplicates::assert_stored_once_while_leaders_are_killed;
 use crate::harness::*;
 use crate::verify::{WelcomeProject, assert_demo_settles, n_faults, verify};
 
@@ -244,6 +245,12 @@ fn scheduled_events_are_on_time_among_a_million_pending_events() {
     println!("late by {least} ms at least, {median} (median), {p99} (p99), and {most} at most");
     assert_eq!(cluster.list("scheduled ls --limit 1")[0]["deliver_at"], time_text(later_ms));
     assert!(0 <= least && p99 < by_profile(i64::MAX, 100));
+}
+
+#[test]
+#[ignore = "release"]
+fn twenty_thousand_repeated_ids_are_stored_once() {
+    assert_stored_once_while_leaders_are_killed(&Cluster::started(&[]), 20_000);
 }
 
 /// 2 GiB were published, 1 GiB is retained, and 5,000 events a second are added while the node joins.

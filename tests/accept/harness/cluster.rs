@@ -54,9 +54,13 @@ impl Cluster {
         number(&self.process_of(node)["pid"])
     }
 
-    pub(crate) fn is_ready(&self, node: &str) -> bool {
+    pub(crate) fn port(&self, node: &str) -> u16 {
         let url = text(&self.process_of(node)["url"]);
-        node::is_ready(url.rsplit(':').next().unwrap().parse().unwrap())
+        url.rsplit(':').next().unwrap().parse().unwrap()
+    }
+
+    pub(crate) fn is_ready(&self, node: &str) -> bool {
+        node::is_ready(self.port(node))
     }
 
     pub(crate) fn n_running(&self) -> usize {

@@ -133,11 +133,7 @@ impl Node {
         topic: &str,
         events: impl IntoIterator<Item: ToString>,
     ) -> Result<Response, ClientError> {
-        let lines: Vec<_> = events.into_iter().map(|event| event.to_string()).collect();
-        let path = format!("/v1/topics/{topic}/events");
-        let response = self.post(&path, NDJSON, lines.join("\n"))?.success()?;
-        assert_eq!(response.status, 201);
-        Ok(response)
+        post_events(self.port, topic, events)
     }
 
     /// Signs a user up at the example services, and returns the status of the response.
@@ -174,6 +170,20 @@ impl Cli for Node {
     fn command(&self, words: &str) -> Command {
         tidings(&format!("--server http://127.0.0.1:{} {words}", self.port))
     }
+}
+
+/// Publishes events in one HTTP request to the node with this port.
+pub(crate) fn post_events(
+    port: u16,
+    topic: &str,
+    events: impl IntoIterator<Item: ToString>,
+) -> Result<Response, ClientError> {
+    let lines: Vec<_> = events.into_iter().map(|event| event.to_string()).collect();
+    let (path, body) = (format!("/v1/topics/{topic}/events"), lines.join("\n").into_bytes());
+    let response =
+        RUNTIME.block_on(Connection::local(port).post(&path, NDJSON, body))?.success()?;
+    assert_eq!(response.status, 201);
+    Ok(response)
 }
 
 pub(super) fn is_ready(port: u16) -> bool {
