@@ -274,3 +274,52 @@ fn a_node_joins_a_large_log_under_load() {
         println!("the new node is a voter after {:?}", began.elapsed());
     });
 }
+
+/// Every eleventh order is healthy, and all other orders become dead letters.
+#[test]
+#[ignore = "release"]
+fn many_dead_letters_stop_no_healthy_key_and_are_listed_quickly() {
+    let n_dead: u64 = by_profile(4_000, 200_000);
+    let mut node = Node::new();
+    node.start(test_node("payment", node.folder.path()));
+    let order = |number: u64| {
+        let harm = if number.is_multiple_of(11) { "none" } else { "fatal" };
+        let data = json!({ "number": number, "harm": harm, "note": "x".repeat(200) });
+        json!({ "type": "order.placed.v1", "key": (number % 10_000).to_string(), "data": data })
+    };
+    let n_orders = n_dead / 10 * 11;
+    let n_lines = |journal| text_of(node.folder.join(journal)).lines().count() as u64;
+    let began = Instant::now();
+    for first in (0..n_orders).step_by(1_100) {
+        node.post_events("orders", (first..first + 1_100).map(order)).unwrap();
+    }
+    node.wait_until_settled();
+    println!("{n_dead} dead letters after {:?}", began.elapsed());
+    assert_eq!(node.json("/v1/groups/payment")["dead_letters"], n_dead);
+    assert_eq!(n_lines("handled"), n_dead / 10);
+
+    for (page, after) in
+        [("first", None), ("middle", Some(n_orders / 2)), ("last", Some(n_orders - 111))]
+    {
+        let after = after.map(|offset| format!("&after=orders@{offset}")).unwrap_or_default();
+        let began = Instant::now();
+        let list = node.json(&format!("/v1/groups/payment/dead?limit=100{after}"));
+        let elapsed = began.elapsed();
+        println!("the {page} page of 100 is listed in {elapsed:?}");
+        assert_eq!(list["dead_letters"].as_array().unwrap().len(), 100);
+        assert_eq!(list["next"].is_null(), page == "last");
+        assert!(elapsed < by_profile(secs(2), millis(100)));
+    }
+
+    // Each event fails again, and a healthy order must not wait for the end of the redrive.
+    let (began, mut redrive) = (Instant::now(), node.command("-o json dead redrive payment --all"));
+    let redrive = std::thread::spawn(move || redrive.json());
+    wait_until(secs(60), || n_dead < n_lines("starts"));
+    node.post_events("orders", [order(n_orders)]).unwrap();
+    let waited = wait_until(by_profile(secs(10), secs(1)), || n_dead / 10 < n_lines("handled"));
+    assert_eq!(redrive.join().unwrap()["redriven"], n_dead);
+    node.wait_until_settled();
+    println!("all are redriven after {:?}; a healthy order took {waited:?}", began.elapsed());
+    assert_eq!(n_lines("starts"), 2 * n_dead);
+    assert_eq!(node.command("dead export payment").text().lines().count() as u64, n_dead);
+}

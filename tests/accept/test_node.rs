@@ -68,6 +68,8 @@ struct OrderPlaced {
 #[serde(rename_all = "snake_case")]
 enum Harm {
     None,
+    /// The handler returns a fatal error.
+    Fatal,
     /// The handler ends the process.
     Abort,
     /// The handler overflows its stack.
@@ -97,6 +99,7 @@ impl Payment {
         }
         match order.harm {
             Harm::None => {}
+            Harm::Fatal => return Err(Failure::fatal("the order is invalid")),
             Harm::Abort => std::process::abort(),
             Harm::Overflow => drop(black_box(overflow(0))),
             Harm::Loop => loop {

@@ -11,7 +11,7 @@ use tidings_api::{
     time_text,
 };
 use tidings_node::error::{CallError, CommandError};
-use tidings_state::{DeadLetterLimit, GroupView, StateMachine, SubscriptionView};
+use tidings_state::{GroupView, StateMachine, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
@@ -232,11 +232,8 @@ impl Admin {
             retrying: sum(|subscription| subscription.n_failed as u64),
             paused_events: sum(|subscription| subscription.n_paused as u64),
             dead_letters: group.n_dead as u64,
-            dead_letter_bytes: group.dead_letter_bytes as u64,
-            dead_letter_quota_held_by: group.dead_letter_limit.as_ref().map(|limit| match limit {
-                DeadLetterLimit::Count => group.name.to_string(),
-                DeadLetterLimit::Bytes { holder } => holder.to_string(),
-            }),
+            dead_letter_bytes: group.dead_letter_bytes,
+            dead_letter_bytes_max: group.dead_letter_bytes_max,
             redriven: group.n_redriven as u64,
             subscriptions: group
                 .subscriptions

@@ -33,7 +33,9 @@ mod recorder;
 mod view;
 
 pub use admin::{Admin, NodeInternals};
-pub use dead_letters::{DeadLetterFilter, DeadLetterPage, DeadLetterSelection};
+pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
+pub use dead_letters::list::DeadLetterPage;
+pub use dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};
 pub use events::search::{EventFilter, SearchPage};
 pub use groups::retrying::RetrySelection;
 pub use groups::seek::SeekTo;

@@ -166,14 +166,18 @@ fn lag_is_explained_by_its_bottleneck() {
         (waiting_for(GroupLimit), "limited", "raise the limit"),
         (waiting_for(TenantLimit), "limited", r#"600 for "acme""#),
         (waiting_for(NoHandler), "no_handler", r"tidings group forget mail --type 'a'\''.v1'"),
-        (waiting_for(DeadLetterQuota), "dead_letters_full", "tidings dead ls audit"),
+        (
+            waiting_for(DeadLetterQuota),
+            "dead_letters_full",
+            "mail has used up its quota of 4096 MiB",
+        ),
         (BacklogInfo { events_max: 1_200, ..waiting_for(Retry) }, "backlog_large", "acme"),
         (BacklogInfo { is_full: true, ..waiting_for(Retry) }, "backlog_full", "acme"),
     ];
     for (backlog, kind, words) in cases {
         let (backlog, oldest_unsettled_ms) = (Some(backlog), 60_000);
         let mail = GroupInfo { lag: 600, oldest_unsettled_ms, backlog, ..group("mail") };
-        let mail = GroupInfo { dead_letter_quota_held_by: Some("audit".to_owned()), ..mail };
+        let mail = GroupInfo { dead_letter_bytes_max: 4 << 30, ..mail };
         let found = problems(&nodes(ALL_UP), &[], &[mail], &[]);
         let text = |it: &ProblemInfo| format!("{} {} {}", it.title, it.detail, it.command);
         assert!(found.iter().any(|it| it.kind == kind && text(it).contains(words)), "{found:#?}");

@@ -119,6 +119,20 @@ pub struct DeadLetterInfo {
     pub attempt_history: Vec<AttemptInfo>,
 }
 
+/// One page of dead letters.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DeadLetterList {
+    pub dead_letters: Vec<DeadLetterInfo>,
+    /// Number of matching dead letters after this page, as far as they were counted.
+    pub more: usize,
+    /// Not all dead letters were read, so there may be more matches than `more`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_uncounted: bool,
+    /// In a list of one group that may have another page: the `after` of that page, as `TOPIC@OFFSET`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
 /// A failed event with another attempt to come. It blocks later events of its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetryingEventInfo {
@@ -149,6 +163,9 @@ pub struct DiscardInfo {
     /// Only counted; nothing was changed.
     #[serde(default)]
     pub dry_run: bool,
+    /// Set if the work is not complete: repeat the request with this `cursor`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
 }
 
 /// Result of redriving dead letters.
@@ -159,6 +176,9 @@ pub struct RedriveInfo {
     /// Only counted; nothing was changed.
     #[serde(default)]
     pub dry_run: bool,
+    /// Set if the work is not complete: repeat the request with this `cursor`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
 }
 
 /// Result of retrying events now.

@@ -51,8 +51,8 @@ pub struct GroupInfo {
     pub dead_letters: u64,
     /// The bytes of the quota that its dead letters and redriven events hold.
     pub dead_letter_bytes: u64,
-    /// The group that holds most of the quota, if the quota may refuse this group's next dead letter.
-    pub dead_letter_quota_held_by: Option<String>,
+    /// The quota. When it is used up, further failing events block their keys.
+    pub dead_letter_bytes_max: u64,
     /// Redriven events that are not settled yet.
     pub redriven: u64,
     pub subscriptions: Vec<SubscriptionInfo>,

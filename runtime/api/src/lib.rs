@@ -26,8 +26,8 @@ pub use cluster::{
 };
 pub use credentials::{CredentialInfo, IssuedCredential};
 pub use events::{
-    AttemptInfo, CancelInfo, DeadLetterInfo, DeliveryHistoryInfo, DiscardInfo, EventInfo,
-    GroupDeliveryInfo, RedriveInfo, RelatedEventInfo, RetryInfo, RetryingEventInfo,
+    AttemptInfo, CancelInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, DiscardInfo,
+    EventInfo, GroupDeliveryInfo, RedriveInfo, RelatedEventInfo, RetryInfo, RetryingEventInfo,
     ScheduledEventInfo, SettledAs, is_zero,
 };
 pub use groups::{

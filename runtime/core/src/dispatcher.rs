@@ -36,6 +36,9 @@ mod breaker;
 mod budget;
 #[cfg(test)]
 mod driver_test;
+
+#[cfg(test)]
+mod dead_letters_test;
 mod event_history;
 mod event_types;
 mod group;

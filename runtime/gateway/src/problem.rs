@@ -195,7 +195,9 @@ impl From<&ReadError> for Problem {
             ReadError::OutOfDescriptors => {
                 Self::new(error_codes::OUT_OF_DESCRIPTORS, error.to_string())
             }
-            ReadError::Log { .. } => Self::new(error_codes::LOG_UNREADABLE, error.to_string()),
+            ReadError::Log { .. } | ReadError::Store { .. } => {
+                Self::new(error_codes::LOG_UNREADABLE, error.to_string())
+            }
             ReadError::Call(call) => call.into(),
         }
     }

@@ -511,6 +511,7 @@ fn dead_letters_are_worked_on() {
         (&page["dead_letters"][0]["event"]["key"], &page["more"]),
         (&json!("ann"), &json!(1))
     );
+    assert_eq!(page["next"], "users@0");
     let next = served.get("/v1/groups/readers/dead?after=users@0&type=a.v1").json();
     assert_eq!(
         (&next["dead_letters"][0]["event"]["key"], &next["more"]),
@@ -543,6 +544,13 @@ fn dead_letters_are_worked_on() {
     let which = r#"{"where":{"topic":"users","until":"0s"},"dry_run":true}"#;
     let dry = served.post("/v1/groups/readers/dead/redrive", which).json();
     assert_eq!(dry, json!({"redriven": 2, "dry_run": true}));
+    let count = |cursor: &Value| {
+        let body = json!({"all": true, "dry_run": true, "limit": 1, "cursor": cursor});
+        served.post("/v1/groups/readers/dead/discard", &body.to_string())
+    };
+    let first = count(&Value::Null).json();
+    assert_eq!(count(&first["cursor"]).json(), json!({"discarded": 1, "dry_run": true}), "{first}");
+    assert_eq!((&first["discarded"], count(&json!("users@0")).status), (&json!(1), 422));
     let both = r#"{"all":true}"#;
     let done = served.post("/v1/groups/readers/dead/redrive", both).json();
     assert_eq!(done, json!({"redriven": 2, "dry_run": false}));

@@ -1,7 +1,7 @@
 // Dead letters: what failed for good, and how can it be mended?
 
 import { h } from './dom.js';
-import { openDiscard, openRedrive, run } from './dialogs.js';
+import { inSteps, openDiscard, openRedrive, run } from './dialogs.js';
 import { command, count, eventLink, number, offsetOf, position, quote, since } from './format.js';
 import { JsonText } from './json.js';
 import { hasJson, PayloadDraft, payloadLine, summary } from './payload.js';
@@ -136,7 +136,7 @@ function letterView(letter) {
     run(
       async () => {
         if (isEdited) await request('PUT', path, { data: new JsonText(draft.payload) });
-        const result = await request('POST', `/v1/groups/${group}/dead/redrive`, one);
+        const result = await inSteps(`/v1/groups/${group}/dead/redrive`, one, 'redriven');
         Object.assign(editor, { path: '', isDone: true });
         location.hash = '#/dead';
         return result;

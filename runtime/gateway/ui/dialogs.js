@@ -1,7 +1,7 @@
 // Commands and their dialogs. Each dialog shows the command that does the same.
 
 import { h } from './dom.js';
-import { bytes, command, count, eventLink, position, quote } from './format.js';
+import { bytes, command, count, eventLink, number, position, quote } from './format.js';
 import { JsonText, stringify } from './json.js';
 import { hasJson, PayloadDraft } from './payload.js';
 import { refresh, request, state, topicNamed, update } from './store.js';
@@ -164,32 +164,51 @@ const flagsOf = ({ where, events }) =>
     : events.map((event) => position(event.topic, event)).join(' ');
 
 /** Asks the node first how many dead letters a command would change. */
-async function countAndConfirm(path, selection, describe) {
+async function countAndConfirm(send, selection, describe) {
   try {
-    confirm(describe(await request('POST', path, { ...selection, dry_run: true })));
+    confirm(describe(await send({ ...selection, dry_run: true })));
   } catch (problem) {
     say(`Not done: ${problem.detail ?? problem}`);
   }
 }
 
+/**
+ * Repeats a redrive or discard with the cursor of each response, and sums up `field` of the responses. It
+ * gives up when a redrive only waits, because a page may be closed at any time.
+ */
+export async function inSteps(path, body, field) {
+  let total = 0;
+  for (let cursor = null; ;) {
+    const step = await request('POST', path, { ...body, cursor });
+    total += step[field];
+    if (!step.cursor) return { [field]: total };
+    if (step.cursor === cursor)
+      throw {
+        detail: `${number(total)} ${field}, but the rest must wait until earlier redriven events are settled. Repeat this later, or use the command, which waits.`,
+      };
+    if (!body.dry_run) say(`${number(total)} ${field} so far…`);
+    cursor = step.cursor;
+  }
+}
+
 export function openRedrive(group, selection) {
-  const path = `/v1/groups/${group}/dead/redrive`;
-  countAndConfirm(path, selection, ({ redriven }) => ({
+  const send = (body) => inSteps(`/v1/groups/${group}/dead/redrive`, body, 'redriven');
+  countAndConfirm(send, selection, ({ redriven }) => ({
     title: `Redrive ${count(redriven, 'event')} to ${group}?`,
     text: 'Each gets all its attempts again. Those that fail again come back to this list.',
     line: `tidings dead redrive ${group} ${flagsOf(selection)}`,
     label: 'Redrive',
     action: () =>
       run(
-        post(path, selection),
+        () => send(selection),
         (result) => `${count(result.redriven, 'event')} redriven to ${group}.`,
       ),
   }));
 }
 
 export function openDiscard(group, selection) {
-  const path = `/v1/groups/${group}/dead/discard`;
-  countAndConfirm(path, selection, ({ discarded }) => ({
+  const send = (body) => inSteps(`/v1/groups/${group}/dead/discard`, body, 'discarded');
+  countAndConfirm(send, selection, ({ discarded }) => ({
     title: `Discard ${count(discarded, 'dead letter')}?`,
     text: `${group} will never handle these events. Their topic keeps them until retention deletes them. This cannot be undone.`,
     line: `tidings dead discard ${group} ${flagsOf(selection)}`,
@@ -197,7 +216,7 @@ export function openDiscard(group, selection) {
     isBad: true,
     action: () =>
       run(
-        post(path, selection),
+        () => send(selection),
         (result) => `${count(result.discarded, 'dead letter')} discarded.`,
       ),
   }));
@@ -205,7 +224,8 @@ export function openDiscard(group, selection) {
 
 export function openForget(group, type) {
   const path = `/v1/groups/${group}/forget`;
-  countAndConfirm(path, { type }, ({ waiting_events: events, waiting_keys: keys }) => ({
+  const send = (body) => request('POST', path, body);
+  countAndConfirm(send, { type }, ({ waiting_events: events, waiting_keys: keys }) => ({
     title: `Make ${group} forget ${type}?`,
     text: `Waiting for this type: ${count(events, 'event')} in ${count(keys, 'key')}. Events of this type, also later ones, will be acknowledged unhandled. Other events will be delivered.`,
     line: `tidings group forget ${group} --type ${quote(type)}`,

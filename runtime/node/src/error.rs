@@ -79,6 +79,9 @@ pub enum ReadError {
     /// Reading the log failed.
     #[error("log cannot be read: {reason}")]
     Log { reason: String },
+    /// Reading the store failed.
+    #[error("store cannot be read: {reason}")]
+    Store { reason: String },
     /// The node did not reply.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -90,7 +93,9 @@ impl ReadError {
         match self {
             Self::NoSuchTopic { .. } | Self::BelowStart { .. } => RetryClass::AfterRefresh,
             Self::AtBroker { .. } => RetryClass::Never,
-            Self::OutOfDescriptors | Self::Log { .. } => RetryClass::SameRequest,
+            Self::OutOfDescriptors | Self::Log { .. } | Self::Store { .. } => {
+                RetryClass::SameRequest
+            }
             Self::Call(call) => call.retry(),
         }
     }

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_state::StateMachine;
+use tidings_store::{Read, Store};
 use tidings_types::id::GroupId;
+use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::layout::row::Row;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset};
@@ -65,7 +67,7 @@ fn no_leader(_: CommandError) -> ReadStateError {
 pub(crate) struct KeyLookup {
     group: GroupId,
     key: Bytes,
-    dead_letter: Option<String>,
+    dead_letter: Option<DeadLetterKey>,
 }
 
 impl KeyQuery {
@@ -74,8 +76,8 @@ impl KeyQuery {
         let group = state.group(&self.group).filter(|group| group.state.is_some());
         let group = group.ok_or(ReadStateError::NotStateful)?.id;
         let event = self.event.and_then(|(topic, offset)| Some((state.topic_id(&topic)?, offset)));
-        let dead_letter = state.dead_letters(group).find(|it| Some((it.topic, it.offset)) == event);
-        let dead_letter = dead_letter.map(|it| it.message.clone());
+        let dead_letter =
+            event.map(|(topic, offset)| DeadLetterKey { topic, position: offset.into(), offset });
         Ok(KeyLookup { group, key: self.key.into(), dead_letter })
     }
 }
@@ -87,18 +89,30 @@ impl KeyLookup {
         shared: &Arc<Shared>,
     ) -> Result<(LogIndex, KeyReading), ReadStateError> {
         let store = shared.storage().store.clone();
-        let read = move || {
-            let found = store.get(Table::State(self.group), &[self.key]).map_err(unavailable)?;
-            let row = found.value.into_iter().flatten().next().unwrap_or_default();
-            let Row { version, state, .. } = Row::parse(row).map_err(unavailable)?;
-            let json = String::from_utf8_lossy(&state).into_owned();
-            let state = (!json.is_empty()).then_some((version, json));
-            Ok((found.applied, KeyReading { state, dead_letter: self.dead_letter }))
-        };
+        let read = move || self.read_from(&store);
         if shared.reads_inline {
             return read();
         }
         shared.core.spawn_blocking(read).await.map_err(unavailable)?
+    }
+
+    fn read_from(self, store: &Store) -> Result<(LogIndex, KeyReading), ReadStateError> {
+        let get = |table, key: Bytes| {
+            let Read { applied, value } = store.get(table, &[key]).map_err(unavailable)?;
+            Ok((applied, value.into_iter().flatten().next()))
+        };
+        let (applied, row) = get(Table::State(self.group), self.key)?;
+        let Row { version, state, .. } =
+            Row::parse(row.unwrap_or_default()).map_err(unavailable)?;
+        let json = String::from_utf8_lossy(&state).into_owned();
+        let state = (!json.is_empty()).then_some((version, json));
+        let mut reading = KeyReading { state, dead_letter: None };
+        if let Some(key) = self.dead_letter
+            && let (_, Some(row)) = get(Table::DeadLetters(self.group), key.encode())?
+        {
+            reading.dead_letter = Some(DeadLetterRow::parse(&row).map_err(unavailable)?.message);
+        }
+        Ok((applied, reading))
     }
 }
 

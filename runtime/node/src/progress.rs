@@ -36,7 +36,7 @@ pub(crate) fn is_settled(
     let group = groups.iter().find_map(|name| state.group(name))?;
     let topic = state.topic_id(topic)?;
     group.subscriptions.iter().find(|subscription| subscription.topic == topic)?;
-    Some(matches!(state.event_state(group.id, topic, offset), EventState::Acked | EventState::Dead))
+    Some(state.event_state(group.id, topic, offset) == EventState::Settled)
 }
 
 #[cfg(test)]

@@ -249,7 +249,9 @@ fn has_disk_space(proposal: &Proposal, space: DiskSpace) -> bool {
             SectionKind::Records => false,
             SectionKind::Command => !matches!(
                 Command::parse(&proposal.body),
-                Ok(Command::EditDeadLetter { .. } | Command::Schedule { .. })
+                Ok(Command::Redrive { .. }
+                    | Command::EditDeadLetter { .. }
+                    | Command::Schedule { .. })
             ),
             _ => true,
         },

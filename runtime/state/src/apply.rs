@@ -5,6 +5,8 @@
 
 mod command;
 
+mod dead_letters;
+
 mod instances;
 
 mod keyed_state;
@@ -24,12 +26,12 @@ use tidings_types::id::{GroupId, ProducerId, TopicId};
 use tidings_types::layout::Malformed;
 use tidings_types::layout::acks::{AckRange, Acks, cut_message};
 use tidings_types::layout::command::DeadLetter;
+use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryData, SectionKind};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Records};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::{LogIndex, Offset};
 
-use crate::dead_letters::DeadLetterView;
 use crate::group::group_mut;
 use crate::producers::SequenceCheck;
 use crate::recent_ids::{Run, runs};
@@ -319,7 +321,7 @@ fn apply_dead_letter(
     if parsed.n_events != 1 || parsed.topic != topic {
         return Err(Refused::Malformed);
     }
-    let dead_letter = DeadLetterView {
+    let dead_letter = DeadLetterRow {
         topic,
         offset,
         reason: dead_letter.reason,
@@ -329,16 +331,20 @@ fn apply_dead_letter(
         },
         attempts: dead_letter.attempts,
         dead_at_ms: wall_ms,
+        added_at: state.applied,
         records,
+        original: None,
     };
     let StateMachine { groups, topics, quota, .. } = state;
     let found = group_mut(groups, group)?;
     let epoch = (!is_forced).then_some(epoch);
-    effects.push(match found.add_dead_letter(dead_letter, epoch, topics, quota) {
-        Ok(()) => settled(group, topic, offset, true),
+    match found.add_dead_letter(dead_letter, epoch, topics, quota) {
+        Ok(row) => {
+            effects.extend([settled(group, topic, offset, true), dead_letters::put(group, &row)])
+        }
         Err(why) if is_forced => return Err(Refused::Outcome(why)),
-        Err(why) => Effect::OutcomeRefused { group, topic, offset, why },
-    });
+        Err(why) => effects.push(Effect::OutcomeRefused { group, topic, offset, why }),
+    }
     Ok(CommandReply::Done)
 }
 

@@ -1,7 +1,7 @@
-//! Tests of all limits of the state: nothing is dropped, and a refused section changes nothing.
+//! Tests of the limits of the state: nothing is dropped, and a refused section changes nothing.
 
 use bytes::Bytes;
-use tidings_types::effect::{CommandReply, Effect, OffsetRange, OutcomeRefused, Refused};
+use tidings_types::effect::{CommandReply, Effect, OffsetRange, Refused};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
@@ -9,130 +9,21 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{FLAG_SCHEDULED, RECORDS_HEADER_BYTES, Records, only_event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{
-    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX,
-    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX, MESSAGE_BYTES_MAX,
-    PRODUCERS_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
+    ID_BYTES_MAX, MESSAGE_BYTES_MAX, PRODUCERS_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::naive_test::records;
 use crate::producers::{Producers, SequenceCheck};
-use crate::quota::{DEAD_LETTER_OVERHEAD_BYTES, FAILED_MESSAGE_BYTES_MAX, Quota};
+use crate::quota::FAILED_MESSAGE_BYTES_MAX;
 use crate::schedule::{HANDLERS_FACTOR, ScheduledTotals};
 use crate::state::StateMachine;
 use crate::support_test::{
-    GROUP, TOPIC, ack, add_dead_letter, add_dead_letter_of, apply, command, create_group,
-    event_state, names, redrive, with_events,
+    GROUP, TOPIC, ack, apply, command, create_group, event_state, names, with_events,
 };
-use crate::view::{DeadLetterLimit, EventState};
-
-fn is_full(effect: &Effect) -> bool {
-    matches!(effect, Effect::OutcomeRefused { why: OutcomeRefused::DeadLettersFull, .. })
-}
-
-/// If the dead-letter quota is used up, the next dead letter must be refused and its event stay
-/// unsettled. A redriven event must keep its quota. `n_fit` is the number of dead letters that fit.
-fn fill_and_redrive(mut state: StateMachine, n_fit: u64, section: &[u8], limit: DeadLetterLimit) {
-    for offset in 0..n_fit {
-        assert!(matches!(
-            add_dead_letter(&mut state, offset, section),
-            Effect::Settled { dead: true, .. }
-        ));
-    }
-    assert!(is_full(&add_dead_letter(&mut state, n_fit, section)));
-    assert!(matches!(event_state(&state, n_fit), EventState::Waiting { .. }));
-    assert_eq!(state.groups().next().unwrap().dead_letter_limit, Some(limit));
-
-    // A redrive releases no quota, so that the event can be dead-lettered again.
-    assert_eq!(redrive(&mut state, 3), Ok(CommandReply::Redriven(1)));
-    assert!(is_full(&add_dead_letter(&mut state, n_fit, section)));
-    assert_eq!(StateMachine::decode(&state.encode()).as_ref(), Ok(&state));
-    // A redriven event keeps its payload, so a longer payload cannot exceed the quota.
-    let longer = [section, &[0; 9]].concat();
-    assert!(matches!(add_dead_letter(&mut state, 3, &longer), Effect::Settled { dead: true, .. }));
-    assert_eq!(event_state(&state, 3), EventState::Dead);
-    assert!(state.dead_letters(GROUP).all(|dead_letter| dead_letter.records == section));
-
-    // Once the event is acked, exactly one more dead letter fits.
-    redrive(&mut state, 3).unwrap();
-    ack(&mut state, 3, 1);
-    assert!(matches!(
-        add_dead_letter(&mut state, n_fit, section),
-        Effect::Settled { dead: true, .. }
-    ));
-    assert!(is_full(&add_dead_letter(&mut state, n_fit + 1, section)));
-    let dead_letter = state.dead_letters(GROUP).last().unwrap();
-    assert_eq!(dead_letter.message.len(), MESSAGE_BYTES_MAX);
-}
-
-#[test]
-fn number_of_dead_letters_is_limited() {
-    let n_fit = GROUP_DEAD_LETTERS_MAX as u64;
-    let section = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
-    fill_and_redrive(with_events(n_fit as u32 + 9), n_fit, &section, DeadLetterLimit::Count);
-}
-
-#[test]
-fn size_of_dead_letters_is_limited() {
-    let small = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
-    let mut section = small.to_vec();
-    section.resize(1 << 20, 0);
-    assert_eq!(Records::parse(Bytes::from(section.clone())).unwrap().n_events, 1);
-    let n_fit = DEAD_LETTER_SHARED_BYTES / (section.len() + DEAD_LETTER_OVERHEAD_BYTES);
-    assert!(n_fit < GROUP_DEAD_LETTERS_MAX && RECORDS_HEADER_BYTES < section.len());
-    let limit = DeadLetterLimit::Bytes { holder: GroupName::new("group").unwrap() };
-    fill_and_redrive(with_events(100), n_fit as u64, &section, limit);
-}
-
-/// One group uses up the shared bytes, and then other groups take all that they get. Each must
-/// store some dead letters, also of the largest events, and must learn which group holds the quota.
-#[test]
-fn dead_letters_of_one_group_leave_room_for_other_groups() {
-    let mut state = with_events(10_000);
-    let section_of = |n_bytes| {
-        let mut section = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)).to_vec();
-        section.resize(n_bytes, 0);
-        section
-    };
-    let fill = |state: &mut StateMachine, name: &str, section: &[u8]| {
-        create_group(state, name, &names("topic", 1)).unwrap();
-        let name = GroupName::new(name).unwrap();
-        let group = state.group(&name).unwrap().id;
-        (0..).find(|&offset| is_full(&add_dead_letter_of(state, group, offset, section)));
-        state.group(&name).unwrap()
-    };
-    let (medium, large) = (section_of(100_000), section_of(1 << 20));
-    let holder = fill(&mut state, "group", &medium);
-    assert!(holder.dead_letter_bytes.abs_diff(DEAD_LETTER_SHARED_BYTES) < medium.len());
-
-    let other = fill(&mut state, "mailer", &medium);
-    assert_eq!(other.n_dead, 21);
-    assert_eq!(other.dead_letter_limit, Some(DeadLetterLimit::Bytes { holder: holder.name }));
-    for name in names("large", 5) {
-        assert_eq!(fill(&mut state, &name, &large).n_dead, 2);
-    }
-    // A group that is removed releases its bytes, also while other groups are above the shared
-    // bytes.
-    command(&mut state, Command::RemoveGroup { group: other.id }).unwrap();
-    command(&mut state, Command::RemoveGroup { group: holder.id }).unwrap();
-    assert!(state.groups().all(|group| group.dead_letter_limit.is_none()));
-}
-
-/// Even if a hundred groups take all that they get, the next group can store the largest event.
-#[test]
-fn reserve_for_dead_letters_outlasts_many_groups() {
-    let mut quota = Quota::default();
-    for _ in 0..100 {
-        let mut held_bytes = 0;
-        while quota.has_dead_letter_room(held_bytes, 10_000) {
-            assert!(quota.reserve_dead_letters(10_000));
-            held_bytes += 10_000;
-        }
-    }
-    assert!(quota.has_dead_letter_room(0, 2 << 20));
-    assert!(!quota.has_dead_letter_room(0, 8 << 20), "the reserve has a limit too");
-}
+use crate::view::EventState;
 
 /// A failed attempt must count even if the quota has no room for its error text. Settling events
 /// must release their quota.
@@ -383,6 +274,9 @@ fn scheduled_events_of_reactions_are_limited() {
             },
         )
         .unwrap();
-        assert_eq!((event_state(&state, offset.get()), state.n_scheduled()), (EventState::Dead, 2));
+        assert_eq!(
+            (event_state(&state, offset.get()), state.n_scheduled()),
+            (EventState::Settled, 2)
+        );
     }
 }

@@ -10,9 +10,9 @@ use thiserror::Error;
 use tidings_types::codec;
 use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX,
-    DEAD_LETTER_BYTES_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX,
-    NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX,
-    PURGE_POINTS_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
+    DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX,
+    PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
+    REDRIVEN_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
@@ -43,13 +43,13 @@ const MEMBER_BYTES: usize = 28;
 const INSTANCE_GROUPS_BUDGETED: usize = PERMISSIONS_MAX;
 
 const _: () = assert!(
-    DEAD_LETTER_BYTES_MAX
+    REDRIVEN_BYTES_MAX
         + FAILED_MESSAGE_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
         + DUPLICATE_WINDOW_IDS_MAX * RECENT_ID_BYTES
         + GROUPS_MAX * (4 * FIELDS_BYTES + NAME_BYTES_MAX)
         + ALL_TYPES_MAX * (LENGTH_BYTES + ID_BYTES_MAX)
-        + ALL_SUBSCRIPTIONS_MAX * FIELDS_BYTES
+        + ALL_SUBSCRIPTIONS_MAX * 2 * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
         + TOPICS_MAX
@@ -61,7 +61,7 @@ const _: () = assert!(
             * (4 * FIELDS_BYTES + (1 + PERMISSIONS_MAX) * (2 * LENGTH_BYTES + NAME_BYTES_MAX))
         + INSTANCES_MAX * (FIELDS_BYTES + NAME_BYTES_MAX + INSTANCE_GROUPS_BUDGETED * MEMBER_BYTES)
         < CHECKPOINT_BYTES_MAX,
-    "a checkpoint must have room for all producers, groups, failures, topics, dead letters and instances"
+    "a checkpoint must have room for all producers, groups, failures, topics, redriven events and instances"
 );
 
 /// Why a checkpoint's state could not be decoded.

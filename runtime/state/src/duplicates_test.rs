@@ -10,8 +10,8 @@ use tidings_types::id::{NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers;
-use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX};
 use tidings_types::seam::millis;
 
@@ -152,8 +152,10 @@ fn a_scheduled_id_is_stored_once_unless_it_was_cancelled() {
     assert_eq!(state.n_scheduled(), 2);
     let (key, id) = (ScheduleKey { at_ms: EVENT.time_ms, sequence: 1 }, EVENT.id.to_owned());
     let event_bytes = EVENT.encoded_bytes() as u32;
-    let (read_at, events) = (state.applied(), vec![ScheduledRef { topic: TOPIC, key, id, event_bytes }]);
-    command(&mut state, Command::RemoveScheduled { read_at, events, released: Vec::new() }).unwrap();
+    let (read_at, events) =
+        (state.applied(), vec![ScheduledRef { topic: TOPIC, key, id, event_bytes }]);
+    command(&mut state, Command::RemoveScheduled { read_at, events, released: Vec::new() })
+        .unwrap();
     assert_eq!(schedule(&mut state, &[later, other]), [(1, other.time_ms)]);
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id), "the cancel has freed a published id");
 }

@@ -13,10 +13,11 @@ use tidings_types::effect::{Effect, FailureRecord, GroupSnapshot, OutcomeRefused
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, Offset};
 
-use crate::dead_letters::{DeadLetterView, DeadLetters};
+use crate::dead_letters::DeadLetters;
 use crate::quota::Quota;
 use crate::subscription::Subscription;
 use crate::topics::Topics;
@@ -67,7 +68,7 @@ impl Group {
             removals: BTreeMap::new(),
             types: Arc::default(),
             epoch: GroupEpoch::FIRST,
-            dead_letters: DeadLetters::default(),
+            dead_letters: DeadLetters::new(),
             is_paused: false,
             poison_events: PoisonEvents::new(),
             idle_since_ms: now_ms,
@@ -101,7 +102,7 @@ impl Group {
     }
 
     /// Starts the next epoch. Only the successes of earlier deliveries still count.
-    pub(crate) const fn fence(&mut self) {
+    const fn fence(&mut self) {
         // No delivery in flight is four billion epochs old, and a replica must never panic.
         self.epoch = GroupEpoch::new(self.epoch.get().wrapping_add(1));
     }
@@ -268,31 +269,31 @@ impl Group {
             .is_some_and(|subscription| subscription.retry_now(offset))
     }
 
-    /// Settles an event by storing it as a dead letter. Without an epoch it may be in flight
-    /// anywhere.
+    /// Settles an event as a dead letter, and returns the row to store. Without an epoch it may be
+    /// in flight anywhere.
     ///
     /// # Errors
     /// If the outcome does not count or the quota for dead letters is used up.
     pub(crate) fn add_dead_letter(
         &mut self,
-        dead_letter: DeadLetterView,
+        dead_letter: DeadLetterRow,
         epoch: Option<GroupEpoch>,
         topics: &Topics,
         quota: &mut Quota,
-    ) -> Result<(), OutcomeRefused> {
+    ) -> Result<DeadLetterRow, OutcomeRefused> {
         let (topic, offset) = (dead_letter.topic, dead_letter.offset);
         match epoch {
             Some(epoch) => self.check(topic, offset, epoch, topics)?,
             None => self.check_open(topic, offset, topics)?,
         }
-        if !self.dead_letters.add(dead_letter, quota) {
-            return Err(OutcomeRefused::DeadLettersFull);
-        }
+        let row =
+            self.dead_letters.add(dead_letter, quota).ok_or(OutcomeRefused::DeadLettersFull)?;
         self.settle(topic, offset..offset.next(), quota);
-        Ok(())
+        Ok(row)
     }
 
-    /// Moves the group's position on a topic. Only the successes of earlier deliveries still count.
+    /// Moves the group's position on a topic. Only the successes of earlier deliveries still count. The
+    /// caller must delete the dead letters from `to` on.
     ///
     /// # Errors
     /// If the group is not subscribed to the topic or the offset is out of range.
@@ -302,26 +303,17 @@ impl Group {
         topics: &Topics,
         quota: &mut Quota,
     ) -> Result<(), Refused> {
-        self.check_seek((topic, to), topics)?;
-        self.subscriptions.get_mut(&topic).expect("just checked").seek(to, quota);
-        self.dead_letters.forget_from(topic, to, quota);
-        self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
-        self.fence();
-        Ok(())
-    }
-
-    /// Checks that [`Group::seek`] would succeed.
-    pub(crate) fn check_seek(
-        &self,
-        (topic, to): (TopicId, Offset),
-        topics: &Topics,
-    ) -> Result<(), Refused> {
-        let found = topics.get(topic).filter(|_| self.subscriptions.contains_key(&topic));
-        let found = found.ok_or(Refused::NoSuchTopic { topic })?;
+        let subscription =
+            self.subscriptions.get_mut(&topic).ok_or(Refused::NoSuchTopic { topic })?;
+        let found = topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
         let (start, end) = (found.start, found.end);
         if to < start || end < to {
             return Err(Refused::NoSuchOffset { topic, to, start, end });
         }
+        subscription.seek(to, quota);
+        self.dead_letters.settle(topic, to..Offset::new(u64::MAX), quota);
+        self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
+        self.fence();
         Ok(())
     }
 

@@ -78,7 +78,7 @@ fn refused_transaction_changes_nothing_and_harms_no_other() {
         section(GroupEpoch::FIRST, vec![half_settled, to_nowhere, transaction("c", &[3], new())]);
     let effects = apply(&mut state, SectionKind::KeyTransactions, &body);
 
-    let is_acked = [0, 1, 2, 3].map(|offset| event_state(&state, offset) == EventState::Acked);
+    let is_acked = [0, 1, 2, 3].map(|offset| event_state(&state, offset) == EventState::Settled);
     assert_eq!(is_acked, [true, false, false, true]);
     let Some(Effect::Accepted(accepted)) = effects.first() else { panic!("{effects:?}") };
     let start = accepted.at as usize - ENTRY_HEADER_BYTES - SECTION_HEADER_BYTES;
@@ -105,12 +105,7 @@ fn index_of_timers_gets_only_the_differences() {
 #[test]
 fn reset_refuses_the_transactions_that_were_validated_before() {
     let mut state = stateful();
-    let impossible = vec![(TOPIC, Offset::new(1)), (TOPIC, Offset::new(99))];
-    assert!(
-        command(&mut state, Command::ResetState { group: GROUP, positions: impossible }).is_err()
-    );
-    assert_ne!(event_state(&state, 0), EventState::Acked);
-    command(&mut state, Command::ResetState { group: GROUP, positions: Vec::new() }).unwrap();
+    command(&mut state, Command::ResetState { group: GROUP }).unwrap();
     let late = section(GroupEpoch::FIRST, vec![transaction("a", &[0], (row(&[]), row(&["t"])))]);
     assert_eq!(apply(&mut state, SectionKind::KeyTransactions, &late), []);
 }

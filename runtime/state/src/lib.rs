@@ -9,7 +9,7 @@
 //!                 │
 //!     records       topics: next offset        producers: next sequence, last results
 //!                   recent ids: the events that publishers may send again
-//!     acks,         groups: cursors, attempts, dead letters, redriven events
+//!     acks,         groups: cursors, attempts, totals of dead letters, redriven events
 //!     transactions
 //!     key transactions   groups: cursors, totals    the store: rows, timers
 //!     commands      groups: members, epoch, event types
@@ -69,6 +69,9 @@ mod support_test;
 mod bounds_test;
 
 #[cfg(test)]
+mod dead_letters_test;
+
+#[cfg(test)]
 mod faults_test;
 
 #[cfg(test)]
@@ -81,12 +84,9 @@ mod retention_test;
 mod keyed_state_test;
 
 pub use checkpoint::DecodeError;
-pub use dead_letters::DeadLetterView;
 pub use instances::Instance;
 pub use retention::{Expired, HeldBack};
 pub use schedule::ScheduledTotals;
 pub use state::StateMachine;
 pub use totals::StateTotals;
-pub use view::{
-    DeadLetterLimit, EventState, GroupView, RetryingEventView, SubscriptionView, TopicView,
-};
+pub use view::{EventState, GroupView, RetryingEventView, SubscriptionView, TopicView};

@@ -16,6 +16,7 @@ use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, N
 use tidings_types::layout::command::{
     Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent,
 };
+use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow, DeadLetterTotals};
 use tidings_types::layout::entry::{
     ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES, SectionKind,
 };
@@ -25,8 +26,8 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 use tidings_types::seam::{Rng, SplitMix};
+use tidings_types::store::{StoreWrite, Table};
 
-use crate::dead_letters::DeadLetterView;
 use crate::naive_test::{Model, records};
 use crate::state::StateMachine;
 
@@ -80,6 +81,7 @@ enum Op {
     },
     Redrive {
         group: u32,
+        lag: Lag,
         dead_letters: Vec<(u32, u64)>,
     },
     RetryNow {
@@ -88,10 +90,12 @@ enum Op {
     },
     Discard {
         group: u32,
+        lag: Lag,
         dead_letters: Vec<(u32, u64)>,
     },
     Edit {
         group: u32,
+        lag: Lag,
         topic: u32,
         offset: u64,
         payload: Vec<u8>,
@@ -101,8 +105,13 @@ enum Op {
         group: u32,
         is_paused: bool,
     },
+    SetQuota {
+        group: u32,
+        n_bytes: u64,
+    },
     Seek {
         group: u32,
+        lag: Lag,
         topic: u32,
         to: u64,
     },
@@ -166,6 +175,9 @@ type Entries = Vec<(u64, Vec<Op>, bool)>;
 /// How many epochs ago the event of an outcome was delivered.
 type Fence = u32;
 
+/// How many entries ago the proposer of a command has read the dead letters.
+type Lag = usize;
+
 /// One of few groups, so that operations interact; sometimes a group that does not exist.
 fn group_number() -> impl Strategy<Value = u32> + Clone {
     prop_oneof![9 => 1_u32..3, 1 => 3_u32..5]
@@ -178,6 +190,10 @@ fn topic_number() -> impl Strategy<Value = u32> + Clone {
 
 fn fence() -> impl Strategy<Value = Fence> {
     prop_oneof![6 => Just(0), 1 => 1_u32..3]
+}
+
+fn lag() -> impl Strategy<Value = Lag> {
+    prop_oneof![3 => Just(0), 1 => 1_usize..12]
 }
 
 fn event_type() -> impl Strategy<Value = String> {
@@ -226,18 +242,20 @@ fn outcome() -> impl Strategy<Value = Op> {
             .prop_map(|(choices, n_since)| Op::RemoveScheduled { choices, n_since }),
         3 => (group_number(), topic_number(), n_left)
             .prop_map(|(group, topic, n_left)| Op::Finish { group, topic, n_left }),
-        3 => (group_number(), dead_letters.clone())
-            .prop_map(|(group, dead_letters)| Op::Redrive { group, dead_letters }),
+        3 => (group_number(), lag(), dead_letters.clone())
+            .prop_map(|(group, lag, dead_letters)| Op::Redrive { group, lag, dead_letters }),
         5 => (group_number(), dead_letters.clone())
             .prop_map(|(group, events)| Op::RetryNow { group, events }),
-        4 => (group_number(), dead_letters)
-            .prop_map(|(group, dead_letters)| Op::Discard { group, dead_letters }),
+        4 => (group_number(), lag(), dead_letters)
+            .prop_map(|(group, lag, dead_letters)| Op::Discard { group, lag, dead_letters }),
+        1 => (group_number(), 0_u64..4_000)
+            .prop_map(|(group, n_bytes)| Op::SetQuota { group, n_bytes }),
         1 => (group_number(), any::<bool>())
             .prop_map(|(group, is_paused)| Op::SetPaused { group, is_paused }),
-        2 => seek.prop_map(|(group, topic, to)| Op::Seek { group, topic, to }),
-        6 => (edited, payload, prop::bool::weighted(0.3)).prop_map(
-            |((group, topic, offset), payload, is_other)| {
-                Op::Edit { group, topic, offset, payload, is_other }
+        2 => (seek, lag()).prop_map(|((group, topic, to), lag)| Op::Seek { group, lag, topic, to }),
+        6 => (edited, lag(), payload, prop::bool::weighted(0.3)).prop_map(
+            |((group, topic, offset), lag, payload, is_other)| {
+                Op::Edit { group, lag, topic, offset, payload, is_other }
             }
         ),
     ]
@@ -371,6 +389,28 @@ fn entries() -> impl Strategy<Value = Entries> {
     })
 }
 
+/// Entries that mostly add and remove dead letters, which is rare among all operations.
+fn dead_letter_entries() -> impl Strategy<Value = Entries> {
+    let (start, types) = (GroupStart::Earliest, DeclaredTypes::default());
+    let group = Op::CreateGroup { name: 0, topics: vec![0, 1], start, types };
+    let records = |topic| Op::Records { producer: 0, behind: 3, topic, n_events: 10 };
+    let setup = (0, vec![group, records(1), records(2)], false);
+    let dead_letter = (1_u32..3, 0_u64..10).prop_map(|(topic, offset)| Op::DeadLetter {
+        group: 1,
+        topic,
+        offset,
+        fence: 0,
+        is_whole: true,
+    });
+    let change = outcome().prop_filter("changes dead letters", |op| {
+        use Op::{Discard, Edit, Redrive, Seek, SetQuota};
+        matches!(op, Redrive { .. } | Discard { .. } | Edit { .. } | Seek { .. } | SetQuota { .. })
+    });
+    let op = prop_oneof![8 => dead_letter, 16 => change, 1 => other()];
+    let entry = (Just(1), prop::collection::vec(op, 1..4), prop::bool::weighted(0.1));
+    prop::collection::vec(entry, 40).prop_map(move |more| [vec![setup.clone()], more].concat())
+}
+
 fn topic_name(name: u8) -> TopicName {
     TopicName::new(format!("topic-{name}")).unwrap()
 }
@@ -463,26 +503,17 @@ fn command(op: Op, model: &Model) -> Command {
         | Op::Schedule { .. }
         | Op::CancelScheduled
         | Op::RemoveScheduled { .. }) => publishing_command(op, model),
-        Op::Redrive { group, dead_letters } => {
-            Command::Redrive { group: GroupId::new(group), dead_letters: event_refs(&dead_letters) }
+        op @ (Op::Redrive { .. } | Op::Discard { .. } | Op::Edit { .. } | Op::Seek { .. }) => {
+            command_after_read(op, model)
         }
         Op::RetryNow { group, events } => {
             Command::RetryNow { group: GroupId::new(group), events: event_refs(&events) }
         }
-        Op::Discard { group, dead_letters } => Command::DiscardDeadLetters {
-            group: GroupId::new(group),
-            dead_letters: event_refs(&dead_letters),
-        },
-        Op::Edit { group, topic, offset, payload, is_other } => {
-            let given = (GroupId::new(group), TopicId::new(topic), Offset::new(offset));
-            edit(given, &payload, is_other, model)
+        Op::SetQuota { group, n_bytes } => {
+            Command::SetDeadLetterQuota { group: GroupId::new(group), n_bytes }
         }
         Op::SetPaused { group, is_paused } => {
             Command::SetPaused { group: GroupId::new(group), is_paused }
-        }
-        Op::Seek { group, topic, to } => {
-            let (group, topic) = (GroupId::new(group), TopicId::new(topic));
-            Command::Seek { group, topic, to: Offset::new(to) }
         }
         Op::CreateTopic { name } => Command::CreateTopic { name: topic_name(name) },
         Op::Unsubscribe { group, topic } => {
@@ -557,17 +588,77 @@ fn publishing_command(op: Op, model: &Model) -> Command {
     }
 }
 
-/// Usually edits an existing dead letter, because there are few.
-fn edit(
-    given: (GroupId, TopicId, Offset),
-    payload: &[u8],
-    is_other: bool,
-    model: &Model,
-) -> Command {
-    let dead = model.dead().nth(given.2.get() as usize % model.dead().count().max(1));
-    let (group, topic, offset) = dead.filter(|_| given.0 != GroupId::new(2)).unwrap_or(given);
-    let records = edited_records(topic, payload, is_other).to_vec();
-    Command::EditDeadLetter { group, topic, offset, records }
+/// Commands that describe dead letters, as their proposer has read them.
+fn command_after_read(op: Op, model: &Model) -> Command {
+    let read = |group, lag, is_wanted: &dyn Fn((u32, u64)) -> bool| {
+        let (group, (read_at, rows)) = (GroupId::new(group), model.read_dead(lag));
+        let rows = rows.into_iter().filter(|(of, _)| *of == group).map(|(_, row)| row);
+        let rows: Vec<_> =
+            rows.filter(|row| is_wanted((row.topic.get(), row.offset.get()))).collect();
+        (group, read_at, rows)
+    };
+    match op {
+        Op::Redrive { group, lag, dead_letters } => {
+            let (group, read_at, dead_letters) = read(group, lag, &|at| dead_letters.contains(&at));
+            Command::Redrive { group, read_at, dead_letters }
+        }
+        Op::Discard { group, lag, dead_letters } => {
+            let (group, read_at, rows) = read(group, lag, &|at| dead_letters.contains(&at));
+            let dead_letters = rows.iter().map(|row| (row.key(), row.n_bytes())).collect();
+            Command::DiscardDeadLetters { group, read_at, dead_letters }
+        }
+        Op::Seek { group, lag, topic, to } => {
+            let (group, read_at, rows) = read(group, lag, &|at| at.0 == topic && to <= at.1);
+            let totals = rows.iter().map(|row| DeadLetterTotals::one(row.n_bytes())).sum();
+            let dead_letters = DeadLetterCount { read_at, totals };
+            Command::Seek { group, topic: TopicId::new(topic), to: Offset::new(to), dead_letters }
+        }
+        Op::Edit { group, lag, topic, offset, payload, is_other } => {
+            // Any dead letter of the group is edited, because there are few.
+            let (group, read_at, rows) = read(group, lag, &|_| true);
+            let row =
+                rows.into_iter().cycle().nth(offset as usize).unwrap_or_else(|| made_up(topic));
+            let records = edited_records(row.topic, &payload, is_other);
+            let (n_bytes_before, edited) = (row.n_bytes(), row.edited(records));
+            Command::EditDeadLetter { group, read_at, n_bytes_before, edited }
+        }
+        other => panic!("{other:?} reads no dead letters"),
+    }
+}
+
+/// A dead letter of a topic that never exists.
+fn made_up(topic: u32) -> DeadLetterRow {
+    DeadLetterRow {
+        topic: TopicId::new(1_000 + topic),
+        offset: Offset::ZERO,
+        reason: DeadReason::Fatal,
+        message: String::new(),
+        attempts: 1,
+        dead_at_ms: 7,
+        added_at: LogIndex::ZERO,
+        records: plain_records(1_000 + topic, 1),
+        original: None,
+    }
+}
+
+/// The dead letters in a store, by group and key.
+type StoredDeadLetters = BTreeMap<(GroupId, Bytes), DeadLetterRow>;
+
+/// Makes the write of an effect. `false`: the effect is no write of dead letters.
+fn write_dead_letters(rows: &mut StoredDeadLetters, effect: &Effect) -> bool {
+    match effect {
+        Effect::Write(StoreWrite::Put { table: Table::DeadLetters(group), key, value }) => {
+            rows.insert((*group, key.clone()), DeadLetterRow::parse(value).unwrap());
+        }
+        Effect::Write(StoreWrite::Delete { table: Table::DeadLetters(group), key }) => {
+            rows.remove(&(*group, key.clone())).unwrap();
+        }
+        Effect::Write(StoreWrite::DeleteRange { table: Table::DeadLetters(group), keys }) => {
+            rows.retain(|(of, key), _| of != group || !keys.contains(key));
+        }
+        _ => return false,
+    }
+    true
 }
 
 fn purge_point(n_back: usize, model: &Model) -> LogIndex {
@@ -650,6 +741,7 @@ fn compare_doctored(
     let (mut model, mut state, mut restarted) =
         (Model::default(), StateMachine::new(), StateMachine::new());
     let mut checkpoint = (state.clone(), state.encode());
+    let mut dead_letters = StoredDeadLetters::new();
     for (number, (step_ms, ops, restarts)) in (1..).zip(entries) {
         let index = LogIndex::new(number);
         model.begin(index, step_ms);
@@ -667,7 +759,11 @@ fn compare_doctored(
 
         let mut effects = Vec::new();
         state.apply(index, &data, &mut effects).unwrap();
-        assert_eq!(&effects, model.effects());
+        let mut others = effects.clone();
+        others.retain(|effect| !write_dead_letters(&mut dead_letters, effect));
+        assert_eq!(&others, model.effects());
+        let stored = dead_letters.iter().map(|((group, _), row)| (*group, row.clone()));
+        assert_eq!(stored.collect::<Vec<_>>(), model.read_dead(0).1);
         assert_eq!(state.group_snapshots(), model.snapshots());
         model.compare_views(&state);
         for effect in &effects {
@@ -694,7 +790,7 @@ fn compare_doctored(
 }
 
 /// All kinds of effects, with the reason if something was refused.
-const KINDS: [&str; 48] = [
+const KINDS: &[&str] = &[
     "Accepted",
     "BatchReply Duplicate",
     "BatchReply ResultExpired",
@@ -704,6 +800,8 @@ const KINDS: [&str; 48] = [
     "BatchReply ProducerExpired",
     "BatchReply SequenceGap",
     "Checkpoint",
+    "CommandApplied DeadLettersChanged",
+    "CommandApplied DeadLettersFull",
     "CommandApplied Discarded",
     "CommandApplied Done",
     "CommandApplied Group",
@@ -732,6 +830,7 @@ const KINDS: [&str; 48] = [
     "Lost",
     "MembersChanged",
     "OutcomeRefused AlreadySettled",
+    "OutcomeRefused DeadLettersFull",
     "OutcomeRefused NoSuchEvent",
     "OutcomeRefused StaleEpoch",
     "Paused",
@@ -771,19 +870,19 @@ fn random_entries_cause_every_kind_of_effect() {
     let mut runner = TestRunner::deterministic();
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
     let (mut n_purged, mut n_edited) = (0, 0);
-    for _ in 0..300 {
-        let entries = entries().new_tree(&mut runner).unwrap().current();
-        let state = compare(entries, &mut |effect| *seen.entry(kind(effect)).or_default() += 1);
-        for group in state.groups() {
-            let dead_letters = state.dead_letters(group.id);
-            let original = |dead_letter: &DeadLetterView| {
-                state.original(group.id, dead_letter.topic, dead_letter.offset).is_some()
-            };
-            n_edited += dead_letters.filter(|dead_letter| original(dead_letter)).count();
-        }
+    for run in 0..330 {
+        let entries = if run < 300 { entries().boxed() } else { dead_letter_entries().boxed() };
+        let entries = entries.new_tree(&mut runner).unwrap().current();
+        let mut rows = StoredDeadLetters::new();
+        let state = compare(entries, &mut |effect| {
+            *seen.entry(kind(effect)).or_default() += 1;
+            write_dead_letters(&mut rows, effect);
+        });
+        n_edited += rows.values().filter(|row| row.original.is_some()).count();
         n_purged += state.topics().filter(|topic| Offset::ZERO < topic.start).count();
     }
     assert!(20 < n_purged, "too few trims deleted events: {n_purged}");
+    assert!(20 < seen["Redriven"], "too few dead letters were redriven: {seen:#?}");
     assert!(5 < n_edited, "too few dead letters were edited: {n_edited}");
     let missing: Vec<_> = KINDS.iter().filter(|&&kind| !seen.contains_key(kind)).collect();
     assert!(missing.is_empty(), "never occurred: {missing:?}; seen: {seen:#?}");

@@ -12,18 +12,19 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, PoisonEvent};
+use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::{Event, Records, RecordsBuilder};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::PURGE_POINTS_MAX;
+use tidings_types::limits::{
+    DEAD_LETTER_OVERHEAD_BYTES, GROUP_DEAD_LETTER_BYTES_DEFAULT, PURGE_POINTS_MAX,
+};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::retention::{Retention, TopicRetention};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-use crate::dead_letters::DeadLetterView;
-use crate::quota::DEAD_LETTER_OVERHEAD_BYTES;
 use crate::schedule::ScheduledTotals;
 use crate::state::StateMachine;
 use crate::view::{EventState, GroupView, SubscriptionView, TopicView};
@@ -33,6 +34,9 @@ const DUPLICATE_WINDOW_MS: u64 = 600_000;
 
 type EventRef = (TopicId, u64);
 type Answer = Result<(OffsetRange, Vec<Duplicate>), Refused>;
+
+/// The dead letters of all groups, in order.
+pub(super) type DeadLetters = Vec<(GroupId, DeadLetterRow)>;
 
 #[derive(Debug, Default)]
 pub(super) struct Model {
@@ -59,6 +63,8 @@ pub(super) struct Model {
     nodes: BTreeMap<NodeId, Incarnation>,
     effects: Vec<Effect>,
     n_sections: u16,
+    /// The dead letters after each entry.
+    dead_after: Vec<(LogIndex, DeadLetters)>,
 }
 
 #[derive(Debug, Default)]
@@ -75,13 +81,18 @@ struct Group {
     starts: BTreeMap<TopicId, u64>,
     settled: BTreeSet<EventRef>,
     failed: BTreeMap<EventRef, (FailureRecord, String)>,
-    dead: BTreeMap<EventRef, DeadLetterView>,
+    dead: BTreeMap<EventRef, DeadLetterRow>,
+    /// The last entry that removed or replaced a dead letter.
+    dead_removed_at: LogIndex,
+    /// Offset and entry of the dead letters that each topic has got since it had none.
+    dead_added: BTreeMap<TopicId, Vec<(u64, LogIndex)>>,
+    dead_letter_bytes_max: u64,
     redriven: Vec<RedrivenEvent>,
     n_ever_redriven: u64,
     is_paused: bool,
     /// Number of crashes for each unsettled event that was running when a process crashed.
     poison_events: BTreeMap<EventRef, u32>,
-    /// The originals of edited dead letters.
+    /// The originals of redriven events that were edited.
     originals: BTreeMap<EventRef, Bytes>,
     /// All removals ever.
     removals: Vec<(NodeId, Incarnation)>,
@@ -121,11 +132,9 @@ fn part_of<'a>(
 }
 
 impl Model {
-    /// All dead letters.
-    pub(super) fn dead(&self) -> impl Iterator<Item = (GroupId, TopicId, Offset)> {
-        self.existing().flat_map(|(id, group)| {
-            group.dead.keys().map(move |&(topic, offset)| (id, topic, Offset::new(offset)))
-        })
+    /// The dead letters as a node reads them that is `n_behind` entries behind, with the last entry of that node.
+    pub(super) fn read_dead(&self, n_behind: usize) -> (LogIndex, DeadLetters) {
+        self.dead_after.iter().nth_back(n_behind).cloned().unwrap_or_default()
     }
 
     pub(super) fn begin(&mut self, index: LogIndex, step_ms: u64) {
@@ -138,6 +147,9 @@ impl Model {
     }
 
     pub(super) fn finish(&mut self) {
+        let dead =
+            self.existing().flat_map(|(id, it)| it.dead.values().map(move |row| (id, row.clone())));
+        self.dead_after.push((self.index, dead.collect()));
         if self.effects.contains(&Effect::Checkpoint) {
             self.checkpoints.push(self.index);
         }
@@ -544,19 +556,25 @@ impl Model {
                 self.remove_scheduled((read_at, events), released, at + body.len() as u32)
             }
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
-            Command::Redrive { group, dead_letters } => self.redrive(group, dead_letters),
+            Command::Redrive { group, read_at, dead_letters } => {
+                self.redrive(group, read_at, dead_letters)
+            }
             Command::ReportCrash { events } => {
                 self.report_crash(&events);
                 Ok(CommandReply::Done)
             }
             Command::RetryNow { group, events } => self.retry_now(group, events),
-            Command::DiscardDeadLetters { group, dead_letters } => {
-                self.discard(group, dead_letters)
+            Command::DiscardDeadLetters { group, read_at, dead_letters } => {
+                self.discard(group, read_at, dead_letters)
             }
-            Command::EditDeadLetter { group, topic, offset, records } => {
-                self.edit(group, (topic, offset), records.into())
+            Command::EditDeadLetter { group, read_at, edited, .. } => {
+                self.edit(group, read_at, edited)
             }
-            Command::Seek { group, topic, to } => self.seek(group, topic, to),
+            Command::SetDeadLetterQuota { group, n_bytes } => self.set_quota(group, n_bytes),
+            Command::Seek { group, topic, to, dead_letters } => {
+                self.check_count(group, (topic, to.get()), dead_letters.read_at)?;
+                self.seek(group, topic, to)
+            }
             Command::SetPaused { group, is_paused } => {
                 self.group(group).ok_or(Refused::NoSuchGroup { group })?.is_paused = is_paused;
                 self.effects.push(Effect::Paused { group, is_paused });
@@ -574,22 +592,47 @@ impl Model {
         }
     }
 
+    /// The group, if none of its dead letters has left since they were read.
+    fn unchanged(&mut self, group: GroupId, read_at: LogIndex) -> Result<&mut Group, Refused> {
+        let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
+        if read_at < found.dead_removed_at { Err(Refused::DeadLettersChanged) } else { Ok(found) }
+    }
+
+    fn check_count(
+        &mut self,
+        group: GroupId,
+        (topic, to): EventRef,
+        read_at: LogIndex,
+    ) -> Result<(), Refused> {
+        let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
+        let added = found.dead_added.get(&topic).cloned().unwrap_or_default();
+        if added.iter().all(|&(offset, _)| offset < to) {
+            return Ok(());
+        }
+        if added.iter().any(|&(_, index)| read_at < index) {
+            return Err(Refused::DeadLettersChanged);
+        }
+        self.unchanged(group, read_at).map(drop)
+    }
+
     fn redrive(
         &mut self,
         group: GroupId,
-        dead_letters: Vec<(TopicId, Offset)>,
+        read_at: LogIndex,
+        dead_letters: Vec<DeadLetterRow>,
     ) -> Result<CommandReply, Refused> {
-        let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
+        let index = self.index;
+        let found = self.unchanged(group, read_at)?;
         let mut effects = Vec::new();
-        for (topic, offset) in dead_letters {
-            if let Some(dead_letter) = found.dead.remove(&(topic, offset.get())) {
-                let (failures, records) = (FailureRecord::default(), dead_letter.records);
-                let number = found.n_ever_redriven;
-                found.n_ever_redriven += 1;
-                let dead_letter = RedrivenEvent { topic, offset, number, failures, records };
-                found.redriven.push(dead_letter.clone());
-                effects.push(Effect::Redriven { group, dead_letter });
-            }
+        for DeadLetterRow { topic, offset, .. } in dead_letters {
+            let row = found.take_dead((topic, offset.get()), index);
+            let (failures, records) = (FailureRecord::default(), row.records);
+            let number = found.n_ever_redriven;
+            found.n_ever_redriven += 1;
+            found.originals.extend(row.original.map(|it| ((topic, offset.get()), it)));
+            let dead_letter = RedrivenEvent { topic, offset, number, failures, records };
+            found.redriven.push(dead_letter.clone());
+            effects.push(Effect::Redriven { group, dead_letter });
         }
         let n_redriven = effects.len() as u32;
         self.effects.extend(effects);
@@ -704,21 +747,24 @@ impl Model {
     fn discard(
         &mut self,
         group: GroupId,
-        dead_letters: Vec<(TopicId, Offset)>,
+        read_at: LogIndex,
+        dead_letters: Vec<(DeadLetterKey, u64)>,
     ) -> Result<CommandReply, Refused> {
-        let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
-        let mut n_discarded = 0;
-        for (topic, offset) in dead_letters {
-            let event_ref = (topic, offset.get());
-            if found.dead.remove(&event_ref).is_some() {
-                found.originals.remove(&event_ref);
-                n_discarded += 1;
-            }
+        let index = self.index;
+        let found = self.unchanged(group, read_at)?;
+        for (key, _) in &dead_letters {
+            found.take_dead((key.topic, key.offset.get()), index);
         }
-        if n_discarded > 0 {
+        if !dead_letters.is_empty() {
             self.effects.push(Effect::Discarded { group });
         }
-        Ok(CommandReply::Discarded(n_discarded))
+        Ok(CommandReply::Discarded(dead_letters.len() as u32))
+    }
+
+    fn set_quota(&mut self, group: GroupId, n_bytes: u64) -> Result<CommandReply, Refused> {
+        self.group(group).ok_or(Refused::NoSuchGroup { group })?.dead_letter_bytes_max = n_bytes;
+        self.effects.push(Effect::Discarded { group });
+        Ok(CommandReply::Done)
     }
 
     fn seek(
@@ -727,7 +773,7 @@ impl Model {
         topic: TopicId,
         to: Offset,
     ) -> Result<CommandReply, Refused> {
-        let end = self.end(topic);
+        let (end, index) = (self.end(topic), self.index);
         let start = self.topic_starts.get(&topic).copied().unwrap_or(0);
         let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
         if !found.starts.contains_key(&topic) {
@@ -743,7 +789,7 @@ impl Model {
         found.poison_events.retain(|event_ref, _| event_ref.0 != topic);
         found.failed.retain(|event_ref, _| event_ref.0 != topic);
         let is_before = |event_ref: EventRef| event_ref.0 != topic || event_ref.1 < to.get();
-        found.dead.retain(|event_ref, _| is_before(*event_ref));
+        found.forget_dead((topic, to.get()), index);
         found
             .redriven
             .retain(|dead_letter| is_before((dead_letter.topic, dead_letter.offset.get())));
@@ -758,21 +804,25 @@ impl Model {
     fn edit(
         &mut self,
         group: GroupId,
-        (topic, offset): (TopicId, Offset),
-        after: Bytes,
+        read_at: LogIndex,
+        DeadLetterRow { topic, offset, records: after, .. }: DeadLetterRow,
     ) -> Result<CommandReply, Refused> {
-        let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
-        let event_ref = (topic, offset.get());
-        let dead_letter = found.dead.get_mut(&event_ref);
-        let dead_letter = dead_letter.ok_or(Refused::NoSuchDeadLetter { topic, offset })?;
-        if unchangeable(&after) != unchangeable(&dead_letter.records) {
+        let index = self.index;
+        let found = self.unchanged(group, read_at)?;
+        let (event_ref, n_before) = ((topic, offset.get()), found.dead_letter_bytes());
+        let before = found.dead.get(&event_ref).cloned();
+        let before = before.ok_or(Refused::NoSuchDeadLetter { topic, offset })?;
+        if unchangeable(&after) != unchangeable(&before.records) {
             return Err(Refused::NotOnlyPayload);
         }
-        let before = std::mem::replace(&mut dead_letter.records, after.clone());
-        let published = found.originals.remove(&event_ref).unwrap_or(before);
-        if published != after {
-            found.originals.insert(event_ref, published);
+        let published = before.original.clone().unwrap_or_else(|| before.records.clone());
+        let original = (published != after).then_some(published);
+        found.dead.insert(event_ref, DeadLetterRow { records: after, original, ..before.clone() });
+        if n_before.max(found.dead_letter_bytes_max) < found.dead_letter_bytes() {
+            found.dead.insert(event_ref, before);
+            return Err(Refused::DeadLettersFull);
         }
+        found.dead_removed_at = index;
         Ok(CommandReply::Done)
     }
 
@@ -920,6 +970,9 @@ impl Model {
                 settled: BTreeSet::new(),
                 failed: BTreeMap::new(),
                 dead: BTreeMap::new(),
+                dead_removed_at: LogIndex::ZERO,
+                dead_added: BTreeMap::new(),
+                dead_letter_bytes_max: GROUP_DEAD_LETTER_BYTES_DEFAULT,
                 redriven: Vec::new(),
                 n_ever_redriven: 0,
                 is_paused: false,
@@ -960,6 +1013,7 @@ impl Model {
             if start == GroupStart::Replay && !is_new {
                 self.seek(GroupId::new(idx as u32 + 1), topic, Offset::new(begin)).unwrap();
                 self.effects.pop();
+                self.groups[idx].forget_dead((topic, 0), self.index);
                 is_replayed = true;
             }
         }
@@ -994,11 +1048,15 @@ impl Model {
         if records.n_events != 1 {
             return Err(Refused::Malformed);
         }
-        self.group(group).ok_or(Refused::NoSuchGroup { group })?;
-        let event_ref = (topic, offset.get());
+        let (event_ref, added_at) = ((topic, offset.get()), self.index);
+        let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
+        let redriven = found.redriven_idx(event_ref).map(|idx| found.redriven[idx].records.clone());
+        let n_bytes = (dead_letter.records.len() + DEAD_LETTER_OVERHEAD_BYTES) as u64;
+        let is_full =
+            redriven.is_none() && found.dead_letter_bytes_max < found.dead_letter_bytes() + n_bytes;
         let refusal = self.refusal(group, event_ref, dead_letter.epoch);
-        if let Some(why) = refusal.filter(|why| !(is_forced && *why == OutcomeRefused::StaleEpoch))
-        {
+        let refusal = refusal.filter(|why| !(is_forced && *why == OutcomeRefused::StaleEpoch));
+        if let Some(why) = refusal.or(is_full.then_some(OutcomeRefused::DeadLettersFull)) {
             if is_forced {
                 return Err(Refused::Outcome(why));
             }
@@ -1007,12 +1065,24 @@ impl Model {
         }
         let found = self.group(group).unwrap();
         let last_error = found.failed.get(&event_ref).cloned().unwrap_or_default().1;
+        let original = found.originals.get(&event_ref).cloned();
         found.settle(event_ref);
         let DeadLetter { reason, message, attempts, records, .. } = dead_letter;
         let message = if message.is_empty() { last_error } else { message };
-        let records = records.into();
-        let view = DeadLetterView { topic, offset, reason, message, attempts, dead_at_ms, records };
-        found.dead.insert(event_ref, view);
+        let records = redriven.unwrap_or_else(|| records.into());
+        let row = DeadLetterRow {
+            topic,
+            offset,
+            reason,
+            message,
+            attempts,
+            dead_at_ms,
+            added_at,
+            records,
+            original,
+        };
+        assert_eq!(found.dead.insert(event_ref, row), None, "a dead letter was overwritten");
+        found.dead_added.entry(topic).or_default().push((offset.get(), added_at));
         let range = AckRange { start: offset, len: 1 };
         self.effects.push(Effect::Settled { group, topic, range, dead: true });
         Ok(CommandReply::Done)
@@ -1096,15 +1166,11 @@ impl Model {
         assert_eq!(state.groups().collect::<Vec<_>>(), views);
         for (id, group) in self.existing() {
             assert_eq!(state.group(&group.name).unwrap().id, id);
-            let dead: Vec<_> = group.dead.values().collect();
-            assert_eq!(state.dead_letters(id).collect::<Vec<_>>(), dead);
             for topic in 1..=4 {
                 for offset in 0..14 {
                     let event_ref = (TopicId::new(topic), offset);
                     let event_state = state.event_state(id, event_ref.0, Offset::new(offset));
                     assert_eq!(event_state, self.event_state(group, event_ref));
-                    let original = state.original(id, event_ref.0, Offset::new(offset));
-                    assert_eq!(original, group.originals.get(&event_ref));
                 }
             }
         }
@@ -1136,7 +1202,7 @@ impl Model {
             n_dead: group.dead.len(),
             n_redriven: group.redriven.len(),
             dead_letter_bytes: group.dead_letter_bytes(),
-            dead_letter_limit: None,
+            dead_letter_bytes_max: group.dead_letter_bytes_max,
             is_paused: group.is_paused,
             idle_since_ms: group.members.is_empty().then_some(group.idle_since_ms),
             state: None,
@@ -1148,14 +1214,11 @@ impl Model {
         if !group.starts.contains_key(&event_ref.0) || end <= event_ref.1 {
             return EventState::Unknown;
         }
-        if group.dead.contains_key(&event_ref) {
-            return EventState::Dead;
-        }
         if group.redriven_idx(event_ref).is_some() {
             return EventState::Redriven;
         }
         if group.is_settled(event_ref) {
-            return EventState::Acked;
+            return EventState::Settled;
         }
         let (FailureRecord { attempts, n_uncounted, next, .. }, message) =
             group.failed.get(&event_ref).cloned().unwrap_or_default();
@@ -1178,11 +1241,27 @@ impl Group {
         nodes.into_iter().map(count).collect()
     }
 
-    fn dead_letter_bytes(&self) -> usize {
+    fn dead_letter_bytes(&self) -> u64 {
         let dead = self.dead.values().map(|dead_letter| &dead_letter.records);
         let redriven = self.redriven.iter().map(|dead_letter| &dead_letter.records);
         let held = dead.chain(redriven).map(|records| records.len() + DEAD_LETTER_OVERHEAD_BYTES);
-        held.chain(self.originals.values().map(Bytes::len)).sum()
+        let originals =
+            self.dead.values().flat_map(|it| &it.original).chain(self.originals.values());
+        held.chain(originals.map(Bytes::len)).sum::<usize>() as u64
+    }
+
+    fn take_dead(&mut self, event_ref: EventRef, index: LogIndex) -> DeadLetterRow {
+        let row = self.dead.remove(&event_ref).expect("a dead letter leaves once");
+        self.dead_added.retain(|topic, _| self.dead.keys().any(|(of, _)| of == topic));
+        self.dead_removed_at = index;
+        row
+    }
+
+    fn forget_dead(&mut self, (topic, from): EventRef, index: LogIndex) {
+        let later = self.dead.keys().filter(|&&(of, offset)| of == topic && from <= offset);
+        for event_ref in later.copied().collect::<Vec<_>>() {
+            self.take_dead(event_ref, index);
+        }
     }
 
     fn redriven_idx(&self, (topic, offset): EventRef) -> Option<usize> {

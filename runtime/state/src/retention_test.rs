@@ -183,24 +183,21 @@ fn group_that_starts_after_deleted_events_is_told() {
 fn dead_letters_outlive_their_events() {
     let mut state = with_events(4);
     let dead_letter = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
-    add_dead_letter(&mut state, 2, &dead_letter);
+    let row = add_dead_letter(&mut state, 2, &dead_letter).unwrap();
     ack(&mut state, 3, 1);
     ack(&mut state, 0, 2);
-    assert_eq!(redrive(&mut state, 2), Ok(CommandReply::Redriven(1)));
+    assert_eq!(redrive(&mut state, GROUP, &[row]), Ok(CommandReply::Redriven(1)));
     trim(&mut state, Retention::NONE);
     assert_eq!(starts(&state), [4]);
 
     let redriven = &state.group_snapshots()[0].redriven;
     assert_eq!((redriven[0].offset, &redriven[0].records), (Offset::new(2), &dead_letter));
     assert_eq!(event_state(&state, 2), EventState::Redriven);
-    assert!(matches!(
-        add_dead_letter(&mut state, 2, &dead_letter),
-        Effect::Settled { dead: true, .. }
-    ));
-    assert_eq!(state.dead_letters(GROUP).next().unwrap().records, dead_letter);
-    assert_eq!(redrive(&mut state, 2), Ok(CommandReply::Redriven(1)));
+    let row = add_dead_letter(&mut state, 2, &dead_letter).unwrap();
+    assert_eq!(row.records, dead_letter);
+    assert_eq!(redrive(&mut state, GROUP, &[row]), Ok(CommandReply::Redriven(1)));
     ack(&mut state, 2, 1);
-    assert_eq!(event_state(&state, 2), EventState::Acked);
+    assert_eq!(event_state(&state, 2), EventState::Settled);
 }
 
 #[test]

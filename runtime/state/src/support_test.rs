@@ -1,13 +1,15 @@
 //! Test helpers that apply single sections to a state.
 
-use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
+use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::limits::MESSAGE_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::store::StoreWrite;
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
@@ -57,16 +59,21 @@ pub(super) fn with_events(n_events: u32) -> StateMachine {
     state
 }
 
-pub(super) fn add_dead_letter(state: &mut StateMachine, offset: u64, records: &[u8]) -> Effect {
+pub(super) fn add_dead_letter(
+    state: &mut StateMachine,
+    offset: u64,
+    records: &[u8],
+) -> Result<DeadLetterRow, OutcomeRefused> {
     add_dead_letter_of(state, GROUP, offset, records)
 }
 
+/// Returns the row that the store gets.
 pub(super) fn add_dead_letter_of(
     state: &mut StateMachine,
     group: GroupId,
     offset: u64,
     records: &[u8],
-) -> Effect {
+) -> Result<DeadLetterRow, OutcomeRefused> {
     let dead_letter = DeadLetter {
         group,
         topic: TOPIC,
@@ -78,12 +85,23 @@ pub(super) fn add_dead_letter_of(
         records: records.to_vec(),
     };
     let add = Command::AddDeadLetter { dead_letter, wall_ms: 7, is_forced: false };
-    apply(state, SectionKind::Command, &add.encode()).swap_remove(0)
+    match &apply(state, SectionKind::Command, &add.encode())[..] {
+        [Effect::Settled { dead: true, .. }, Effect::Write(StoreWrite::Put { value, .. }), _] => {
+            Ok(DeadLetterRow::parse(value).unwrap())
+        }
+        [Effect::OutcomeRefused { why, .. }, _] => Err(*why),
+        other => panic!("{other:?}"),
+    }
 }
 
-pub(super) fn redrive(state: &mut StateMachine, offset: u64) -> Result<CommandReply, Refused> {
-    let dead_letters = vec![(TOPIC, Offset::new(offset))];
-    command(state, Command::Redrive { group: GROUP, dead_letters })
+/// Redrives rows that were just read.
+pub(super) fn redrive(
+    state: &mut StateMachine,
+    group: GroupId,
+    rows: &[DeadLetterRow],
+) -> Result<CommandReply, Refused> {
+    let read_at = state.applied();
+    command(state, Command::Redrive { group, read_at, dead_letters: rows.to_vec() })
 }
 
 pub(super) fn ack(state: &mut StateMachine, start: u64, len: u32) {

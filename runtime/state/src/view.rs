@@ -1,4 +1,4 @@
-//! Read-only views of the state for operators: topics, groups, dead letters and single events.
+//! Read-only views of the state for operators: topics, groups and single events.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -7,12 +7,11 @@ use bytes::Bytes;
 use tidings_types::credential::Credential;
 use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
-use tidings_types::limits::SECTION_BYTES_MAX;
+use tidings_types::layout::dead_letter::DeadLetterTotals;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::retention::TopicRetention;
 
-use crate::dead_letters::DeadLetterView;
 use crate::group::Group;
 use crate::instances::Instance;
 use crate::state::StateMachine;
@@ -47,27 +46,15 @@ pub struct GroupView {
     /// Number of redriven events that are not settled yet.
     pub n_redriven: usize,
     /// The bytes of the quota that its dead letters and redriven events hold.
-    pub dead_letter_bytes: usize,
-    /// The limit that may refuse its next dead letter; `None` if even the largest event fits.
-    pub dead_letter_limit: Option<DeadLetterLimit>,
+    pub dead_letter_bytes: u64,
+    /// The quota.
+    pub dead_letter_bytes_max: u64,
     /// Whether an operator paused the group.
     pub is_paused: bool,
     /// Cluster time since which the group has no member; `None` if it has a member.
     pub idle_since_ms: Option<u64>,
     /// The size of its keyed state; `None` unless it is stateful.
     pub state: Option<StateTotals>,
-}
-
-/// A limit on the dead letters of a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DeadLetterLimit {
-    /// The group has the largest number that a group may have.
-    Count,
-    /// The bytes that all groups share are used up, and so is the group's reserve.
-    Bytes {
-        /// The group that holds the most bytes, which can be the same group.
-        holder: GroupName,
-    },
 }
 
 /// A group's position on one topic.
@@ -117,10 +104,8 @@ pub enum EventState {
         /// The last error text.
         message: String,
     },
-    /// Settled, but not a dead letter.
-    Acked,
-    /// A dead letter.
-    Dead,
+    /// Acked or a dead letter. Only the store knows the dead letters.
+    Settled,
     /// A dead letter that is being delivered again.
     Redriven,
 }
@@ -141,13 +126,12 @@ impl StateMachine {
 
     /// All groups, by id.
     pub fn groups(&self) -> impl Iterator<Item = GroupView> {
-        let holder = self.dead_letter_holder();
-        self.groups.iter().map(move |(&id, group)| self.view(id, group, holder))
+        self.groups.iter().map(|(&id, group)| self.view(id, group))
     }
 
     pub fn group(&self, name: &GroupName) -> Option<GroupView> {
         let &id = self.group_ids.get(name)?;
-        self.groups.get(&id).map(|group| self.view(id, group, self.dead_letter_holder()))
+        self.groups.get(&id).map(|group| self.view(id, group))
     }
 
     /// The name of a group, and the topics that it reads. It costs less than [`StateMachine::group`].
@@ -218,24 +202,9 @@ impl StateMachine {
         self.group_ids.keys()
     }
 
-    /// The dead letters of a group, by topic and offset; none if the group does not exist.
-    pub fn dead_letters(&self, group: GroupId) -> impl Iterator<Item = &DeadLetterView> {
-        self.groups.get(&group).into_iter().flat_map(|group| group.dead_letters.dead())
-    }
-
-    /// One dead letter of a group.
-    pub fn dead_letter(
-        &self,
-        group: GroupId,
-        topic: TopicId,
-        offset: Offset,
-    ) -> Option<&DeadLetterView> {
-        self.groups.get(&group)?.dead_letters.get(topic, offset)
-    }
-
-    /// The original event of an edited dead letter, also while it is redriven.
-    pub fn original(&self, group: GroupId, topic: TopicId, offset: Offset) -> Option<&Bytes> {
-        self.groups.get(&group)?.dead_letters.original(topic, offset)
+    /// The dead letters that a redrive would take now; `None` if the group does not exist.
+    pub fn redrive_room(&self, group: GroupId) -> Option<DeadLetterTotals> {
+        Some(self.groups.get(&group)?.dead_letters.redrive_room(&self.quota))
     }
 
     /// The payload of a redriven event that is not settled yet.
@@ -243,10 +212,9 @@ impl StateMachine {
         self.groups.get(&group)?.dead_letters.redriven_records(topic, offset)
     }
 
-    /// Number of a group's dead letters of a topic from this offset on, including redriven dead
-    /// letters.
-    pub fn n_dead_letters_from(&self, group: GroupId, topic: TopicId, from: Offset) -> usize {
-        self.groups.get(&group).map_or(0, |group| group.dead_letters.n_from(topic, from))
+    /// Number of a group's redriven events of a topic from this offset on.
+    pub fn n_redriven_from(&self, group: GroupId, topic: TopicId, from: Offset) -> usize {
+        self.groups.get(&group).map_or(0, |group| group.dead_letters.n_redriven_from(topic, from))
     }
 
     /// Number of these events that a group has settled; `None` if it is not subscribed to the
@@ -297,11 +265,8 @@ impl StateMachine {
         if group.dead_letters.is_redriven(topic, offset) {
             return EventState::Redriven;
         }
-        if group.dead_letters.is_dead(topic, offset) {
-            return EventState::Dead;
-        }
         if subscription.cursor().is_acked(offset) {
-            return EventState::Acked;
+            return EventState::Settled;
         }
         let failed = subscription.failed(offset);
         let failures = failed.map(|failed| failed.failures).unwrap_or_default();
@@ -313,21 +278,7 @@ impl StateMachine {
         }
     }
 
-    /// The group whose dead letters hold the most bytes.
-    fn dead_letter_holder(&self) -> Option<&GroupName> {
-        let holder = self.groups.values().max_by_key(|group| group.dead_letters.held_bytes());
-        holder.map(|group| &group.name)
-    }
-
-    fn view(&self, id: GroupId, group: &Group, holder: Option<&GroupName>) -> GroupView {
-        let dead_letter_bytes = group.dead_letters.held_bytes();
-        let dead_letter_limit = if group.dead_letters.is_at_count_limit() {
-            Some(DeadLetterLimit::Count)
-        } else if self.quota.has_dead_letter_room(dead_letter_bytes, SECTION_BYTES_MAX) {
-            None
-        } else {
-            holder.cloned().map(|holder| DeadLetterLimit::Bytes { holder })
-        };
+    fn view(&self, id: GroupId, group: &Group) -> GroupView {
         let subscriptions = group.subscriptions.iter();
         let subscriptions =
             subscriptions.map(|(&topic, subscription)| self.subscription_view(topic, subscription));
@@ -337,10 +288,10 @@ impl StateMachine {
             members: group.members.iter().map(|(&node, &start)| (node, start)).collect(),
             subscriptions: subscriptions.collect(),
             types: BTreeSet::clone(&group.types),
-            n_dead: group.dead_letters.n_dead(),
+            n_dead: group.dead_letters.stored().n_rows as usize,
             n_redriven: group.dead_letters.n_redriven(),
-            dead_letter_bytes,
-            dead_letter_limit,
+            dead_letter_bytes: group.dead_letters.held_bytes(),
+            dead_letter_bytes_max: group.dead_letters.bytes_max,
             is_paused: group.is_paused,
             idle_since_ms: self.idle_since_ms(id),
             state: group.state,

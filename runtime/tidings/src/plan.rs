@@ -379,7 +379,7 @@ impl<S> Plan<S> {
     }
 
     /// Like [`broadcast`](Self::broadcast), and starts again from the first retained event whenever
-    /// the process starts: for caches in memory.
+    /// the process starts: for caches in memory. Dead letters of the previous start are deleted.
     #[must_use]
     pub const fn replay_on_start(mut self) -> Self {
         self.is_broadcast = true;

@@ -84,7 +84,7 @@ pub enum Effect {
     Redriven { group: GroupId, dead_letter: RedrivenEvent },
     /// An operator retries an event without waiting for its back-off.
     RetryNow { group: GroupId, topic: TopicId, offset: Offset },
-    /// Dead letters were deleted permanently, which frees quota.
+    /// Dead letters were deleted permanently or their quota was changed, so there may be room for more.
     Discarded { group: GroupId },
     /// The result of a command.
     CommandApplied {

@@ -18,6 +18,8 @@ pub mod headers;
 
 pub mod records;
 
+pub mod dead_letter;
+
 pub mod acks;
 
 pub mod transaction;

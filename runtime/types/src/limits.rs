@@ -213,16 +213,18 @@ pub const OUTCOMES_DELAY_MAX: Duration = Duration::from_millis(20);
 pub const GROUP_WORKERS_MAX: usize = 4_096;
 /// Events of one group that are at a member, or whose outcome is not committed.
 pub const GROUP_IN_FLIGHT_EVENTS_MAX: usize = 16_384;
-/// Dead letters of one group.
-pub const GROUP_DEAD_LETTERS_MAX: usize = 10_000;
-/// Any group may add dead letters until the dead letters of all groups have this size.
-pub const DEAD_LETTER_SHARED_BYTES: usize = 48 * MIB;
-/// Bytes of the dead letters of all groups. The part above [`DEAD_LETTER_SHARED_BYTES`] is a reserve
-/// for groups that hold little.
-pub const DEAD_LETTER_BYTES_MAX: usize = 112 * MIB;
-/// A group may use the reserve while the free bytes are more than this many times its own: 2 MiB at
-/// first. A group without dead letters may add any that fits.
-pub const DEAD_LETTER_RESERVE_SHARES: usize = 32;
+/// The quota of a group for its dead letters and redriven events.
+pub const GROUP_DEAD_LETTER_BYTES_DEFAULT: u64 = 4 << 30;
+/// The quota that a dead letter holds besides its event, enough for the longest error text.
+pub const DEAD_LETTER_OVERHEAD_BYTES: usize = MESSAGE_BYTES_MAX + 128;
+/// The quota of one dead letter with its original payload, and of all dead letters in one command.
+pub const DEAD_LETTER_BYTES_MAX: usize = ENTRY_BYTES_MAX - 4 * KIB;
+/// Redriven events of one group that are not settled. Further redrives wait.
+pub const GROUP_REDRIVEN_EVENTS_MAX: usize = 1_000;
+/// The quota that these events may hold.
+pub const GROUP_REDRIVEN_BYTES_MAX: usize = 4 * MIB;
+/// The same over all groups. Redriven events are part of the checkpoint.
+pub const REDRIVEN_BYTES_MAX: usize = 48 * MIB;
 /// An event becomes a dead letter after this many processes have crashed while they handled it.
 pub const EVENT_CRASHES_MAX: u32 = 3;
 /// An event that is delivered alone does not hold back other possible poison events for longer than
@@ -323,12 +325,9 @@ const _: () = assert!(
     "the largest batch must fit into a message between nodes"
 );
 const _: () = assert!(
-    DEAD_LETTER_SHARED_BYTES + 2 * EVENT_BYTES_MAX <= DEAD_LETTER_BYTES_MAX,
-    "the largest event must be able to become a dead letter when the shared bytes are used up"
-);
-const _: () = assert!(
-    DEAD_LETTER_BYTES_MAX < CHECKPOINT_BYTES_MAX,
-    "dead letters are part of the checkpoint"
+    SECTION_BYTES_MAX + DEAD_LETTER_OVERHEAD_BYTES <= DEAD_LETTER_BYTES_MAX
+        && DEAD_LETTER_BYTES_MAX <= GROUP_REDRIVEN_BYTES_MAX,
+    "it must be possible to redrive the largest event"
 );
 
 // Group members on several nodes: a removed member must have stopped starting events before.

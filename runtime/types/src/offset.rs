@@ -93,7 +93,19 @@ impl GroupEpoch {
 /// Where an event is stored. The log has one partition, 0; other brokers can have several.
 ///
 /// As text, it is `PARTITION:OFFSET`, or only the offset in partition 0.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
+)]
 pub struct EventPosition {
     pub partition: u32,
     pub offset: Offset,

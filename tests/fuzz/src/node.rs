@@ -13,11 +13,12 @@ use tidings_types::id::{
 };
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, GroupStart};
+use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 /// Segment size: a few entries.
 pub const SEGMENT: u64 = 64 << 10;
@@ -197,8 +198,20 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         attempts: 3,
         records: batch(1, 0, 1).to_vec(),
     };
+    let DeadLetter { offset, reason, attempts, .. } = dead_letter;
+    let row = DeadLetterRow {
+        topic,
+        offset,
+        reason,
+        message: dead_letter.message.clone(),
+        attempts,
+        dead_at_ms: 9_000,
+        added_at: LogIndex::ZERO,
+        records: batch(1, 0, 1),
+        original: None,
+    };
     let dead = Command::AddDeadLetter { dead_letter, wall_ms: 9_000, is_forced: false };
-    let redrive = Command::Redrive { group, dead_letters: vec![(topic, Offset::new(3))] };
+    let redrive = Command::Redrive { group, read_at: LogIndex::ZERO, dead_letters: vec![row] };
     let leave = Command::LeaveGroup { group, node, incarnation };
     sections.push((SectionKind::Acks, acks.encode()));
     sections.push((SectionKind::Transaction, transaction.encode()));

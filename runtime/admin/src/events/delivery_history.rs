@@ -15,6 +15,7 @@ use tidings_node::reader::StoredEvent;
 use tidings_state::{EventState, GroupView, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
+use tidings_types::layout::dead_letter::DeadLetterKey;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
 use tidings_types::name::{TopicName, service_of};
@@ -150,13 +151,14 @@ impl Admin {
     async fn group_deliveries(
         &self,
         found: &StoredEvent,
-    ) -> Result<Vec<GroupDeliveryInfo>, CallError> {
+    ) -> Result<Vec<GroupDeliveryInfo>, FindError> {
         let &StoredEvent { topic, offset, .. } = found;
         let event_states =
             self.node.read_state(move |state| event_states(state, topic, offset)).await?;
         let attempts = self.attempts_on(found);
         let mut groups = Vec::with_capacity(event_states.len());
-        for (group, name, event_state, error) in event_states {
+        let key = DeadLetterKey { topic, position: found.event.position(offset), offset };
+        for (group, name, event_state) in event_states {
             let mut info =
                 self.group_delivery_info(name, &event_state, attempts_of(group, &attempts));
             if matches!(event_state, EventState::Waiting { .. } | EventState::Redriven)
@@ -164,7 +166,14 @@ impl Admin {
             {
                 info.waits_for = self.waits_for(&backlog, found, 0 < info.failed_attempts).await;
             }
-            groups.push(GroupDeliveryInfo { error, ..info });
+            if event_state == EventState::Settled
+                && let Some(dead_letter) = self.read_row(group, key).await?
+            {
+                let error = Some(dead_letter.message).filter(|error| !error.is_empty());
+                info =
+                    GroupDeliveryInfo { state: "dead".to_owned(), settled_as: None, error, ..info };
+            }
+            groups.push(info);
         }
         Ok(groups)
     }
@@ -184,8 +193,7 @@ impl Admin {
             EventState::Waiting { attempts, next, .. } => {
                 ("retrying", *attempts, next.due_ms().map(|at_ms| self.time_text_of(at_ms)))
             }
-            EventState::Acked => ("settled", 0, None),
-            EventState::Dead => ("dead", 0, None),
+            EventState::Settled => ("settled", 0, None),
             EventState::Redriven => ("redriven", 0, None),
         };
         let state = word.to_owned();
@@ -193,7 +201,7 @@ impl Admin {
             service: service_of(&group).0.to_owned(),
             group,
             state,
-            settled_as: matches!(event_state, EventState::Acked).then(|| settled_as(&attempts)),
+            settled_as: matches!(event_state, EventState::Settled).then(|| settled_as(&attempts)),
             failed_attempts,
             uncounted_attempts: match event_state {
                 EventState::Waiting { n_uncounted, .. } => *n_uncounted,
@@ -320,13 +328,11 @@ fn settled_as(attempts: &[AttemptInfo]) -> SettledAs {
     }
 }
 
-type EventStates = Vec<(GroupId, String, EventState, Option<String>)>;
+type EventStates = Vec<(GroupId, String, EventState)>;
 
 fn event_states(state: &StateMachine, topic: TopicId, offset: Offset) -> EventStates {
     let event_state = |group: GroupView| {
-        let dead_letter = state.dead_letter(group.id, topic, offset);
-        let error = dead_letter.map(|it| it.message.clone()).filter(|error| !error.is_empty());
-        (group.id, group.name.to_string(), state.event_state(group.id, topic, offset), error)
+        (group.id, group.name.to_string(), state.event_state(group.id, topic, offset))
     };
     let reads = |group: &GroupView| {
         group.subscriptions.iter().any(|subscription| subscription.topic == topic)

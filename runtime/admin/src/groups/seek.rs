@@ -8,11 +8,13 @@ use tidings_node::error::{CallError, CommandError};
 use tidings_state::StateMachine;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
+use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tokio::time::sleep;
 
 use crate::admin::Admin;
+use crate::dead_letters::rows::{CONFLICTS_MAX, too_many_conflicts};
 use crate::error::{FindError, SeekError};
 
 /// How long a seek waits until no event of the group is in flight.
@@ -66,7 +68,7 @@ impl Admin {
         if dry_run {
             let context = self.context(group, topic).await?;
             let to = self.offset_of(context, topic, to).await?;
-            return Ok(SeekInfo { dry_run, ..self.preview(context, topic, to).await? });
+            return Ok(SeekInfo { dry_run, ..self.preview(context, topic, to).await?.0 });
         }
         let (admin, group, topic) = (Arc::clone(self), group.clone(), topic.clone());
         // Runs as a task, so that delivery stays suspended until the command is applied.
@@ -95,10 +97,15 @@ impl Admin {
         // Events may have been settled or purged in the meantime.
         let context = self.context(group, topic).await?;
         let to = self.offset_of(context, topic, to).await?;
-        let preview = self.preview(context, topic, to).await?;
-        let command = Command::Seek { group: context.group, topic: context.topic, to };
-        self.node.run(command).await.map_err(FindError::from)?;
-        Ok(preview)
+        for _ in 0..CONFLICTS_MAX {
+            let (preview, dead_letters) = self.preview(context, topic, to).await?;
+            let command =
+                Command::Seek { group: context.group, topic: context.topic, to, dead_letters };
+            if self.run_unless_changed(command).await?.is_some() {
+                return Ok(preview);
+            }
+        }
+        Err(too_many_conflicts().into())
     }
 
     async fn context(
@@ -150,22 +157,26 @@ impl Admin {
         }
     }
 
+    /// The effect of a seek, and the dead letters that it deletes.
     async fn preview(
         &self,
         context: SeekContext,
         name: &TopicName,
         to: Offset,
-    ) -> Result<SeekInfo, FindError> {
+    ) -> Result<(SeekInfo, DeadLetterCount), FindError> {
         let SeekContext { group, topic, start, end, ack_floor } = context;
+        let count = self.count_from(group, (topic, to)).await?;
         let query = move |state: &StateMachine| {
             let settled = |events| state.n_settled(group, topic, events).unwrap_or_default();
-            let n_dead_letters = state.n_dead_letters_from(group, topic, to) as u64;
+            let n_dead_letters =
+                count.totals.n_rows + state.n_redriven_from(group, topic, to) as u64;
             let n_before = to.get().saturating_sub(start.get());
             (settled(to..end), n_before.saturating_sub(settled(start..to)), n_dead_letters)
         };
         let (redelivers, skips, discards_dead_letters) = self.node.read_state(query).await?;
         let (topic, from, to) = (name.to_string(), ack_floor.get(), to.get());
-        Ok(SeekInfo { topic, from, to, redelivers, skips, discards_dead_letters, dry_run: false })
+        let dry_run = false;
+        Ok((SeekInfo { topic, from, to, redelivers, skips, discards_dead_letters, dry_run }, count))
     }
 
     /// Waits until no event of a suspended group is in flight. Returns `false` after

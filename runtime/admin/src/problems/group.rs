@@ -212,20 +212,16 @@ impl GroupProblems<'_> {
 
     fn dead_letters_full(&self) -> Option<ProblemInfo> {
         let waiting = self.backlog.waiting_for(WaitReason::DeadLetterQuota).next()?;
-        let GroupInfo { name, dead_letter_quota_held_by: holder, .. } = self.group;
-        let (holder, cause) = match holder.as_ref().filter(|holder| *holder != name) {
-            Some(holder) => {
-                (holder, format!("{holder} holds most of the quota that all groups share"))
-            }
-            None => (name, format!("{name} has used up its quota")),
-        };
+        let GroupInfo { name, dead_letters, dead_letter_bytes_max, .. } = self.group;
         let detail = format!(
-            "{cause}. {} with a failed event; all other keys go on. Redrive or discard dead letters \
-             of {holder}.",
+            "{name} has used up its quota of {} MiB with {}. {} with a failed event; all other keys go on. \
+             Redrive or discard dead letters of {name}.",
+            dead_letter_bytes_max >> 20,
+            count(*dead_letters, "dead letter", "dead letters"),
             count(waiting.keys, "key waits", "keys wait"),
         );
         let title = format!("{} has no room for dead letters", self.group.service);
-        let command = format!("tidings dead ls {holder}");
+        let command = format!("tidings dead ls {name}");
         Some(ProblemInfo { command, ..self.problem(3, "dead_letters_full", title, detail) })
     }
 

@@ -12,6 +12,7 @@ use tidings_node::handle::NodeHandle;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, PoisonEvent};
+use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::layout::headers::Origin;
 use tidings_types::name::TopicSource;
 use tidings_types::offset::EventPosition;
@@ -35,7 +36,8 @@ impl Copies {
         });
         for topic in topics.await? {
             if matches!(topic.name.source(), TopicSource::Copy { .. }) {
-                node.run(Command::Seek { group, topic: topic.id, to: topic.end }).await?;
+                let (to, dead_letters) = (topic.end, DeadLetterCount::default());
+                node.run(Command::Seek { group, topic: topic.id, to, dead_letters }).await?;
             }
         }
         Ok(())

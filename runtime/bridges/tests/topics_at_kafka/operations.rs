@@ -213,7 +213,7 @@ async fn operators_name_events_by_their_position_at_the_broker() {
     let mut after = None;
     for &position in ids.keys() {
         let page = node.find_dead_letters(Some(&group), Default::default(), after, 1).await;
-        assert_eq!(page.unwrap().0[0].event.position(), position);
+        assert_eq!(page.unwrap().dead_letters[0].event.position(), position);
         after = Some((orders.clone(), position));
     }
     assert_eq!(node.delivery_history(last_id, false).await.unwrap().event.position(), last);

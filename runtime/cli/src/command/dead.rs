@@ -2,17 +2,16 @@
 
 mod selection;
 
-mod pages;
+mod bulk;
 
 use clap::Subcommand;
 use serde_json::json;
-use tidings::api::{DeadLetterInfo, DiscardInfo, RedriveInfo};
+use tidings::api::{DeadLetterInfo, DeadLetterList, DiscardInfo, RedriveInfo};
 use tidings_client::{JSON, segment};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::count_noun;
+use tidings_command::output::{Output, count_noun};
 
-use crate::command::dead::pages::{DeadLetterList, each, place_of, redrive_at};
 use crate::command::dead::selection::{DeadLetterArgs, DeadLetterFilterArgs};
 use crate::command::event::tell;
 use crate::command::event_ref::EventRef;
@@ -95,24 +94,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Ls { name, group, filter, limit } => {
             let mut more = vec![("limit", limit.to_string())];
             more.extend(name.or(group).map(|group| ("group", group)));
-            let path = format!("/v1/dead{}", filter.query(&more));
-            let DeadLetterList { dead_letters, more } = server.get(&path).await?;
-            output.list(&dead_letters, &HEADER, cells)?;
-            if more > 0 {
-                output.hint(&format!(
-                    "and {more} more; use --limit to list more, or `dead export` for all"
-                ));
-            }
-            match dead_letters.first() {
-                None => output.hint("no dead letters"),
-                Some(dead_letter) => {
-                    let (group, event_ref) = (&dead_letter.group, place_of(dead_letter));
-                    output.next(&[
-                        &format!("tidings dead show {group} {event_ref}"),
-                        &format!("tidings dead redrive {group} {event_ref}"),
-                    ]);
-                }
-            }
+            list(output, &server.get(&format!("/v1/dead{}", filter.query(&more))).await?)?;
         }
         Command::Show { group, event } => {
             let path = path_of(&group, &event);
@@ -129,12 +111,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&format!("tidings dead redrive {group} {event}")]);
         }
         Command::Redrive { group, selection, dry_run, rate } => {
-            let body = selection.body(dry_run)?;
-            let path = format!("/v1/groups/{}/dead/redrive", segment(&group));
-            let done: RedriveInfo = match rate {
-                Some(rate) => redrive_at(context, &group, &selection, rate).await?,
-                None => server.post(&path, JSON, body).await?,
-            };
+            let redriven =
+                bulk::run(context, (&group, "redrive"), selection.body(dry_run)?, rate).await?;
+            let done = RedriveInfo { redriven, dry_run, cursor: None };
             output.one(&done, |done| match done.dry_run {
                 true => format!("{} would be redriven to {group}", done.redriven),
                 false => format!("{} redriven to {group}", done.redriven),
@@ -142,9 +121,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&format!("tidings group show {group}"), "tidings dead ls"]);
         }
         Command::Discard { group, selection, dry_run } => {
-            let body = selection.body(dry_run)?;
-            let path = format!("/v1/groups/{}/dead/discard", segment(&group));
-            let done: DiscardInfo = server.post(&path, JSON, body).await?;
+            let discarded =
+                bulk::run(context, (&group, "discard"), selection.body(dry_run)?, None).await?;
+            let done = DiscardInfo { discarded, dry_run, cursor: None };
             output.one(&done, |done| match done.dry_run {
                 true => format!("{} of {group} would be deleted", done.discarded),
                 false => format!("{} of {group} deleted", done.discarded),
@@ -152,10 +131,42 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&["tidings dead ls"]);
         }
         Command::Export { group, filter } => {
-            each(&server, &group, &filter, |dead_letter| output.json_line(&dead_letter)).await?;
+            let mut after = Vec::new();
+            loop {
+                let path = format!("/v1/groups/{}/dead{}", segment(&group), filter.query(&after));
+                let DeadLetterList { dead_letters, next, .. } = server.get(&path).await?;
+                dead_letters.iter().try_for_each(|dead_letter| output.json_line(dead_letter))?;
+                let Some(next) = next else { break };
+                after = vec![("after", next)];
+            }
         }
     }
     Ok(())
+}
+
+fn list(output: &Output, page: &DeadLetterList) -> Result<(), CliError> {
+    let DeadLetterList { dead_letters, more, has_uncounted, .. } = page;
+    output.list(dead_letters, &HEADER, cells)?;
+    let advice = "use --limit to list more, or `dead export` for all";
+    match (more, has_uncounted) {
+        (0, false) if dead_letters.is_empty() => output.hint("no dead letters"),
+        (0, false) => {}
+        (0, true) => output.hint("not all dead letters were searched; `dead export` searches all"),
+        (_, false) => output.hint(&format!("and {more} more; {advice}")),
+        (_, true) => output.hint(&format!("and at least {more} more; {advice}")),
+    }
+    if let Some(dead_letter) = dead_letters.first() {
+        let (group, event_ref) = (&dead_letter.group, place_of(dead_letter));
+        output.next(&[
+            &format!("tidings dead show {group} {event_ref}"),
+            &format!("tidings dead redrive {group} {event_ref}"),
+        ]);
+    }
+    Ok(())
+}
+
+fn place_of(dead_letter: &DeadLetterInfo) -> EventRef {
+    EventRef::new(&dead_letter.topic, dead_letter.event.partition, dead_letter.event.offset)
 }
 
 fn cells(dead_letter: &DeadLetterInfo) -> Vec<String> {

@@ -199,7 +199,12 @@ fn an_instance_runs_only_its_own_commands() {
     assert!(of(INSTANCE, own).into_iter().all(|command| cluster.run(command).is_none()));
     let administration = [
         Command::Purge { index: LogIndex::new(1) },
-        Command::Seek { group: OWN, topic: ALLOWED, to: Offset::ZERO },
+        Command::Seek {
+            group: OWN,
+            topic: ALLOWED,
+            to: Offset::ZERO,
+            dead_letters: Default::default(),
+        },
         Command::SetPaused { group: OWN, is_paused: true },
         Command::RemoveGroup { group: OWN },
         Command::ReportCrash { events: Vec::new() },

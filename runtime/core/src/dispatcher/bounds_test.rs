@@ -3,7 +3,7 @@
 use tidings_types::id::{NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::{Command, DeadReason};
-use tidings_types::limits::{GROUP_DEAD_LETTERS_MAX, GROUP_IN_FLIGHT_EVENTS_MAX};
+use tidings_types::limits::GROUP_IN_FLIGHT_EVENTS_MAX;
 
 use crate::backlog::WaitReason;
 use crate::declaration::Declaration;
@@ -108,7 +108,11 @@ fn full_quota_of_dead_letters_blocks_only_failing_keys() {
     let mut world = world(2);
     world.dead_letter_percent = 40;
     let begin_ms = world.now_ms;
-    publish(&mut world, (GROUP_DEAD_LETTERS_MAX as u64 + 5_000) * 5 / 2, 1_000);
+    // About 1,000 dead letters fit. Then each of the 300 keys has one that does not.
+    for group in world.groups.clone() {
+        world.command(Command::SetDeadLetterQuota { group, n_bytes: 750_000 });
+    }
+    publish(&mut world, 10_000, 300);
     world.run(|world| begin_ms + 10_000 < world.now_ms);
     let group = world.groups[0];
     let why = PauseReason::DeadLettersFull;
@@ -123,12 +127,7 @@ fn full_quota_of_dead_letters_blocks_only_failing_keys() {
     world.run(|world| begin_ms + 62_000 < world.now_ms);
     assert_eq!(world.n_delivered, n_delivered + world.groups.len());
     for group in world.groups.clone() {
-        let dead_letters = world
-            .state
-            .dead_letters(group)
-            .map(|dead_letter| (dead_letter.topic, dead_letter.offset));
-        let dead_letters = dead_letters.collect();
-        world.command(Command::Redrive { group, dead_letters });
+        world.redrive(group, usize::MAX);
     }
     world.finish();
     assert!(world.notices.contains(&Notice::Resumed { group, reason: why }));
@@ -157,7 +156,7 @@ fn transactions_that_cannot_be_published_become_dead_letters() {
     publish(&mut world, 500, 1_000);
     let begin_ms = world.now_ms;
     world.run(|world| begin_ms + 10_000 < world.now_ms);
-    let dead_letters: Vec<_> = world.state.dead_letters(world.groups[0]).collect();
+    let dead_letters: Vec<_> = world.dead_letters(world.groups[0]).collect();
     assert!(50 < dead_letters.len());
     assert!(dead_letters.iter().all(|dead_letter| dead_letter.reason == DeadReason::Fatal));
     let view = world.state.groups().next().unwrap();

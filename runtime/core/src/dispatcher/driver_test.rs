@@ -26,6 +26,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::seam::{Rng, SplitMix, millis};
 
 use crate::declaration::Declaration;
+use crate::dispatcher::dead_letters_test::DeadLetterRows;
 use crate::dispatcher::{Clocks, Dispatcher, Outbox};
 use crate::failure_detector::FailureDetector;
 use crate::member::{self, Member};
@@ -121,6 +122,7 @@ pub(super) struct World {
     pub(super) poison: Option<u64>,
     /// How many events become dead letters, in percent.
     pub(super) dead_letter_percent: u64,
+    pub(super) dead_letter_rows: DeadLetterRows,
     /// Every success of the first group emits an event.
     pub(super) always_emits: bool,
     /// No success emits an event.
@@ -197,6 +199,7 @@ impl World {
             fails_at_once: false,
             poison: None,
             dead_letter_percent: 0,
+            dead_letter_rows: DeadLetterRows::default(),
             always_emits: false,
             has_plain_acks: false,
             delivered: Vec::new(),
@@ -803,6 +806,7 @@ impl World {
                 self.log.entry(topic).or_default().push(block);
             }
             Effect::MembersChanged { group, members, .. } => self.fence(*group, members),
+            Effect::Write(write) => self.dead_letter_rows.write(write),
             Effect::Failed { .. } => self.n_failures_counted += 1,
             &Effect::Settled { group, topic, range, dead: true } => {
                 *self.n_ends.entry((group, topic, range.start)).or_default() += 1;

@@ -66,7 +66,7 @@ fn paused_member_past_its_lease_is_fenced() {
     world.transfer_all();
     assert_eq!(world.proposals.len(), 1, "the outcome of the suspended member counts, too");
     world.apply_proposals(1);
-    assert_eq!(world.state.event_state(group, topic, Offset::ZERO), EventState::Acked);
+    assert!(world.is_acked(group, topic, Offset::ZERO));
     world.finish();
 }
 
@@ -156,9 +156,8 @@ fn poison_events_are_delivered_alone() {
     assert_eq!(world.last_batch, [2]);
     assert_eq!(in_flight(&world), [0, 1, 2, 4, 5], "one that never ends holds nobody back");
     world.run(|_| false);
-    let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
-    assert_eq!(event_state(3), EventState::Dead);
-    assert!([0, 1, 2, 4, 5].into_iter().all(|at| event_state(at) == EventState::Acked));
+    assert!(world.is_dead(group, topic, Offset::new(3)));
+    assert!([0, 1, 2, 4, 5].into_iter().all(|at| world.is_acked(group, topic, Offset::new(at))));
     assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::new(3))));
 }
 
@@ -215,7 +214,7 @@ fn poison_event_loses_its_turn_when_a_member_crashes() {
         world.transfer_all();
         world.apply_proposals(1_000);
     }
-    let is_acked = |at| world.state.event_state(group, topic, Offset::new(at)) == EventState::Acked;
+    let is_acked = |at| world.is_acked(group, topic, Offset::new(at));
     assert_eq!([0, 1, 2].map(is_acked), [true, true, false]);
     world.heal();
     world.finish();
@@ -289,8 +288,7 @@ fn poison_events_are_delivered_although_all_workers_are_busy() {
         world.take_report_at(NODE, group, WorkerId::new(0));
         world.apply_proposals(1_000);
     }
-    let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
-    assert_eq!((event_state(0), event_state(1)), (EventState::Acked, EventState::Acked));
+    assert!([0, 1].into_iter().all(|at| world.is_acked(group, topic, Offset::new(at))));
 }
 
 /// An event that was given up must not be handled again, also if the report of a crash is the first
@@ -306,10 +304,10 @@ fn given_up_event_stays_given_up_after_a_crash() {
     world.command(Command::ReportCrash { events: vec![poison_event] });
     world.command(Command::SetPaused { group, is_paused: false });
     world.run(|_| false);
-    let event_state = |at| world.state.event_state(group, topic, Offset::new(at));
-    assert_eq!((event_state(0), event_state(1)), (EventState::Dead, EventState::Acked));
+    assert!(world.is_dead(group, topic, Offset::ZERO));
+    assert!(world.is_acked(group, topic, Offset::new(1)));
     assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::ZERO)));
-    let dead_letter = world.state.dead_letters(group).next().unwrap();
+    let dead_letter = world.dead_letters(group).next().unwrap();
     assert_eq!(dead_letter.message, "too often", "the crash is not why it was given up");
 }
 
@@ -331,7 +329,7 @@ fn poison_events_stay_alone_after_a_change_of_leader() {
         assert!(!is_in_flight(world, 0) || !is_in_flight(world, 1));
         false
     });
-    assert_eq!(world.state.event_state(group, topic, Offset::new(1)), EventState::Acked);
+    assert!(world.is_acked(group, topic, Offset::new(1)));
 }
 
 /// A crash is reported late, when another member already handles the event. Its success must count
@@ -386,7 +384,7 @@ fn poison_event_keeps_its_attempts_across_leaders() {
         assert!(matches!(event_state, EventState::Waiting { attempts, .. } if attempts == n));
         world.run_without_log();
         world.apply_proposals(usize::MAX);
-        assert_eq!(world.state.event_state(group, topic, Offset::new(1)), EventState::Acked);
+        assert!(world.is_acked(group, topic, Offset::new(1)));
         world.follow();
         world.lead();
     }
@@ -395,7 +393,7 @@ fn poison_event_keeps_its_attempts_across_leaders() {
     world.dead_letter_percent = 100;
     let until_ms = world.now_ms + 120_000;
     world.run(|world| until_ms <= world.now_ms);
-    assert_eq!(world.state.event_state(group, topic, Offset::ZERO), EventState::Dead);
+    assert!(world.is_dead(group, topic, Offset::ZERO));
     assert_ne!(
         world.state.event_state(group, topic, Offset::new(2)),
         behind,
@@ -447,18 +445,14 @@ fn outcome_of_an_earlier_redrive_does_not_count() {
         while world.transfer_to_leader(NODE) {}
         world.apply_proposals(usize::MAX);
     };
-    let redrive = |world: &mut World| {
-        let dead_letters = vec![(topic, Offset::ZERO)];
-        world.command(Command::Redrive { group, dead_letters });
-    };
     world.publish_keyed(topic, &["k"]);
     handled(&mut world);
-    redrive(&mut world);
+    world.redrive(group, 1);
     handled(&mut world);
-    assert_eq!(world.state.event_state(group, topic, Offset::ZERO), EventState::Dead);
+    assert!(world.is_dead(group, topic, Offset::ZERO));
     // The confirmation is lost with the link.
     world.break_link(NODE);
-    redrive(&mut world);
+    world.redrive(group, 1);
     world.link(NODE);
     handled(&mut world);
     let runs = world.delivered.iter().filter(|seen| (seen.0, seen.1) == (group, topic));
@@ -479,7 +473,7 @@ fn seek_moves_the_group_position() {
     world.publish_keyed(topic, &["k"; 6]);
     world.run(|_| false);
     let seek = |world: &mut World, to: u64| {
-        world.command(Command::Seek { group, topic, to: Offset::new(to) });
+        world.seek(group, topic, Offset::new(to));
     };
     let began = |world: &mut World| -> Vec<u64> {
         let began = std::mem::take(&mut world.started).into_iter();
@@ -520,7 +514,6 @@ fn seek_moves_the_group_position() {
 #[test]
 fn failures_before_a_seek_do_not_count_after_it() {
     let (mut world, group, topic, holder) = one_event_at_one_of_two();
-    let event_state = |world: &World| world.state.event_state(group, topic, Offset::ZERO);
     let worker = WorkerId::new(0);
     world.dead_letter_percent = 100;
     world.work_at(holder, group, worker);
@@ -528,14 +521,14 @@ fn failures_before_a_seek_do_not_count_after_it() {
     world.take_report_at(holder, group, worker);
     while world.transfer_to_leader(holder) {}
     world.apply_proposals(1);
-    assert_eq!(event_state(&world), EventState::Dead);
+    assert!(world.is_dead(group, topic, Offset::ZERO));
     world.break_link(holder);
     world.dead_letter_percent = 0;
     world.may_repeat = true;
-    world.command(Command::Seek { group, topic, to: Offset::ZERO });
+    world.seek(group, topic, Offset::ZERO);
     world.heal();
     world.run(|_| false);
-    assert_eq!(event_state(&world), EventState::Acked);
+    assert!(world.is_acked(group, topic, Offset::ZERO));
     world.finish();
 }
 

@@ -98,15 +98,12 @@ fn seek_back(world: &mut World, group: GroupId, topic: TopicId) {
     let floor = view.subscriptions.iter().find(is_it).unwrap().floor;
     let to = Offset::new(world.rng.below(floor.get() + 1));
     world.may_repeat = true;
-    world.command(Command::Seek { group, topic, to });
+    world.seek(group, topic, to);
 }
 
 fn redrive(world: &mut World) {
     let group = world.groups[world.rng.below(2) as usize];
-    let dead_letters =
-        world.state.dead_letters(group).map(|dead_letter| (dead_letter.topic, dead_letter.offset));
-    let dead_letters: Vec<_> = dead_letters.take(3).collect();
-    world.command(Command::Redrive { group, dead_letters });
+    world.redrive(group, 3);
 }
 
 /// An operator retries events before their back-off has ended.

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tidings::api::{DeadLetterInfo, EventInfo, GroupInfo, NodeInfo, StatusInfo, TopicInfo};
+use tidings::api::{
+    DeadLetterInfo, DeadLetterList, EventInfo, GroupInfo, NodeInfo, StatusInfo, TopicInfo,
+};
 use tidings_client::Connection;
 use tidings_types::name::{GroupOwner, service_of};
 use tidings_verify::history::HistoryEvent;
@@ -37,12 +39,6 @@ pub(super) struct Inspector {
 pub(super) struct Page {
     pub(super) events: Vec<EventInfo>,
     pub(super) next: u64,
-}
-
-#[derive(Deserialize)]
-struct DeadLetterList {
-    dead_letters: Vec<DeadLetterInfo>,
-    more: u64,
 }
 
 impl Inspector {
@@ -185,8 +181,8 @@ impl Inspector {
         loop {
             let after = listed.last().map(|it| format!("?after={}@{}", it.topic, it.event.offset));
             let path = format!("/v1/groups/{group}/dead{}", after.unwrap_or_default());
-            let DeadLetterList { dead_letters, more } = self.get(&path).await?;
-            let is_last = more == 0 || dead_letters.is_empty();
+            let DeadLetterList { dead_letters, next, .. } = self.get(&path).await?;
+            let is_last = next.is_none() || dead_letters.is_empty();
             listed.extend(dead_letters);
             if is_last {
                 return Ok(listed);

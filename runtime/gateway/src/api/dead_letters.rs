@@ -1,10 +1,14 @@
 //! `/v1/dead` and `/v1/groups/{group}/dead`: list, edit, redrive and discard dead letters.
 
+use std::num::NonZeroU32;
+
 use axum::extract::{Request, State};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::value::RawValue;
-use tidings_admin::{DeadLetterFilter, DeadLetterSelection};
-use tidings_api::{DeadLetterInfo, DiscardInfo, RedriveInfo};
+use tidings_admin::{
+    BulkAction, BulkCursor, BulkStep, DeadLetterFilter, DeadLetterPage, DeadLetterSelection,
+};
+use tidings_api::{DeadLetterInfo, DeadLetterList, DiscardInfo, RedriveInfo};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
@@ -79,9 +83,8 @@ async fn list_page(api: &Api, name: Option<GroupName>, query: DeadLetterQuery) -
         until_ms: until.map(|until| until.past_ms(api.handle().wall_ms())),
     };
     let n_max = limit.unwrap_or(DEAD_LETTERS_MAX).clamp(1, DEAD_LETTERS_MAX);
-    let (dead_letters, more) =
-        api.admin().find_dead_letters(name.as_ref(), filter, after, n_max).await?;
-    ok(&bounded(&dead_letters, more))
+    let list = bounded(api.admin().find_dead_letters(name.as_ref(), filter, after, n_max).await?);
+    ok(&DeadLetterList { next: list.next.filter(|_| name.is_some()), ..list })
 }
 
 fn parse_after(text: &str) -> Result<(TopicName, EventPosition), Problem> {
@@ -90,15 +93,9 @@ fn parse_after(text: &str) -> Result<(TopicName, EventPosition), Problem> {
     Ok((topic(name.to_owned())?, position(at)?))
 }
 
-/// One page of dead letters, and the number of matching dead letters that are not on it.
-#[derive(Serialize)]
-struct DeadLetterList<'a> {
-    dead_letters: &'a [DeadLetterInfo],
-    more: usize,
-}
-
-/// Cuts the list to the size of one response. It always keeps the first dead letter.
-fn bounded(dead_letters: &[DeadLetterInfo], more: usize) -> DeadLetterList<'_> {
+/// Cuts the page to the size of one response. It always keeps the first dead letter.
+fn bounded(page: DeadLetterPage) -> DeadLetterList {
+    let DeadLetterPage { mut dead_letters, n_more, has_uncounted, mut next } = page;
     let mut bytes = Vec::new();
     let fits = |dead_letter: &&DeadLetterInfo| {
         let has_room = bytes.len() < PAGE_BYTES_MAX;
@@ -106,8 +103,12 @@ fn bounded(dead_letters: &[DeadLetterInfo], more: usize) -> DeadLetterList<'_> {
         has_room
     };
     let n_shown = dead_letters.iter().take_while(fits).count();
-    let (dead_letters, rest) = dead_letters.split_at(n_shown);
-    DeadLetterList { dead_letters, more: more + rest.len() }
+    let n_cut = dead_letters.split_off(n_shown).len();
+    if 0 < n_cut {
+        next = dead_letters.last().map(|last| (last.topic.clone(), last.event.position()));
+    }
+    let next = next.map(|(topic, position)| format!("{topic}@{position}"));
+    DeadLetterList { dead_letters, more: n_more + n_cut, has_uncounted, next }
 }
 
 /// `GET /v1/groups/{group}/dead/{topic}/{offset}`.
@@ -187,6 +188,10 @@ struct SelectionRequest {
     conditions: Option<DeadLetterConditions>,
     #[serde(default, deserialize_with = "null_as_default")]
     dry_run: bool,
+    /// The `cursor` of the previous response.
+    cursor: Option<String>,
+    /// The most dead letters for this request.
+    limit: Option<NonZeroU32>,
 }
 
 /// Delivers dead letters to their group again.
@@ -195,12 +200,9 @@ pub(crate) async fn redrive(
     PathParams(name): PathParams<String>,
     request: Request,
 ) -> ApiResult {
-    let (name, selection, dry_run) = read_selection(&api, name, request).await?;
-    let redriven = match dry_run {
-        true => api.admin().count_dead_letters(&name, selection).await?,
-        false => api.admin().redrive(&name, selection).await?,
-    };
-    ok(&RedriveInfo { redriven, dry_run })
+    let (step, dry_run) = run_step(&api, BulkAction::Redrive, name, request).await?;
+    let cursor = step.next.as_ref().map(BulkCursor::to_string);
+    ok(&RedriveInfo { redriven: step.n_done, dry_run, cursor })
 }
 
 /// Deletes dead letters permanently.
@@ -209,32 +211,39 @@ pub(crate) async fn discard(
     PathParams(name): PathParams<String>,
     request: Request,
 ) -> ApiResult {
-    let (name, selection, dry_run) = read_selection(&api, name, request).await?;
-    let discarded = match dry_run {
-        true => api.admin().count_dead_letters(&name, selection).await?,
-        false => api.admin().discard(&name, selection).await?,
-    };
-    ok(&DiscardInfo { discarded, dry_run })
+    let (step, dry_run) = run_step(&api, BulkAction::Discard, name, request).await?;
+    let cursor = step.next.as_ref().map(BulkCursor::to_string);
+    ok(&DiscardInfo { discarded: step.n_done, dry_run, cursor })
+}
+
+/// Does one step of a redrive or discard, and says whether it was a dry run.
+async fn run_step(
+    api: &Api,
+    action: BulkAction,
+    name: String,
+    request: Request,
+) -> Result<(BulkStep, bool), Problem> {
+    let name = group(name)?;
+    let request: SelectionRequest = api.read_json(request).await?;
+    let cursor = request.cursor.as_deref().map(parse_cursor).transpose()?;
+    let n_max = request.limit.map_or(u32::MAX, NonZeroU32::get);
+    let now_ms = cursor.map_or_else(|| api.handle().wall_ms(), |cursor| cursor.began_ms);
+    let (selection, dry_run) = parse_selection(request, |time| time.past_ms(now_ms))?;
+    let action = if dry_run { BulkAction::Count } else { action };
+    Ok((api.admin().bulk_step(action, &name, selection, cursor, n_max).await?, dry_run))
+}
+
+fn parse_cursor(text: &str) -> Result<BulkCursor, Problem> {
+    let detail = "`cursor` must be the `cursor` of the previous response";
+    BulkCursor::parse(text).ok_or_else(|| Problem::new(error_codes::WRONG_SHAPE, detail))
 }
 
 /// The selection of a redrive or discard: by event, by condition, or all.
-async fn read_selection(
-    api: &Api,
-    name: String,
-    request: Request,
-) -> Result<(GroupName, DeadLetterSelection, bool), Problem> {
-    let name = group(name)?;
-    let selection_request = api.read_json(request).await?;
-    let (selection, dry_run) =
-        parse_selection(selection_request, |time| time.past_ms(api.handle().wall_ms()))?;
-    Ok((name, selection, dry_run))
-}
-
 fn parse_selection(
     request: SelectionRequest,
     at_ms: impl Fn(TimeSpec) -> u64,
 ) -> Result<(DeadLetterSelection, bool), Problem> {
-    let SelectionRequest { events, all, conditions, dry_run } = request;
+    let SelectionRequest { events, all, conditions, dry_run, .. } = request;
     let selection = match (events.is_empty(), all, conditions) {
         (true, true, None) => DeadLetterSelection::All,
         (false, false, None) => DeadLetterSelection::These(event_positions(events)),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, PoisonEvent};
-use tidings_types::layout::records::Records;
+use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
     ID_BYTES_MAX,
@@ -15,7 +15,7 @@ use tidings_types::limits::{
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
 
-use super::{apply_dead_letter, apply_reaction, check_records, keyed_state, purge, scheduled};
+use super::{apply_dead_letter, apply_reaction, dead_letters, keyed_state, purge, scheduled};
 use crate::group::{Group, group_mut};
 use crate::state::StateMachine;
 use crate::subscription::Subscription;
@@ -58,21 +58,25 @@ pub(super) fn apply(
             report_crash(state, &events, effects);
             Ok(CommandReply::Done)
         }
-        Command::Redrive { group, dead_letters } => {
-            redrive(state, group, &dead_letters, effects).map(CommandReply::Redriven)
+        Command::Redrive { group, read_at, dead_letters } => {
+            dead_letters::redrive(state, (group, read_at), dead_letters, effects)
         }
         Command::RetryNow { group, events } => {
             retry_now(state, group, &events, effects).map(CommandReply::Retried)
         }
-        Command::DiscardDeadLetters { group, dead_letters } => {
-            discard(state, group, &dead_letters, effects).map(CommandReply::Discarded)
+        Command::DiscardDeadLetters { group, read_at, dead_letters } => {
+            dead_letters::discard(state, (group, read_at), &dead_letters, effects)
         }
-        Command::EditDeadLetter { group, topic, offset, records } => {
-            let event_ref = (topic, offset);
-            edit(state, group, event_ref, records.into()).map(|()| CommandReply::Done)
+        Command::EditDeadLetter { group, read_at, n_bytes_before, edited } => {
+            dead_letters::edit(state, (group, read_at), (n_bytes_before, &edited), effects)
         }
-        Command::Seek { group, topic, to } => {
-            seek(state, group, (topic, to), effects).map(|()| CommandReply::Done)
+        Command::SetDeadLetterQuota { group, n_bytes } => {
+            group_mut(&mut state.groups, group)?.dead_letters.bytes_max = n_bytes;
+            effects.push(Effect::Discarded { group });
+            Ok(CommandReply::Done)
+        }
+        Command::Seek { group, topic, to, dead_letters } => {
+            seek(state, group, (topic, to), dead_letters, effects).map(|()| CommandReply::Done)
         }
         Command::SetPaused { group, is_paused } => {
             group_mut(&mut state.groups, group)?.is_paused = is_paused;
@@ -108,9 +112,7 @@ pub(super) fn apply(
             let section = last_sections(at, body, &[records]).pop().expect("one for each section");
             keyed_state::fire_timers(state, (group, index_keys), section, effects)
         }
-        Command::ResetState { group, positions } => {
-            keyed_state::reset_state(state, group, &positions, effects)
-        }
+        Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
         Command::SetRetention { topic, retention } => {
             if !state.topics.set_retention(topic, retention) {
                 return Err(Refused::NoSuchTopic { topic });
@@ -198,6 +200,10 @@ fn create_group(
         }
         if start == GroupStart::Replay && !is_new {
             found.seek((topic, floor), &state.topics, &mut state.quota)?;
+            // The proposer has not counted the dead letters, so only all of them can be deleted.
+            let (all, rows) = ((topic, Offset::ZERO), &mut found.dead_letters);
+            let totals = rows.stored_of(topic);
+            effects.extend(dead_letters::forget_from((group, rows), all, totals, state.applied));
             is_replayed = true;
         }
         found.subscriptions.entry(topic).or_insert_with(|| {
@@ -355,23 +361,6 @@ fn report_crash(state: &mut StateMachine, events: &[PoisonEvent], effects: &mut 
     }
 }
 
-fn redrive(
-    state: &mut StateMachine,
-    group: GroupId,
-    dead_letters: &[(TopicId, Offset)],
-    effects: &mut Vec<Effect>,
-) -> Result<u32, Refused> {
-    let found = group_mut(&mut state.groups, group)?;
-    let mut n_redriven = 0;
-    for &(topic, offset) in dead_letters {
-        if let Some(dead_letter) = found.dead_letters.redrive(topic, offset) {
-            effects.push(Effect::Redriven { group, dead_letter });
-            n_redriven += 1;
-        }
-    }
-    Ok(n_redriven)
-}
-
 fn retry_now(
     state: &mut StateMachine,
     group: GroupId,
@@ -389,45 +378,19 @@ fn retry_now(
     Ok(n_retried)
 }
 
-fn discard(
-    state: &mut StateMachine,
-    group: GroupId,
-    dead_letters: &[(TopicId, Offset)],
-    effects: &mut Vec<Effect>,
-) -> Result<u32, Refused> {
-    let StateMachine { groups, quota, .. } = state;
-    let found = group_mut(groups, group)?;
-    let mut n_discarded = 0;
-    for &(topic, offset) in dead_letters {
-        n_discarded += u32::from(found.dead_letters.discard(topic, offset, quota));
-    }
-    if n_discarded > 0 {
-        effects.push(Effect::Discarded { group });
-    }
-    Ok(n_discarded)
-}
-
-fn edit(
-    state: &mut StateMachine,
-    group: GroupId,
-    event_ref: (TopicId, Offset),
-    records: Bytes,
-) -> Result<(), Refused> {
-    let parsed = Records::parse(records.clone()).map_err(|_| Refused::Malformed)?;
-    check_records(&parsed)?;
-    let StateMachine { groups, quota, .. } = state;
-    group_mut(groups, group)?.dead_letters.edit(event_ref, records, quota)
-}
-
 fn seek(
     state: &mut StateMachine,
     group: GroupId,
     event_ref: (TopicId, Offset),
+    count: DeadLetterCount,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    let StateMachine { groups, topics, quota, .. } = state;
+    let StateMachine { groups, topics, quota, applied, .. } = state;
     let found = group_mut(groups, group)?;
+    let totals = found.dead_letters.check_count(event_ref, count)?;
     found.seek(event_ref, topics, quota)?;
+    let rows = (group, &mut found.dead_letters);
+    effects.extend(dead_letters::forget_from(rows, event_ref, totals, *applied));
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
     Ok(())
 }

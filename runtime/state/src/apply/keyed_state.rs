@@ -18,6 +18,7 @@ use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
+use super::dead_letters::forget_from;
 use super::{accept_records, check_emitted, emit_records};
 use crate::group::group_mut;
 use crate::state::StateMachine;
@@ -130,26 +131,29 @@ pub(super) fn fire_timers(
     Ok(CommandReply::Done)
 }
 
-/// Deletes the state of a group, and moves the group on these topics.
+/// Lets a group build its state again from the retained events.
 ///
 /// # Errors
-/// If the group is not stateful, or one of the seeks is impossible.
+/// If the group is not stateful.
 pub(super) fn reset_state(
     state: &mut StateMachine,
     group: GroupId,
-    positions: &[(TopicId, Offset)],
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let StateMachine { groups, topics, quota, .. } = state;
+    let StateMachine { groups, topics, quota, applied, .. } = state;
     let found = group_mut(groups, group)?;
-    found.state.ok_or(Refused::NotStateful)?;
-    for &position in positions {
-        found.check_seek(position, topics)?;
+    let timer_topic = found.timer_topic(topics).ok_or(Refused::NotStateful)?;
+    for topic in found.subscriptions.keys().copied().collect::<Vec<_>>() {
+        let retained = topics.get(topic).expect("a topic that is read cannot be removed");
+        // The redriven events go with the first seek.
+        found.seek((topic, retained.start), topics, quota).expect("the offset exists");
+        if topic == timer_topic {
+            found.seek((topic, retained.end), topics, quota).expect("the offset exists");
+        }
+        let (all, rows) = ((topic, Offset::ZERO), &mut found.dead_letters);
+        let totals = rows.stored_of(topic);
+        effects.extend(forget_from((group, rows), all, totals, *applied));
     }
-    for &position in positions {
-        found.seek(position, topics, quota).expect("just checked");
-    }
-    found.fence();
     found.state = Some(StateTotals::default());
     delete_state(group, effects);
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));

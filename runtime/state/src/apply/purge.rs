@@ -6,6 +6,7 @@ use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::Retention;
+use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use super::keyed_state::delete_state;
 use crate::group::{Group, group_mut};
@@ -69,6 +70,8 @@ pub(super) fn remove_group(
     for found in groups.values() {
         assert!(found.is_sound(topics, quota), "the other groups need no more quota than before");
     }
+    let table = Table::DeadLetters(group);
+    effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
     effects.push(Effect::GroupRemoved { group });
     if let Some(topic) = timer_topic {
         delete_state(group, effects);
@@ -90,7 +93,8 @@ pub(super) fn unsubscribe(
     if found.timer_topic(&state.topics) == Some(topic) {
         return Err(Refused::Stateful);
     }
-    if 0 < found.dead_letters.n_from(topic, Offset::ZERO) {
+    let n_redriven = found.dead_letters.n_redriven_from(topic, Offset::ZERO);
+    if 0 < found.dead_letters.stored_of(topic).n_rows || 0 < n_redriven {
         return Err(Refused::HasDeadLetters);
     }
     // The seek releases the quota of the subscription's failures.

@@ -129,7 +129,8 @@ impl Publisher {
         let group = S::GROUP;
         let failed = |source| StateError::Read { group, source };
         let name = GroupName::new(group).map_err(|_| failed(ReadStateError::NotStateful))?;
-        let event = after.and_then(|it| Some((it.topic.to_owned().try_into().ok()?, it.offset)));
+        let event =
+            after.as_ref().and_then(|it| Some((it.topic.to_owned().try_into().ok()?, it.offset)));
         let found = self.handle.read_key(name, key.clone(), event).await.map_err(failed)?;
         if let Some((Published { topic, offset, .. }, message)) = after.zip(found.dead_letter) {
             return Err(StateError::DeadLetter { group, topic, offset, message });

@@ -1,12 +1,14 @@
-//! Dead letters on a whole node: edit, redrive, find and discard.
+//! Dead letters on a whole node: edit, redrive, find, discard, seek, and the quota.
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
 use tidings_admin::error::{EditError, FindError};
-use tidings_admin::{DeadLetterFilter, DeadLetterSelection};
+use tidings_admin::{BulkAction, DeadLetterFilter, DeadLetterPage, DeadLetterSelection, SeekTo};
 use tidings_types::event::BadEvent;
-use tidings_types::limits::EVENT_BYTES_MAX;
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::Command;
+use tidings_types::limits::{EVENT_BYTES_MAX, GROUP_REDRIVEN_EVENTS_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
@@ -110,7 +112,7 @@ async fn dead_letters_are_found_by_filters() {
     let mut found = Vec::new();
     loop {
         let page = node.admin().find_dead_letters(Some(&group), far.clone(), behind, 2).await;
-        let (dead_letters, n_more) = page.unwrap();
+        let DeadLetterPage { dead_letters, n_more, .. } = page.unwrap();
         assert_eq!(n_more, 5 - found.len() - dead_letters.len());
         found.extend(dead_letters.iter().map(|dead_letter| dead_letter.event.offset));
         let Some(last) = dead_letters.last().filter(|_| n_more > 0) else { break };
@@ -137,4 +139,107 @@ async fn dead_letters_are_found_by_filters() {
         remaining.len() == 5
             && remaining.iter().all(|dead_letter| dead_letter.message == "too large")
     );
+}
+
+/// A node whose first events are dead letters, each of its own key.
+async fn with_dead_letters(n_events: usize) -> (TestNode, Journal, GroupName) {
+    let journal = Journal::default();
+    let for_workers = journal.clone();
+    let node = TestNode::start(move || Strict { journal: for_workers.clone() }).await;
+    let events: Vec<_> = (0..n_events).map(|n| dose(&format!("who-{n}"), 150)).collect();
+    node.publisher().publish_all(&events).await.unwrap();
+    node.wait_until_settled("strict").await;
+    (node, journal, GroupName::new("strict").unwrap())
+}
+
+/// A redrive of more than the window must wait for room, and must take each dead letter once, although
+/// each fails again and new dead letters arrive. Pages must cross the chunks in which rows are read.
+#[tokio::test(start_paused = true)]
+async fn redrive_of_more_than_the_window_takes_each_dead_letter_once() {
+    const N_DEAD: usize = GROUP_REDRIVEN_EVENTS_MAX + 100;
+    let (node, journal, group) = with_dead_letters(N_DEAD).await;
+    let (admin, doses) = (node.admin(), TopicName::new("doses").unwrap());
+    for (behind, first) in [(None, 0), (Some((doses, Offset::new(49).into())), 50)] {
+        let page =
+            admin.find_dead_letters(Some(&group), Default::default(), behind, 10).await.unwrap();
+        assert_eq!(page.dead_letters[0].event.offset, first as u64);
+        assert_eq!((page.n_more, page.has_uncounted), (N_DEAD - first - 10, false));
+    }
+
+    let step = async |cursor| {
+        let all = DeadLetterSelection::All;
+        admin.bulk_step(BulkAction::Redrive, &group, all, cursor, u32::MAX).await.unwrap()
+    };
+    admin.pause(&group).await.unwrap();
+    let first = step(None).await;
+    assert_eq!(first.n_done as usize, GROUP_REDRIVEN_EVENTS_MAX);
+    let waited = step(first.next).await;
+    assert_eq!((waited.n_done, waited.next), (0, first.next));
+
+    admin.resume(&group).await.unwrap();
+    node.publish(dose("late", 150)).await;
+    node.wait_until_settled("strict").await;
+    let last = step(first.next).await;
+    assert_eq!((last.n_done, last.next), (100, None));
+    node.wait_until_settled("strict").await;
+    assert_eq!(step(first.next).await.n_done, 0, "a step can be repeated");
+    assert_eq!(
+        (journal.all().len(), node.dead_letters().await.len()),
+        (2 * N_DEAD + 1, N_DEAD + 1)
+    );
+}
+
+/// Operators who act on the same dead letters at the same time must share them.
+#[tokio::test(start_paused = true)]
+async fn each_dead_letter_goes_to_one_of_several_operators() {
+    let (node, _, group) = with_dead_letters(20).await;
+    let (admin, all) = (node.admin(), || DeadLetterSelection::All);
+    admin.pause(&group).await.unwrap();
+    let some = |action, n_max| admin.bulk_step(action, &group, all(), None, n_max);
+    let steps = tokio::join!(
+        some(BulkAction::Redrive, 3),
+        some(BulkAction::Discard, 5),
+        some(BulkAction::Redrive, 7),
+    );
+    assert_eq!([steps.0, steps.1, steps.2].map(|step| step.unwrap().n_done), [3, 5, 7]);
+    let info = admin.group(&group).await.unwrap();
+    assert_eq!((info.redriven, info.dead_letters, node.dead_letters().await.len()), (10, 5, 5));
+}
+
+/// A seek must delete the dead letters from its offset on, and free exactly their quota.
+#[tokio::test(start_paused = true)]
+async fn seek_deletes_later_dead_letters() {
+    let (node, _, group) = with_dead_letters(8).await;
+    let (admin, doses) = (node.admin(), TopicName::new("doses").unwrap());
+    let bytes_before = admin.pause(&group).await.unwrap().dead_letter_bytes;
+    let seek = admin.seek(&group, &doses, SeekTo::Offset(Offset::new(2)), false).await.unwrap();
+    assert_eq!((seek.discards_dead_letters, node.dead_letters().await.len()), (6, 2));
+    let info = admin.resume(&group).await.unwrap();
+    assert_eq!((info.dead_letters, info.dead_letter_bytes), (2, bytes_before / 4));
+    node.wait_until_settled("strict").await;
+    assert_eq!(admin.group(&group).await.unwrap().dead_letter_bytes, bytes_before);
+}
+
+/// At the quota, only the key of a failing event may wait, the status must say so, and a discard must end it.
+#[tokio::test(start_paused = true)]
+async fn full_quota_blocks_only_failing_keys_and_shows_in_the_status() {
+    let (node, journal, group) = with_dead_letters(2).await;
+    let admin = node.admin();
+    let n_bytes = admin.group(&group).await.unwrap().dead_letter_bytes;
+    node.handle()
+        .run(Command::SetDeadLetterQuota { group: GroupId::new(1), n_bytes })
+        .await
+        .unwrap();
+    for (who, number) in [("ann", 150), ("ann", 1), ("bob", 2)] {
+        node.publish(dose(who, number)).await;
+    }
+    tokio::time::sleep(60.secs()).await;
+    assert_eq!((journal.attempts("ann", 1).len(), journal.attempts("bob", 2).len()), (0, 1));
+    let problems = admin.status().await.unwrap().problems;
+    let full = problems.iter().find(|problem| problem.kind == "dead_letters_full").unwrap();
+    assert!(full.detail.contains("with 2 dead letters. 1 key waits"), "{full:?}");
+
+    assert_eq!(admin.discard(&group, DeadLetterSelection::All).await, Ok(2));
+    node.wait_until_settled("strict").await;
+    assert_eq!((journal.attempts("ann", 1).len(), node.dead_letters().await.len()), (1, 1));
 }

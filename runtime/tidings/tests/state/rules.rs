@@ -8,7 +8,6 @@ use tidings_state::StateTotals;
 use tidings_types::effect::Refused;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
 use tokio::time::sleep;
 
 use crate::{Accounts, Counted, Step, Told, accounts, edit, group, lines, note, told, totals};
@@ -125,13 +124,9 @@ async fn reset_replays_into_an_empty_state() {
     node.publish(told("ann", [Step::Sleep(10.secs()), note("b")])).await;
     sleep(1.secs()).await;
     edit(&node, "bob", Some((1, "[]"))).await;
-    let reset = node.handle().read_state(|state| {
-        let topic = state.topic_id(&TopicName::new(Told::TOPIC).ok()?)?;
-        Some(Command::ResetState {
-            group: state.group(&group())?.id,
-            positions: vec![(topic, Offset::ZERO)],
-        })
-    });
+    let reset = node
+        .handle()
+        .read_state(|state| Some(Command::ResetState { group: state.group(&group())?.id }));
     node.handle().run(reset.await.unwrap().unwrap()).await.unwrap();
     node.wait_until_settled("accounts").await;
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["a", "b"]));

@@ -6,8 +6,8 @@ use crate::credential::Forbidden;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX,
-    DEAD_LETTER_SHARED_BYTES, GROUP_DEAD_LETTERS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX,
-    GROUPS_MAX, INSTANCES_MAX, PERMISSIONS_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    DEAD_LETTER_BYTES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX,
+    PERMISSIONS_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -28,11 +28,7 @@ pub enum OutcomeRefused {
     #[error("event does not exist in any subscription of the group")]
     NoSuchEvent,
     /// The quota for dead letters is used up. Nothing is dropped, so the event blocks its key.
-    #[error(
-        "dead-letter limit reached: {GROUP_DEAD_LETTERS_MAX} events per group or \
-         {DEAD_LETTER_SHARED_BYTES} bytes over all groups and the group's reserve; redrive or \
-         discard some"
-    )]
+    #[error("the group has used up its quota for dead letters; redrive or discard some")]
     DeadLettersFull,
 }
 
@@ -84,10 +80,7 @@ pub enum Refused {
     #[error("only the payload of a dead letter can be edited")]
     NotOnlyPayload,
     /// The quota has no room for the edited payload beside the original payload.
-    #[error(
-        "dead-letter limit reached: {DEAD_LETTER_SHARED_BYTES} bytes over all groups and the \
-         group's reserve; redrive or discard some"
-    )]
+    #[error("the group has used up its quota for dead letters; redrive or discard some")]
     DeadLettersFull,
     /// A seek must go to an existing event or to the end of the topic.
     #[error("offset {to} is out of range: {topic} has offsets {start} to {end}")]
@@ -164,6 +157,14 @@ pub enum Refused {
          its timer topic; choose another name, or remove the group with `tidings group rm --delete-state`"
     )]
     Stateful,
+    /// The proposer has to read the dead letters again.
+    #[error("the dead letters of the group keep changing; try again")]
+    DeadLettersChanged,
+    #[error(
+        "the edited event and its original would take {n_bytes} bytes together, which exceeds \
+         {DEAD_LETTER_BYTES_MAX}; publish the corrected event and discard the dead letter"
+    )]
+    DeadLetterTooLarge { n_bytes: u64 },
 }
 
 impl From<Forbidden> for Refused {
@@ -181,6 +182,7 @@ impl Refused {
             | Self::ScheduleFull
             | Self::TooManyInstances
             | Self::DeadLettersFull
+            | Self::DeadLettersChanged
             | Self::Outcome(OutcomeRefused::DeadLettersFull) => RetryClass::SameRequest,
             Self::NoSuchTopic { .. }
             | Self::NoSuchGroup { .. }
@@ -205,6 +207,7 @@ impl Refused {
             | Self::Forbidden(_)
             | Self::HistoryPurged { .. }
             | Self::NotOnlyPayload
+            | Self::DeadLetterTooLarge { .. }
             | Self::GroupInUse { .. }
             | Self::HasDeadLetters
             | Self::NotStateful

@@ -5,6 +5,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::Malformed;
+pub use super::dead_letter::DeadReason;
+use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
 use super::scheduled::ScheduledRef;
 use crate::codec;
 use crate::credential::{Credential, Permissions, Verifier};
@@ -47,11 +49,14 @@ pub enum Command {
         /// An older incarnation changes nothing.
         incarnation: Incarnation,
     },
-    /// Delivers dead letters again, ahead of queued events with the same key.
+    /// Delivers dead letters again, ahead of queued events with the same key. It takes the first dead
+    /// letters, as far as the window of redriven events has room.
     Redrive {
         group: GroupId,
-        /// Unknown dead letters are ignored.
-        dead_letters: Vec<(TopicId, Offset)>,
+        /// The entry after which the proposer has read the rows. The command is refused if a later entry
+        /// has removed or replaced any dead letter of the group.
+        read_at: LogIndex,
+        dead_letters: Vec<DeadLetterRow>,
     },
     /// Every replica writes a checkpoint at this entry.
     Checkpoint,
@@ -83,17 +88,21 @@ pub enum Command {
     /// Deletes dead letters and their payloads permanently.
     DiscardDeadLetters {
         group: GroupId,
-        /// Unknown dead letters are ignored.
-        dead_letters: Vec<(TopicId, Offset)>,
+        /// As in [`Command::Redrive`].
+        read_at: LogIndex,
+        /// Each with the bytes of the quota that it holds.
+        dead_letters: Vec<(DeadLetterKey, u64)>,
     },
     /// Replaces the payload of a dead letter for its next redrive. The original payload is kept
     /// until the dead letter is settled or discarded.
     EditDeadLetter {
         group: GroupId,
-        topic: TopicId,
-        offset: Offset,
-        /// The edited event: a records section with only this event and its old key.
-        records: Vec<u8>,
+        /// As in [`Command::Redrive`].
+        read_at: LogIndex,
+        /// The bytes of the quota that the dead letter has held so far.
+        n_bytes_before: u64,
+        /// The result of [`DeadLetterRow::edited`].
+        edited: DeadLetterRow,
     },
     /// Pauses or resumes delivery to a group. Events in flight are not affected.
     SetPaused { group: GroupId, is_paused: bool },
@@ -105,6 +114,9 @@ pub enum Command {
         topic: TopicId,
         /// The next event to deliver.
         to: Offset,
+        /// The dead letters of the topic from `to` on. The command is refused if they may have changed
+        /// since they were counted. A seek to the end of the topic needs no count.
+        dead_letters: DeadLetterCount,
     },
     /// Settles an event for one group and stores it as a dead letter, in one step.
     AddDeadLetter {
@@ -172,9 +184,9 @@ pub enum Command {
         /// end of the command.
         records: Vec<u8>,
     },
-    /// Deletes all state and timers of a stateful group, and does a [`Command::Seek`] to each position, in one
-    /// step.
-    ResetState { group: GroupId, positions: Vec<(TopicId, Offset)> },
+    /// Deletes the state, the timers and the dead letters of a stateful group, and moves the group to the earliest
+    /// retained event of each topic, in one step. Timers that have fired are skipped.
+    ResetState { group: GroupId },
     /// Takes events that are due or cancelled out of the store, and appends the due events to their topics.
     RemoveScheduled {
         /// The store had the events after this entry. The command is refused if scheduled events were
@@ -185,6 +197,8 @@ pub enum Command {
         /// of the command.
         released: Vec<Vec<u8>>,
     },
+    /// Replaces the quota of a group for its dead letters. A lower quota deletes no dead letter.
+    SetDeadLetterQuota { group: GroupId, n_bytes: u64 },
 }
 
 /// A change to one credential. The order is persisted.
@@ -241,40 +255,11 @@ pub enum GroupStart {
     Earliest,
     /// After the newest event.
     Now,
-    /// The earliest retained event, also on topics that the group subscribes to already.
+    /// The earliest retained event, also on topics that the group subscribes to already. Like a new
+    /// subscription, the group then has no dead letters of these topics.
     Replay,
     /// The first event that the topic has ever had. A new subscription is refused if that was deleted.
     Beginning,
-}
-
-/// Why an event became a dead letter. The order is persisted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DeadReason {
-    /// The handler returned a fatal error.
-    Fatal,
-    AttemptsExhausted,
-    /// The type is known, but its version or content cannot be decoded.
-    Undecodable,
-    /// An operator gave the event up.
-    Operator,
-    /// The process crashed each time that the event was handled.
-    ProcessCrashed,
-    /// The handler kept asking to wait, beyond its limit.
-    WaitedTooLong,
-}
-
-impl DeadReason {
-    /// The name in the API and in logs.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Fatal => "fatal",
-            Self::AttemptsExhausted => "attempts_exhausted",
-            Self::Undecodable => "undecodable",
-            Self::Operator => "operator",
-            Self::ProcessCrashed => "process_crashed",
-            Self::WaitedTooLong => "waited_too_long",
-        }
-    }
 }
 
 /// An event that a group stopped retrying, with everything an operator needs to decide about it.
@@ -335,20 +320,31 @@ mod tests {
         let purge = Command::Purge { index: LogIndex::new(9) };
         assert_eq!(purge.clone().encode(), b"\0\0\0\0\x06\0\0\0\x09\0\0\0\0\0\0\0");
         assert_eq!(Command::parse(&purge.clone().encode()), Ok(purge));
-        let discard =
-            Command::DiscardDeadLetters { group: GroupId::new(2), dead_letters: Vec::new() };
-        assert_eq!(discard.encode(), b"\0\0\0\0\x09\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0");
-        let (group, topic) = (GroupId::new(2), TopicId::new(3));
-        let edit =
-            Command::EditDeadLetter { group, topic, offset: Offset::new(4), records: vec![5] };
-        let golden =
-            b"\0\0\0\0\x0A\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x05";
+        let (group, topic, read_at) = (GroupId::new(2), TopicId::new(3), LogIndex::new(4));
+        let discard = Command::DiscardDeadLetters { group, read_at, dead_letters: Vec::new() };
+        let golden = b"\0\0\0\0\x09\0\0\0\x02\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+        assert_eq!(discard.encode(), golden);
+        let edited = DeadLetterRow {
+            topic,
+            offset: Offset::new(4),
+            reason: DeadReason::Fatal,
+            message: String::new(),
+            attempts: 1,
+            dead_at_ms: 7,
+            added_at: read_at,
+            records: vec![5].into(),
+            original: None,
+        };
+        let golden = b"\0\0\0\0\x0A\0\0\0\x02\0\0\0\x04\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0";
+        let golden = [&golden[..], &edited.encode()].concat();
+        let edit = Command::EditDeadLetter { group, read_at, n_bytes_before: 6, edited };
         assert_eq!(edit.encode(), golden);
         let pause = Command::SetPaused { group, is_paused: true };
         assert_eq!(pause.encode(), b"\0\0\0\0\x0B\0\0\0\x02\0\0\0\x01");
-        let seek = Command::Seek { group, topic, to: Offset::new(4) };
+        let dead_letters = DeadLetterCount::default();
+        let seek = Command::Seek { group, topic, to: Offset::new(4), dead_letters };
         let golden = b"\0\0\0\0\x0C\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
-        assert_eq!(seek.encode(), golden);
+        assert_eq!(seek.encode(), [&golden[..], &[0; 24]].concat());
     }
 
     proptest! {

@@ -8,6 +8,7 @@ use proptest::strategy::Union;
 
 use super::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use super::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart, PoisonEvent};
+use super::dead_letter::{DeadLetterCount, DeadLetterRow, DeadLetterTotals};
 use super::entry::{EntryBuilder, EntryData, SectionKind};
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use super::headers;
@@ -155,10 +156,7 @@ fn purges() -> impl Strategy<Value = Command> {
         group().prop_map(|group| Command::RemoveGroup { group }),
         topic().prop_map(|topic| Command::RemoveTopic { topic }),
         (group(), topic()).prop_map(|(group, topic)| Command::Unsubscribe { group, topic }),
-        (group(), topic(), any::<u64>()).prop_map(|(group, topic, to)| Command::ResetState {
-            group,
-            positions: vec![(topic, Offset::new(to))]
-        }),
+        group().prop_map(|group| Command::ResetState { group }),
     ]
 }
 
@@ -201,10 +199,55 @@ fn publishing() -> impl Strategy<Value = Command> {
     ]
 }
 
+/// Commands that change the dead letters in the store.
+fn dead_letter_changes() -> impl Strategy<Value = Command> {
+    let index = || any::<u64>().prop_map(LogIndex::new);
+    let row = || {
+        let rest = (any::<u64>(), index(), prop::option::of(content()));
+        (dead_letter(), rest).prop_map(|(dead_letter, (dead_at_ms, added_at, original))| {
+            let DeadLetter { topic, offset, reason, message, attempts, records, .. } = dead_letter;
+            let (records, original) = (records.into(), original.map(Bytes::from));
+            DeadLetterRow {
+                topic,
+                offset,
+                reason,
+                message,
+                attempts,
+                dead_at_ms,
+                added_at,
+                records,
+                original,
+            }
+        })
+    };
+    let keys = prop::collection::vec(row().prop_map(|row| (row.key(), row.n_bytes())), 0..3);
+    let count = (index(), any::<(u64, u64)>()).prop_map(|(read_at, (n_rows, n_bytes))| {
+        DeadLetterCount { read_at, totals: DeadLetterTotals { n_rows, n_bytes } }
+    });
+    prop_oneof![
+        (group(), index(), prop::collection::vec(row(), 0..3)).prop_map(
+            |(group, read_at, dead_letters)| Command::Redrive { group, read_at, dead_letters }
+        ),
+        (group(), index(), keys).prop_map(|(group, read_at, dead_letters)| {
+            Command::DiscardDeadLetters { group, read_at, dead_letters }
+        }),
+        (group(), index(), any::<u64>(), row()).prop_map(
+            |(group, read_at, n_bytes_before, edited)| {
+                Command::EditDeadLetter { group, read_at, n_bytes_before, edited }
+            }
+        ),
+        (group(), topic(), offset(), count).prop_map(|(group, topic, to, dead_letters)| {
+            Command::Seek { group, topic, to, dead_letters }
+        }),
+        (group(), any::<u64>())
+            .prop_map(|(group, n_bytes)| Command::SetDeadLetterQuota { group, n_bytes }),
+    ]
+}
+
 /// All commands. A new variant that is missing here fails to compile in [`kind_of`].
 fn command() -> impl Strategy<Value = Command> {
     let member = || (group(), any::<u32>(), any::<u64>());
-    let dead_letters = || prop::collection::vec((topic(), offset()), 0..9);
+    let events = prop::collection::vec((topic(), offset()), 0..9);
     Union::new([
         declarations().boxed(),
         member()
@@ -232,30 +275,10 @@ fn command() -> impl Strategy<Value = Command> {
                 is_forced,
             })
             .boxed(),
-        (group(), dead_letters())
-            .prop_map(|(group, dead_letters)| Command::Redrive { group, dead_letters })
-            .boxed(),
-        (group(), dead_letters())
-            .prop_map(|(group, events)| Command::RetryNow { group, events })
-            .boxed(),
-        (group(), dead_letters())
-            .prop_map(|(group, dead_letters)| Command::DiscardDeadLetters { group, dead_letters })
-            .boxed(),
-        (group(), any::<(u32, u64)>())
-            .prop_map(|(group, (topic, to))| Command::Seek {
-                group,
-                topic: TopicId::new(topic),
-                to: Offset::new(to),
-            })
-            .boxed(),
+        dead_letter_changes().boxed(),
+        (group(), events).prop_map(|(group, events)| Command::RetryNow { group, events }).boxed(),
         (group(), any::<bool>())
             .prop_map(|(group, is_paused)| Command::SetPaused { group, is_paused })
-            .boxed(),
-        (group(), any::<(u32, u64, Vec<u8>)>())
-            .prop_map(|(group, (topic, offset, records))| {
-                let (topic, offset) = (TopicId::new(topic), Offset::new(offset));
-                Command::EditDeadLetter { group, topic, offset, records }
-            })
             .boxed(),
         prop::collection::vec(poison_event(), 0..9)
             .prop_map(|events| Command::ReportCrash { events })
@@ -320,6 +343,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::FireTimers { .. } => 27,
         Command::ResetState { .. } => 28,
         Command::RemoveScheduled { .. } => 29,
+        Command::SetDeadLetterQuota { .. } => 30,
     }
 }
 

@@ -3,12 +3,15 @@
 use bytes::Bytes;
 use tidings_core::Leader;
 use tidings_log::Block;
-use tidings_state::DeadLetterView;
+use tidings_replica::Replica;
+use tidings_state::GroupView;
 use tidings_store::StoreError;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::Records;
 use tidings_types::offset::Offset;
+use tidings_types::store::{KeyRange, Table};
 use tidings_verify::history::HistoryEvent;
 
 use crate::event_queue::SimEvent;
@@ -192,14 +195,18 @@ impl Simulation {
         let is_leader = self.node(at).leads();
         let (index, digest) = (state.applied().get(), state.digest());
         let mut seen = vec![HistoryEvent::Digest { node, index, digest }];
-        for group in state.groups() {
+        for group in state.groups().collect::<Vec<_>>() {
             let id = group.id.get();
             for subscription in &group.subscriptions {
                 let (topic, floor) = (subscription.topic.get(), subscription.floor.get());
                 seen.push(HistoryEvent::Floor { node, group: id, topic, floor });
             }
-            if is_leader {
-                seen.extend(state.dead_letters(group.id).map(|dead| dead_letter(id, dead)));
+            match dead_letters(replica, &group) {
+                Ok(rows) if is_leader => seen.extend(rows.iter().map(|row| dead_letter(id, row))),
+                Ok(_) => {}
+                Err(why) => {
+                    return self.fail(format!("n{node}, dead letters of {}: {why}", group.name));
+                }
             }
         }
         let agrees = self.agreement.state(self.id(at), index, digest);
@@ -245,8 +252,27 @@ impl Simulation {
     }
 }
 
+/// The dead letters of a group in the store, which must have the totals that the state machine knows.
+fn dead_letters(
+    replica: &Replica,
+    group: &GroupView,
+) -> Result<Vec<DeadLetterRow>, Box<dyn std::error::Error>> {
+    let table = Table::DeadLetters(group.id);
+    let page = replica.store().scan(table, &KeyRange::ALL, group.n_dead + 1, usize::MAX)?.value;
+    let rows = page.rows.iter().map(|(_, value)| DeadLetterRow::parse(value));
+    let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
+    let stored = (rows.len(), rows.iter().map(DeadLetterRow::n_bytes).sum::<u64>());
+    let counted = (group.n_dead, group.dead_letter_bytes);
+    if stored != counted {
+        return Err(
+            format!("the store has {stored:?} rows and bytes instead of {counted:?}").into()
+        );
+    }
+    Ok(rows)
+}
+
 /// A dead letter as the node lists it. An unreadable one gets event 0, which does not exist.
-fn dead_letter(group: u32, dead: &DeadLetterView) -> HistoryEvent {
+fn dead_letter(group: u32, dead: &DeadLetterRow) -> HistoryEvent {
     let records = Records::parse(dead.records.clone()).ok();
     let event = records.and_then(|records| records.events().next()?.ok());
     let content = event.map(|event| payload::decode(event.payload()));

@@ -58,12 +58,12 @@ impl DeadLetterFilterArgs {
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DeadLetterArgs {
     /// The events, each as TOPIC@OFFSET
-    pub(crate) events: Vec<EventRef>,
+    events: Vec<EventRef>,
     /// All dead letters of the group
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    pub(crate) filter: DeadLetterFilterArgs,
+    filter: DeadLetterFilterArgs,
 }
 
 impl DeadLetterArgs {
@@ -71,7 +71,7 @@ impl DeadLetterArgs {
     ///
     /// # Errors
     /// If nothing is selected, or arguments contradict each other.
-    pub(crate) fn body(&self, dry_run: bool) -> Result<String, CliError> {
+    pub(crate) fn body(&self, dry_run: bool) -> Result<Value, CliError> {
         let fit: Map<_, _> = self
             .filter
             .words()
@@ -89,7 +89,7 @@ impl DeadLetterArgs {
                 });
             }
         };
-        Ok(body.to_string())
+        Ok(body)
     }
 }
 
@@ -113,7 +113,7 @@ mod tests {
             filter: DeadLetterFilterArgs::default(),
         };
         let events = vec!["users@7".parse().unwrap()];
-        let body = |selection: &DeadLetterArgs| selection.body(true).ok();
+        let body = |selection: &DeadLetterArgs| selection.body(true).ok().map(|it| it.to_string());
         let all = DeadLetterArgs { all: true, ..none.clone() };
         assert_eq!(body(&all).unwrap(), r#"{"all":true,"dry_run":true}"#);
         let named = DeadLetterArgs { events: events.clone(), ..none.clone() };

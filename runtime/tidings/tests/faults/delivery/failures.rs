@@ -1,5 +1,8 @@
 //! Failing keys must hold up no other key, and an outage must not turn a backlog into dead letters.
 
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::Command;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -31,13 +34,16 @@ async fn a_waiting_key_with_a_long_queue_holds_up_no_other_key() {
 async fn a_full_quota_of_dead_letters_blocks_only_failing_keys() {
     let calls = Calls::default();
     let node = calls.service::<Plain>().start().await;
-    publish::<Job>(&node, keys("bad", 10_050, 0, Ending::Fatal)).await;
+    let quota = Command::SetDeadLetterQuota { group: GroupId::new(1), n_bytes: 700_000 };
+    node.handle().run(quota).await.expect("the group exists");
+    publish::<Job>(&node, keys("bad", 1_100, 0, Ending::Fatal)).await;
     sleep(10.secs()).await;
     publish::<Job>(&node, keys("good", 100, 0, Ending::Done)).await;
     let took = calls.until_done("good", 100).await;
     assert!(took < 200.millis(), "{took:?}");
     let group = node.admin().groups().await.expect("the node answers").remove(0);
-    assert_eq!((group.dead_letters, calls.of("bad").len()), (10_000, 10_050));
+    assert!((699_000..=700_000).contains(&group.dead_letter_bytes), "{group:?}");
+    assert_eq!((group.dead_letters + group.lag, calls.of("bad").len()), (1_100, 1_100));
 }
 
 /// Each event would use up its attempts before the next one arrives. Only the events before the circuit

@@ -1,0 +1,138 @@
+//! Applies the commands that remove or replace dead letters in the store.
+//!
+//! [`crate::dead_letters`] explains why each row leaves once.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow, DeadLetterTotals};
+use tidings_types::layout::records::Records;
+use tidings_types::limits::DEAD_LETTER_BYTES_MAX;
+use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::store::{StoreWrite, Table};
+
+use crate::dead_letters::DeadLetters;
+use crate::group::group_mut;
+use crate::state::StateMachine;
+
+/// Redrives the first rows, as far as the window of redriven events has room.
+pub(super) fn redrive(
+    state: &mut StateMachine,
+    (group, read_at): (GroupId, LogIndex),
+    mut rows: Vec<DeadLetterRow>,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let dead_letters = &mut group_mut(&mut state.groups, group)?.dead_letters;
+    dead_letters.check_read(read_at)?;
+    check_rows(dead_letters, rows.iter().map(|row| (row.topic, row.offset)))?;
+    rows.truncate(dead_letters.redrive_room(&state.quota).n_fitting(&rows));
+    let n_redriven = rows.len() as u32;
+    for row in rows {
+        dead_letters.remove(row.topic, DeadLetterTotals::one(row.n_bytes()), state.applied);
+        effects.push(delete(group, row.key()));
+        let dead_letter = dead_letters.redrive(row, &mut state.quota);
+        effects.push(Effect::Redriven { group, dead_letter });
+    }
+    Ok(CommandReply::Redriven(n_redriven))
+}
+
+/// Deletes rows, each with the quota that it holds.
+pub(super) fn discard(
+    state: &mut StateMachine,
+    (group, read_at): (GroupId, LogIndex),
+    rows: &[(DeadLetterKey, u64)],
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let dead_letters = &mut group_mut(&mut state.groups, group)?.dead_letters;
+    dead_letters.check_read(read_at)?;
+    check_rows(dead_letters, rows.iter().map(|(key, _)| (key.topic, key.offset)))?;
+    for &(key, n_bytes) in rows {
+        dead_letters.remove(key.topic, DeadLetterTotals::one(n_bytes), state.applied);
+        effects.push(delete(group, key));
+    }
+    effects.extend((!rows.is_empty()).then_some(Effect::Discarded { group }));
+    Ok(CommandReply::Discarded(rows.len() as u32))
+}
+
+/// Replaces a row that held `n_bytes_before` of the quota.
+pub(super) fn edit(
+    state: &mut StateMachine,
+    (group, read_at): (GroupId, LogIndex),
+    (n_bytes_before, row): (u64, &DeadLetterRow),
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let dead_letters = &mut group_mut(&mut state.groups, group)?.dead_letters;
+    dead_letters.check_read(read_at)?;
+    check_rows(dead_letters, [(row.topic, row.offset)].into_iter())?;
+    if !is_same_event(row.original.as_ref().unwrap_or(&row.records), &row.records) {
+        return Err(Refused::NotOnlyPayload);
+    }
+    // A larger row would fit into no command that redrives it.
+    if (DEAD_LETTER_BYTES_MAX as u64) < row.n_bytes() {
+        return Err(Refused::DeadLetterTooLarge { n_bytes: row.n_bytes() });
+    }
+    if !dead_letters.has_room(row.n_bytes().saturating_sub(n_bytes_before)) {
+        return Err(Refused::DeadLettersFull);
+    }
+    dead_letters.replace(n_bytes_before, row, state.applied);
+    effects.push(put(group, row));
+    Ok(CommandReply::Done)
+}
+
+/// The entry `index` deletes the rows of a topic from an offset on, which have these totals.
+pub(super) fn forget_from(
+    (group, dead_letters): (GroupId, &mut DeadLetters),
+    (topic, from): (TopicId, Offset),
+    totals: DeadLetterTotals,
+    index: LogIndex,
+) -> Option<Effect> {
+    (0 < totals.n_rows).then(|| {
+        dead_letters.remove(topic, totals, index);
+        let keys = DeadLetterKey::range_from(topic, from);
+        Effect::Write(StoreWrite::DeleteRange { table: Table::DeadLetters(group), keys })
+    })
+}
+
+pub(super) fn put(group: GroupId, row: &DeadLetterRow) -> Effect {
+    let (key, value) = (row.key().encode(), row.encode());
+    Effect::Write(StoreWrite::Put { table: Table::DeadLetters(group), key, value })
+}
+
+fn delete(group: GroupId, key: DeadLetterKey) -> Effect {
+    Effect::Write(StoreWrite::Delete { table: Table::DeadLetters(group), key: key.encode() })
+}
+
+/// Checks that these events can be different rows, as far as the state knows.
+fn check_rows(
+    dead_letters: &DeadLetters,
+    events: impl Iterator<Item = (TopicId, Offset)>,
+) -> Result<(), Refused> {
+    let mut seen = BTreeSet::new();
+    for (topic, offset) in events {
+        let can_be_row = 0 < dead_letters.stored_of(topic).n_rows
+            && !dead_letters.is_redriven(topic, offset)
+            && seen.insert((topic, offset));
+        if !can_be_row {
+            return Err(Refused::NoSuchDeadLetter { topic, offset });
+        }
+    }
+    Ok(())
+}
+
+/// Whether both sections contain one event each that differ only in the payload.
+fn is_same_event(before: &Bytes, after: &Bytes) -> bool {
+    let only = |bytes: &Bytes| {
+        let records = Records::parse(bytes.clone()).ok()?;
+        let mut events = records.events();
+        let event = events.next()?.ok()?;
+        events.next().is_none().then_some((records.topic, event))
+    };
+    let (Some((topic, before)), Some((other, after))) = (only(before), only(after)) else {
+        return false;
+    };
+    let (before, after) = (before.as_new(), after.as_new());
+    topic == other && NewEvent { payload: b"", ..before } == NewEvent { payload: b"", ..after }
+}
