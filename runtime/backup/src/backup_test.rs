@@ -14,6 +14,7 @@ use tidings_replica::{
     CommitMark, EntriesExport, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions,
     StateExport, StepTime,
 };
+use tidings_store::WriteBatch;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::command::Command;
@@ -44,6 +45,9 @@ struct Node {
     writer: Writer,
     /// How many of the next requests for events come just after retention has deleted all events.
     n_purges: u32,
+    /// Runs after each page of rows is read, with the number of the page.
+    after_page: fn(&mut Self, u32),
+    n_pages: u32,
 }
 
 impl Node {
@@ -59,8 +63,15 @@ impl Node {
             (RecoveredLog { log, checkpoint, hard_state, purged, replay }, Vec::new());
         let replica =
             Replica::open(ReplicaOptions::new(NODE, 1), recovered, NOW, &mut out).unwrap();
-        let mut node =
-            Self { disk: disk.clone(), cluster: identity.cluster, replica, writer, n_purges: 0 };
+        let mut node = Self {
+            disk: disk.clone(),
+            cluster: identity.cluster,
+            replica,
+            writer,
+            n_purges: 0,
+            after_page: |_, _| {},
+            n_pages: 0,
+        };
         node.drive(out);
         Ok(node)
     }
@@ -110,13 +121,26 @@ impl Node {
         });
     }
 
+    /// Schedules events, which are rows of the store.
+    fn schedule(&mut self, prefix: &str, n_events: u32) {
+        for n in 0..n_events {
+            self.command(Command::Schedule {
+                records: section(&format!("{prefix}{n}"), true).to_vec(),
+            });
+        }
+    }
+
+    fn all_rows(&self) -> WriteBatch {
+        self.replica.store().export(Bytes::new(), usize::MAX).unwrap().rows
+    }
+
     fn purge(&mut self) {
         self.command(Command::Checkpoint);
         self.command(Command::Purge { index: self.replica.state().applied() });
     }
 
-    /// The offsets and ids of all retained events, the scheduled events first.
-    fn content(&self) -> Vec<(TopicId, u64, String)> {
+    /// The offsets and ids of all retained events, and all rows.
+    fn content(&self) -> (Vec<(TopicId, u64, String)>, WriteBatch) {
         let (reader, mut content) = (self.replica.reader(), Vec::new());
         for (topic, events) in self.replica.state().retained() {
             for offset in (events.start.get()..events.end.get()).map(Offset::new) {
@@ -124,7 +148,7 @@ impl Node {
                 content.push((topic, offset.get(), event.id().to_owned()));
             }
         }
-        content
+        (content, self.all_rows())
     }
 
     fn backup(
@@ -148,7 +172,10 @@ impl Source for Node {
     }
 
     fn rows(&mut self, _: ClusterId, start: &[u8]) -> Result<Bytes, BackupError> {
-        Ok(self.replica.store().export(Bytes::copy_from_slice(start), 1_000)?.encode().into())
+        let page = self.replica.store().export(Bytes::copy_from_slice(start), 1_000)?;
+        self.n_pages += 1;
+        (self.after_page)(self, self.n_pages);
+        Ok(page.encode().into())
     }
 
     fn entries(
@@ -310,7 +337,7 @@ fn no_node_starts_from_an_incomplete_restore() {
 fn every_damaged_or_missing_file_is_refused_by_name() {
     let (mut node, intact) = (Node::with_events(), MemoryDisk::new());
     node.backup(&intact, KEEP_ONE).unwrap();
-    for dir in ["", "states", "events"] {
+    for dir in ["", "states", "rows", "events"] {
         for name in intact.list(dir).unwrap() {
             let path = format!("{dir}/{name}").trim_start_matches('/').to_owned();
             let damages: [fn(&MemoryDisk, &str); 3] = [
@@ -340,7 +367,7 @@ fn backup_takes_a_newer_state_if_retention_overtakes_it() {
     node.n_purges = 1;
     node.backup(&backups, KEEP_ONE).unwrap();
     assert_eq!(
-        (node.content().len(), restored(&backups, 1).unwrap().content()),
+        (node.content().0.len(), restored(&backups, 1).unwrap().content()),
         (3, node.content())
     );
     node.n_purges = 99;
@@ -377,4 +404,62 @@ fn recovery_keeps_uncommitted_entries_and_only_reads_the_survivor() {
         .unwrap()
         .recover(new_node(&MemoryDisk::new()), &mut |_, _| {});
     assert!(matches!(recovered, Err(BackupError::MissingEvents { .. })), "{recovered:?}");
+}
+
+/// Rows are added to pages that were copied before, and the log is purged behind the backup.
+#[test]
+fn rows_that_change_during_a_backup_are_restored_as_of_its_state() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    node.schedule("old", 20);
+    node.after_page = |node, number| match number {
+        ..6 => node.schedule(&format!("new{number}-"), 3),
+        8 => node.purge(),
+        _ => {}
+    };
+    node.backup(&backups, KEEP_ONE).unwrap();
+    assert!(8 < node.n_pages);
+    assert_eq!(restored(&backups, 1).unwrap().content(), node.content());
+
+    node.n_pages = 0;
+    node.publish("c", 1);
+    node.backup(&backups, KEEP_ONE).unwrap();
+    assert_eq!((node.n_pages, restored(&backups, 2).unwrap().content()), (0, node.content()));
+
+    node.schedule("last", 1);
+    node.after_page = |node, number| {
+        if number == 3 {
+            node.command(Command::RemoveTopic { topic: TOPIC });
+        }
+    };
+    node.backup(&backups, KEEP_ONE).unwrap();
+    assert_eq!(restored(&backups, 3).unwrap().all_rows(), WriteBatch::default());
+}
+
+#[test]
+fn backup_fails_if_a_purge_deletes_the_entries_that_have_changed_its_rows() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    node.schedule("old", 5);
+    node.after_page = |node, number| {
+        if number == 1 {
+            node.schedule("new", 1);
+            node.publish("filler", 80);
+            node.purge();
+        }
+    };
+    assert!(matches!(node.backup(&backups, KEEP_ONE), Err(BackupError::RowsTooSlow)));
+    node.backup(&backups, KEEP_ONE).unwrap();
+    assert_eq!(restored(&backups, 1).unwrap().content(), node.content());
+}
+
+#[test]
+fn recovery_has_the_flushed_rows_and_the_rows_of_the_log() {
+    let mut node = Node::with_events();
+    node.purge();
+    node.schedule("buffered", 2);
+    let (old, disk) = (node.disk.durable_copy(), MemoryDisk::new());
+    let survivor = Survivor::open(Arc::new(old.clone())).unwrap();
+    survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
+    assert_eq!((Node::open(&disk).unwrap().content(), old.n_changes()), (node.content(), 0));
+    old.lose("store/rows.redb");
+    assert!(Survivor::open(Arc::new(old)).is_err_and(|it| it.to_string().contains("rows.redb")));
 }

@@ -28,6 +28,15 @@ pub(crate) fn group_name(number: usize) -> GroupName {
     GroupName::new(format!("group-{number}")).expect("the name is valid")
 }
 
+/// In a quarter of the runs, nearly every write is flushed, and a full buffer often holds back entries.
+const fn flush_bytes(seed: u64) -> usize {
+    match seed % 4 {
+        0 => 512,
+        1 => 4 << 10,
+        _ => 32 << 10,
+    }
+}
+
 /// How often handlers end in each way, per thousand attempts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Handlers {
@@ -210,11 +219,7 @@ impl Plan {
             clock_rates: rng.pick(&[(1_000, 1_000), (990, 1_010)]).unwrap_or((1_000, 1_000)),
             segment_bytes: rng.pick(&sizes).unwrap_or(96 << 10),
             tail_bytes_max: rng.pick(&[8 << 10, 64 << 10, 64 << 20]).unwrap_or(64 << 20),
-            flush_bytes: match seed % 4 {
-                0 => 512,
-                1 => 4 << 10,
-                _ => 32 << 10,
-            },
+            flush_bytes: flush_bytes(seed),
             attempts_max: rng.between(2, 5) as u32,
             later_percent: 10,
             chosen_ids_percent: 15,

@@ -26,6 +26,7 @@ fn three_nodes_keep_all_invariants() {
     let stats = run_all(3, 2_025..2_050);
     assert!(stats.acked > 4_000 && stats.powercuts > 20 && stats.cuts > 10, "{stats:?}");
     assert!(stats.duplicates > 100, "{stats:?}");
+    assert!(stats.flushes > 100 && stats.row_fetches > 2 && stats.row_checks > 100, "{stats:?}");
 }
 
 /// As above, with five nodes.

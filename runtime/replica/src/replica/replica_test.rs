@@ -25,7 +25,7 @@ use tidings_types::seam::{Rng, SplitMix};
 
 use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
 use crate::membership::{MembershipChange, MembershipStep};
-use crate::open::RecoveredLog;
+use crate::open::{OpenError, RecoveredLog};
 use crate::options::ReplicaOptions;
 use crate::replica::Replica;
 use crate::snapshot_wire;
@@ -38,10 +38,14 @@ mod history_test;
 
 mod snapshot_test;
 
+mod store_test;
+
 const TOPIC: TopicId = TopicId::new(1);
 const SEGMENT_BYTES: u64 = 256 * 1024;
 /// Entries that are kept in memory.
 const TAIL_BYTES: usize = 64 * 1024;
+/// The limit of the write buffer of a store.
+const BUFFER_BYTES_MAX: usize = 16 * 1024;
 const MS: u64 = 1_000;
 
 /// The state of a running process. It is lost in a crash.
@@ -225,14 +229,8 @@ impl World {
         self.rng.below(100) < chance
     }
 
-    fn start(&mut self, idx: usize) {
-        let now = self.now();
-        let seed = self.seed;
-        let node = &mut self.nodes[idx];
-        if node.running.is_some() {
-            return;
-        }
-        node.start += 1;
+    fn open(&self, idx: usize, out: &mut Vec<Output>) -> Result<(Replica, Writer), OpenError> {
+        let (seed, node) = (self.seed, &self.nodes[idx]);
         let fresh = Identity {
             cluster: ClusterId::new([7; 16]),
             node: NodeId::new(node.id),
@@ -255,12 +253,24 @@ impl World {
             replay: opened.replay,
         };
         let options = ReplicaOptions::new(NodeId::new(node.id), seed ^ u64::from(node.start));
-        let mut out = Vec::new();
-        let replica = Replica::open(options, recovered, now, &mut out);
-        let replica = replica.unwrap_or_else(|error| panic!("seed {seed}: n{}: {error}", node.id));
+        let (flush_bytes, buffer_bytes_max) = (BUFFER_BYTES_MAX / 4, BUFFER_BYTES_MAX);
+        let options = ReplicaOptions { flush_bytes, buffer_bytes_max, ..options };
+        Ok((Replica::open(options, recovered, self.now(), out)?, opened.writer))
+    }
+
+    fn start(&mut self, idx: usize) {
+        if self.nodes[idx].running.is_some() {
+            return;
+        }
+        self.nodes[idx].start += 1;
+        let (seed, mut out) = (self.seed, Vec::new());
+        let opened = self.open(idx, &mut out);
+        let node = &mut self.nodes[idx];
+        let (replica, writer) =
+            opened.unwrap_or_else(|error| panic!("seed {seed}: n{}: {error}", node.id));
         node.running = Some(Running {
             replica,
-            writer: opened.writer,
+            writer,
             jobs: Vec::new(),
             tasks: Vec::new(),
             is_writing: false,
