@@ -1,12 +1,12 @@
 //! Tests of the limits of the state: nothing is dropped, and a refused section changes nothing.
 
 use bytes::Bytes;
-use tidings_types::effect::{CommandReply, Effect, OffsetRange, Refused};
+use tidings_types::effect::{CommandReply, OffsetRange, Refused};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::SectionKind;
-use tidings_types::layout::records::{FLAG_SCHEDULED, RECORDS_HEADER_BYTES, Records, only_event};
+use tidings_types::layout::records::{FLAG_SCHEDULED, only_event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,

@@ -88,7 +88,7 @@ fn an_id_is_remembered_for_the_window() {
     let mut state = with_two_topics();
     assert!(publish(&mut state, TOPIC, &[EVENT], Id));
     let end_ms = state.ts_ms() + millis(DUPLICATE_WINDOW);
-    let mut state = StateMachine::decode(&state.for_new_cluster().encode()).unwrap();
+    let mut state = StateMachine::decode(&state.for_new_cluster(&mut Vec::new()).encode()).unwrap();
     advance_to(&mut state, end_ms);
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
     advance_to(&mut state, end_ms + 1);
