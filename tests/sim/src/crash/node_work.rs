@@ -77,6 +77,16 @@ fn publish(node: &mut Node<'_>, number: u8) -> Result<(), Stop> {
     node.send(producer, section)
 }
 
+/// Schedules an event that never becomes due, so that the store has rows of several pages.
+fn schedule(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
+    let (mut builder, id) = (RecordsBuilder::with_capacity(0), format!("later-{step}"));
+    let (kind, time_ms, payload) = ("user.v1", u64::MAX - step, &[7; 1_500]);
+    builder.push(&NewEvent { id: &id, kind, key: b"", time_ms, headers: b"", payload });
+    builder.mark_scheduled();
+    let records = builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0)).to_vec();
+    node.command(Input::Command { command: Command::Schedule { records }, reply: () }).map(drop)
+}
+
 fn retry(after: Duration) -> DeliveryResult {
     let (class, message) = (FailureClass::Error, "no such address".to_owned());
     DeliveryResult::Retry { after, class, message }
@@ -106,6 +116,10 @@ pub(crate) fn step(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
         })?,
         3 => node
             .handle(GROUP, |event| if event == 0 { dead_letter() } else { DeliveryResult::Done })?,
+        4 => {
+            schedule(node, step)?;
+            publish(node, 1)?;
+        }
         5 => {
             node.handle(GROUP, |_| DeliveryResult::Done)?;
             let result = node.command(command(Command::Checkpoint))?;
