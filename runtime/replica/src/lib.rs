@@ -88,7 +88,7 @@ pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, S
 pub use membership::{MembershipChange, MembershipStep};
 pub use membership_plan::RemovalRefused;
 pub use new_cluster::{apply_whole_log, first_checkpoint};
-pub use open::{OpenError, RecoveredLog};
+pub use open::{OpenError, RecoveredLog, check_store};
 pub use options::{ReplicaOptions, TimeoutProfile};
 pub use replica::Replica;
 pub use state_export::{EntriesExport, StateExport};

@@ -1,6 +1,7 @@
-//! `tidings log`: reads the log of a stopped node without changing it.
+//! `tidings log`: reads the log and the store of a stopped node without changing it.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -10,6 +11,7 @@ use tidings_command::output::{count, count_noun, shell_quote, table};
 use tidings_config::error::ConfigError;
 use tidings_log::RealDisk;
 use tidings_log::check::{Diagnosis, LogReport, SegmentReport, check};
+use tidings_replica::check_store;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -64,7 +66,12 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
         help: "nothing was changed".to_owned(),
     };
     let disk = RealDisk::open_read_only(&dir).map_err(|error| refused(error.to_string()))?;
-    let report = check(&disk);
+    let mut report = check(&disk);
+    if matches!(report.diagnosis, Diagnosis::Sound | Diagnosis::Torn { .. })
+        && let Err(why) = check_rows(disk)
+    {
+        report.diagnosis = Diagnosis::Refused { why };
+    }
     let output = &context.output;
     output.one(&checked(dir.display().to_string(), &report), show)?;
     match report.diagnosis {
@@ -75,6 +82,12 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
         }
         Diagnosis::Refused { why } => Err(refused(why)),
     }
+}
+
+/// The error is the reason.
+fn check_rows(disk: RealDisk) -> Result<(), String> {
+    let stopped = tidings_log::open_read_only(Arc::new(disk)).map_err(|error| error.to_string())?;
+    check_store(&stopped).map_err(|error| error.to_string())
 }
 
 fn checked(data_dir: String, report: &LogReport) -> Checked {

@@ -6,6 +6,7 @@ use tidings_store::WriteBatch;
 
 use super::snapshot_test::purge;
 use super::*;
+use crate::open::check_store;
 
 fn world_with_topic(n_nodes: u32, voters: &[u32]) -> (World, usize) {
     let mut world = World::new(1, n_nodes, voters);
@@ -83,7 +84,10 @@ fn start_from_an_older_checkpoint_has_the_same_rows_and_start_without_the_file_i
     world.run_for(100 * MS);
     assert_eq!(rows(&world, 0), expected);
     world.crash(0);
+    let check = || check_store(&tidings_log::open_read_only(Arc::new(disk.clone())).unwrap());
+    check().unwrap();
     disk.lose(STORE_PATH);
+    assert!(matches!(check(), Err(OpenError::StoreBehind { .. })));
     assert!(matches!(world.open(0, &mut Vec::new()), Err(OpenError::StoreBehind { .. })));
 }
 
