@@ -47,9 +47,10 @@ impl Scheduler {
         self.cache.n_workers = n_workers;
     }
 
-    /// Whether the group may track no further event.
+    /// Whether the group may read no further event. Events that members have reported before they were read do
+    /// not count: they can start again only once the scan has reached them.
     pub(in crate::dispatcher) fn is_full(&self) -> bool {
-        self.budget.n_events <= self.events().len()
+        self.budget.n_events + self.n_unread <= self.events().len()
     }
 
     /// Whether the scan should add another event. While it `is_filling` a batch, it also adds events
