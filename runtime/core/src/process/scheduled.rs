@@ -43,7 +43,8 @@ impl<R> Process<R> {
         (token, id): (Token, String),
         out: &mut Vec<Output<R>>,
     ) {
-        if let Some(result) = self.scheduler.cancel(token, id) {
+        let commit = self.replica().map(|replica| replica.status().commit).unwrap_or_default();
+        if let Some(result) = self.scheduler.cancel((token, id), commit) {
             self.reply(now, token, result, out);
         }
     }

@@ -65,6 +65,9 @@ enum Phase {
 struct Cancellation {
     token: Token,
     id: String,
+    /// The last committed entry when it arrived. A follower may have applied that entry before the leader, and
+    /// so the caller may know of an event that the leader's store does not have yet.
+    commit: LogIndex,
     /// The events that are removed so far. An id can have more events than one command removes.
     n_events: u32,
 }
@@ -90,14 +93,18 @@ impl Scheduler {
     }
 
     /// Queues a request to cancel the events with this id, or returns its reply at once.
-    pub(crate) fn cancel(&mut self, token: Token, id: String) -> Option<CommandResult> {
+    pub(crate) fn cancel(
+        &mut self,
+        (token, id): (Token, String),
+        commit: LogIndex,
+    ) -> Option<CommandResult> {
         if ID_BYTES_MAX < id.len() {
             return Some(Ok(CommandReply::Discarded(0)));
         }
         if CANCELLATIONS_MAX <= self.cancellations.len() {
             return Some(Err(CommandFailure::NotProposed));
         }
-        self.cancellations.push_back(Cancellation { token, id, n_events: 0 });
+        self.cancellations.push_back(Cancellation { token, id, commit, n_events: 0 });
         None
     }
 
@@ -119,7 +126,8 @@ impl Scheduler {
         }
         let is_due = self.next_ms.is_some_and(|next_ms| next_ms <= wall_ms);
         let bytes_max = if is_due { release_bytes() } else { 0 };
-        if bytes_max == 0 && self.cancellations.is_empty() {
+        let n_ready = self.cancellations.partition_point(|it| it.commit <= state.applied());
+        if bytes_max == 0 && n_ready == 0 {
             return None;
         }
         let mut due = Earliest::new();
@@ -131,7 +139,8 @@ impl Scheduler {
         }
         let topics: Vec<_> = state.scheduled().keys().copied().collect();
         let n_ids = (LOOKUPS_MAX / topics.len().max(1)).clamp(1, CANCELLED_STEP_EVENTS);
-        let ids = self.cancellations.iter().take(n_ids).map(|it| it.id.clone()).collect();
+        let ids =
+            self.cancellations.iter().take(n_ids.min(n_ready)).map(|it| it.id.clone()).collect();
         self.phase = Phase::Reading(state.applied());
         Some(ScheduleRead { due, wall_ms, bytes_max, ids, topics })
     }

@@ -86,7 +86,8 @@ impl Leader {
     }
 
     fn cancel(&mut self, token: u64, id: &str) {
-        assert_eq!(self.scheduler.cancel(Token::new(token), id.to_owned()), None);
+        let request = (Token::new(token), id.to_owned());
+        assert_eq!(self.scheduler.cancel(request, self.state.applied()), None);
     }
 
     fn now(&self) -> Duration {
@@ -254,6 +255,17 @@ fn cancellation_counts_all_events_of_its_id() {
     leader.cancel(7, "e");
     assert_eq!(leader.run_at(0), [cancelled(7, n_events)]);
     leader.assert_empty();
+}
+
+/// With a slow disk, the leader applies an entry after its followers, where a caller can already see the event.
+#[test]
+fn cancellation_waits_for_the_entries_that_were_committed_before() {
+    let mut leader = Leader::new();
+    let commit = leader.state.applied().next();
+    assert_eq!(leader.scheduler.cancel((Token::new(7), "e".to_owned()), commit), None);
+    assert_eq!(leader.run_at(0), []);
+    leader.schedule(A, "e", 9);
+    assert_eq!(leader.run_at(0), [cancelled(7, 1)]);
 }
 
 /// The removal of a topic makes the read outdated. No event of the other topic and no cancellation may be lost.
