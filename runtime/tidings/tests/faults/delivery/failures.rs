@@ -41,6 +41,8 @@ async fn a_full_quota_of_dead_letters_blocks_only_failing_keys() {
     publish::<Job>(&node, keys("good", 100, 0, Ending::Done)).await;
     let took = calls.until_done("good", 100).await;
     assert!(took < 200.millis(), "{took:?}");
+    // The acks of the healthy events are committed meanwhile.
+    sleep(1.secs()).await;
     let group = node.admin().groups().await.expect("the node answers").remove(0);
     assert!((699_000..=700_000).contains(&group.dead_letter_bytes), "{group:?}");
     assert_eq!((group.dead_letters + group.lag, calls.of("bad").len()), (1_100, 1_100));
