@@ -12,10 +12,11 @@ use crate::launcher::node_lock;
 /// The file that makes a directory a data directory.
 pub(crate) const IDENTITY: &str = "IDENTITY";
 /// Everything that a node writes. The file that marks a data directory comes last.
-const PARTS: [&str; 13] = [
+const PARTS: [&str; 14] = [
     "log",
     "archive",
     "ckpt",
+    "store",
     "services",
     "outbox.jsonl",
     "running",
