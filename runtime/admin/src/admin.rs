@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use tidings_api::time_text;
 use tidings_node::control::Control;
+use tidings_node::error::{CallError, ReadError};
 use tidings_node::handle::NodeHandle;
 use tidings_node::reader::EventReader;
 use tidings_node::reports::{NodeReport, Reports};
+use tidings_store::Store;
 use tidings_types::id::NodeId;
 
 use crate::history::History;
@@ -91,6 +93,16 @@ impl Admin {
         &self.node
     }
 
+    /// Reads the store on a thread that may wait for the disk.
+    pub(crate) async fn read_store<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Store) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let store = self.node.store();
+        let task = self.node.core().spawn_blocking(move || read(&store));
+        task.await.map_err(|_| CallError::Stopped)?
+    }
+
     /// Formats a cluster time as wall time. Cluster time can lag behind after a downtime, so the
     /// result is now minus its age.
     pub(crate) fn time_text_of(&self, cluster_ms: u64) -> String {
@@ -118,4 +130,9 @@ pub(crate) fn first_and_count<T>(
     let first: Vec<T> = items.by_ref().take(max).collect();
     let n_all = first.len() + items.count();
     (first, n_all)
+}
+
+/// The error for a store, or a row in it, that cannot be read.
+pub(crate) fn unreadable(error: impl ToString) -> ReadError {
+    ReadError::Store { reason: error.to_string() }
 }

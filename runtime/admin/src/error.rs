@@ -7,6 +7,7 @@ use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_replica::RemovalRefused;
 use tidings_types::event::BadEvent;
 use tidings_types::id::NodeId;
+use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::retry::RetryClass;
 
 /// A group, topic, event or dead letter cannot be found.
@@ -86,6 +87,20 @@ pub enum SeekError {
          try again"
     )]
     HandlersRunning { group: String, waited_max: Duration },
+    /// The seek would apply events to the state a second time, and the operator has not allowed that.
+    #[error(
+        "group {group} keeps state per key, which {n_events} redelivered events would change a second time; \
+         allow that with --keep-state, or build the state anew with `tidings group seek {group} --reset-state`"
+    )]
+    AppliesTwice { group: String, n_events: u64 },
+    /// A timer fires once, so its event must not be skipped.
+    #[error(
+        "{topic} has the fired timers of group {group}, which a seek could lose; move its other topics"
+    )]
+    TimerTopic { group: String, topic: String },
+    /// Only a stateful group can be reset.
+    #[error("group {group} keeps no state per key; move it with --topic and --to")]
+    NotStateful { group: String },
     /// The group or topic does not exist, or a command failed.
     #[error(transparent)]
     Find(#[from] FindError),
@@ -97,6 +112,78 @@ impl SeekError {
         match self {
             Self::NoSuchOffset { .. } => RetryClass::AfterRefresh,
             Self::HandlersRunning { .. } => RetryClass::SameRequest,
+            Self::AppliesTwice { .. } | Self::TimerTopic { .. } | Self::NotStateful { .. } => {
+                RetryClass::Never
+            }
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
+/// The state of a key was not read or not changed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum StateError {
+    /// The group exists, and its service is not stateful.
+    #[error("group {group} keeps no state per key")]
+    NotStateful { group: String },
+    /// No event can have this key.
+    #[error("the key has {n_bytes} bytes; a key has 1 to {KEY_BYTES_MAX}")]
+    BadKey { n_bytes: usize },
+    /// The new state is too large.
+    #[error("the state has {n_bytes} bytes; the limit is {STATE_BYTES_MAX}")]
+    TooLarge { n_bytes: usize },
+    /// No service could decode the new state.
+    #[error("the state cannot be decoded: {reason}")]
+    BadJson { reason: String },
+    /// The event that the read has waited for is still open.
+    #[error(
+        "group {group} has not settled {event} within {waited_max:?}; `tidings event {event}` says why"
+    )]
+    NotSettled { group: String, event: String, waited_max: Duration },
+    /// The group, the event or the key does not exist, or a read or command failed.
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl StateError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::NotStateful { .. }
+            | Self::BadKey { .. }
+            | Self::TooLarge { .. }
+            | Self::BadJson { .. } => RetryClass::Never,
+            Self::NotSettled { .. } => RetryClass::SameRequest,
+            Self::Find(find) => find.retry(),
+        }
+    }
+}
+
+impl From<ReadError> for StateError {
+    fn from(error: ReadError) -> Self {
+        Self::Find(error.into())
+    }
+}
+
+/// A group was not removed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum RemoveError {
+    /// The group is stateful, and the operator has not allowed the deletion of its state.
+    #[error(
+        "group {group} keeps state per key (keys: {n_keys}, timers: {n_timers}); to delete it for good, add \
+         --delete-state"
+    )]
+    HasState { group: String, n_keys: u64, n_timers: u64 },
+    /// The group does not exist, a node runs it, or the command failed.
+    #[error(transparent)]
+    Find(#[from] FindError),
+}
+
+impl RemoveError {
+    /// Whether and how the caller may retry.
+    pub const fn retry(&self) -> RetryClass {
+        match self {
+            Self::HasState { .. } => RetryClass::Never,
             Self::Find(find) => find.retry(),
         }
     }
@@ -115,6 +202,9 @@ pub enum ForgetError {
         nodes.join(", ")
     )]
     StillHandled { group: String, kind: String, nodes: Vec<String> },
+    /// Without this type, keys would never expire.
+    #[error("{kind} deletes the expired keys of {group}, and every stateful service handles it")]
+    BuiltIn { group: String, kind: String },
     /// The group does not exist, or the command failed.
     #[error(transparent)]
     Find(#[from] FindError),
@@ -125,7 +215,7 @@ impl ForgetError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NoSuchType { .. } => RetryClass::AfterRefresh,
-            Self::StillHandled { .. } => RetryClass::Never,
+            Self::StillHandled { .. } | Self::BuiltIn { .. } => RetryClass::Never,
             Self::Find(find) => find.retry(),
         }
     }

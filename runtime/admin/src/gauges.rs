@@ -104,6 +104,11 @@ impl Admin {
         for (label, group) in &labelled {
             let lag: u64 = group.subscriptions.iter().map(|subscription| subscription.lag).sum();
             metrics.group_lag.get_or_create(label).set(gauge(lag));
+            if let Some(totals) = group.state {
+                metrics.state_keys.get_or_create(label).set(gauge(totals.n_keys));
+                metrics.state_bytes.get_or_create(label).set(gauge(totals.n_bytes));
+                metrics.state_timers.get_or_create(label).set(gauge(totals.n_timers));
+            }
             if bridges.contains_key(&group.name) && !group.subscriptions.is_empty() {
                 let label = bridge_label(&group.name);
                 metrics.bridge_lag.get_or_create(&label).set(gauge(lag));

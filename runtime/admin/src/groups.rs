@@ -7,23 +7,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_api::{
-    BacklogInfo, ForgetInfo, GroupInfo, HandlerMsInfo, SubscriptionInfo, WaitReason, printable,
-    time_text,
+    BacklogInfo, ForgetInfo, GroupInfo, HandlerMsInfo, KeyedStateInfo, SubscriptionInfo,
+    UnreadableStateInfo, WaitReason, printable, time_text,
 };
 use tidings_node::error::{CallError, CommandError};
-use tidings_state::{GroupView, StateMachine, SubscriptionView};
+use tidings_state::{GroupView, StateMachine, StateTotals, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::seam::millis;
+use tidings_types::timer::EXPIRY_TYPE;
 use tokio::time::sleep;
 use tracing::warn;
 
 use crate::admin::Admin;
 use crate::backlog::runnable;
-use crate::error::{FindError, ForgetError};
+use crate::error::{FindError, ForgetError, RemoveError};
 use crate::recorder::deliveries::{DeliverySummary, operator_pause};
+use crate::recorder::unreadable_states::UnreadableSummary;
 use crate::view::ClusterView;
 
 pub(crate) mod retrying;
@@ -33,6 +35,15 @@ pub(crate) mod seek;
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long before its events can be deleted a group is warned about.
 const WARN_BEFORE: Duration = Duration::from_secs(24 * 3_600);
+
+/// The options of [`Admin::remove_group`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupRemoval {
+    /// Allows the removal of a stateful group, with the state and the timers of all its keys.
+    pub delete_state: bool,
+    /// Only checks.
+    pub dry_run: bool,
+}
 
 impl Admin {
     /// All groups.
@@ -84,19 +95,24 @@ impl Admin {
     /// Removes a group with its positions and dead letters. Returns its last description.
     ///
     /// # Errors
-    /// If the group does not exist, a node runs it, or the command fails.
+    /// If the group does not exist, a node runs it, it is stateful and `delete_state` is not set, or the command
+    /// fails.
     pub async fn remove_group(
         &self,
         name: &GroupName,
-        dry_run: bool,
-    ) -> Result<GroupInfo, FindError> {
+        GroupRemoval { delete_state, dry_run }: GroupRemoval,
+    ) -> Result<GroupInfo, RemoveError> {
         let found = self.find_group(name).await?;
-        let (id, is_in_use) = (found.id, !found.members.is_empty());
-        let info = self.describe(found).await?;
+        let group = found.id;
+        if !found.members.is_empty() {
+            return Err(FindError::Command(Refused::GroupInUse { group }.into()).into());
+        }
+        if let Some(StateTotals { n_keys, n_timers, .. }) = found.state.filter(|_| !delete_state) {
+            return Err(RemoveError::HasState { group: name.to_string(), n_keys, n_timers });
+        }
+        let info = self.describe(found).await.map_err(FindError::from)?;
         if !dry_run {
-            self.node.run(Command::RemoveGroup { group: id }).await?;
-        } else if is_in_use {
-            return Err(CommandError::Refused(Refused::GroupInUse { group: id }).into());
+            self.node.run(Command::RemoveGroup { group }).await.map_err(FindError::from)?;
         }
         Ok(info)
     }
@@ -115,6 +131,7 @@ impl Admin {
     ) -> Result<SubscriptionInfo, FindError> {
         let (found, topic_id) = (self.find_group(name).await?, self.find_topic(topic).await?.1);
         let (group, is_in_use) = (found.id, !found.members.is_empty());
+        let is_timer_topic = found.state.is_some() && found.name.is_timer_topic(topic);
         let mut subscriptions = self.describe(found).await?.subscriptions.into_iter();
         let info = subscriptions.find(|it| it.topic == topic.as_str());
         let what = format!("subscription of {name} to {topic}");
@@ -123,6 +140,8 @@ impl Admin {
             self.node.run(Command::Unsubscribe { group, topic: topic_id }).await?;
         } else if is_in_use {
             return Err(CommandError::Refused(Refused::GroupInUse { group }).into());
+        } else if is_timer_topic {
+            return Err(CommandError::Refused(Refused::Stateful).into());
         }
         Ok(info)
     }
@@ -132,8 +151,8 @@ impl Admin {
     /// With `dry_run` it only counts the waiting events.
     ///
     /// # Errors
-    /// If the group does not exist or does not remember the type, a running node handles the type, or
-    /// the command fails.
+    /// If the group does not exist or does not remember the type, a running node handles the type, it is
+    /// the type of expiries, or the command fails.
     pub async fn forget_type(
         &self,
         name: &GroupName,
@@ -151,6 +170,9 @@ impl Admin {
                 known,
             });
         };
+        if kind == EXPIRY_TYPE {
+            return Err(ForgetError::BuiltIn { group: group.name, kind: kind.to_owned() });
+        }
         if !known.handled_by.is_empty() {
             let (kind, nodes) = (kind.to_owned(), known.handled_by.clone());
             return Err(ForgetError::StillHandled { group: group.name, kind, nodes });
@@ -214,10 +236,38 @@ impl Admin {
             infos.push(GroupInfo {
                 last_error: error,
                 oldest_unsettled_ms: millis(oldest),
+                keyed_state: self.keyed_state_info(group, view).await,
                 ..info
             });
         }
         Ok(infos)
+    }
+
+    async fn keyed_state_info(
+        &self,
+        group: &GroupView,
+        view: &ClusterView,
+    ) -> Option<KeyedStateInfo> {
+        let StateTotals { n_keys: keys, n_bytes: bytes, n_timers: timers } = group.state?;
+        // The leader sees no attempt of an event that an operator gives up.
+        let has_failed =
+            0 < group.n_redriven || group.subscriptions.iter().any(|it| 0 < it.n_failed);
+        let unreadable = match view.delivery(group.name.as_str()).unreadable {
+            Some(summary) if has_failed => Some(self.unreadable_info(summary).await),
+            _ => None,
+        };
+        Some(KeyedStateInfo { keys, bytes, timers, unreadable })
+    }
+
+    async fn unreadable_info(&self, summary: UnreadableSummary) -> UnreadableStateInfo {
+        let UnreadableSummary { n_events, topic, offset, error } = summary;
+        let event = self.reader.event_at(topic, offset).await.ok().flatten();
+        UnreadableStateInfo {
+            keys: n_events,
+            key: event.map(|event| String::from_utf8_lossy(event.key()).into_owned()),
+            event: format!("{}@{}", self.reader.topic_text(topic), offset.get()),
+            error,
+        }
     }
 
     fn group_info(&self, group: &GroupView, view: &ClusterView) -> GroupInfo {
@@ -350,10 +400,10 @@ impl Admin {
     }
 
     /// From when on a group no longer keeps its unsettled events, if it has some and no node runs
-    /// it.
+    /// it. A stateful group keeps them for ever.
     fn loses_events_at_ms(&self, group: &GroupView) -> Option<u64> {
         let has_events = group.subscriptions.iter().any(|subscription| 0 < subscription.lag);
-        let idle_since_ms = group.idle_since_ms.filter(|_| has_events)?;
+        let idle_since_ms = group.idle_since_ms.filter(|_| has_events && group.state.is_none())?;
         idle_since_ms.checked_add(millis(self.idle_group_retention))
     }
 }

@@ -17,6 +17,7 @@ mod dead_letters;
 mod events;
 mod gauges;
 mod groups;
+mod keyed_state;
 mod services;
 mod status;
 mod topics;
@@ -37,8 +38,10 @@ pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
 pub use dead_letters::list::DeadLetterPage;
 pub use dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};
 pub use events::search::{EventFilter, SearchPage};
+pub use groups::GroupRemoval;
 pub use groups::retrying::RetrySelection;
 pub use groups::seek::SeekTo;
+pub use keyed_state::StateQuery;
 pub use recorder::Recorder;
 
 #[cfg(test)]

@@ -84,7 +84,10 @@ pub(crate) struct Metrics {
     registry: Registry,
     pub(crate) group_lag: Family<GroupLabel, Gauge>,
     pub(crate) group_oldest_seconds: Family<GroupLabel, Gauge<f64, AtomicU64>>,
-    /// The labels that these two gauges may have.
+    pub(crate) state_keys: Family<GroupLabel, Gauge>,
+    pub(crate) state_bytes: Family<GroupLabel, Gauge>,
+    pub(crate) state_timers: Family<GroupLabel, Gauge>,
+    /// The labels that these gauges may have.
     groups: Mutex<HashSet<GroupLabel>>,
     pub(crate) backlogs: Arc<BacklogMetrics>,
     pub(crate) bridge_copied: Family<BridgeLabel, Counter>,
@@ -122,6 +125,11 @@ impl Metrics {
         r.register("group_lag_events", "Events not settled", self.group_lag.clone());
         let text = "Age of the oldest event that is not settled, by its publisher's clock";
         r.register("group_oldest_unsettled_seconds", text, self.group_oldest_seconds.clone());
+        r.register("group_state_keys", "Keys with a state or a timer", self.state_keys.clone());
+        let text = "Size of the keys, states and timers";
+        r.register("group_state_bytes", text, self.state_bytes.clone());
+        let text = "Timers that are set, including expiries";
+        r.register("group_state_timers", text, self.state_timers.clone());
         let text = "Events that the bridge has copied";
         r.register("bridge_events", text, self.bridge_copied.clone());
         let text = "Copied events that may have been copied before";
@@ -159,12 +167,15 @@ impl Metrics {
         text
     }
 
-    /// Removes the lag and age of all other groups. The groups of an instance end with it, and their last values
+    /// Removes the gauges of all other groups. The groups of an instance end with it, and their last values
     /// would keep an alert firing.
     pub(crate) fn keep_groups(&self, groups: HashSet<GroupLabel>) {
         let mut known = lock(&self.groups);
         for removed in mem::replace(&mut *known, groups).difference(&known) {
-            self.group_lag.remove(removed);
+            for family in [&self.group_lag, &self.state_keys, &self.state_bytes, &self.state_timers]
+            {
+                family.remove(removed);
+            }
             self.group_oldest_seconds.remove(removed);
         }
     }

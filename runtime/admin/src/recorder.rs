@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use crate::lock::lock;
 use crate::metrics::{AttemptMetrics, OutcomeLabel};
-use crate::recorder::deliveries::{Deliveries, Pause, PauseCause, operator_pause};
+use crate::recorder::deliveries::{Deliveries, GroupRecord, Pause, PauseCause, operator_pause};
 use crate::recorder::incidents::Incidents;
 use crate::recorder::recent_attempts::{AttemptRecord, RecentAttempts};
 use crate::recorder::recent_durations::RecentDurations;
@@ -26,6 +26,7 @@ pub(crate) mod incidents;
 pub(crate) mod recent_attempts;
 mod recent_durations;
 pub(crate) mod recent_rate;
+pub(crate) mod unreadable_states;
 
 /// The observer of a node. It exists before the node starts, so that it misses nothing, and is then
 /// given to [`Admin::start`](crate::admin::Admin::start).
@@ -74,7 +75,7 @@ impl Recorder {
         match *effect {
             // Delivery to the group restarts and reports its pauses again.
             Effect::SeekApplied(ref group) => {
-                lock(&self.deliveries).of(group.group).clear_dispatcher_pauses()
+                lock(&self.deliveries).of(group.group).clear_dispatcher_reports()
             }
             Effect::GroupRemoved { group } => lock(&self.deliveries).remove(group),
             Effect::Paused { group, is_paused: true } => {
@@ -117,7 +118,8 @@ impl Recorder {
     ) {
         let (at_ms, now) = (clock.wall_ms(), clock.now());
         let mut deliveries = lock(&self.deliveries);
-        let summary = &mut deliveries.of(group).attempts;
+        let GroupRecord { attempts: summary, unreadable, .. } = deliveries.of(group);
+        unreadable.record(outcomes, now);
         for outcome in outcomes {
             match outcome_text(&outcome.result) {
                 Some(("failed", _)) if asks_to_wait(&outcome.result) => {}
@@ -168,9 +170,12 @@ impl Recorder {
     }
 }
 
-/// A handler that asks for a later attempt is not failing.
+/// A handler that asks for a later attempt is not failing, and no handler has run for an unreadable state.
 const fn asks_to_wait(result: &DeliveryResult) -> bool {
-    matches!(result, DeliveryResult::Retry { class: FailureClass::RetryIn, .. })
+    matches!(
+        result,
+        DeliveryResult::Retry { class: FailureClass::RetryIn | FailureClass::UnreadableState, .. }
+    )
 }
 
 /// Label and error text of an outcome; `None` for an event that returns without an attempt.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::backlog::BacklogInfo;
+use crate::state::KeyedStateInfo;
 
 /// A consumer group: the durable identity of a service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -61,6 +62,8 @@ pub struct GroupInfo {
     /// The event types that a version of its service has handled. Their events wait while no running
     /// node handles or ignores them.
     pub types: Vec<EventTypeInfo>,
+    /// `None` unless the group is stateful.
+    pub keyed_state: Option<KeyedStateInfo>,
 }
 
 /// An event type that a group remembers.

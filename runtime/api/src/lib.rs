@@ -12,6 +12,7 @@ mod groups;
 mod instances;
 pub mod json;
 mod services;
+mod state;
 mod text;
 mod topics;
 
@@ -36,5 +37,9 @@ pub use groups::{
 };
 pub use instances::{InstanceInfo, InstanceServiceInfo, InstanceState};
 pub use services::{ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
+pub use state::{
+    KeyStateInfo, KeyStatePage, KeyedStateInfo, ResetInfo, ResetTopicInfo, StateEditInfo,
+    TimerInfo, TimerPage, UnreadableStateInfo,
+};
 pub use text::{printable, shell_quote, time_text};
 pub use topics::{RetentionInfo, TopicChangeInfo, TopicInfo};

@@ -33,6 +33,8 @@ mod event;
 
 mod group_forget;
 
+mod group_seek;
+
 mod group_text;
 
 mod group;
@@ -62,6 +64,8 @@ mod scheduled;
 mod serve;
 
 mod service;
+
+mod state;
 
 mod status;
 
@@ -139,6 +143,9 @@ pub(crate) enum Command {
     /// Dead letters: events a group could not handle
     #[command(subcommand, visible_alias = "dlq")]
     Dead(dead::Command),
+    /// State and timers of the keys of a stateful service: get, list, set, remove
+    #[command(subcommand)]
+    State(state::Command),
     /// Events that are published later: list, cancel
     #[command(subcommand)]
     Scheduled(scheduled::Command),
@@ -196,6 +203,7 @@ impl Command {
             Self::Credential(command) => wait_for(credential::run(context, command)),
             Self::Bridge(command) => wait_for(bridge::run(context, command)),
             Self::Dead(command) => wait_for(dead::run(context, command)),
+            Self::State(command) => wait_for(state::run(context, command)),
             Self::Scheduled(command) => wait_for(scheduled::run(context, command)),
             Self::Backup(args) => backup::run(context, args),
             Self::Restore(args) => restore::run(context, args),

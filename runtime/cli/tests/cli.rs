@@ -81,6 +81,7 @@ fn help_names_every_command() {
         "topic",
         "group",
         "dead",
+        "state",
         "status",
         "log",
         "config",

@@ -7,17 +7,16 @@
 
 #[expect(dead_code, reason = "the tests of the dashboard use the rest")]
 mod browser;
+mod cluster;
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tidings::prelude::*;
 
 use browser::{Browser, Look};
+use cluster::Cluster;
 
 /// Set for a node that runs the new version of the service.
 const IS_NEW: &str = "PARCELS_NEW_VERSION";
@@ -73,83 +72,6 @@ fn program() {
     }
 }
 
-/// The nodes of `tidings up`, which are killed on drop.
-struct Cluster {
-    dir: tempfile::TempDir,
-    urls: Vec<String>,
-}
-
-impl Cluster {
-    fn start() -> Self {
-        let mut cluster = Self { dir: tempfile::tempdir().unwrap(), urls: Vec::new() };
-        let program = std::env::current_exe().unwrap();
-        let program = [program.to_str().unwrap(), "--ignored", "--exact", "program"];
-        let up = ["up", "-n", "3", "--port", "0", "-o", "json", "--"];
-        let nodes: Vec<Value> =
-            serde_json::from_str(&cluster.run(&[&up[..], &program].concat())).unwrap();
-        cluster.urls = nodes.iter().map(|node| node["url"].as_str().unwrap().to_owned()).collect();
-        cluster
-    }
-
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tidings"));
-        // The environment of the machine must not influence a test.
-        let names = std::env::vars_os().map(|(name, _)| name);
-        for name in names.filter(|name| name.to_string_lossy().starts_with("TIDINGS_")) {
-            command.env_remove(name);
-        }
-        command.env("TIDINGS_REPLICA__TIMEOUTS", "relaxed").args(args).current_dir(self.dir.path());
-        command
-    }
-
-    /// All output of a command, whether it succeeds or not.
-    fn told(&self, args: &[&str]) -> String {
-        let output = self.command(args).output().unwrap();
-        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
-    }
-
-    fn run(&self, args: &[&str]) -> String {
-        let output = self.command(args).output().unwrap();
-        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    /// Repeats a command until it prints these words. The width of spaces does not matter.
-    fn until(&self, args: &[&str], words: &str) -> String {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
-            let told = self.told(args).split_whitespace().collect::<Vec<_>>().join(" ");
-            if told.contains(words) {
-                return told;
-            }
-            assert!(Instant::now() < deadline, "{args:?} never prints {words}: {told}");
-            std::thread::park_timeout(Duration::from_millis(100));
-        }
-    }
-
-    fn publish(&self, events: impl IntoIterator<Item = Value>) {
-        let lines: Vec<_> = events.into_iter().map(|event| event.to_string()).collect();
-        std::fs::write(self.dir.path().join("events.jsonl"), lines.join("\n")).unwrap();
-        self.run(&["publish", "parcels", "--file", "events.jsonl"]);
-    }
-
-    fn metrics(&self, url: &str) -> String {
-        let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.0\r\nhost: localhost\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        // A drain would wait for the handlers that never end.
-        self.told(&["kill", "n1", "n2", "n3"]);
-        self.told(&["down", "--wipe"]);
-    }
-}
-
 fn event(kind: &str, key: &str) -> Value {
     json!({ "type": kind, "key": key, "data": { "parcel": key } })
 }
@@ -186,7 +108,7 @@ fn deploy_and_roll_back(cluster: &Cluster) {
     cluster.run(&["kill", "n1"]);
     cluster.run(&["revive", "n1"]);
     cluster.until(&SHOW, "parcel.booked.v1 n1, n2, n3 - parcel.rerouted.v1 - -");
-    cluster.publish([REROUTED, REROUTED, BOOKED].map(|kind| event(kind, ODD_KEY)));
+    cluster.publish("parcels", [REROUTED, REROUTED, BOOKED].map(|kind| event(kind, ODD_KEY)));
     for url in &cluster.urls {
         let problem = "PROBLEM No running node of dispatch handles parcel.rerouted.v1";
         let status = cluster.until(&["status", "--server", url], problem);
@@ -197,8 +119,8 @@ fn deploy_and_roll_back(cluster: &Cluster) {
 }
 
 fn keys_and_tenants_are_named(cluster: &Cluster) {
-    cluster.publish([event(BOOKED, "later:1"), event(BOOKED, "later:1")]);
-    cluster.publish((0..50).map(|n| event(BOOKED, &format!("slow:{n}"))));
+    cluster.publish("parcels", [event(BOOKED, "later:1"), event(BOOKED, "later:1")]);
+    cluster.publish("parcels", (0..50).map(|n| event(BOOKED, &format!("slow:{n}"))));
     cluster.until(&["group", "retrying", "dispatch"], "parcels@3 1 (1 not counted)");
     let shown = cluster.until(&SHOW, "RUNNING slow 30 30 20");
     assert!(shown.contains(r"<b>odd\u{202e}:1 3 parcels@0 a node that handles"), "{shown}");
@@ -245,7 +167,8 @@ fn the_dashboard_names_them(browser: &mut Browser, url: &str) {
 
 /// One key keeps the events in order, and there are enough for five on one of the nodes.
 fn undecodable_events_are_a_problem(cluster: &Cluster) {
-    cluster.publish((0..15).map(|_| json!({ "type": BOOKED, "key": "old", "data": {} })));
+    cluster
+        .publish("parcels", (0..15).map(|_| json!({ "type": BOOKED, "key": "old", "data": {} })));
     let status = cluster.until(&["status"], "PROBLEM dispatch cannot decode parcel.booked.v1 on n");
     assert!(status.contains("missing field `parcel`"), "{status}");
 }

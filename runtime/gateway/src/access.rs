@@ -96,8 +96,8 @@ pub(crate) async fn authorize(
     }
     caller.check(node, Action::ReadDescription).await?;
     let detail = format!(
-        "credential {} may only publish, lease, report and show its groups; this request needs the \
-         token of an operator",
+        "credential {} may only publish, lease, report, and show its groups and the state of their keys; \
+         this request needs the token of an operator",
         secret.name()
     );
     Err(Problem::new(error_codes::FORBIDDEN, detail))
@@ -114,7 +114,10 @@ fn action_of(method: &Method, path: &str) -> Result<Option<Action>, Problem> {
         ("POST", &["", "v1", "leases", lease]) => {
             Action::Consume(lease.parse::<LeaseId>()?.group, Vec::new())
         }
-        ("GET", &["", "v1", "groups", name]) => Action::ShowGroup(group(name.to_owned())?),
+        // An instance with this credential can read single keys too, and cannot list them.
+        ("GET", &["", "v1", "groups", name] | &["", "v1", "groups", name, "state"]) => {
+            Action::ShowGroup(group(name.to_owned())?)
+        }
         ("GET", &["", "v1", "openapi.json"]) => Action::ReadDescription,
         _ => return Ok(None),
     }))

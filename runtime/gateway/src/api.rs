@@ -44,6 +44,8 @@ pub(crate) mod scheduled;
 
 pub(crate) mod services;
 
+pub(crate) mod state;
+
 pub(crate) mod topics;
 
 /// State of all handlers. Cheap to clone.

@@ -25,7 +25,7 @@ pub(crate) enum Action {
     Publish(TopicName),
     /// Leases the events of a group: of these topics, and of all topics that the group reads already.
     Consume(GroupName, Vec<TopicName>),
-    /// Reads the state of a group.
+    /// Reads a group, or the state of one of its keys.
     ShowGroup(GroupName),
     /// Reads the description of the API, which every valid credential allows.
     ReadDescription,

@@ -136,6 +136,8 @@ codes! {
          one topic with GET /v1/topics/TOPIC/events?text=ID";
     LEASE_ENDED = "T0312" 410 Never "lease has ended"
         "ask for a new lease; the events without an outcome are delivered again";
+    BAD_STATE = "T0313" 422 Never "invalid state"
+        "correct the state as the detail says; nothing was changed";
     OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
         "send the same request again, or to another node; `tidings status` says more";
 }

@@ -41,6 +41,10 @@ pub const READ_EVENTS_FIRST: usize = 16;
 pub const READ_BYTES_AIM: usize = MIB;
 /// Most dead letters in one list.
 pub const DEAD_LETTERS_MAX: usize = 1_000;
+/// Keys or timers on one page by default.
+pub const PAGE_KEYS_DEFAULT: usize = 100;
+/// Most keys or timers on one page.
+pub const PAGE_KEYS_MAX: usize = 1_000;
 
 /// Events that a client may ask for in one lease.
 pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=32;

@@ -6,7 +6,8 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tidings_admin::error::{
-    EditError, FindError, ForgetError, MembershipError, RestartError, SeekError,
+    EditError, FindError, ForgetError, MembershipError, RemoveError, RestartError, SeekError,
+    StateError,
 };
 use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError, ReadError};
@@ -208,9 +209,36 @@ impl From<&SeekError> for Problem {
         let code = match error {
             SeekError::NoSuchOffset { .. } => error_codes::NOT_FOUND,
             SeekError::HandlersRunning { .. } => error_codes::NOT_PROPOSED,
+            SeekError::AppliesTwice { .. }
+            | SeekError::TimerTopic { .. }
+            | SeekError::NotStateful { .. } => error_codes::COMMAND_REFUSED,
             SeekError::Find(find) => return find.into(),
         };
         Self::new(code, error.to_string())
+    }
+}
+
+impl From<&StateError> for Problem {
+    fn from(error: &StateError) -> Self {
+        let code = match error {
+            StateError::NotStateful { .. } => error_codes::COMMAND_REFUSED,
+            StateError::BadKey { .. } => error_codes::BAD_QUERY,
+            StateError::TooLarge { .. } | StateError::BadJson { .. } => error_codes::BAD_STATE,
+            StateError::NotSettled { .. } => error_codes::TOO_EARLY,
+            StateError::Find(find) => return find.into(),
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+impl From<&RemoveError> for Problem {
+    fn from(error: &RemoveError) -> Self {
+        match error {
+            RemoveError::HasState { .. } => {
+                Self::new(error_codes::COMMAND_REFUSED, error.to_string())
+            }
+            RemoveError::Find(find) => find.into(),
+        }
     }
 }
 
@@ -218,7 +246,9 @@ impl From<&ForgetError> for Problem {
     fn from(error: &ForgetError) -> Self {
         let code = match error {
             ForgetError::NoSuchType { .. } => error_codes::NOT_FOUND,
-            ForgetError::StillHandled { .. } => error_codes::COMMAND_REFUSED,
+            ForgetError::StillHandled { .. } | ForgetError::BuiltIn { .. } => {
+                error_codes::COMMAND_REFUSED
+            }
             ForgetError::Find(find) => return find.into(),
         };
         Self::new(code, error.to_string())
@@ -311,8 +341,10 @@ owned!(
     FindError,
     ForgetError,
     LeaseError,
+    RemoveError,
     RestartError,
     SeekError,
+    StateError,
     MembershipError,
     PublishError
 );

@@ -6,7 +6,7 @@ use axum::routing::{MethodRouter, delete, get, post, put};
 
 use crate::api::{
     Api, backup, bridges, cluster, credentials, dead_letters, events, groups, leases, openapi,
-    probes, publish, scheduled, services, topics,
+    probes, publish, scheduled, services, state, topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
@@ -19,7 +19,13 @@ const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz
 /// Metrics label of requests to reserved paths without a route.
 const NONE: &str = "none";
 
-fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
+type Route = (&'static str, AnsweredBy, MethodRouter<Api>);
+
+fn table() -> Vec<Route> {
+    general_routes().into_iter().chain(state_routes()).collect()
+}
+
+fn general_routes() -> Vec<Route> {
     use AnsweredBy::{AnyNode, Leader, NodeOfLease, UpToDateNode};
     vec![
         ("/v1/topics/{topic}/events", AnyNode, post(publish::publish)),
@@ -86,6 +92,17 @@ fn table() -> Vec<(&'static str, AnsweredBy, MethodRouter<Api>)> {
         ("/ui", AnyNode, get(ui::redirect)),
         ("/ui/", AnyNode, get(ui::index)),
         ("/ui/{file}", AnyNode, get(ui::file)),
+    ]
+}
+
+fn state_routes() -> Vec<Route> {
+    use AnsweredBy::{Leader, UpToDateNode};
+    vec![
+        ("/v1/groups/{group}/state", UpToDateNode, get(state::show)),
+        ("/v1/groups/{group}/state", Leader, put(state::set).delete(state::remove)),
+        ("/v1/groups/{group}/state/keys", UpToDateNode, get(state::keys)),
+        ("/v1/groups/{group}/state/timers", UpToDateNode, get(state::timers)),
+        ("/v1/groups/{group}/state/reset", Leader, post(state::reset)),
     ]
 }
 

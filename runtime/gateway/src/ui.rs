@@ -69,6 +69,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "results.js",
         "search.js",
         "services-page.js",
+        "state-view.js",
         "store.js",
         "topics-page.js",
         "code.woff2",

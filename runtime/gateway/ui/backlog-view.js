@@ -81,7 +81,7 @@ export function typesView({ main: { name, types, state } }) {
       ),
       h(
         'td.number',
-        handled.length || state === 'not_running'
+        handled.length || state === 'not_running' || type === 'tidings.expiry.v1'
           ? null
           : h('button.button', { onclick: () => openForget(name, type) }, 'Forget…'),
       ),

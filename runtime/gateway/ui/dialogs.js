@@ -1,7 +1,7 @@
 // Commands and their dialogs. Each dialog shows the command that does the same.
 
 import { h } from './dom.js';
-import { bytes, command, count, eventLink, number, position, quote } from './format.js';
+import { bytes, command, count, eventLink, number, position, quote, sum } from './format.js';
 import { JsonText, stringify } from './json.js';
 import { hasJson, PayloadDraft } from './payload.js';
 import { refresh, request, state, topicNamed, update } from './store.js';
@@ -235,9 +235,36 @@ export function openForget(group, type) {
   }));
 }
 
+function openReset(group) {
+  const send = (body) => request('POST', `/v1/groups/${group}/state/reset`, body);
+  const ofTopic = ({ topic, missing }) =>
+    missing
+      ? ` Retention has deleted ${count(missing, 'event')} of ${topic}, which the new state will lack.`
+      : '';
+  countAndConfirm(send, {}, ({ deletes_keys: keys, discards_dead_letters: dead, topics }) => ({
+    title: `Reset the state of ${group}?`,
+    text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}. The state is built anew from ${count(
+      sum(topics, (it) => it.delivers),
+      'event',
+    )}, which can emit again.${topics.map(ofTopic).join('')} This cannot be undone.`,
+    line: `tidings group seek ${group} --reset-state`,
+    label: 'Reset',
+    isBad: true,
+    action: () =>
+      run(
+        () => send({}),
+        () => `${group} builds its state anew.`,
+      ),
+  }));
+}
+
 /** Moves a group. The node previews the result. */
 export function openSeek(group) {
-  const form = { topic: group.subscriptions[0].topic, to: '10m', effect: null };
+  const topics = group.subscriptions
+    .map((it) => it.topic)
+    .filter((topic) => topic !== `tidings.timers.${group.name}`);
+  const form = { topic: topics[0], to: '10m', effect: null };
+  const appliesTwice = () => Boolean(group.keyed_state && form.effect?.redelivers);
   const path = `/v1/groups/${group.name}/seek`;
   const body = () => ({
     topic: form.topic,
@@ -245,7 +272,11 @@ export function openSeek(group) {
   });
   const check = async () => {
     const asked = stringify(body());
-    const effect = await request('POST', path, { ...body(), dry_run: true }).catch((problem) => ({
+    const effect = await request('POST', path, {
+      ...body(),
+      keep_state: true,
+      dry_run: true,
+    }).catch((problem) => ({
       problem,
     }));
     if (asked === stringify(body())) form.effect = effect;
@@ -263,7 +294,10 @@ export function openSeek(group) {
         ? `Skips ${count(skips, 'pending event')}.`
         : 'The group is there already.');
   const onsubmit = onSubmit(() =>
-    run(post(path, body()), (result) => `${group.name} moved to ${result.topic}@${result.to}.`),
+    run(
+      post(path, { ...body(), keep_state: appliesTwice() }),
+      (result) => `${group.name} moved to ${result.topic}@${result.to}.`,
+    ),
   );
   openDialog(() =>
     h(
@@ -278,7 +312,7 @@ export function openSeek(group) {
           h(
             'select',
             { onchange: set('topic') },
-            group.subscriptions.map((it) => h('option', { key: it.topic }, it.topic)),
+            topics.map((topic) => h('option', { key: topic }, topic)),
           ),
         ),
         h(
@@ -292,11 +326,29 @@ export function openSeek(group) {
         { class: form.effect?.problem || form.effect?.skips ? 'warn' : '' },
         form.effect ? effectText(form.effect) : 'Counting…',
       ),
+      appliesTwice()
+        ? [
+            h('p.warn', 'They change the state of their keys a second time, and emit again.'),
+            h(
+              'p',
+              h(
+                'button.button',
+                { type: 'button', onclick: () => openReset(group.name) },
+                'Reset the state instead…',
+              ),
+            ),
+          ]
+        : null,
       h(
         'code.command',
-        command(`tidings group seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}`),
+        command(
+          `tidings group seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}${appliesTwice() ? ' --keep-state' : ''}`,
+        ),
       ),
-      buttons('Move', { isDisabled: !form.effect || Boolean(form.effect.problem) }),
+      buttons(appliesTwice() ? 'Keep the state and move' : 'Move', {
+        isBad: appliesTwice(),
+        isDisabled: !form.effect || Boolean(form.effect.problem),
+      }),
     ),
   );
   check();

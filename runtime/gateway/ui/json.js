@@ -68,8 +68,9 @@ class Reader {
 }
 
 /**
- * The value of a response of the node. The `data` of each event is a string with the text of its
- * payload, and an integer that JavaScript would round is a `JsonText`. Throws if it is not JSON.
+ * The value of a response of the node. The `data` of each event and the `state` of each key are strings
+ * with their JSON text, and an integer that JavaScript would round is a `JsonText`.
+ * Throws if it is not JSON.
  */
 export function parseResponse(text) {
   const error = jsonError(text);
@@ -82,7 +83,8 @@ function readValue(reader, field) {
   if (reader.next[0] === '{') {
     const readField = (token) => {
       const name = JSON.parse(token);
-      const isPayload = name === 'data' && EVENT_FIELDS.includes(field);
+      const isPayload =
+        (name === 'data' && EVENT_FIELDS.includes(field)) || (name === 'state' && field === 'keys');
       return [name, isPayload ? reader.valueText() : readValue(reader, name)];
     };
     return withExactPayload(Object.fromEntries(reader.members(readField)));

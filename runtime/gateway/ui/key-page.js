@@ -1,8 +1,9 @@
-// One key: which events does it have, in all topics?
+// One key: what is its state, and which events does it have, in all topics?
 
 import { h } from './dom.js';
 import { clock, count, eventLink, position } from './format.js';
 import { payloadLine } from './payload.js';
+import { stateViews } from './state-view.js';
 import { colour, request, state, topicNamed, updateSoon } from './store.js';
 
 const EVENTS_PER_TOPIC = 100;
@@ -23,7 +24,8 @@ export function keyPage(key, notice = null) {
   }
   const { events, left, errors, isRunning } = search;
   const atBroker = state.tick.topics.filter((topic) => topic.broker).map((topic) => topic.name);
-  if (notice && !events.length && !isRunning && !left.length) {
+  const states = stateViews(key);
+  if (notice && !events.length && !states.length && !isRunning && !left.length) {
     return h(
       'div.empty',
       { key: 'missing' },
@@ -40,11 +42,14 @@ export function keyPage(key, notice = null) {
       h('h1', `Key ${key}`),
       h('span.soft', isRunning ? 'Searching…' : `${count(events.length, 'event')}, newest first`),
     ),
-    notice && !events.length ? h('p.notice', notice) : null,
+    notice && !events.length && !states.length ? h('p.notice', notice) : null,
+    states,
     [...errors].map(([topic, detail]) =>
       h('p.notice.bad', `${topic} could not be searched: ${detail}`),
     ),
-    events.length ? h('section', eventsView(events)) : null,
+    events.length
+      ? h('section', states.length ? h('h2', 'Events') : null, eventsView(events))
+      : null,
     left.length && !isRunning
       ? h(
           'div.actions',

@@ -4,6 +4,7 @@ import { closeDialog, openDialog, overlay } from './dialogs.js';
 import { h } from './dom.js';
 import { eventLink, keyLink, rate, since } from './format.js';
 import { summary } from './payload.js';
+import { statefulGroups, statePath } from './state-view.js';
 import { request, services, state, stateOf, topicNamed, update } from './store.js';
 
 const RESULTS_MAX = 14;
@@ -16,6 +17,7 @@ const newSearch = (text) => ({
   text,
   chosen: 0,
   events: [],
+  hasState: false,
   isPending: text !== '',
   answered: null,
 });
@@ -44,7 +46,7 @@ function namedResults(text, pages) {
 
 /** All results as { kind, name, more, href }. Those that equal the text come before those that contain it. */
 function results(pages) {
-  const { text, events } = search;
+  const { text, events, hasState } = search;
   const lower = text.toLowerCase();
   const isText = (name) => name?.toLowerCase() === lower;
   const named = namedResults(lower, pages);
@@ -60,6 +62,7 @@ function results(pages) {
   const all = [
     ...named.filter(({ name }) => isText(name)),
     ...(topicNamed(topic) ? [{ kind: 'event', name: lower, href: `#/at/${topic}/${offset}` }] : []),
+    ...(hasState ? [{ ...ofKey(text), more: 'its state and events' }] : []),
     ...keys.toSorted((a, b) => (b === text) - (a === text)).map(ofKey),
     ...events.filter((event) => isText(event.id)).map(ofEvent),
     // The page of an event shows the events of a key instead, if no event has the id.
@@ -75,7 +78,7 @@ function results(pages) {
   return [...all.filter(isFirst).slice(0, RESULTS_MAX - 1), ...further].filter(isFirst);
 }
 
-/** Searches the busiest topics for the key, and for the text unless it is a key. */
+/** Searches the states and the busiest topics for the key, and the topics for the text unless it is a key. */
 async function askNode(search) {
   const topics = state.tick.topics
     .filter((topic) => topic.end > topic.start)
@@ -93,7 +96,14 @@ async function askNode(search) {
     const found = await Promise.all(topics.map(inTopic));
     return found.flat().toSorted((a, b) => b.time.localeCompare(a.time));
   };
+  const isIn = (group) =>
+    request('GET', statePath(group, search.text)).then(
+      (page) => page.keys[0]?.key === search.text,
+      () => false,
+    );
+  const states = Promise.all(statefulGroups().map(isIn));
   search.events = await find('key');
+  search.hasState = (await states).includes(true);
   if (!search.events.length && search.text.length > 1) search.events = await find('text');
   search.isPending = false;
   update();

@@ -6,6 +6,7 @@ import { h } from './dom.js';
 import { openPause, openSeek, restart, resume, retryAll } from './dialogs.js';
 import {
   age,
+  bytes,
   count,
   duration,
   eventLink,
@@ -140,6 +141,12 @@ export function servicePage(name) {
       fact('Lag', number(service.lag), service.lag > 5 ? `oldest ${age(service.oldest)}` : ''),
       fact('Retrying', number(service.retrying)),
       fact('Dead letters', h('a', { href: '#/dead' }, number(service.dead))),
+      main.keyed_state
+        ? [
+            fact('Keys with state', number(main.keyed_state.keys), bytes(main.keyed_state.bytes)),
+            fact('Timers', number(main.keyed_state.timers)),
+          ]
+        : null,
       main.handler_ms
         ? fact('Handler', duration(main.handler_ms.p50), `p99 ${duration(main.handler_ms.p99)}`)
         : null,

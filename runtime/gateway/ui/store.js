@@ -235,6 +235,7 @@ const STATES = {
   blocking: 'blocks a thread',
   no_handler: 'lacks a handler',
   undecodable: 'cannot decode',
+  unreadable_state: 'cannot read state',
   limited: 'at its limit',
   backlog_large: 'large backlog',
   backlog_full: 'stopped reading',

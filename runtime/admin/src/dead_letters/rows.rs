@@ -16,7 +16,7 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::{EventPosition, LogIndex, Offset};
 use tidings_types::store::{KeyRange, Table};
 
-use crate::admin::Admin;
+use crate::admin::{Admin, unreadable};
 use crate::error::FindError;
 use crate::topics::topic_of;
 
@@ -120,15 +120,6 @@ impl Admin {
             reply => Ok(Some(reply?)),
         }
     }
-
-    async fn read_store<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&Store) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, ReadError> {
-        let store = self.node.store();
-        let task = self.node.core().spawn_blocking(move || read(&store));
-        task.await.map_err(|_| CallError::Stopped)?
-    }
 }
 
 /// The error after [`CONFLICTS_MAX`] conflicts.
@@ -171,8 +162,4 @@ fn read_positions(
         chunk.rows.extend(found.rows);
     }
     Ok(chunk)
-}
-
-fn unreadable(error: impl ToString) -> ReadError {
-    ReadError::Store { reason: error.to_string() }
 }

@@ -1,9 +1,10 @@
-//! Seek: moves a group's position on a topic.
+//! Seek: moves a group's position on a topic, or lets a stateful group start again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_api::SeekInfo;
+use tidings_api::{ResetInfo, ResetTopicInfo, SeekInfo};
+use tidings_node::control::Suspension;
 use tidings_node::error::{CallError, CommandError};
 use tidings_state::StateMachine;
 use tidings_types::id::{GroupId, TopicId};
@@ -43,6 +44,16 @@ struct SeekContext {
     start: Offset,
     end: Offset,
     ack_floor: Offset,
+    is_stateful: bool,
+}
+
+/// A seek as an operator has asked for it.
+#[derive(Debug)]
+struct Seek {
+    group: GroupName,
+    topic: TopicName,
+    to: SeekTo,
+    keeps_state: bool,
 }
 
 impl Admin {
@@ -57,7 +68,8 @@ impl Admin {
     ///
     /// # Errors
     /// If the group, topic or offset does not exist, handlers are still running after 5 s, or the
-    /// command fails. The position is then unchanged.
+    /// command fails. In a stateful group, also if an event would be redelivered, or the topic is its timer
+    /// topic. The position is then unchanged.
     pub async fn seek(
         self: &Arc<Self>,
         group: &GroupName,
@@ -65,40 +77,77 @@ impl Admin {
         to: SeekTo,
         dry_run: bool,
     ) -> Result<SeekInfo, SeekError> {
-        if dry_run {
-            let context = self.context(group, topic).await?;
-            let to = self.offset_of(context, topic, to).await?;
-            return Ok(SeekInfo { dry_run, ..self.preview(context, topic, to).await?.0 });
-        }
-        let (admin, group, topic) = (Arc::clone(self), group.clone(), topic.clone());
-        // Runs as a task, so that delivery stays suspended until the command is applied.
-        let task = async move { admin.seek_now(&group, &topic, to).await };
-        match self.node.core().spawn(task).await {
-            Ok(result) => result,
-            Err(_) => Err(FindError::Call(CallError::Stopped).into()),
-        }
+        let seek = Seek { group: group.clone(), topic: topic.clone(), to, keeps_state: false };
+        self.run_seek(seek, dry_run).await
     }
 
-    async fn seek_now(
-        &self,
+    /// As [`Self::seek`], but it also moves a stateful group backwards. The redelivered events change the state a
+    /// second time.
+    ///
+    /// # Errors
+    /// The other errors of [`Self::seek`].
+    pub async fn seek_keeping_state(
+        self: &Arc<Self>,
         group: &GroupName,
         topic: &TopicName,
         to: SeekTo,
+        dry_run: bool,
     ) -> Result<SeekInfo, SeekError> {
-        let id = self.context(group, topic).await?.group;
-        // A successful seek resumes delivery itself. Resuming it a second time is harmless.
-        let _suspension = self.control.suspend_delivery(id);
-        if !self.wait_until_quiet(id).await? {
-            return Err(SeekError::HandlersRunning {
-                group: group.to_string(),
-                waited_max: QUIET_TIMEOUT,
-            });
+        let seek = Seek { group: group.clone(), topic: topic.clone(), to, keeps_state: true };
+        self.run_seek(seek, dry_run).await
+    }
+
+    /// Deletes the state, the timers and the dead letters of a stateful group, and delivers all retained events of
+    /// its topics again. It waits for handlers and is cancel safe, as [`Self::seek`].
+    ///
+    /// # Errors
+    /// If the group does not exist or is not stateful, handlers are still running after 5 s, or the command fails.
+    pub async fn reset_state(
+        self: &Arc<Self>,
+        name: &GroupName,
+        dry_run: bool,
+    ) -> Result<ResetInfo, SeekError> {
+        let (group, preview) = self.preview_reset(name).await?;
+        if dry_run {
+            return Ok(ResetInfo { dry_run, ..preview });
         }
+        let (admin, name) = (Arc::clone(self), name.clone());
+        self.run_to_end(async move {
+            let _suspension = admin.suspend(group, &name).await?;
+            let (_, done) = admin.preview_reset(&name).await?;
+            admin.node.run(Command::ResetState { group }).await.map_err(FindError::from)?;
+            Ok(done)
+        })
+        .await
+    }
+
+    async fn run_seek(self: &Arc<Self>, seek: Seek, dry_run: bool) -> Result<SeekInfo, SeekError> {
+        let context = self.context(&seek).await?;
+        let to = self.offset_of(context, &seek.topic, seek.to).await?;
+        // A seek that is refused must not interrupt delivery.
+        let (preview, _) = self.preview(context, &seek, to).await?;
+        if dry_run {
+            return Ok(SeekInfo { dry_run, ..preview });
+        }
+        let admin = Arc::clone(self);
+        self.run_to_end(async move { admin.seek_now(context.group, &seek).await }).await
+    }
+
+    /// Runs a task, so that delivery stays suspended until its command is applied.
+    async fn run_to_end<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = Result<T, SeekError>> + Send + 'static,
+    ) -> Result<T, SeekError> {
+        self.node.core().spawn(task).await.map_err(|_| FindError::Call(CallError::Stopped))?
+    }
+
+    async fn seek_now(&self, group: GroupId, seek: &Seek) -> Result<SeekInfo, SeekError> {
+        let _suspension = self.suspend(group, &seek.group).await?;
         // Events may have been settled or purged in the meantime.
-        let context = self.context(group, topic).await?;
-        let to = self.offset_of(context, topic, to).await?;
+        let context = self.context(seek).await?;
+        let to = self.offset_of(context, &seek.topic, seek.to).await?;
         for _ in 0..CONFLICTS_MAX {
-            let (preview, dead_letters) = self.preview(context, topic, to).await?;
+            let (preview, dead_letters) = self.preview(context, seek, to).await?;
             let command =
                 Command::Seek { group: context.group, topic: context.topic, to, dead_letters };
             if self.run_unless_changed(command).await?.is_some() {
@@ -108,21 +157,25 @@ impl Admin {
         Err(too_many_conflicts().into())
     }
 
-    async fn context(
-        &self,
-        group: &GroupName,
-        topic: &TopicName,
-    ) -> Result<SeekContext, FindError> {
-        self.reader.check_in_log(topic)?;
+    async fn context(&self, Seek { group, topic, .. }: &Seek) -> Result<SeekContext, SeekError> {
+        self.reader.check_in_log(topic).map_err(FindError::from)?;
         let view = self.find_group(group).await?;
+        let is_stateful = view.state.is_some();
+        if is_stateful && view.name.is_timer_topic(topic) {
+            return Err(SeekError::TimerTopic {
+                group: group.to_string(),
+                topic: topic.to_string(),
+            });
+        }
         let name = topic.clone();
-        let found = self.node.read_state(move |state| state.topic(state.topic_id(&name)?)).await?;
+        let found = self.node.read_state(move |state| state.topic(state.topic_id(&name)?));
+        let found = found.await.map_err(FindError::from)?;
         let subscription = found.as_ref().and_then(|topic| {
             view.subscriptions.iter().find(|subscription| subscription.topic == topic.id)
         });
         let (Some(found), Some(subscription)) = (&found, subscription) else {
             let what = format!("subscription of group {group} to topic {topic}");
-            return Err(FindError::NotFound { what });
+            return Err(FindError::NotFound { what }.into());
         };
         let (group, topic) = (view.id, found.id);
         Ok(SeekContext {
@@ -131,6 +184,7 @@ impl Admin {
             start: found.start,
             end: found.end,
             ack_floor: subscription.floor,
+            is_stateful,
         })
     }
 
@@ -161,11 +215,11 @@ impl Admin {
     async fn preview(
         &self,
         context: SeekContext,
-        name: &TopicName,
+        seek: &Seek,
         to: Offset,
-    ) -> Result<(SeekInfo, DeadLetterCount), FindError> {
-        let SeekContext { group, topic, start, end, ack_floor } = context;
-        let count = self.count_from(group, (topic, to)).await?;
+    ) -> Result<(SeekInfo, DeadLetterCount), SeekError> {
+        let SeekContext { group, topic, start, end, ack_floor, is_stateful } = context;
+        let count = self.count_from(group, (topic, to)).await.map_err(FindError::from)?;
         let query = move |state: &StateMachine| {
             let settled = |events| state.n_settled(group, topic, events).unwrap_or_default();
             let n_dead_letters =
@@ -173,23 +227,54 @@ impl Admin {
             let n_before = to.get().saturating_sub(start.get());
             (settled(to..end), n_before.saturating_sub(settled(start..to)), n_dead_letters)
         };
-        let (redelivers, skips, discards_dead_letters) = self.node.read_state(query).await?;
-        let (topic, from, to) = (name.to_string(), ack_floor.get(), to.get());
+        let (redelivers, skips, discards_dead_letters) =
+            self.node.read_state(query).await.map_err(FindError::from)?;
+        if is_stateful && 0 < redelivers && !seek.keeps_state {
+            let group = seek.group.to_string();
+            return Err(SeekError::AppliesTwice { group, n_events: redelivers });
+        }
+        let (topic, from, to) = (seek.topic.to_string(), ack_floor.get(), to.get());
         let dry_run = false;
         Ok((SeekInfo { topic, from, to, redelivers, skips, discards_dead_letters, dry_run }, count))
     }
 
-    /// Waits until no event of a suspended group is in flight. Returns `false` after
-    /// [`QUIET_TIMEOUT`].
-    async fn wait_until_quiet(&self, group: GroupId) -> Result<bool, FindError> {
+    async fn preview_reset(&self, name: &GroupName) -> Result<(GroupId, ResetInfo), SeekError> {
+        let group = self.find_group(name).await?;
+        let totals =
+            group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
+        let ids: Vec<_> = group.subscriptions.iter().map(|it| it.topic).collect();
+        let query = move |state: &StateMachine| {
+            ids.into_iter().filter_map(|id| state.topic(id)).collect::<Vec<_>>()
+        };
+        let topics = self.node.read_state(query).await.map_err(FindError::from)?;
+        let topics = topics.iter().filter(|topic| !group.name.is_timer_topic(&topic.name));
+        let topics = topics.map(|topic| ResetTopicInfo {
+            topic: topic.name.to_string(),
+            delivers: topic.end.since(topic.start),
+            missing: topic.start.get(),
+        });
+        let info = ResetInfo {
+            deletes_keys: totals.n_keys,
+            discards_dead_letters: (group.n_dead + group.n_redriven) as u64,
+            topics: topics.collect(),
+            dry_run: false,
+        };
+        Ok((group.id, info))
+    }
+
+    /// Suspends delivery to a group, and waits until none of its events is in flight. A successful seek resumes
+    /// delivery itself; resuming it a second time is harmless.
+    async fn suspend(&self, group: GroupId, name: &GroupName) -> Result<Suspension, SeekError> {
+        let suspension = self.control.suspend_delivery(group);
         let deadline = self.node.now() + QUIET_TIMEOUT;
         loop {
-            let is_idle = self.reports.is_group_idle(group).await?;
-            if is_idle.ok_or(CommandError::NotProposed)? {
-                return Ok(true);
+            let is_idle = self.reports.is_group_idle(group).await.map_err(FindError::from)?;
+            if is_idle.ok_or(FindError::Command(CommandError::NotProposed))? {
+                return Ok(suspension);
             }
             if deadline <= self.node.now() {
-                return Ok(false);
+                let (group, waited_max) = (name.to_string(), QUIET_TIMEOUT);
+                return Err(SeekError::HandlersRunning { group, waited_max });
             }
             sleep(POLL_INTERVAL).await;
         }

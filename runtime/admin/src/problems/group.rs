@@ -1,7 +1,8 @@
 //! The problems of one group: why its events wait, and which command helps.
 
 use tidings_api::{
-    BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, WaitReason, printable, shell_quote,
+    BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, UnreadableStateInfo, WaitReason,
+    printable, shell_quote,
 };
 
 use crate::problems::text::{count, quoted};
@@ -31,6 +32,7 @@ impl GroupProblems<'_> {
         let mut problems: Vec<_> = self.halted().into_iter().collect();
         if problems.is_empty() {
             problems.extend(self.failing());
+            problems.extend(self.unreadable_state());
             problems.extend(self.without_handler());
             problems.extend(self.dead_letters_full());
         }
@@ -89,8 +91,12 @@ impl GroupProblems<'_> {
             ),
             ("blocked", _) => return Some(self.blocked()),
             ("not_running", _) if self.is_behind() => {
-                let detail = format!("{pending} Start its service, or remove the group.");
-                (self.problem(2, "not_running", format!("No node runs {name}"), detail), "group rm")
+                let (advice, command) = match self.group.keyed_state {
+                    Some(_) => ("; until then it keeps its state and its events", "group show"),
+                    None => (", or remove the group", "group rm"),
+                };
+                let detail = format!("{pending} Start its service{advice}.");
+                (self.problem(2, "not_running", format!("No node runs {name}"), detail), command)
             }
             _ => return None,
         };
@@ -189,6 +195,29 @@ impl GroupProblems<'_> {
             command: format!("tidings group retrying {name}"),
             ..self.problem(4, "failing", title, detail)
         })
+    }
+
+    fn unreadable_state(&self) -> Option<ProblemInfo> {
+        let GroupInfo { name, service, keyed_state, .. } = self.group;
+        let UnreadableStateInfo { keys, key, event, error } =
+            keyed_state.as_ref()?.unreadable.as_ref()?;
+        let detail = format!(
+            "At least {}, for example {} with {event}. Nothing is lost, and other keys go on. Deploy a \
+             version that can read the state, or replace it with `tidings state set {name} KEY JSON --version N`, \
+             or delete it with `tidings state rm {name} KEY`.",
+            count(*keys, "key waits", "keys wait"),
+            key.as_deref().map_or_else(|| "the key".to_owned(), quoted),
+        );
+        let command = match key.as_deref() {
+            // Other keys cannot be copied from a terminal, or look like a flag.
+            Some(key) if printable(key) == key && !key.starts_with('-') => {
+                format!("tidings state get {name} {}", shell_quote(key))
+            }
+            _ => format!("tidings event {event}"),
+        };
+        let title = format!("{service} cannot read the state of some keys");
+        let problem = self.problem(3, "unreadable_state", title, detail);
+        Some(ProblemInfo { error: Some(error.clone()), command, ..problem })
     }
 
     fn without_handler(&self) -> impl Iterator<Item = ProblemInfo> {

@@ -8,6 +8,7 @@ use tidings_types::id::{GroupId, TopicId};
 
 use crate::recorder::recent_durations::RecentDurations;
 use crate::recorder::recent_rate::RecentRate;
+use crate::recorder::unreadable_states::{UnreadableStates, UnreadableSummary};
 
 /// The record of each group that was paused or has had an attempt.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +19,7 @@ pub(crate) struct GroupRecord {
     /// The group stays paused until the last cause is removed.
     pub(crate) pauses: BTreeMap<PauseCause, Pause>,
     pub(crate) attempts: AttemptSummary,
+    pub(crate) unreadable: UnreadableStates,
 }
 
 /// Why delivery to a group is paused. Several causes can hold at once; causes that need an operator
@@ -79,6 +81,7 @@ pub(crate) struct DeliverySummary {
     pub(crate) duration_us: Option<(u64, u64)>,
     pub(crate) handled_per_second: f64,
     pub(crate) ignored_per_second: f64,
+    pub(crate) unreadable: Option<UnreadableSummary>,
 }
 
 impl AttemptSummary {
@@ -115,7 +118,7 @@ impl Deliveries {
     /// Forgets the state that only the leader has, because this process no longer leads.
     pub(crate) fn leadership_lost(&mut self) {
         for record in self.0.values_mut() {
-            record.clear_dispatcher_pauses();
+            record.clear_dispatcher_reports();
             record.attempts = AttemptSummary::default();
         }
     }
@@ -126,8 +129,9 @@ impl Deliveries {
 }
 
 impl GroupRecord {
-    /// Removes the causes that the dispatcher has reported. The pause of an operator is in the log.
-    pub(crate) fn clear_dispatcher_pauses(&mut self) {
+    /// Removes the pauses and waiting events that the dispatcher has reported. The pause of an operator is in the log.
+    pub(crate) fn clear_dispatcher_reports(&mut self) {
+        self.unreadable = UnreadableStates::default();
         self.pauses.retain(|cause, _| *cause == PauseCause::Operator);
     }
 
@@ -152,6 +156,7 @@ impl GroupRecord {
             duration_us: micros(50).zip(micros(99)),
             handled_per_second: attempts.handled.per_second(now),
             ignored_per_second: attempts.ignored.per_second(now),
+            unreadable: self.unreadable.summary(now),
         }
     }
 }

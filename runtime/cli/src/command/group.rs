@@ -3,16 +3,14 @@
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tidings::api::{
-    DeadLetterInfo, GroupInfo, RetryInfo, RetryingEventInfo, SeekInfo, SubscriptionInfo,
-};
+use tidings::api::{DeadLetterInfo, GroupInfo, RetryInfo, RetryingEventInfo, SubscriptionInfo};
 use tidings_client::{JSON, NodeClient, segment};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, removed, table};
 
 use crate::command::event_ref::{EventArgs, EventRef};
-use crate::command::{group_forget, group_text};
+use crate::command::{group_forget, group_seek, group_text};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -34,20 +32,7 @@ pub(crate) enum Command {
         group: String,
     },
     /// Move a group's position: skip earlier events, redeliver later ones
-    Seek {
-        /// Name of the group
-        group: String,
-        /// Name of the topic
-        #[arg(long)]
-        topic: String,
-        /// start, end, an offset, a time (2026-01-02T03:04:05Z) or an age (10m, 7d); times refer to
-        /// when events were stored
-        #[arg(long)]
-        to: String,
-        /// Only show how many events would be redelivered or skipped
-        #[arg(long)]
-        dry_run: bool,
-    },
+    Seek(group_seek::Args),
     /// Forget an event type that no running node handles; its events are acknowledged unhandled
     Forget(group_forget::Args),
     /// Stop reading a topic, for example after a rollback; the group must have no members
@@ -65,6 +50,9 @@ pub(crate) enum Command {
     Rm {
         /// Name of the group
         group: String,
+        /// Also remove a stateful group, with the state and the timers of all its keys
+        #[arg(long)]
+        delete_state: bool,
         /// Only show what would be removed
         #[arg(long)]
         dry_run: bool,
@@ -137,6 +125,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 ]);
             } else if group.dead_letters > 0 {
                 output.next(&[&format!("tidings dead ls {}", group.name)]);
+            } else if group.keyed_state.is_some() {
+                output.next(&[&format!("tidings state ls {}", group.name)]);
             } else {
                 output.next(&["tidings status"]);
             }
@@ -157,15 +147,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Unsubscribe { group, topic, dry_run } => {
             unsubscribe(&client, output, (&group, &topic), dry_run).await?
         }
-        Command::Rm { group, dry_run } => remove(&client, output, &group, dry_run).await?,
-        Command::Seek { group, topic, to, dry_run } => {
-            let path = format!("/v1/groups/{}/seek", segment(&group));
-            let to = to.parse::<u64>().map_or_else(|_| json!(to), |offset| json!(offset));
-            let body = json!({ "topic": topic, "to": to, "dry_run": dry_run }).to_string();
-            let sought: SeekInfo = client.post(&path, JSON, body).await?;
-            output.one(&sought, |sought| describe_seek(&group, sought))?;
-            output.next(&[&format!("tidings group show {group}")]);
+        Command::Rm { group, delete_state, dry_run } => {
+            remove(&client, output, (&group, delete_state), dry_run).await?
         }
+        Command::Seek(args) => group_seek::run(&client, output, args).await?,
         Command::DeadLetter { group, event, reason } => {
             dead_letter(&client, output, &group, &event, &reason).await?
         }
@@ -186,15 +171,18 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 async fn remove(
     client: &NodeClient,
     output: &Output,
-    group: &str,
+    (group, delete_state): (&str, bool),
     dry_run: bool,
 ) -> Result<(), CliError> {
-    let path = format!("/v1/groups/{}?dry_run={dry_run}", segment(group));
+    let path =
+        format!("/v1/groups/{}?delete_state={delete_state}&dry_run={dry_run}", segment(group));
     let group: GroupInfo = client.delete(&path).await?;
     output.one(&group, |group| {
         let lag = count_noun(group.lag, "unsettled event");
         let dead_letters = count_noun(group.dead_letters, "dead letter");
-        format!("group {} with {lag} and {dead_letters} {}", group.name, removed(dry_run))
+        let keys = group.keyed_state.as_ref().map(|state| count_noun(state.keys, "key"));
+        let state = keys.map(|keys| format!("the state of {keys}, ")).unwrap_or_default();
+        format!("group {} with {state}{lag} and {dead_letters} {}", group.name, removed(dry_run))
     })?;
     output.next(&["tidings group ls"]);
     Ok(())
@@ -251,22 +239,6 @@ async fn list_retrying(client: &NodeClient, output: &Output, group: &str) -> Res
         }
     }
     Ok(())
-}
-
-fn describe_seek(group: &str, seek: &SeekInfo) -> String {
-    let SeekInfo { topic, from, to, redelivers, skips, discards_dead_letters, dry_run } = seek;
-    let (moves, will) = if *dry_run { ("would move", "would") } else { ("moves", "will") };
-    let again = count_noun(*redelivers, "settled event");
-    let left_out = count_noun(*skips, "event");
-    let mut text = format!("{group} {moves} from {topic}@{from} to {topic}@{to}");
-    text.push_str(&format!("\n{again} {will} be redelivered, {left_out} {will} be skipped"));
-    if *discards_dead_letters > 0 {
-        let dead_letters = count_noun(*discards_dead_letters, "dead letter");
-        text.push_str(&format!(
-            "\n{dead_letters} {will} be deleted, because their events are redelivered"
-        ));
-    }
-    text
 }
 
 fn show(group: &GroupInfo) -> String {

@@ -1,12 +1,18 @@
-//! Formats the backlog and the event types of a group for people.
+//! Formats the state, the backlog and the event types of a group for people.
 
-use tidings::api::{BacklogInfo, EventTypeInfo, GroupInfo, printable};
+use tidings::api::{
+    BacklogInfo, EventTypeInfo, GroupInfo, KeyedStateInfo, UnreadableStateInfo, printable,
+};
 use tidings_command::output::{count, count_noun, table};
 
-/// Paragraphs on the waiting events, on the workers of each node and instance, and on the event types. Empty
-/// paragraphs are left out.
+/// Paragraphs on the keyed state, on the waiting events, on the workers of each node and instance, and on the event
+/// types. Empty paragraphs are left out.
 pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
-    let mut paragraphs = group.backlog.as_ref().map(backlog).unwrap_or_default();
+    let mut paragraphs: Vec<_> = group.keyed_state.iter().map(keyed_state).collect();
+    let is_explained = group.keyed_state.as_ref().is_some_and(|state| state.unreadable.is_some());
+    let error = group.last_error.as_deref().filter(|_| !is_explained);
+    paragraphs.extend(error.map(|error| format!("last error: {}", printable(error))));
+    paragraphs.extend(group.backlog.iter().flat_map(backlog));
     let has_instances = group.workers_by_node.iter().any(|place| place.version.is_some());
     let nodes = group.workers_by_node.iter().map(|place| {
         let [workers, busy] = [place.workers, place.busy].map(|n| count(n.into()));
@@ -28,6 +34,25 @@ pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
     });
     paragraphs.extend(filled(&["TYPE", "HANDLED-BY", "IGNORED-BY"], types));
     paragraphs
+}
+
+fn keyed_state(KeyedStateInfo { keys, bytes, timers, unreadable }: &KeyedStateInfo) -> String {
+    let mut text = format!(
+        "state: {}, {}, {}",
+        count_noun(*keys, "key"),
+        count_noun(*bytes, "byte"),
+        count_noun(*timers, "timer")
+    );
+    if let Some(UnreadableStateInfo { keys, key, event, error }) = unreadable {
+        let example = key.as_deref().unwrap_or(event);
+        text.push_str(&format!(
+            "\nthe state of at least {} cannot be read; {}: {}",
+            count_noun(*keys, "key"),
+            printable(example),
+            printable(error)
+        ));
+    }
+    text
 }
 
 fn backlog(backlog: &BacklogInfo) -> Vec<String> {

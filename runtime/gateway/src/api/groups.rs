@@ -2,7 +2,7 @@
 
 use axum::extract::{Request, State};
 use serde::{Deserialize, Serialize};
-use tidings_admin::{RetrySelection, SeekTo};
+use tidings_admin::{GroupRemoval, RetrySelection, SeekTo};
 use tidings_api::{RetryInfo, RetryingEventInfo};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{EventPosition, Offset};
@@ -26,13 +26,22 @@ pub(crate) async fn show(
     ok(&api.admin().group(&group(name)?).await?)
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemoveQuery {
+    #[serde(default)]
+    delete_state: bool,
+    #[serde(default)]
+    dry_run: bool,
+}
+
 /// Removes a group that no node runs.
 pub(crate) async fn remove(
     State(api): State<Api>,
     PathParams(name): PathParams<String>,
-    QueryParams(DryRun { dry_run }): QueryParams<DryRun>,
+    QueryParams(RemoveQuery { delete_state, dry_run }): QueryParams<RemoveQuery>,
 ) -> ApiResult {
-    ok(&api.admin().remove_group(&group(name)?, dry_run).await?)
+    ok(&api.admin().remove_group(&group(name)?, GroupRemoval { delete_state, dry_run }).await?)
 }
 
 /// Makes a group without members stop reading a topic.
@@ -92,6 +101,8 @@ struct Seek {
     topic: TopicName,
     to: SeekPosition,
     #[serde(default, deserialize_with = "null_as_default")]
+    keep_state: bool,
+    #[serde(default, deserialize_with = "null_as_default")]
     dry_run: bool,
 }
 
@@ -110,9 +121,12 @@ pub(crate) async fn seek(
     request: Request,
 ) -> ApiResult {
     let name = group(name)?;
-    let Seek { topic, to: position, dry_run } = api.read_json(request).await?;
+    let Seek { topic, to: position, keep_state, dry_run } = api.read_json(request).await?;
     let to = seek_target(position, api.handle().wall_ms())?;
-    ok(&api.admin().seek(&name, &topic, to, dry_run).await?)
+    ok(&match keep_state {
+        true => api.admin().seek_keeping_state(&name, &topic, to, dry_run).await?,
+        false => api.admin().seek(&name, &topic, to, dry_run).await?,
+    })
 }
 
 fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {

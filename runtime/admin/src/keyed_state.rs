@@ -1,0 +1,224 @@
+//! Keyed state: read, list, set and remove the state of keys.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_api::{KeyStateInfo, StateEditInfo, TimerInfo, json};
+use tidings_core::StateEdit;
+use tidings_node::error::ReadError;
+use tidings_state::{EventState, GroupView, StateMachine};
+use tidings_store::Page;
+use tidings_types::id::GroupId;
+use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::Offset;
+use tidings_types::store::{KeyRange, Table};
+use tokio::time::sleep;
+
+use crate::admin::{Admin, unreadable};
+use crate::error::{FindError, StateError};
+
+/// How long a read waits until the group has settled an event.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A page ends with the row that passes this size.
+const PAGE_BYTES: usize = 1 << 20;
+/// Timers that one page searches for a prefix.
+const SEARCHED_TIMERS_MAX: usize = 10_000;
+
+/// Selects a page of keys or timers.
+#[derive(Clone, Debug)]
+pub struct StateQuery {
+    /// Only keys that start with these bytes.
+    pub prefix: Bytes,
+    /// The cursor of the previous page; empty for the first page.
+    pub cursor: Bytes,
+    /// The most items on the page, at least 1.
+    pub limit: usize,
+}
+
+impl Admin {
+    /// The state and the timers of a key. With `after`, it first waits until the group has settled that event.
+    ///
+    /// # Errors
+    /// If the group is not stateful, the key has neither state nor timers, the group does not read the event or has
+    /// not settled it after 3 s, or the store cannot be read.
+    pub async fn key_state(
+        &self,
+        name: &GroupName,
+        key: &str,
+        after: Option<(TopicName, Offset)>,
+    ) -> Result<KeyStateInfo, StateError> {
+        let (bytes, group) = (checked_key(key)?, self.find_stateful(name).await?);
+        if let Some(event) = after {
+            self.wait_until_settled(&group, event).await?;
+        }
+        let row = self.state_row(group.id, bytes).await?.ok_or_else(|| no_state(name, key))?;
+        Ok(KeyStateInfo::new(key.as_bytes(), row))
+    }
+
+    /// A page of keys with their states, in the order of their bytes, and the cursor of the next page.
+    ///
+    /// # Errors
+    /// If the group is not stateful, or the store cannot be read.
+    pub async fn key_states(
+        &self,
+        name: &GroupName,
+        StateQuery { prefix, cursor, limit }: StateQuery,
+    ) -> Result<(Vec<KeyStateInfo>, Option<Bytes>), StateError> {
+        let table = Table::State(self.find_stateful(name).await?.id);
+        let end = end_of_prefix(&prefix);
+        let start = cursor.max(prefix);
+        if end.as_ref().is_some_and(|end| *end <= start) {
+            return Ok((Vec::new(), None));
+        }
+        let Page { rows, has_more } = self.scan(table, KeyRange { start, end }, limit).await?;
+        let cursor = rows.last().filter(|_| has_more).map(|(key, _)| successor(key));
+        let describe = |(key, row): (Bytes, Bytes)| {
+            Row::parse(row).map(|row| KeyStateInfo::new(&key, row)).map_err(unreadable)
+        };
+        Ok((rows.into_iter().map(describe).collect::<Result<_, _>>()?, cursor))
+    }
+
+    /// A page of the timers that have not fired, the next timer first, and the cursor of the next page. With a
+    /// prefix, a page can be short or empty before the last one.
+    ///
+    /// # Errors
+    /// If the group is not stateful, or the store cannot be read.
+    pub async fn timers(
+        &self,
+        name: &GroupName,
+        StateQuery { prefix, cursor, limit }: StateQuery,
+    ) -> Result<(Vec<TimerInfo>, Option<Bytes>), StateError> {
+        let table = Table::Timers(self.find_stateful(name).await?.id);
+        let n_rows_max = if prefix.is_empty() { limit } else { SEARCHED_TIMERS_MAX };
+        let keys = KeyRange { start: cursor, end: None };
+        let Page { rows, has_more } = self.scan(table, keys, n_rows_max).await?;
+        let cursor = rows.last().filter(|_| has_more).map(|(key, _)| successor(key));
+        let mut timers = Vec::new();
+        for (index_key, _) in rows {
+            if timers.len() == limit {
+                return Ok((timers, Some(index_key)));
+            }
+            let (timer, key) = RowTimer::parse_index_key(index_key).map_err(unreadable)?;
+            timers.extend(key.starts_with(&prefix).then(|| TimerInfo::new(&key, timer)));
+        }
+        Ok((timers, cursor))
+    }
+
+    /// Replaces the state of a key with these very bytes, and keeps its timers. The default `version` is the stored
+    /// version, or else 1. A handler of the key that runs meanwhile runs again. Only the leader can do this.
+    ///
+    /// # Errors
+    /// If the key or the state is invalid, the group is not stateful, or the command fails.
+    pub async fn set_state(
+        &self,
+        name: &GroupName,
+        key: &str,
+        (state, version): (&str, Option<u32>),
+    ) -> Result<StateEditInfo, StateError> {
+        let bytes = checked_key(key)?;
+        if STATE_BYTES_MAX < state.len() {
+            return Err(StateError::TooLarge { n_bytes: state.len() });
+        }
+        json::check(state).map_err(|error| StateError::BadJson { reason: error.to_string() })?;
+        let group = self.find_stateful(name).await?.id;
+        let stored = self.state_row(group, bytes.clone()).await?.filter(|it| !it.state.is_empty());
+        let version = version.or(stored.map(|row| row.version)).unwrap_or(1);
+        let edit = StateEdit { key: bytes, state: Some((version, state.to_owned().into())) };
+        let existed = self.control.edit_state(group, edit).await.map_err(FindError::from)?;
+        Ok(StateEditInfo { key: key.to_owned(), version: Some(version), existed })
+    }
+
+    /// Removes the state and the timers of a key. Only the leader can do this.
+    ///
+    /// # Errors
+    /// If the group is not stateful, the key has neither state nor timers, or the command fails.
+    pub async fn remove_state(
+        &self,
+        name: &GroupName,
+        key: &str,
+    ) -> Result<StateEditInfo, StateError> {
+        let edit = StateEdit { key: checked_key(key)?, state: None };
+        let group = self.find_stateful(name).await?.id;
+        let existed = self.control.edit_state(group, edit).await.map_err(FindError::from)?;
+        let removed = StateEditInfo { key: key.to_owned(), version: None, existed };
+        existed.then_some(removed).ok_or_else(|| no_state(name, key))
+    }
+
+    async fn find_stateful(&self, name: &GroupName) -> Result<GroupView, StateError> {
+        let group = Some(self.find_group(name).await?).filter(|group| group.state.is_some());
+        group.ok_or_else(|| StateError::NotStateful { group: name.to_string() })
+    }
+
+    async fn wait_until_settled(
+        &self,
+        group: &GroupView,
+        (topic, offset): (TopicName, Offset),
+    ) -> Result<(), StateError> {
+        let (deadline, id) = (self.node.now() + SETTLE_TIMEOUT, group.id);
+        let (group, event) = (group.name.to_string(), format!("{topic}@{}", offset.get()));
+        loop {
+            let topic = topic.clone();
+            let query = move |state: &StateMachine| {
+                state.topic_id(&topic).map(|topic| state.event_state(id, topic, offset))
+            };
+            match self.node.read_state(query).await.map_err(FindError::from)? {
+                Some(EventState::Settled) => return Ok(()),
+                None | Some(EventState::Unknown) => {
+                    let what = format!("event {event} in the topics of group {group}");
+                    return Err(FindError::NotFound { what }.into());
+                }
+                Some(_) if deadline <= self.node.now() => {
+                    let waited_max = SETTLE_TIMEOUT;
+                    return Err(StateError::NotSettled { group, event, waited_max });
+                }
+                Some(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn state_row(&self, group: GroupId, key: Bytes) -> Result<Option<Row>, ReadError> {
+        self.read_store(move |store| {
+            let rows = store.get(Table::State(group), &[key]).map_err(unreadable)?.value;
+            rows.into_iter().flatten().next().map(Row::parse).transpose().map_err(unreadable)
+        })
+        .await
+    }
+
+    async fn scan(&self, table: Table, keys: KeyRange, limit: usize) -> Result<Page, ReadError> {
+        self.read_store(move |store| {
+            Ok(store.scan(table, &keys, limit, PAGE_BYTES).map_err(unreadable)?.value)
+        })
+        .await
+    }
+}
+
+fn checked_key(key: &str) -> Result<Bytes, StateError> {
+    match key.len() {
+        1..=KEY_BYTES_MAX => Ok(Bytes::copy_from_slice(key.as_bytes())),
+        n_bytes => Err(StateError::BadKey { n_bytes }),
+    }
+}
+
+fn no_state(group: &GroupName, key: &str) -> StateError {
+    FindError::NotFound { what: format!("state of key {key:?} in group {group}") }.into()
+}
+
+/// The first key after this key.
+fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// The first key after all keys that start with the prefix, if there is one.
+fn end_of_prefix(prefix: &[u8]) -> Option<Bytes> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if let Some(next) = last.checked_add(1) {
+            end.push(next);
+            return Some(end.into());
+        }
+    }
+    None
+}

@@ -1,0 +1,162 @@
+//! Keyed state: the state and the timers of keys, their totals, and the results of changing them.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use tidings_types::layout::row::{Row, RowTimer};
+
+use crate::text::time_text;
+
+/// The keyed state of a stateful group, in total.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyedStateInfo {
+    /// Keys with a state or a timer.
+    pub keys: u64,
+    /// Bytes of these keys, their states and their timers.
+    pub bytes: u64,
+    /// Timers that are set, including expiries and timers whose handler has not succeeded yet.
+    pub timers: u64,
+    /// Set while some keys have waited for seconds because the service cannot read their state.
+    pub unreadable: Option<UnreadableStateInfo>,
+}
+
+/// Keys that wait because the service cannot read their state, and one of them as an example.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnreadableStateInfo {
+    /// A lower bound of their number: the leader counts at most 100.
+    pub keys: u64,
+    /// `None` if the log no longer has the waiting event.
+    pub key: Option<String>,
+    /// The waiting event of that key, as `TOPIC@OFFSET`.
+    pub event: String,
+    /// Why its state cannot be read.
+    pub error: String,
+}
+
+/// The state and the timers of one key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct KeyStateInfo {
+    /// The key, with invalid UTF-8 replaced.
+    pub key: String,
+    /// The version of the state's type. `None` if the key has only timers.
+    pub version: Option<u32>,
+    /// The state as it is stored. `null` is a state too, so only `version` tells whether there is one.
+    pub state: Option<Box<RawValue>>,
+    /// The stored bytes, if they are not JSON. Only a faulty service instance stores such a state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_base64: Option<String>,
+    /// Size of the state.
+    pub bytes: u64,
+    /// The next timer first.
+    pub timers: Vec<TimerInfo>,
+}
+
+/// A timer of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimerInfo {
+    /// The key, with invalid UTF-8 replaced.
+    pub key: String,
+    /// `None` for the expiry, which deletes the state and all timers of the key.
+    pub name: Option<String>,
+    /// When it fires or has fired, RFC 3339.
+    pub due_at: String,
+}
+
+/// A page of the keys of a group, in the order of their bytes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct KeyStatePage {
+    pub keys: Vec<KeyStateInfo>,
+    /// Continues the list. `None` on the last page.
+    pub cursor: Option<String>,
+}
+
+/// A page of the timers of a group that have not fired, the next timer first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimerPage {
+    /// With a prefix, it can be empty before the last page.
+    pub timers: Vec<TimerInfo>,
+    /// Continues the list. `None` on the last page.
+    pub cursor: Option<String>,
+}
+
+/// Result of setting or removing the state of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateEditInfo {
+    pub key: String,
+    /// The version of the new state. `None` after a removal.
+    pub version: Option<u32>,
+    /// Whether the key had a state or a timer before.
+    pub existed: bool,
+}
+
+/// Result of a reset: the group builds its state again from the retained events.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResetInfo {
+    /// Keys whose state and timers are deleted.
+    pub deletes_keys: u64,
+    /// Dead letters and redriven events that are discarded.
+    pub discards_dead_letters: u64,
+    /// The topics of the group, without its timer topic.
+    pub topics: Vec<ResetTopicInfo>,
+    /// Only computed; nothing was changed.
+    pub dry_run: bool,
+}
+
+/// The events of one topic from which a reset builds the state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResetTopicInfo {
+    pub topic: String,
+    /// Retained events, all of which are delivered.
+    pub delivers: u64,
+    /// Events that retention has deleted. The new state lacks their effects.
+    pub missing: u64,
+}
+
+impl KeyStateInfo {
+    /// Describes the row of a key.
+    pub fn new(key: &[u8], Row { version, mut timers, state }: Row) -> Self {
+        timers.sort_by_key(|timer| timer.due_ms);
+        let json: Option<Box<RawValue>> = serde_json::from_slice(&state).ok();
+        Self {
+            key: String::from_utf8_lossy(key).into_owned(),
+            version: (!state.is_empty()).then_some(version),
+            state_base64: (json.is_none() && !state.is_empty()).then(|| STANDARD.encode(&state)),
+            state: json,
+            bytes: state.len() as u64,
+            timers: timers.into_iter().map(|timer| TimerInfo::new(key, timer)).collect(),
+        }
+    }
+}
+
+impl TimerInfo {
+    /// Describes a timer of a key.
+    pub fn new(key: &[u8], RowTimer { due_ms, name, .. }: RowTimer) -> Self {
+        Self {
+            key: String::from_utf8_lossy(key).into_owned(),
+            name: (name != RowTimer::EXPIRY).then_some(name),
+            due_at: time_text(due_ms),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One bad row must neither break a list nor look like a state.
+    #[test]
+    fn only_json_is_passed_through() {
+        for (state, expected) in [
+            ("", r#""version":null,"state":null,"bytes":0"#),
+            ("null", r#""version":2,"state":null,"bytes":4"#),
+            (r#"{"b": 1.0,"a":1}"#, r#""version":2,"state":{"b": 1.0,"a":1},"bytes":16"#),
+            ("1,2", r#""version":2,"state":null,"state_base64":"MSwy","bytes":3"#),
+        ] {
+            let row = Row { version: 2, timers: Vec::new(), state: state.into() };
+            let shown = serde_json::to_string(&KeyStateInfo::new(b"k", row)).unwrap();
+            assert_eq!(shown, format!(r#"{{"key":"k",{expected},"timers":[]}}"#));
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! `tidings group seek`: moves a group on one topic, or lets a stateful group start again.
+
+use serde_json::json;
+use tidings::api::{ResetInfo, ResetTopicInfo, SeekInfo};
+use tidings_client::{JSON, NodeClient, segment};
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count_noun};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Name of the group
+    group: String,
+    /// Name of the topic
+    #[arg(long, required_unless_present = "reset_state")]
+    topic: Option<String>,
+    /// start, end, an offset, a time (2026-01-02T03:04:05Z) or an age (10m, 7d); times refer to
+    /// when events were stored
+    #[arg(long, required_unless_present = "reset_state")]
+    to: Option<String>,
+    /// Move a stateful group backwards with its state: events change it a second time, and emit again
+    #[arg(long)]
+    keep_state: bool,
+    /// Delete all state, timers and dead letters of a stateful group, and deliver all retained events of all
+    /// its topics again
+    #[arg(long, conflicts_with_all = ["topic", "to", "keep_state"])]
+    reset_state: bool,
+    /// Only show how many events would be redelivered or skipped
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
+    let Args { group, topic, to, keep_state, reset_state, dry_run } = args;
+    let path = format!("/v1/groups/{}", segment(&group));
+    if reset_state {
+        let body = json!({ "dry_run": dry_run }).to_string();
+        let reset: ResetInfo = client.post(&format!("{path}/state/reset"), JSON, body).await?;
+        output.one(&reset, |reset| describe_reset(&group, reset))?;
+    } else {
+        let to = to.map(|to| to.parse::<u64>().map_or_else(|_| json!(to), |offset| json!(offset)));
+        let body =
+            json!({ "topic": topic, "to": to, "keep_state": keep_state, "dry_run": dry_run });
+        let sought: SeekInfo = client.post(&format!("{path}/seek"), JSON, body.to_string()).await?;
+        output.one(&sought, |sought| describe_seek(&group, sought))?;
+    }
+    output.next(&[&format!("tidings group show {group}")]);
+    Ok(())
+}
+
+fn describe_reset(group: &str, reset: &ResetInfo) -> String {
+    let will = if reset.dry_run { "would" } else { "will" };
+    let mut text = format!(
+        "{group} {will} start with an empty state: {} and {} {} deleted",
+        count_noun(reset.deletes_keys, "key"),
+        count_noun(reset.discards_dead_letters, "dead letter"),
+        if reset.dry_run { "would be" } else { "are" },
+    );
+    for ResetTopicInfo { topic, delivers, missing } in &reset.topics {
+        let events = count_noun(*delivers, "event");
+        text.push_str(&format!("\n{topic}: {events} {will} be delivered, and can emit again"));
+        if 0 < *missing {
+            let events = count_noun(*missing, "earlier event");
+            text.push_str(&format!(
+                "; retention has deleted {events}, which the state {will} lack"
+            ));
+        }
+    }
+    text
+}
+
+fn describe_seek(group: &str, seek: &SeekInfo) -> String {
+    let SeekInfo { topic, from, to, redelivers, skips, discards_dead_letters, dry_run } = seek;
+    let (moves, will) = if *dry_run { ("would move", "would") } else { ("moves", "will") };
+    let again = count_noun(*redelivers, "settled event");
+    let left_out = count_noun(*skips, "event");
+    let mut text = format!("{group} {moves} from {topic}@{from} to {topic}@{to}");
+    text.push_str(&format!("\n{again} {will} be redelivered, {left_out} {will} be skipped"));
+    if *discards_dead_letters > 0 {
+        let dead_letters = count_noun(*discards_dead_letters, "dead letter");
+        text.push_str(&format!(
+            "\n{dead_letters} {will} be deleted, because their events are redelivered"
+        ));
+    }
+    text
+}

@@ -1,0 +1,220 @@
+//! `tidings state`: read, list, set and remove the state of the keys of a stateful service.
+
+use std::io;
+
+use clap::Subcommand;
+use serde::Serialize;
+use serde_json::value::RawValue;
+use tidings::api::{
+    KeyStateInfo, KeyStatePage, StateEditInfo, TimerInfo, TimerPage, printable, shell_quote,
+};
+use tidings_client::{JSON, NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count, count_noun, table};
+
+use crate::command::event_ref::EventRef;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Show the state and the timers of a key
+    Get {
+        #[command(flatten)]
+        key: Key,
+        /// First wait until the group has settled this event, for at most 3 s
+        #[arg(long, value_name = "TOPIC@OFFSET")]
+        after: Option<EventRef>,
+    },
+    /// List keys with their states, or timers
+    Ls(ListArgs),
+    /// Replace the state of a key; its timers stay
+    #[command(disable_version_flag = true)]
+    Set {
+        #[command(flatten)]
+        key: Key,
+        /// The new state, or - to read it from standard input
+        #[arg(allow_negative_numbers = true)]
+        json: String,
+        /// Version of the state's type [default: the stored version, or else 1]
+        #[arg(long, value_name = "N")]
+        version: Option<u32>,
+    },
+    /// Remove the state and the timers of a key
+    Rm {
+        #[command(flatten)]
+        key: Key,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Key {
+    /// Name of the group
+    group: String,
+    /// The key
+    key: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListArgs {
+    /// Name of the group
+    group: String,
+    /// Only keys that start with this text
+    #[arg(long)]
+    prefix: Option<String>,
+    /// List the timers that have not fired, the next one first
+    #[arg(long)]
+    timers: bool,
+    /// Maximum number of keys or timers to list
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Continue the list that has ended with this cursor
+    #[arg(long, allow_hyphen_values = true)]
+    cursor: Option<String>,
+}
+
+#[derive(Serialize)]
+struct NewState {
+    state: Box<RawValue>,
+    version: Option<u32>,
+}
+
+const KEY_HEADER: [&str; 5] = ["KEY", "VERSION", "BYTES", "TIMERS", "STATE"];
+const TIMER_HEADER: [&str; 3] = ["DUE-AT", "TIMER", "KEY"];
+/// The most items that a node puts on a page.
+const PAGE_ITEMS_MAX: usize = 1_000;
+/// Characters of a state in a list.
+const EXCERPT_CHARS: usize = 80;
+
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    let (client, output) = (context.client()?, &context.output);
+    match command {
+        Command::Get { key, after } => {
+            let after = after.map(|event| format!("&after={}", segment(&event.to_string())));
+            let found = client.get(&(key.path() + &after.unwrap_or_default())).await?;
+            output.one(&on_one_line(found), show)?;
+        }
+        Command::Ls(args) => list(&client, output, &args).await?,
+        Command::Set { key, json, version } => {
+            let body = serde_json::to_vec(&NewState { state: read_state(json)?, version });
+            let body = body.expect("JSON and a number are always JSON");
+            let done: StateEditInfo = client.put(&key.path(), JSON, body).await?;
+            output.one(&done, |StateEditInfo { key, version, existed }| {
+                let how = if *existed { "replaced" } else { "created" };
+                let version = version.unwrap_or_default();
+                format!("state of {} {how}, with version {version}", printable(key))
+            })?;
+            output.next(&[&get_command(&key.group, &key.key)]);
+        }
+        Command::Rm { key } => {
+            let done: StateEditInfo = client.delete(&key.path()).await?;
+            output.one(&done, |done| {
+                format!("state and timers of {} removed", printable(&done.key))
+            })?;
+            output.next(&[&format!("tidings state ls {}", key.group)]);
+        }
+    }
+    Ok(())
+}
+
+impl Key {
+    fn path(&self) -> String {
+        format!("/v1/groups/{}/state?key={}", segment(&self.group), segment(&self.key))
+    }
+}
+
+fn get_command(group: &str, key: &str) -> String {
+    format!("tidings state get {group} {}", shell_quote(&printable(key)))
+}
+
+fn read_state(argument: String) -> Result<Box<RawValue>, CliError> {
+    let failed = |error: io::Error| CliError::File {
+        path: "standard input".into(),
+        reason: error.to_string(),
+    };
+    let json =
+        if argument == "-" { io::read_to_string(io::stdin()).map_err(failed)? } else { argument };
+    RawValue::from_string(json).map_err(|error| CliError::Usage {
+        what: format!("the state is not JSON: {error}"),
+        help: r#"quote it for the shell, as in '{"cents":950}'; nothing was changed"#,
+    })
+}
+
+/// Asks for pages until it has `limit` items or the list ends.
+async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(), CliError> {
+    let (group, noun) = (&args.group, if args.timers { "timers" } else { "keys" });
+    let prefix = segment(args.prefix.as_deref().unwrap_or_default());
+    let (mut keys, mut timers) = (Vec::new(), Vec::new());
+    let mut cursor = Some(args.cursor.clone().unwrap_or_default());
+    while let (Some(from), n_left @ 1..) =
+        (&cursor, (args.limit as usize).saturating_sub(keys.len() + timers.len()))
+    {
+        let (from, limit) = (segment(from), n_left.min(PAGE_ITEMS_MAX));
+        let query = format!("prefix={prefix}&cursor={from}&limit={limit}");
+        let path = format!("/v1/groups/{}/state/{noun}?{query}", segment(group));
+        cursor = if args.timers {
+            let page: TimerPage = client.get(&path).await?;
+            timers.extend(page.timers);
+            page.cursor
+        } else {
+            let page: KeyStatePage = client.get(&path).await?;
+            keys.extend(page.keys.into_iter().map(on_one_line));
+            page.cursor
+        };
+    }
+    match args.timers {
+        true => output.list(&timers, &TIMER_HEADER, timer_cells)?,
+        false => output.list(&keys, &KEY_HEADER, key_cells)?,
+    }
+    if let Some(cursor) = cursor {
+        output.hint(&format!("the list goes on: raise --limit, or add --cursor {cursor}"));
+    }
+    match keys.first().map(|it| &it.key).or_else(|| timers.first().map(|it| &it.key)) {
+        Some(key) => output.next(&[&get_command(group, key)]),
+        None => output.hint(&format!("no {noun}")),
+    }
+    Ok(())
+}
+
+/// Output has one value on each line. JSON can have line breaks only between its tokens.
+fn on_one_line(info: KeyStateInfo) -> KeyStateInfo {
+    let state = info.state.map(|state| {
+        let line = state.get().replace(['\n', '\r'], " ");
+        RawValue::from_string(line).expect("only white space has changed")
+    });
+    KeyStateInfo { state, ..info }
+}
+
+fn state_text(info: &KeyStateInfo) -> String {
+    match (&info.state_base64, info.version) {
+        (Some(base64), _) => format!("not JSON; in base64: {base64}"),
+        (None, Some(_)) => info.state.as_deref().map_or("null", RawValue::get).to_owned(),
+        (None, None) => "(only timers)".to_owned(),
+    }
+}
+
+fn show(info: &KeyStateInfo) -> String {
+    let mut text = printable(&state_text(info));
+    if let Some(version) = info.version {
+        text.push_str(&format!("\nversion {version}, {}", count_noun(info.bytes, "byte")));
+    }
+    if !info.timers.is_empty() {
+        text.push_str(&format!(
+            "\n\n{}",
+            table(&TIMER_HEADER, info.timers.iter().map(timer_cells))
+        ));
+    }
+    text
+}
+
+fn key_cells(info: &KeyStateInfo) -> Vec<String> {
+    let mut state = state_text(info);
+    if let Some((end, _)) = state.char_indices().nth(EXCERPT_CHARS) {
+        state.replace_range(end.., "…");
+    }
+    let version = info.version.map_or_else(|| "-".to_owned(), |version| version.to_string());
+    vec![info.key.clone(), version, count(info.bytes), info.timers.len().to_string(), state]
+}
+
+fn timer_cells(TimerInfo { key, name, due_at }: &TimerInfo) -> Vec<String> {
+    vec![due_at.clone(), name.clone().unwrap_or_else(|| "(expiry)".to_owned()), key.clone()]
+}
