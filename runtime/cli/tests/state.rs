@@ -5,7 +5,6 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "helpers of tests")]
 
-#[expect(dead_code, reason = "the tests of the dashboard use the rest")]
 mod browser;
 mod cluster;
 
