@@ -89,7 +89,7 @@ pub enum SeekError {
     HandlersRunning { group: String, waited_max: Duration },
     /// The seek would apply events to the state a second time, and the operator has not allowed that.
     #[error(
-        "group {group} keeps state per key, which {n_events} redelivered events would change a second time; \
+        "group {group} keeps state per key, which the redelivered events ({n_events}) would change a second time; \
          allow that with --keep-state, or build the state anew with `tidings group seek {group} --reset-state`"
     )]
     AppliesTwice { group: String, n_events: u64 },

@@ -125,7 +125,7 @@ impl Admin {
         json::check(state).map_err(|error| StateError::BadJson { reason: error.to_string() })?;
         let group = self.find_stateful(name).await?.id;
         let stored = self.state_row(group, bytes.clone()).await?.filter(|it| !it.state.is_empty());
-        let version = version.or(stored.map(|row| row.version)).unwrap_or(1);
+        let version = version.or_else(|| stored.map(|row| row.version)).unwrap_or(1);
         let edit = StateEdit { key: bytes, state: Some((version, state.to_owned().into())) };
         let existed = self.control.edit_state(group, edit).await.map_err(FindError::from)?;
         Ok(StateEditInfo { key: key.to_owned(), version: Some(version), existed })

@@ -1,7 +1,7 @@
 //! Tests of the table of problems.
 
 use tidings_api::{
-    CircuitBreakerInfo, InstanceServiceInfo, NodeWorkersInfo, WaitInfo, WaitReason,
+    CircuitBreakerInfo, InstanceServiceInfo, KeyedStateInfo, NodeWorkersInfo, WaitInfo, WaitReason,
     WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo,
 };
 
@@ -277,4 +277,18 @@ fn instances_with_the_same_cause_share_one_problem() {
     nodes[0].instances_address = Some("0.0.0.0:7272".to_owned());
     assert_eq!(titles(&nodes, &[], group("mail")), [""; 0]);
     assert_eq!(titles(&nodes, &starting, group("mail")), ["3 Instances cannot connect to n2, n3"]);
+}
+
+/// The state of a group cannot be built again, so no problem may suggest its removal.
+#[test]
+fn an_idle_stateful_group_is_to_be_started() {
+    let state = "not_running".to_owned();
+    let idle = GroupInfo { state, lag: 100, oldest_unsettled_ms: 60_000, ..group("carts") };
+    let stateful = GroupInfo { keyed_state: Some(KeyedStateInfo::default()), ..idle.clone() };
+    for (group, command) in
+        [(idle, "tidings group rm carts"), (stateful, "tidings group show carts")]
+    {
+        let found = problems(&nodes(["up"; 3]), &[], &[group], &[]);
+        assert_eq!(found.iter().map(|it| it.command.as_str()).collect::<Vec<_>>(), [command]);
+    }
 }

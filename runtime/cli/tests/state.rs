@@ -270,7 +270,7 @@ fn unreadable_state_is_a_problem(cluster: &Cluster) {
 fn seeks_need_a_decision(cluster: &Cluster) {
     cluster.until(&words(SHOW), "items 11 11 0");
     let back = "group seek carts --topic items --to 5";
-    assert_refused(cluster, back, "6 redelivered events would change a second time");
+    assert_refused(cluster, back, "redelivered events (6) would change a second time");
     assert_refused(cluster, "group seek carts --topic tidings.timers.carts --to end", "could lose");
     assert_prints(cluster, "group seek carts --topic items --to end", "0 settled events");
     cluster.run(&words(&format!("{back} --keep-state")));

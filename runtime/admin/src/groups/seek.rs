@@ -123,11 +123,13 @@ impl Admin {
 
     async fn run_seek(self: &Arc<Self>, seek: Seek, dry_run: bool) -> Result<SeekInfo, SeekError> {
         let context = self.context(&seek).await?;
-        let to = self.offset_of(context, &seek.topic, seek.to).await?;
-        // A seek that is refused must not interrupt delivery.
-        let (preview, _) = self.preview(context, &seek, to).await?;
-        if dry_run {
-            return Ok(SeekInfo { dry_run, ..preview });
+        // A seek that needs the consent of the operator is refused before it interrupts delivery.
+        if dry_run || context.is_stateful {
+            let to = self.offset_of(context, &seek.topic, seek.to).await?;
+            let (preview, _) = self.preview(context, &seek, to).await?;
+            if dry_run {
+                return Ok(SeekInfo { dry_run, ..preview });
+            }
         }
         let admin = Arc::clone(self);
         self.run_to_end(async move { admin.seek_now(context.group, &seek).await }).await

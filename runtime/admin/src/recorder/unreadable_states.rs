@@ -55,3 +55,37 @@ impl UnreadableStates {
         Some(UnreadableSummary { n_events, topic, offset, error: error.clone() })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::offset::GroupEpoch;
+
+    use super::*;
+
+    fn failure(offset: u64, attempt: u32, class: FailureClass) -> Outcome {
+        Outcome {
+            topic: TopicId::new(1),
+            offset: Offset::new(offset),
+            epoch: GroupEpoch::FIRST,
+            attempt,
+            result: DeliveryResult::Retry { after: Duration::ZERO, class, message: String::new() },
+            duration: Duration::ZERO,
+            change: None,
+        }
+    }
+
+    /// A deploy must raise no alarm, and an alarm must end also if no attempt tells the leader so.
+    #[test]
+    fn only_events_that_keep_waiting_are_reported() {
+        let (mut states, now) = (UnreadableStates::default(), Duration::ZERO);
+        let n_events = |states: &UnreadableStates, at| states.summary(at).map(|it| it.n_events);
+        let unreadable = |offset, attempt| failure(offset, attempt, FailureClass::UnreadableState);
+        states.record(&[unreadable(0, 5), failure(1, 6, FailureClass::RetryIn)], now);
+        assert_eq!(n_events(&states, now), None);
+        states.record(&(0..200).map(|offset| unreadable(offset, 6)).collect::<Vec<_>>(), now);
+        assert_eq!(n_events(&states, now), Some(100));
+        states.record(&[failure(0, 7, FailureClass::Error)], now);
+        assert_eq!(n_events(&states, now), Some(99));
+        assert_eq!(n_events(&states, now + SILENCE_MAX), None);
+    }
+}
