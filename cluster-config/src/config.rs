@@ -193,7 +193,7 @@ pub struct RetentionConfig {
     /// Bytes of settled events that the topics without settings of their own share; 0: no limit.
     #[serde(with = "value")]
     pub bytes: u64,
-    /// A group without a member for this time no longer holds back its events.
+    /// A group without a member for this time no longer holds back its events, unless it is stateful.
     #[serde(with = "value")]
     pub idle_group: Duration,
 }
