@@ -64,6 +64,17 @@ pub(crate) fn n_faults(report: &Value, parts: &[&str]) -> u64 {
     named.map(|(_, n)| number(n)).sum()
 }
 
+/// The report of a bank with `--restore` must have both clusters, with all accounts and all money.
+#[track_caller]
+pub(crate) fn assert_bank_balances(report: &Value, n_accounts: u64) {
+    let audits = report["audits"].as_array().unwrap();
+    assert_eq!(audits.iter().map(|audit| number(&audit["nodes"])).collect::<Vec<_>>(), [3, 1]);
+    for audit in audits {
+        assert_eq!(audit["total_cents"], n_accounts * 10_000);
+        assert!(0 < number(&audit["debits"]) && 0 < number(&audit["holds_expired"]), "{audit}");
+    }
+}
+
 fn relaxed(flags: &str) -> Command {
     let mut command = tidings(&format!("verify -o json {flags}"));
     command.envs([RELAXED]);
@@ -134,6 +145,13 @@ fn guarantees_hold_while_nodes_are_replaced() {
 #[ignore = "acceptance"]
 fn guarantees_hold_during_rolling_restarts() {
     relaxed("--nodes 3 --for 20s --rate 300 --kill-every 0s --restart-rolling 5s").text();
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_bank_survives_kills_and_a_restore() {
+    let flags = "--workload bank --accounts 500 --nodes 3 --for 12s --rate 150 --kill-every 4s";
+    assert_bank_balances(&relaxed(flags).args(["--seed", "1", "--restore"]).json(), 500);
 }
 
 /// The ports of its spare instances stay unbound for a long time, so another run could take them.

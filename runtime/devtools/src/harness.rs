@@ -39,5 +39,7 @@ mod breaker;
 
 pub mod run;
 
+pub mod bank;
+
 /// Why a node did not give the answer that the harness needs.
 type NoAnswer = Box<dyn std::error::Error + Send + Sync>;

@@ -8,6 +8,8 @@ mod report;
 
 mod setup;
 
+mod bank;
+
 mod system;
 
 mod project;
@@ -31,16 +33,20 @@ use tidings_command::progress;
 use tidings_config::quantity::{parse_duration, parse_size, show_duration};
 use tidings_types::limits::GROUP_WORKERS_MAX;
 use tidings_types::seam::{Rng, SplitMix};
-use tidings_verify::history::jsonl;
+use tidings_verify::history::{Line, jsonl};
 use tidings_verify::verdict::check;
 
+use crate::harness::bank::run::BankPlan;
+use crate::harness::bank::{run as bank_run, service as bank_service};
 use crate::harness::broker::FAILING_GROUP;
 use crate::harness::handler_script::{ATTEMPTS_MAX, dead_every};
 use crate::harness::nemesis::{ServiceSetup, System};
 use crate::harness::payload::{SIZE_MAX, SIZE_MIN};
 use crate::harness::run::{self, RunPlan, Screen};
 use crate::harness::schedule::{self, Fault, Faults, Role, ScheduledFault};
+use crate::harness::services::GROUPS;
 use crate::harness::workload::{Stream, TOPIC, Workload};
+use crate::verify::bank::BankReport;
 use crate::verify::project::{NewVersion, parse_new_version};
 use crate::verify::report::{VerifyReport, VerifyResult};
 use crate::verify::setup::{Broker, Dir, file_failed, free_name};
@@ -68,7 +74,11 @@ the load it waits until all events are settled, reads all topics and dead letter
 and checks the recorded history: .tidings/verify/SEED.jsonl
 
 With --project, the programs of a project file run as instances instead, and are also scaled and \
-deployed. --partition-every cuts and delays links through proxies in this process, without root.";
+deployed. --partition-every cuts and delays links through proxies in this process, without root.
+
+With --workload bank, one stateful service moves money between accounts instead. A debit emits its \
+credit, and a hold expires by a timer unless it is captured. Afterwards the total must be unchanged, and \
+each account on each node must equal the fold of its events.";
 
 const LIMITS: &str = "\
 Limits: after SIGKILL the operating system still writes its page cache, so this test cannot detect a \
@@ -87,10 +97,22 @@ pub struct Args {
     /// Number of nodes: 1, 3, 5, 7 or 9; by default 1, or the number in the project file
     #[arg(long, value_name = "N", value_parser = parse_n_nodes)]
     nodes: Option<u16>,
+    /// Another workload instead of the three test services
+    #[arg(long, value_enum, value_name = "NAME", conflicts_with_all = ["own_services", "publish", "broker", "handler_time", "workers", "keys", "size"])]
+    workload: Option<OtherWorkload>,
+    /// Number of accounts of the bank; four of them are hot
+    #[arg(long, default_value_t = 10_000, requires = "workload", value_name = "N", value_parser = clap::value_parser!(u32).range(4..=1_000_000))]
+    accounts: u32,
+    /// Delete the events of the bank at this age, which must be longer than any outage
+    #[arg(long, requires = "workload", value_parser = parse_duration, value_name = "DURATION")]
+    retention: Option<Duration>,
+    /// Back the bank up under load, restore it into a new cluster, and check that cluster too
+    #[arg(long, requires = "workload")]
+    restore: bool,
     /// Project file whose programs run as instances; the nodes then run no services
     #[arg(long, value_name = "FILE", conflicts_with_all = ["handler_time", "workers", "rate", "keys", "size"])]
     project: Option<PathBuf>,
-    /// Run the three test services in this many instances, and not in the nodes
+    /// Run the test services in this many instances, and not in the nodes
     #[arg(long, value_name = "N", conflicts_with = "program", value_parser = clap::value_parser!(u16).range(1..=20))]
     instances: Option<u16>,
     /// Broker that stores the events, such as nats://127.0.0.1:4222; killed processes lose their data
@@ -194,6 +216,14 @@ impl Args {
         self.project.is_some() || self.instances.is_some()
     }
 
+    /// The groups of the test services, and their topic.
+    const fn test_groups(&self) -> (&'static [&'static str], &'static str) {
+        match self.workload {
+            None => (&GROUPS, TOPIC),
+            Some(OtherWorkload::Bank) => (&[bank_service::GROUP], bank_service::TOPIC),
+        }
+    }
+
     /// The file that describes the events for the user's services.
     fn publish_file(&self) -> Option<PathBuf> {
         self.publish.clone().or_else(|| Some(self.project.as_ref()?.with_file_name(PUBLISH_FILE)))
@@ -243,6 +273,12 @@ impl Args {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum OtherWorkload {
+    /// Transfers between accounts, with keyed state and timers
+    Bank,
+}
+
 /// Which processes are killed, paused and cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Victims {
@@ -256,12 +292,15 @@ enum Victims {
 /// Runs the command.
 pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     if let Some(history) = &args.history {
-        return print_report(context, check_history(history)?);
+        return match args.workload {
+            None => print_report(context, check_history(history)?),
+            Some(OtherWorkload::Bank) => print_bank(context, check_bank(history, Vec::new())?),
+        };
     }
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let seed = args.seed.unwrap_or_else(random_seed);
-    let (plan, _dir, _held) = plan(&args, seed)?;
+    let (plan, dir, _held) = plan(&args, seed)?;
     let (output, history) = (&context.output, plan.history.clone());
     output.hint(&format!(
         "{}, fdatasync before each ack   seed {seed}\n{} events/s for {}, {} faults planned",
@@ -285,10 +324,20 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
         say: &|line| output.hint(line),
         bar: &|n_steps, unit| progress::bar(output, n_steps, unit),
     };
-    let doubts = runtime.block_on(async {
-        let mut signal = ShutdownSignal::listen(Duration::MAX)?;
-        run::run(plan, screen, signal.wait()).await.map_err(|error| file_failed(&history, &error))
-    })?;
+    let mut signal = runtime.block_on(async { ShutdownSignal::listen(Duration::MAX) })?;
+    let failed = |error| file_failed(&history, &error);
+    if args.workload == Some(OtherWorkload::Bank) {
+        let restore = args.restore.then(|| setup::restore(&dir, &history)).transpose()?;
+        let bank = BankPlan { n_accounts: args.accounts, retention: args.retention, restore };
+        let ran = runtime.block_on(bank_run::run((plan, &bank), screen, signal.wait()));
+        let (books, doubts) = ran.map_err(failed)?;
+        output.hint("checking the books");
+        bank::save(&history, &books)?;
+        let mut report = check_bank(&history, doubts)?;
+        report.repeat_command = Some(command(&args, seed));
+        return print_bank(context, report);
+    }
+    let doubts = runtime.block_on(run::run(plan, screen, signal.wait())).map_err(failed)?;
     output.hint("checking the history");
     let mut report = check_history(&history)?;
     doubts.into_iter().for_each(|doubt| report.add_inconclusive(doubt));
@@ -307,7 +356,10 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
     let (streams, allowed) =
         match args.publish_file().as_deref().map(publishers::read).transpose()? {
             Some(file) => (file.publish, Some(file.group)),
-            None => (vec![Stream::of_own(rate, keys, size)], None),
+            None => {
+                let topic = args.test_groups().1.to_owned();
+                (vec![Stream { topic, ..Stream::of_own(rate, keys, size) }], None)
+            }
         };
     let workload = Workload { seed, wall, streams };
     let n_first = if args.broker.is_some() { args.processes } else { n_nodes };
@@ -354,11 +406,19 @@ fn programs(
         return Ok((args.program.clone(), Vec::new()));
     }
     let own = std::env::current_exe()?.display().to_string();
-    let serve = vec![own.clone(), "serve".to_owned(), "--quiet".to_owned()];
-    let (test, is_scaled) = (test_services(own, args, workload), !args.scale_every.is_zero());
+    let line = |words: [&str; 2]| vec![own.clone(), words[0].to_owned(), words[1].to_owned()];
+    let (serve, test) = match args.workload {
+        None => (line(["serve", "--quiet"]), test_services(own, args, workload)),
+        Some(OtherWorkload::Bank) => {
+            (line(["verify-node", "accounts"]), line(["verify-node", "bank"]))
+        }
+    };
+    let is_scaled = !args.scale_every.is_zero();
     Ok(match (project, args.instances) {
         (Some(project), _) => (serve, project::deployments(project, &args.deploy, is_scaled)?),
-        (None, Some(n)) => (serve, vec![project::of_test_services(&test, n, is_scaled)]),
+        (None, Some(n)) => {
+            (serve, vec![project::of_test_services(&test, args.test_groups(), n, is_scaled)])
+        }
         (None, None) => (test, Vec::new()),
     })
 }
@@ -367,7 +427,7 @@ fn programs(
 fn test_services(own: String, args: &Args, workload: &Workload) -> Vec<String> {
     let dead_every = dead_every(workload.n_events(), args.size).to_string();
     let seed = workload.seed.to_string();
-    let flags = ["verify-node", "--seed", &seed, "--dead-every", &dead_every];
+    let flags = ["verify-node", "events", "--seed", &seed, "--dead-every", &dead_every];
     let program = std::iter::once(own).chain(flags.map(str::to_owned));
     let program = program.chain([
         format!("--handler-ms={}", args.handler_time.as_millis()),
@@ -377,29 +437,44 @@ fn test_services(own: String, args: &Args, workload: &Workload) -> Vec<String> {
     program.collect()
 }
 
-fn check_history(history: &Path) -> Result<VerifyReport, CliError> {
+fn read_history(history: &Path) -> Result<Vec<Line>, CliError> {
     let file = File::open(history).map_err(|error| file_failed(history, &error))?;
     let loaded = jsonl::load(BufReader::with_capacity(1 << 20, file));
-    let loaded = loaded.map_err(|error| file_failed(history, &error))?;
-    let verdict = check(&loaded.lines);
-    Ok(VerifyReport::new(&loaded.lines, &verdict, history))
+    Ok(loaded.map_err(|error| file_failed(history, &error))?.lines)
+}
+
+fn check_history(history: &Path) -> Result<VerifyReport, CliError> {
+    let lines = read_history(history)?;
+    Ok(VerifyReport::new(&lines, &check(&lines), history))
+}
+
+fn check_bank(history: &Path, doubts: Vec<String>) -> Result<BankReport, CliError> {
+    Ok(BankReport::new((history, &read_history(history)?), &bank::load(history)?, doubts))
 }
 
 fn print_report(context: &Context, report: VerifyReport) -> Result<(), CliError> {
     context.output.one(&report, VerifyReport::text)?;
-    let (exit, help) = match report.verdict {
+    let details = "the history has the details; `tidings verify --history FILE` checks it again";
+    conclude(report.verdict, report.why(), report.help().unwrap_or(details))
+}
+
+fn print_bank(context: &Context, report: BankReport) -> Result<(), CliError> {
+    context.output.one(&report, BankReport::text)?;
+    let details = "the books beside the history have the details; \
+                   `tidings verify --workload bank --history FILE` checks them again";
+    conclude(report.verdict, report.why(), details)
+}
+
+/// The error, and so the exit code, of a verdict.
+fn conclude(verdict: VerifyResult, what: String, failure_help: &str) -> Result<(), CliError> {
+    let (exit, help) = match verdict {
         VerifyResult::Pass => return Ok(()),
-        VerifyResult::Fail => {
-            let details =
-                "the history has the details; `tidings verify --history FILE` checks it again";
-            (1, report.help().unwrap_or(details))
-        }
+        VerifyResult::Fail => (1, failure_help),
         VerifyResult::Inconclusive => {
             (4, "the run was inconclusive; repeat it with a longer --for")
         }
     };
-    let (code, what) = ("T0611", report.why());
-    Err(CliError::Node { exit, code, what, help: help.to_owned() })
+    Err(CliError::Node { exit, code: "T0611", what, help: help.to_owned() })
 }
 
 /// The command line that repeats this run, without default values.
@@ -408,6 +483,13 @@ fn command(args: &Args, seed: u64) -> String {
     let path = |path: &Path| path.display().to_string();
     let usual_kills = if args.usual_kill_interval().is_zero() { "" } else { "15s" };
     let asked = [
+        (
+            "workload",
+            args.workload.map(|OtherWorkload::Bank| "bank".to_owned()).unwrap_or_default(),
+            "",
+        ),
+        ("accounts", args.accounts.to_string(), "10000"),
+        ("retention", args.retention.map(show_duration).unwrap_or_default(), ""),
         ("project", args.project.as_deref().map(path).unwrap_or_default(), ""),
         ("nodes", args.nodes.unwrap_or_default().to_string(), "0"),
         ("instances", args.instances.unwrap_or_default().to_string(), "0"),
@@ -437,10 +519,11 @@ fn command(args: &Args, seed: u64) -> String {
     let asked = asked.filter(|(_, value, default)| value != default);
     let flags: String =
         asked.map(|(name, value, _)| format!(" --{name} {}", shell_quote(&value))).collect();
+    let restore = if args.restore { " --restore" } else { "" };
     let dashes = if args.program.is_empty() { "" } else { " --" };
     let program: String =
         args.program.iter().map(|word| format!(" {}", shell_quote(word))).collect();
-    format!("tidings verify --seed {seed}{flags}{dashes}{program}")
+    format!("tidings verify --seed {seed}{flags}{restore}{dashes}{program}")
 }
 
 fn parse_event_size(text: &str) -> Result<u64, String> {
@@ -498,6 +581,9 @@ mod tests {
             "--project p.toml --kill-every 15s --partition-every 9s --scale-every 7s --deploy a=b";
         let flags: Vec<_> = project.split(' ').collect();
         assert_eq!(asked(&flags), format!("tidings verify --seed 8123 {project}"));
+        let bank = "--workload bank --accounts 50 --retention 30s --nodes 3 --restore";
+        let flags: Vec<_> = bank.split(' ').collect();
+        assert_eq!(asked(&flags), format!("tidings verify --seed 8123 {bank}"));
         for bad in [["--scale-every", "1s"], ["--deploy", "a=b"], ["--publish", "verify.toml"]] {
             assert!(
                 Line::try_parse_from([["verify"].as_slice(), &bad].concat()).is_err(),

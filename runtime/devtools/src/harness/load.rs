@@ -92,6 +92,16 @@ impl LoadClient {
             return None;
         }
         sleep_until(self.shared.began + due).await;
+        self.connect().await.then_some(first)
+    }
+
+    /// Connects to the next node that is ready, to repeat a request there. Returns `false` at the end of the load.
+    pub async fn connect_elsewhere(&mut self) -> bool {
+        self.node += 1;
+        self.connect().await
+    }
+
+    async fn connect(&mut self) -> bool {
         while !self.shared.is_over.load(Ordering::Relaxed) {
             let (port, n_nodes) = {
                 let addresses = self.shared.addresses.borrow();
@@ -101,7 +111,7 @@ impl LoadClient {
             if let Some(port) = port {
                 self.client.switch_to(port);
                 if self.client.connect().await.is_ok() {
-                    return Some(first);
+                    return true;
                 }
             }
             self.node += 1;
@@ -109,6 +119,6 @@ impl LoadClient {
                 sleep(CONNECT_AGAIN).await;
             }
         }
-        None
+        false
     }
 }

@@ -35,6 +35,14 @@ pub(super) struct Acks {
     pub(super) n_events: u64,
 }
 
+impl Acks {
+    /// A publish that was sent at this time is acknowledged.
+    pub(super) fn add(&mut self, sent_us: u64, n_events: u64) {
+        self.newest_us = self.newest_us.max(sent_us);
+        self.n_events += n_events;
+    }
+}
+
 /// Starts the load; the receiver reports the acknowledgements.
 pub(super) fn start(
     workload: &Arc<Workload>,
@@ -89,10 +97,7 @@ async fn publish(
         match client.client.publish(&path, 1 < n_events, body).await {
             PublishOutcome::Stored { first } => {
                 recorder.record(HistoryEvent::Published { op, first });
-                acks.send_modify(|acks| {
-                    acks.newest_us = acks.newest_us.max(sent_us);
-                    acks.n_events += n_events;
-                });
+                acks.send_modify(|acks| acks.add(sent_us, n_events));
             }
             PublishOutcome::Refused { error } => {
                 recorder.record(HistoryEvent::Refused { op, error });

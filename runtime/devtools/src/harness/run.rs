@@ -12,6 +12,7 @@ use tidings::api::GroupInfo;
 use tidings_client::{Connection, JSON};
 use tidings_verify::history::{HistoryEvent, RunInfo};
 use tidings_verify::program::{Allowance, ProgramSummary};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
 
@@ -20,8 +21,9 @@ use crate::harness::breaker::close_when_stalled;
 use crate::harness::broker;
 use crate::harness::inspect::Inspector;
 use crate::harness::journal::Journal;
+use crate::harness::load::Load;
 use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup, System};
-use crate::harness::publish;
+use crate::harness::publish::{self, Acks};
 use crate::harness::recorder::Recorder;
 use crate::harness::schedule::ScheduledFault;
 use crate::harness::workload::Workload;
@@ -73,12 +75,23 @@ pub async fn run(
     screen: Screen<'_>,
     end: impl Future<Output = ()>,
 ) -> io::Result<InconclusiveReasons> {
-    let (recorder, writing) = Recorder::begin(&plan.history)?;
+    let history = plan.history.clone();
+    let work = async |recorder, doubts: &mut _| all(plan, recorder, screen, doubts).await;
+    recorded(&history, work, end).await
+}
+
+/// Writes the history of `work`, which is cancelled if `end` resolves first.
+pub(super) async fn recorded(
+    history: &Path,
+    work: impl AsyncFnOnce(Recorder, &mut InconclusiveReasons),
+    end: impl Future<Output = ()>,
+) -> io::Result<InconclusiveReasons> {
+    let (recorder, writing) = Recorder::begin(history)?;
     let mut doubts = InconclusiveReasons::new();
     tokio::select! {
         // Dropping the run also stops the nodes.
         () = end => doubts.push("the run was ended by a signal".to_owned()),
-        () = all(plan, recorder.clone(), screen, &mut doubts) => {}
+        () = work(recorder.clone(), &mut doubts) => {}
     }
     if doubts.is_empty() {
         recorder.record(HistoryEvent::End);
@@ -88,7 +101,7 @@ pub async fn run(
 }
 
 /// The first line of the history, with the minimum that must be observed.
-fn expected(plan: &RunPlan) -> RunInfo {
+pub(super) fn expected(plan: &RunPlan) -> RunInfo {
     let RunPlan { workload, planned, system, attempts_max, .. } = plan;
     RunInfo {
         seed: workload.seed,
@@ -146,8 +159,9 @@ async fn all(
     if dead_letters.is_none() {
         inspectors().for_each(|inspector| drop(watches.spawn(inspector.watch())));
     }
-    let has_batches = dead_letters.is_none();
-    let failure = under_load(&workload, &planned, &mut nemesis, has_batches, screen).await.err();
+    let (names, has_batches) = (journal.names(), dead_letters.is_none());
+    let load = publish::start(&workload, &names, &recorder, journal.addresses(), has_batches);
+    let failure = under_load(load, &workload, &planned, &mut nemesis, screen).await.err();
     if let Some(error) = &failure {
         recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
         recorder.record(HistoryEvent::Healed);
@@ -179,7 +193,7 @@ async fn all(
 
 /// Starts the nodes, creates the topics, starts the instances, and returns the groups that read the
 /// topics, each with its topics. Only then is the first line of the history known.
-async fn begin(
+pub(super) async fn begin(
     nemesis: &mut Nemesis,
     inspector: &mut Inspector,
 ) -> Result<Vec<(u32, Vec<u32>)>, NoAnswer> {
@@ -212,17 +226,14 @@ async fn begin(
     Ok((1..).zip(groups.iter().map(topics)).collect())
 }
 
-/// Runs load and faults until the end of the load.
-async fn under_load(
-    workload: &Arc<Workload>,
+/// Injects the faults until the end of a load that has just started.
+pub(super) async fn under_load(
+    (load, mut acks): (Load, watch::Receiver<Acks>),
+    workload: &Workload,
     planned: &[ScheduledFault],
     nemesis: &mut Nemesis,
-    has_batches: bool,
     screen: Screen<'_>,
 ) -> Result<(), NodeFailure> {
-    let (names, addresses) = (nemesis.journal.names(), nemesis.journal.addresses());
-    let (load, mut acks) =
-        publish::start(workload, &names, &nemesis.recorder, addresses, has_batches);
     let n_acknowledged = acks.clone();
     let bar = (screen.bar)(workload.n_events(), "events acknowledged");
     let tell = |line: String| bar.suspend(|| (screen.say)(&line));
@@ -355,7 +366,7 @@ async fn has_settled(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
 }
 
 /// The last error in the logs of the nodes.
-fn last_line(logs: &[PathBuf]) -> String {
+pub(super) fn last_line(logs: &[PathBuf]) -> String {
     let texts = logs.iter().map(|log| std::fs::read(log).unwrap_or_default());
     let mut errors = texts.filter_map(|text| {
         let text = String::from_utf8_lossy(&text).into_owned();
@@ -368,7 +379,7 @@ fn last_line(logs: &[PathBuf]) -> String {
 }
 
 /// Panics in a node's log. The panics of the test services never get there.
-fn tell_panics(node: u32, log: &Path, recorder: &Recorder) {
+pub(super) fn tell_panics(node: u32, log: &Path, recorder: &Recorder) {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let panics = text.lines().filter(|line| line.contains("panicked at"));

@@ -8,23 +8,37 @@ use tidings_command::error::CliError;
 use tidings_command::process;
 use tidings_config::config::BrokerConfig;
 
+use crate::harness::bank::service::{add_route, add_service};
 use crate::harness::handler_script::HandlerScript;
 use crate::harness::services::add_to;
 
 /// Arguments that `tidings verify` passes. The settings come from variables, as for any program.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    #[arg(long)]
-    seed: u64,
-    #[arg(long)]
-    dead_every: u64,
-    #[arg(long)]
-    handler_ms: u64,
-    #[arg(long)]
-    workers: usize,
-    /// Whether a broker stores the topic.
-    #[arg(long)]
-    broker: bool,
+    #[command(subcommand)]
+    services: Services,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Services {
+    /// The plain, the failing and the slow service
+    Events {
+        #[arg(long)]
+        seed: u64,
+        #[arg(long)]
+        dead_every: u64,
+        #[arg(long)]
+        handler_ms: u64,
+        #[arg(long)]
+        workers: usize,
+        /// Whether a broker stores the topic
+        #[arg(long)]
+        broker: bool,
+    },
+    /// The service of the bank, and the route that reads its accounts
+    Bank,
+    /// Only that route
+    Accounts,
 }
 
 /// Runs until SIGTERM.
@@ -35,13 +49,18 @@ pub fn run(args: Args) -> Result<(), CliError> {
     process::run(async move {
         let mut config = loaded.config;
         config.bridges.clear();
-        if !args.broker {
+        if !matches!(args.services, Services::Events { broker: true, .. }) {
             config.broker = BrokerConfig::default();
         }
         let node = Node::with(config).bridges().map_err(process::not_started)?;
-        let slow_key_time = Duration::from_millis(args.handler_ms);
-        let script = HandlerScript::new(args.seed, args.dead_every, slow_key_time);
-        let node = add_to(node, script, args.workers);
+        let node = match args.services {
+            Services::Events { seed, dead_every, handler_ms, workers, .. } => {
+                let slow_key_time = Duration::from_millis(handler_ms);
+                add_to(node, HandlerScript::new(seed, dead_every, slow_key_time), workers)
+            }
+            Services::Bank => add_route(add_service(node)),
+            Services::Accounts => add_route(node),
+        };
         node.run().await.map_err(process::not_started)
     })
 }

@@ -1,6 +1,6 @@
 //! The services that a run starts as instances: the services of a project file, or the test services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use tidings_client::launcher::project::{Project, ProjectService, Protocol};
@@ -8,8 +8,6 @@ use tidings_command::error::CliError;
 use tidings_types::credential::Permissions;
 use tidings_types::name::{CredentialName, GroupName};
 
-use crate::harness::services::GROUPS;
-use crate::harness::workload::TOPIC;
 use crate::verify::system::Deployment;
 
 /// Scaling can give a service this many instances more than its project file does.
@@ -58,16 +56,18 @@ pub(super) fn deployments(
     services.map(checked).collect()
 }
 
-/// One service with the command line that runs the test services.
+/// One service with the command line that runs the test services. Its groups read one topic, and may emit to it.
 pub(super) fn of_test_services(
     command: &[String],
+    (groups, topic): (&[&str], &str),
     n_instances: u16,
     is_scaled: bool,
 ) -> Deployment {
     const VALID: &str = "the names of the test are valid";
     let (program, arguments) = command.split_first().expect("a command line has a program");
-    let consume = GROUPS
-        .map(|group| (GroupName::new(group).expect(VALID), [TOPIC.parse().expect(VALID)].into()));
+    let publish = BTreeSet::from([topic.parse().expect(VALID)]);
+    let consume =
+        groups.iter().map(|group| (GroupName::new(*group).expect(VALID), publish.clone()));
     let service = ProjectService {
         name: CredentialName::new("verify").expect(VALID),
         program: program.into(),
@@ -75,7 +75,7 @@ pub(super) fn of_test_services(
         work_dir: ".".into(),
         protocol: Protocol::Instance,
         n_instances,
-        permissions: Permissions { consume: consume.into(), ..Permissions::default() },
+        permissions: Permissions { consume: consume.collect(), publish },
         env: BTreeMap::new(),
         first_port: None,
         has_data_dir: false,

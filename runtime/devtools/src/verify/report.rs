@@ -182,25 +182,39 @@ impl VerifyReport {
         for ProgramFailure { what, help } in &self.program_failures {
             *text += &format!("failed    {what}\n          {help}\n");
         }
-        for violation in &self.violations {
-            *text += &format!("violated  {}\n", violation.trim_end());
-        }
-        for reason in &self.inconclusive {
-            *text += &format!("inconclusive  {reason}\n");
-        }
-        let verdict = match self.verdict {
-            VerifyResult::Pass => "PASS",
-            VerifyResult::Fail => "FAIL",
-            VerifyResult::Inconclusive => "INCONCLUSIVE",
-        };
-        *text += &format!("{verdict}   history {}", shell_quote(&self.history));
-        if let Some(command) = &self.repeat_command {
-            *text += &format!("   repeat with: {command}");
-        }
+        let reasons = (self.violations.as_slice(), self.inconclusive.as_slice());
+        *text += &last_lines(self.verdict, reasons, &self.history, self.repeat_command.as_deref());
     }
 }
 
-fn faults(lines: &[Line]) -> BTreeMap<String, u64> {
+/// The end of every report: its reasons, and the line with its verdict.
+pub(super) fn last_lines(
+    verdict: VerifyResult,
+    (violations, inconclusive): (&[String], &[String]),
+    history: &str,
+    repeat_command: Option<&str>,
+) -> String {
+    let mut text = String::new();
+    for violation in violations {
+        text += &format!("violated  {}\n", violation.trim_end());
+    }
+    for reason in inconclusive {
+        text += &format!("inconclusive  {reason}\n");
+    }
+    let verdict = match verdict {
+        VerifyResult::Pass => "PASS",
+        VerifyResult::Fail => "FAIL",
+        VerifyResult::Inconclusive => "INCONCLUSIVE",
+    };
+    text += &format!("{verdict}   history {}", shell_quote(history));
+    if let Some(command) = repeat_command {
+        text += &format!("   repeat with: {command}");
+    }
+    text
+}
+
+/// The number of faults of each kind.
+pub(super) fn faults(lines: &[Line]) -> BTreeMap<String, u64> {
     let mut faults = BTreeMap::new();
     for line in lines {
         if let HistoryEvent::Fault { what, installed: Installed::Yes, .. } = &line.seen {

@@ -8,6 +8,7 @@ use tidings_client::launcher::process::NodeCommand;
 use tidings_client::launcher::temporary::{self, TemporaryNode};
 use tidings_command::error::CliError;
 
+use crate::harness::bank::run::Restore;
 use crate::harness::broker::DEAD_LETTERS;
 use crate::harness::nemesis::NodeSetup;
 
@@ -97,6 +98,16 @@ pub(super) fn dead_letters(
         .setting("bridge.dead.create", true);
     let (name, port, data) = (DEAD_LETTERS.to_owned(), node.port, node.data);
     Ok(NodeSetup { name, command, new_version: None, port, journal: PathBuf::new(), data })
+}
+
+/// A lone node with the service of the bank, which starts from a backup.
+pub(super) fn restore(dir: &Dir, history: &Path) -> Result<Restore, CliError> {
+    let node = temporary::lone_node(&dir.data().join("restored"))?;
+    let (tidings, log) = (std::env::current_exe()?, history.with_extension("restored.log"));
+    File::create(&log).map_err(|error| file_failed(&log, &error))?;
+    let command = NodeCommand::new(&tidings, ["verify-node", "bank"], log).attached(&tidings);
+    let (command, backups) = (node.configure(command), dir.data().join("backups"));
+    Ok(Restore { backups, command, port: node.port, data: node.data })
 }
 
 /// Base name for the files of a run: its seed, with a number if another run is using it. The returned

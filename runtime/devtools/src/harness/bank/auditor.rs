@@ -1,0 +1,132 @@
+//! Collects the books of a cluster over HTTP: follows its topic, and reads all accounts at the end.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use tidings::api::{GroupInfo, TopicInfo};
+use tidings_client::Connection;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::harness::NoAnswer;
+use crate::harness::bank::account::Account;
+use crate::harness::bank::books::{Books, Logged, wall_ms};
+use crate::harness::bank::service::{GROUP, TOPIC};
+use crate::harness::bank::transfers::HOLD_MS_MAX;
+use crate::harness::inspect::{PAGE_EVENTS, Page};
+use crate::harness::load::Address;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A node that needs longer for a page may be paused or cut off.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this time without progress, an unsettled event is stuck and a pending timer is lost.
+const PATIENCE: Duration = Duration::from_secs(60);
+const PAGE_ACCOUNTS: u32 = 250;
+
+/// Reads one cluster.
+pub(super) struct Auditor {
+    pub(super) books: Books,
+    n_accounts: u32,
+    client: Connection,
+}
+
+impl Auditor {
+    /// Continues the log of these books.
+    pub(super) fn new(books: Books, n_accounts: u32) -> Self {
+        Self { books, n_accounts, client: Connection::local(0) }
+    }
+
+    /// Reads new events from any node that answers, before retention deletes them. It ends when it is dropped.
+    pub(super) async fn follow(&mut self, addresses: watch::Receiver<Vec<Address>>) -> Infallible {
+        let mut turn = 0;
+        loop {
+            let ports: Vec<_> = addresses.borrow().iter().filter_map(|it| it.port).collect();
+            if let Some(&port) = ports.get(turn % ports.len().max(1)) {
+                let read = timeout(PAGE_TIMEOUT, self.read_log(port)).await;
+                turn += usize::from(!matches!(read, Ok(Ok(()))));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until nothing happens any more, and completes the books with the accounts of these nodes. Each node
+    /// has its name and its port.
+    pub(super) async fn close(&mut self, nodes: &[(String, u16)]) -> Result<(), NoAnswer> {
+        let &(_, port) = nodes.first().ok_or("no node runs")?;
+        sleep(Duration::from_millis(HOLD_MS_MAX)).await;
+        let (mut progress, mut progress_at) = ((0, 0), Instant::now());
+        loop {
+            let is_last_try = PATIENCE < progress_at.elapsed();
+            match self.try_close(port, nodes, is_last_try).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(lag)) if progress != (self.books.log.len(), lag) => {
+                    (progress, progress_at) = ((self.books.log.len(), lag), Instant::now());
+                }
+                result if is_last_try => return result.map(drop),
+                _ => {}
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the number of unsettled events if the books may still change.
+    async fn try_close(
+        &mut self,
+        port: u16,
+        nodes: &[(String, u16)],
+        is_last_try: bool,
+    ) -> Result<Option<u64>, NoAnswer> {
+        self.read_log(port).await?;
+        let n_events = self.books.log.len();
+        let group: GroupInfo = self.get(port, &format!("/v1/groups/{GROUP}")).await?;
+        self.books.n_dead_letters = group.dead_letters;
+        if 0 < group.lag && !is_last_try {
+            return Ok(Some(group.lag));
+        }
+        for (name, port) in nodes {
+            let accounts = self.read_accounts(*port).await?;
+            self.books.accounts.insert(name.clone(), accounts);
+        }
+        self.read_log(port).await?;
+        let has_holds = self.books.accounts.values().flatten().any(|it| !it.holds.is_empty());
+        Ok((has_holds || n_events < self.books.log.len()).then_some(group.lag))
+    }
+
+    /// The offset of the first event that is retained.
+    pub(super) async fn log_start(&mut self, port: u16) -> Result<usize, NoAnswer> {
+        let topic: TopicInfo = self.get(port, &format!("/v1/topics/{TOPIC}")).await?;
+        Ok(topic.start as usize)
+    }
+
+    /// Reads the topic up to its end.
+    pub(super) async fn read_log(&mut self, port: u16) -> Result<(), NoAnswer> {
+        loop {
+            let from = self.books.log.len();
+            let path = format!("/v1/topics/{TOPIC}/events?from={from}&limit={PAGE_EVENTS}");
+            let (Page { events, .. }, seen_ms) = (self.get(port, &path).await?, wall_ms());
+            for (offset, event) in (from as u64..).zip(&events) {
+                let data = event.data.as_ref().filter(|_| event.offset == offset);
+                let data = data.ok_or_else(|| format!("offset {offset} has no posting"))?;
+                self.books.log.push(Logged { posting: serde_json::from_str(data.get())?, seen_ms });
+            }
+            if (events.len() as u64) < PAGE_EVENTS {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn read_accounts(&mut self, port: u16) -> Result<Vec<Account>, NoAnswer> {
+        let mut accounts = Vec::new();
+        for first in (0..self.n_accounts).step_by(PAGE_ACCOUNTS as usize) {
+            let path = format!("/accounts/{first}/{}", self.n_accounts.min(first + PAGE_ACCOUNTS));
+            accounts.extend(self.get::<Vec<Account>>(port, &path).await?);
+        }
+        Ok(accounts)
+    }
+
+    async fn get<T: DeserializeOwned>(&mut self, port: u16, path: &str) -> Result<T, NoAnswer> {
+        self.client.switch_to(port);
+        Ok(self.client.get(path).await?.json()?)
+    }
+}

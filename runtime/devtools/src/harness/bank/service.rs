@@ -1,0 +1,94 @@
+//! The stateful service that keeps the accounts, and the route that reads them.
+
+use std::time::{Duration, SystemTime};
+
+use tidings::axum::extract::{Path, State};
+use tidings::axum::http::StatusCode;
+use tidings::axum::routing::get;
+use tidings::axum::{Json, Router};
+use tidings::prelude::{Cx, Event, Failure, FailureExt, Handled, Node, Plan, Publisher};
+use tidings::prelude::{Retry, Service, Stateful, Timer, Units};
+use tidings_types::seam::millis;
+use tokio::task::JoinSet;
+
+use crate::harness::bank::account::{Account, Effect, Expiry, Posting};
+
+/// The group of the service.
+pub const GROUP: &str = "verify-bank";
+/// The topic that it reads, and to which it emits.
+pub const TOPIC: &str = Posting::TOPIC;
+/// One event in this many fails at first, after its handler has made all changes.
+const FAIL_EVERY: u64 = 101;
+
+/// Adds the service to a node or an instance.
+pub fn add_service(node: Node) -> Node {
+    node.service(|| Bank)
+}
+
+/// Adds `GET /accounts/FIRST/END`, which answers from the store of this node.
+pub fn add_route(node: Node) -> Node {
+    node.routes(|publisher| {
+        Router::new().route("/accounts/{first}/{end}", get(accounts)).with_state(publisher)
+    })
+}
+
+async fn accounts(
+    State(publisher): State<Publisher>,
+    Path((first, end)): Path<(u32, u32)>,
+) -> Result<Json<Vec<Account>>, (StatusCode, String)> {
+    let read = |number| {
+        let publisher = publisher.clone();
+        async move { (number, publisher.state::<Bank>(number).await) }
+    };
+    let mut found = (first..end).map(read).collect::<JoinSet<_>>().join_all().await;
+    found.sort_by_key(|(number, _)| *number);
+    let found = found.into_iter().map(|(_, state)| state.map(Option::unwrap_or_default));
+    let found = found.collect::<Result<_, _>>();
+    found.map(Json).map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+}
+
+struct Bank;
+
+impl Service for Bank {
+    const GROUP: &'static str = GROUP;
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let retry = Retry::exponential(20.millis()..=200.millis());
+        plan.on(Self::posting).retry(retry).on(Self::timer).retry(retry)
+    }
+}
+
+impl Stateful for Bank {
+    type State = Account;
+}
+
+impl Bank {
+    async fn posting(&mut self, account: &mut Account, posting: Posting, cx: &mut Cx) -> Handled {
+        let timer = posting.transfer.to_string();
+        match account.apply(cx.offset().get(), posting) {
+            Effect::Credited | Effect::Declined => {}
+            Effect::Debited { credit } => cx.emit(credit),
+            Effect::Held { for_ms } => cx.set_timer(timer, Duration::from_millis(for_ms)),
+            Effect::Captured { credit } => {
+                cx.cancel_timer(timer);
+                cx.emit(credit);
+            }
+        }
+        fail_sometimes(cx)
+    }
+
+    async fn timer(&mut self, account: &mut Account, timer: Timer, cx: &mut Cx) -> Handled {
+        let ms = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, millis);
+        let (due_ms, handled_ms) = (ms(timer.due()), ms(cx.now()));
+        let expiry = Expiry { n_before: account.n_events, due_ms, handled_ms };
+        let (number, transfer) = (timer.key().parse::<u32>(), timer.name().parse::<u64>());
+        cx.emit(account.expire(number.fatal()?, transfer.fatal()?, expiry));
+        fail_sometimes(cx)
+    }
+}
+
+/// A failed call must leave neither state nor timers nor events behind.
+fn fail_sometimes(cx: &Cx) -> Handled {
+    let fails = cx.attempt() == 1 && cx.offset().get().is_multiple_of(FAIL_EVERY);
+    if fails { Err(Failure::retryable("failed on purpose")) } else { Ok(()) }
+}
