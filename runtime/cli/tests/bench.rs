@@ -45,6 +45,14 @@ fn slow_handlers_run_on_all_nodes() {
     assert!((0.0..1.0).contains(&number(&result, "share_of_ideal")), "{result}");
 }
 
+/// The command fails unless the counters add up to the events.
+#[test]
+fn a_stateful_run_counts_each_event_once() {
+    let result = result("--stateful --nodes 3 --events 2000 --keys 700");
+    assert_eq!((&result["stateful"], number(&result, "events")), (&Value::Bool(true), 2_000.0));
+    assert_eq!(e2e("--stateful --failing 1").status.code(), Some(2));
+}
+
 #[test]
 fn only_slow_handlers_have_an_ideal() {
     let text = |flags| String::from_utf8(e2e(flags).stdout).expect("we print UTF-8");

@@ -12,6 +12,8 @@ mod commits;
 
 mod sink;
 
+mod counter;
+
 mod member;
 
 mod node;
@@ -97,6 +99,8 @@ struct BenchResult {
 struct Delivery {
     /// Workers of each group, summed over all nodes.
     workers: u64,
+    /// Whether each event has changed the state of its key.
+    stateful: bool,
     failing_keys: u64,
     /// Failed attempts of all groups.
     failed_attempts: u64,
@@ -109,6 +113,9 @@ impl Delivery {
     /// Indented lines.
     fn text(&self) -> String {
         let mut text = format!("  {} in each group", count_noun(self.workers, "worker"));
+        if self.stateful {
+            text += "; the counters of all keys add up to the events";
+        }
         if 0 < self.failing_keys {
             let keys = count_noun(self.failing_keys, "failing key");
             text += &format!("; {keys} had {}", count_noun(self.failed_attempts, "attempt"));

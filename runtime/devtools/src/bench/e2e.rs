@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use clap::ArgGroup;
 use indicatif::ProgressBar;
 use tidings::node::Running;
 use tidings_admin::NodeInternals;
@@ -10,6 +11,7 @@ use tidings_command::error::CliError;
 use tidings_command::{process, progress};
 
 use crate::bench::commits::{Commits, failed};
+use crate::bench::counter::check_sum;
 use crate::bench::ideal::{Ideal, Work};
 use crate::bench::load::{self, Load, refused};
 use crate::bench::node::{BenchLocation, BenchNode};
@@ -24,9 +26,12 @@ With --handler-time, every node runs the workers, and the result is compared wit
 larger of all handler time divided by all workers, and the handler time of the hottest key. The run \
 has as many events as the ideal handles in 10 s, or in the time of --for.
 
-Without it, handlers do nothing, and run only in the process that publishes.";
+Without it, handlers do nothing, and run only in the process that publishes.
+
+With --stateful, they also count the events of each key in its state, and the command checks the sum.";
 
 #[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new("stateless").args(["failing", "data"]).multiple(true).conflicts_with("stateful")))]
 pub struct Args {
     #[command(flatten)]
     load: Load,
@@ -64,6 +69,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         let mut result = tally.ages.result("e2e", wall, &setup).of_events(n_events);
         result.delivery = Some(Delivery {
             workers: n_workers,
+            stateful: handlers.stateful,
             failing_keys: failing,
             failed_attempts: tally.n_failures,
             ideal,
@@ -97,5 +103,9 @@ async fn measure(
     let (published, _) = load::publish(load, publisher, &ProgressBar::hidden()).await?;
     let n_events = published.n_events();
     commits.wait(first..first + n_events, handlers.longest_time(), bar).await?;
-    Ok((n_events, began.elapsed()))
+    let wall = began.elapsed();
+    if handlers.stateful {
+        check_sum(&running.publisher(), &load.keys(), n_events).await?;
+    }
+    Ok((n_events, wall))
 }

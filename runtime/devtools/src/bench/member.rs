@@ -10,7 +10,8 @@ use tidings_command::error::CliError;
 use tidings_command::process;
 
 use crate::bench::commits::failed;
-use crate::bench::sink::{self, Handlers, LOG_LEVEL, SharedTally, Tally};
+use crate::bench::counter::add_services;
+use crate::bench::sink::{Handlers, LOG_LEVEL, SharedTally, Tally};
 
 /// How long the process may take to end.
 pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,7 +33,7 @@ pub(crate) fn run(args: Args) -> Result<(), CliError> {
         let (node, tally) = (Node::with(loaded.config), SharedTally::default());
         let path = tally_path(&node.data_dir());
         // The process does not stop gracefully, because the last nodes have no majority for that.
-        let _running = process::start(sink::add(node, &args.handlers, &tally)).await?;
+        let _running = process::start(add_services(node, &args.handlers, &tally)).await?;
         signal.wait().await;
         let text = serde_json::to_vec(&tally.take()).expect("it has only numbers");
         fs::write(&path, text).map_err(|error| CliError::File { path, reason: error.to_string() })

@@ -19,7 +19,8 @@ use tidings_config::load;
 use tokio::time::{sleep, timeout};
 
 use crate::bench::commits::failed;
-use crate::bench::sink::{self, Handlers, LOG_LEVEL, SharedTally, Tally};
+use crate::bench::counter::add_services;
+use crate::bench::sink::{Handlers, LOG_LEVEL, SharedTally, Tally};
 use crate::bench::{Setup, member};
 
 const WARM_UP: Duration = Duration::from_millis(300);
@@ -75,7 +76,7 @@ impl BenchNode {
         }
         let (mut node, tally) = (Node::with(config), SharedTally::default());
         if let Some(handlers) = handlers {
-            node = sink::add(node, handlers, &tally);
+            node = add_services(node, handlers, &tally);
         }
         let (running, _) = process::start(node).await?;
         let are_others_members = of_others.is_some();

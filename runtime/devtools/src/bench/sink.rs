@@ -20,6 +20,8 @@ use crate::bench::sample::Sample;
 
 /// Without the warnings about events that fail on purpose.
 pub(super) const LOG_LEVEL: &str = "warn,tidings::worker_context=error";
+/// The group of `--stateful`.
+pub(super) const COUNTER_GROUP: &str = "bench-counter";
 /// Most groups in one benchmark.
 const GROUPS_MAX: u64 = 32;
 /// A worker whose handler does nothing takes the lock of the tally once for this many events.
@@ -44,6 +46,9 @@ pub(super) struct Handlers {
     /// How long a handler sleeps before it fails; by default the handler time
     #[arg(long, value_parser = parse_handler_time, value_name = "DURATION")]
     fail_after: Option<Duration>,
+    /// Count the events of each key in its state, and check the sum
+    #[arg(long, conflicts_with_all = ["groups", "handler_time", "fail_after"])]
+    pub(super) stateful: bool,
 }
 
 impl Handlers {
@@ -53,6 +58,7 @@ impl Handlers {
         workers: WORKERS_DEFAULT as u64,
         handler_time: Duration::ZERO,
         fail_after: None,
+        stateful: false,
     };
 
     pub(super) const fn is_slow(&self) -> bool {
@@ -69,6 +75,9 @@ impl Handlers {
     }
 
     pub(super) fn group_names(&self) -> Vec<GroupName> {
+        if self.stateful {
+            return vec![GroupName::new(COUNTER_GROUP).expect("it is valid")];
+        }
         let name = |number| GroupName::new(format!("bench-{number}")).expect("it is valid");
         (0..self.groups).map(name).collect()
     }
@@ -130,7 +139,7 @@ impl SharedTally {
 }
 
 /// A worker of one of the groups.
-struct Sink {
+pub(super) struct Sink {
     handlers: Handlers,
     tally: SharedTally,
     /// Not in the tally yet.
@@ -138,17 +147,13 @@ struct Sink {
 }
 
 impl Sink {
-    fn new(handlers: Handlers, tally: &SharedTally) -> Self {
-        Self { handlers, tally: tally.clone(), ages: Vec::new() }
-    }
-
     fn record(&mut self, handler_time: Duration) {
         let mut tally = self.tally.lock();
         self.ages.drain(..).for_each(|age| tally.ages.add(age));
         tally.handler_time += handler_time;
     }
 
-    async fn sample(&mut self, sample: Sample, cx: &mut Cx) -> Handled {
+    pub(super) async fn sample(&mut self, sample: Sample, cx: &mut Cx) -> Handled {
         if Sample::is_failing_key(cx.key()) {
             sleep(self.handlers.failure_time()).await;
             self.tally.lock().n_failures += 1;
@@ -185,7 +190,7 @@ impl Service for Sink {
     const GROUP: &'static str = "bench";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        let handlers = HANDLERS.get().expect("`add` has set it");
+        let handlers = handlers();
         // Failing keys must fail for the whole run.
         let retry = Retry::exponential(RETRY_DELAY_MIN..=RETRY_DELAY_MAX).attempts(1_000);
         let timeout = handlers.longest_time() + HANDLER_TIMEOUT_DEFAULT;
@@ -194,13 +199,23 @@ impl Service for Sink {
     }
 }
 
-/// Adds the groups to the one node of this process, which has no other service.
-pub(super) fn add(node: Node, handlers: &Handlers, tally: &SharedTally) -> Node {
+/// The handlers of this process, for plans.
+pub(super) fn handlers() -> &'static Handlers {
+    HANDLERS.get().expect("`constructor` has set it")
+}
+
+/// Decides the handlers of this process, and returns the constructor of their workers.
+pub(super) fn constructor(handlers: &Handlers, tally: &SharedTally) -> impl Fn() -> Sink + use<> {
     let (handlers, tally) = (*HANDLERS.get_or_init(|| *handlers), tally.clone());
-    node.service(move || Sink::new(handlers, &tally)).extend(move |options| {
+    move || Sink { handlers, tally: tally.clone(), ages: Vec::new() }
+}
+
+/// Adds the stateless groups to a node that has no other service.
+pub(super) fn add(node: Node, new_sink: impl Fn() -> Sink + Send + Sync + 'static) -> Node {
+    node.service(new_sink).extend(move |options| {
         let sink = options.services.pop().expect("the service was just added");
         let named = |group| ServiceSpec { group, ..sink.clone() };
-        options.services.extend(handlers.group_names().into_iter().map(named));
+        options.services.extend(handlers().group_names().into_iter().map(named));
         Ok(())
     })
 }
