@@ -10,11 +10,11 @@ use tokio::time::sleep;
 use crate::client::{self, Load, Meter, OUTSTANDING_MAX, PAYLOAD_BYTES, now_us};
 use crate::process::Result;
 
-const STREAM: &str = "bench";
+pub(crate) const STREAM: &str = "bench";
 /// A new cluster needs seconds to elect its leader, and a moment until every server knows of a stream.
 const ATTEMPTS: u32 = 100;
 
-async fn connect(servers: &str) -> Result<Context> {
+pub(crate) async fn connect(servers: &str) -> Result<Context> {
     let options = async_nats::ConnectOptions::new().retry_on_initial_connect();
     Ok(jetstream::new(options.connect(servers.split(',').collect::<Vec<_>>()).await?))
 }
@@ -28,7 +28,7 @@ pub(crate) async fn create(servers: &str, num_replicas: usize) -> Result<()> {
     Ok(())
 }
 
-async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+pub(crate) async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     for _ in 1..ATTEMPTS {
         if let Ok(value) = attempt().await {
             return Ok(value);
@@ -41,9 +41,10 @@ async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
 pub(crate) async fn publish(servers: &str, load: Load) -> Result<()> {
     let context = connect(servers).await?;
     retry(async || Ok(context.get_stream(STREAM).await?)).await?;
-    let submit = async |_| {
+    let submit = async |number: u32| {
         let mut payload = now_us().to_le_bytes().to_vec();
-        payload.resize(PAYLOAD_BYTES, b'x');
+        payload.resize(PAYLOAD_BYTES - size_of::<u32>(), b'x');
+        payload.extend((number % load.n_keys).to_le_bytes());
         let ack = context.publish(STREAM, payload.into()).await?;
         Ok(async { Ok(ack.await.map(drop)?) })
     };

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tidings::node::Running;
 use tidings::prelude::*;
 use tidings_admin::NodeInternals;
 use tidings_node::instance::Secret;
 use tidings_types::credential::{Credential, Permissions};
 use tidings_types::layout::command::{Command, CredentialChange};
-use tidings_types::name::{CredentialName, GroupName};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tokio::time::sleep;
 
 use crate::client::{self, Load, Meter, PAYLOAD_BYTES, next_question, now_us};
@@ -17,7 +18,6 @@ use crate::process::Result;
 
 const GROUPS: [&str; 12] =
     ["g0", "g1", "g2", "g3", "g4", "g5", "g6", "g7", "g8", "g9", "g10", "g11"];
-const N_KEYS: u32 = 10_000;
 /// The JSON of an event without its padding.
 const FIELDS_BYTES: usize = 53;
 
@@ -47,16 +47,63 @@ impl<const IDX: usize> Sink<IDX> {
     }
 }
 
-/// Runs a node, and answers the questions `credential` and `leads`.
+/// Counts the events of each key, in the first group.
+struct Counter(Arc<Meter>);
+
+impl Service for Counter {
+    const GROUP: &'static str = Sink::<0>::GROUP;
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::sent)
+    }
+}
+
+impl Stateful for Counter {
+    type State = u64;
+}
+
+impl Counter {
+    async fn sent(&mut self, n_events: &mut u64, event: Sent, _: &mut Cx) -> Handled {
+        *n_events += 1;
+        self.0.received(event.sent_us);
+        Ok(())
+    }
+}
+
+/// Runs a node, and answers the questions `credential`, `leads`, `committed` and `sum KEYS`.
 pub(crate) async fn node() -> Result<()> {
     let node = Node::from_env()?.start().await?;
     loop {
         match next_question().await?.as_str() {
             "credential" => println!("{}", create_credential(&node).await?.expose()),
             "leads" => println!("{}", node.handle().is_leader()),
-            _ => return Ok(()),
+            "committed" => println!("{}", wait_until_committed(&node).await?),
+            question => match question.strip_prefix("sum ") {
+                Some(n_keys) => println!("{}", sum(&node, n_keys.parse()?).await?),
+                None => return Ok(()),
+            },
         }
     }
+}
+
+/// Returns the time at which the first group has settled all events that are stored.
+async fn wait_until_committed(node: &Running) -> Result<u64> {
+    let subscription = (GroupName::new(Counter::GROUP)?, TopicName::new(Sent::TOPIC)?);
+    node.handle().catch_up().await?;
+    loop {
+        let progress = node.handle().progress(vec![subscription.clone()]).await?;
+        if progress.into_iter().flatten().any(|progress| progress.unsettled.is_empty()) {
+            return Ok(now_us());
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+async fn sum(node: &Running, n_keys: u32) -> Result<u64> {
+    let publisher = node.publisher();
+    let counters = stream::iter(0..n_keys).map(|key| publisher.state::<Counter>(key));
+    let counters: Vec<Option<u64>> = counters.buffer_unordered(500).try_collect().await?;
+    Ok(counters.into_iter().flatten().sum())
 }
 
 async fn create_credential(node: &Running) -> Result<Secret> {
@@ -86,11 +133,20 @@ pub(crate) async fn publish(load: Load) -> Result<()> {
     let publisher = instance.publisher();
     let submit = async |number| {
         let padding = "x".repeat(PAYLOAD_BYTES - FIELDS_BYTES);
-        let receipt =
-            publisher.submit(&Sent { key: number % N_KEYS, sent_us: now_us(), padding }).await?;
+        let receipt = publisher
+            .submit(&Sent { key: number % load.n_keys, sent_us: now_us(), padding })
+            .await?;
         Ok(async { Ok(receipt.await.map(drop)?) })
     };
     client::publish(load, submit).await
+}
+
+pub(crate) async fn count(n_events: usize) -> Result<()> {
+    let meter = Arc::new(Meter::new(n_events));
+    let node = Node::from_env()?.service(move || Counter(Arc::clone(&meter)));
+    let _instance = start_when_ready(node).await?;
+    println!("ready");
+    next_question().await.map(drop)
 }
 
 pub(crate) async fn consume(group: usize, n_events: usize) -> Result<()> {

@@ -16,15 +16,24 @@ pub(crate) const OUTSTANDING_MAX: usize = 1_000;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Load {
+    /// The keys take turns.
+    pub(crate) n_keys: u32,
     pub(crate) n_events: u32,
     /// `None`: as fast as acknowledgements come.
     pub(crate) per_second: Option<u32>,
 }
 
-/// `EVENTS`, or `EVENTS@RATE`.
+impl Load {
+    /// Events per second, if all events took from the first to the second of these times.
+    pub(crate) fn rate_between(self, began_us: u64, ended_us: u64) -> f64 {
+        f64::from(self.n_events) * 1e6 / (ended_us - began_us) as f64
+    }
+}
+
+/// `KEYS:EVENTS`, or `KEYS:EVENTS@RATE`.
 impl fmt::Display for Load {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.n_events)?;
+        write!(f, "{}:{}", self.n_keys, self.n_events)?;
         self.per_second.map_or(Ok(()), |rate| write!(f, "@{rate}"))
     }
 }
@@ -33,9 +42,14 @@ impl FromStr for Load {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (n_keys, text) = text.split_once(':').unwrap_or_default();
         let (n_events, rate) =
             text.split_once('@').map_or((text, None), |(n, rate)| (n, Some(rate)));
-        Ok(Self { n_events: n_events.parse()?, per_second: rate.map(str::parse).transpose()? })
+        Ok(Self {
+            n_keys: n_keys.parse()?,
+            n_events: n_events.parse()?,
+            per_second: rate.map(str::parse).transpose()?,
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Compares tidings with NATS JetStream, with servers, publisher and consumers as separate processes.
 //!
 //! ```text
-//! cargo run --release -p tidings-bridges --features nats --example jetstream -- compare [NODES] | fleet
+//! cargo run --release -p tidings-bridges --features nats --example jetstream -- compare [NODES] | counter | fleet
 //! ```
 //!
 //! `nats-server` must be on the `PATH`. The program starts itself for every other role. `docs/comparison.md`
@@ -15,6 +15,7 @@
 mod at_nats;
 mod at_tidings;
 mod client;
+mod nats_counter;
 mod process;
 mod servers;
 
@@ -22,13 +23,15 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crate::client::{Load, now_us};
-use crate::process::{Process, Result, first_line_of_any};
+use crate::process::{Line, Process, Result, first_line_of_any};
 use crate::servers::{Servers, System};
 
 const N_RUNS: usize = 3;
 const N_GROUPS: usize = 2;
-const THROUGHPUT: Load = Load { n_events: 200_000, per_second: None };
-const LATENCY: Load = Load { n_events: 5_000, per_second: Some(1_000) };
+const ONE_EVENT: Load = Load { n_keys: 1, n_events: 1, per_second: None };
+const COUNTED: Load = Load { n_keys: 100_000, n_events: 300_000, per_second: None };
+const THROUGHPUT: Load = Load { n_keys: 10_000, n_events: 200_000, per_second: None };
+const LATENCY: Load = Load { n_keys: 10_000, n_events: 5_000, per_second: Some(1_000) };
 const N_SERVICES: usize = 12;
 const N_INSTANCES: usize = 10;
 const IDLE_FOR: Duration = Duration::from_secs(10);
@@ -40,11 +43,16 @@ fn main() -> Result<()> {
     match *arguments {
         ["compare"] => [1, 3].into_iter().try_for_each(compare),
         ["compare", n_nodes] => compare(n_nodes.parse()?),
+        ["counter"] => counter(),
         ["fleet"] => fleet(),
         ["node"] => runtime()?.block_on(at_tidings::node()),
         ["tidings", "publish", load] => runtime()?.block_on(at_tidings::publish(load.parse()?)),
         ["tidings", "consume", group, n] => {
             runtime()?.block_on(at_tidings::consume(group.parse()?, n.parse()?))
+        }
+        ["tidings", "count", n] => runtime()?.block_on(at_tidings::count(n.parse()?)),
+        ["nats", servers, "count", load, has_cache] => {
+            runtime()?.block_on(nats_counter::count(servers, load.parse()?, has_cache.parse()?))
         }
         ["nats", servers, "create", n_replicas] => {
             runtime()?.block_on(at_nats::create(servers, n_replicas.parse()?))
@@ -55,7 +63,7 @@ fn main() -> Result<()> {
         ["nats", servers, "consume", group, n] => {
             runtime()?.block_on(at_nats::consume(servers, group, n.parse()?))
         }
-        _ => Err("expected `compare` or `fleet`".into()),
+        _ => Err("expected `compare`, `counter` or `fleet`".into()),
     }
 }
 
@@ -75,9 +83,7 @@ fn compare(n_nodes: usize) -> Result<()> {
         ("publish, events/s", THROUGHPUT, 0, |it| it.events_per_s),
         ("end to end, events/s", THROUGHPUT, N_GROUPS, |it| it.events_per_s),
         ("p99 at 1,000/s, ms", LATENCY, 1, |it| it.p99_ms),
-        ("idle consumer, MiB", Load { n_events: 1, per_second: None }, 1, |it| {
-            it.idle_consumer_mib
-        }),
+        ("idle consumer, MiB", ONE_EVENT, 1, |it| it.idle_consumer_mib),
     ];
     for (name, load, n_groups, figure) in rows {
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
@@ -107,8 +113,68 @@ fn run(servers: &Servers, load: Load, n_groups: usize) -> Result<Figures> {
         let [last_us, own_p99_us] = consumer.next_line()?.numbers()?;
         (ended_us, p99_us) = (ended_us.max(last_us), p99_us.max(own_p99_us));
     }
-    let events_per_s = load.n_events as f64 * 1e6 / (ended_us - began_us) as f64;
+    let events_per_s = load.rate_between(began_us, ended_us);
     Ok(Figures { events_per_s, p99_ms: p99_us as f64 / 1e3, idle_consumer_mib })
+}
+
+/// A counter for each key on three nodes, beside our stateless rate and the key-value store of JetStream.
+fn counter() -> Result<()> {
+    let mut rates: [Vec<f64>; 4] = Default::default();
+    for number in 1..=N_RUNS {
+        let run = [
+            count_at_tidings(true)?,
+            count_at_tidings(false)?,
+            count_at_nats(false)?,
+            count_at_nats(true)?,
+        ];
+        println!("run {number}: {run:.0?}");
+        rates.iter_mut().zip(run).for_each(|(rates, rate)| rates.push(rate));
+    }
+    let [ours, stateless, reading, cached] = rates.map(median);
+    println!("3 nodes, {} keys; committed events/s, and our counter's ratio", COUNTED.n_keys);
+    println!("{:38}{ours:9.0}", "tidings, counter");
+    for (name, rate, target) in [
+        ("tidings, stateless", stateless, 0.4),
+        ("JetStream, read and compare-and-set", reading, 3.0),
+        ("JetStream, cache and compare-and-set", cached, 3.0),
+    ] {
+        println!("{name:38}{rate:9.0}  ratio {:.2} (target {target})", ours / rate);
+    }
+    Ok(())
+}
+
+/// Events per second, from the first publish to the last commit.
+fn count_at_tidings(is_stateful: bool) -> Result<f64> {
+    let mut servers = Servers::start(System::Tidings, 3)?;
+    let consumer = match is_stateful {
+        true => servers.client(&["count", &COUNTED.n_events.to_string()])?,
+        false => servers.consumer(0, COUNTED.n_events)?,
+    };
+    let [began_us, _] = servers.publisher(COUNTED)?.ask("go")?.numbers()?;
+    consumer.next_line()?;
+    let [ended_us] = servers.ask("committed")?.numbers()?;
+    if is_stateful {
+        check_sum(&servers.ask(&format!("sum {}", COUNTED.n_keys))?)?;
+    }
+    Ok(COUNTED.rate_between(began_us, ended_us))
+}
+
+/// Events per second, from the first publish until the last write is confirmed.
+fn count_at_nats(has_cache: bool) -> Result<f64> {
+    let servers = Servers::start(System::Nats, 3)?;
+    let mut consumer = servers.client(&["count", &COUNTED.to_string(), &has_cache.to_string()])?;
+    let [began_us, _] = servers.publisher(COUNTED)?.ask("go")?.numbers()?;
+    let [ended_us] = consumer.next_line()?.numbers()?;
+    check_sum(&consumer.ask("sum")?)?;
+    Ok(COUNTED.rate_between(began_us, ended_us))
+}
+
+fn check_sum(answer: &Line) -> Result<()> {
+    let ([sum], n_events) = (answer.numbers()?, COUNTED.n_events);
+    if sum != u64::from(n_events) {
+        return Err(format!("{n_events} events were published, but the counters have {sum}").into());
+    }
+    Ok(())
 }
 
 /// Many idle instances on three nodes: the load of the leader, and the pause after its kill.
@@ -117,7 +183,7 @@ fn fleet() -> Result<()> {
     let service =
         |group| (0..N_INSTANCES).map(|_| servers.consumer(group, 1)).collect::<Result<Vec<_>>>();
     let services = (0..N_SERVICES).map(service).collect::<Result<Vec<_>>>()?;
-    let mut publisher = servers.publisher(Load { n_events: 1, per_second: None })?;
+    let mut publisher = servers.publisher(ONE_EVENT)?;
     let leader = servers.take_leader()?;
     let cpu_before = leader.cpu_time()?;
     sleep(IDLE_FOR);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
-const LINE_TIMEOUT: Duration = Duration::from_secs(120);
+const LINE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The unit of CPU time in `/proc`, on all architectures that run tidings.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 

@@ -10,7 +10,7 @@ use tidings_link::certs::{create_authority, issue};
 use tidings_types::id::NodeId;
 
 use crate::client::Load;
-use crate::process::{Process, Result};
+use crate::process::{Line, Process, Result};
 
 #[derive(Clone, Copy)]
 pub(crate) enum System {
@@ -44,8 +44,7 @@ impl Servers {
         }
         match system {
             System::Tidings => {
-                servers.secret =
-                    servers.processes.first_mut().ok_or("no node")?.ask("credential")?.0;
+                servers.secret = servers.ask("credential")?.0;
             }
             System::Nats => {
                 servers.client(&["create", &n_nodes.to_string()])?;
@@ -64,6 +63,11 @@ impl Servers {
         self.client(&["consume", &group.to_string(), &n_events.to_string()])
     }
 
+    /// Asks the first node of tidings.
+    pub(crate) fn ask(&mut self, question: &str) -> Result<Line> {
+        self.processes.first_mut().ok_or("no node")?.ask(question)
+    }
+
     pub(crate) fn take_leader(&mut self) -> Result<Process> {
         let leads = |node: &mut Process| node.ask("leads").is_ok_and(|answer| answer.0 == "true");
         let idx = self.processes.iter_mut().position(leads).ok_or("no node leads")?;
@@ -71,7 +75,7 @@ impl Servers {
     }
 
     /// Returns when the client is ready.
-    fn client(&self, arguments: &[&str]) -> Result<Process> {
+    pub(crate) fn client(&self, arguments: &[&str]) -> Result<Process> {
         let mut command = Command::new(current_exe()?);
         match self.system {
             System::Tidings => command
