@@ -2,6 +2,9 @@
 //!
 //! They need a release build, and take 45 minutes on a machine that does nothing else.
 
+mod keyed_state;
+mod lateness;
+
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::thread::sleep;
@@ -13,6 +16,7 @@ use tidings::api::time_text;
 
 use crate::duplicates::assert_stored_once_while_leaders_are_killed;
 use crate::harness::*;
+use crate::release::lateness::assert_on_time;
 use crate::verify::{WelcomeProject, assert_demo_settles, n_faults, verify};
 
 #[test]
@@ -210,9 +214,7 @@ fn scheduled_events_are_on_time_among_a_million_pending_events() {
     const HOUR_MS: u64 = 3_600_000;
     let (n_pending, rate, seconds) = by_profile((5_000, 200, 5), (1_000_000, 5_000, 30));
     let n_due = rate * seconds;
-    let cluster = Cluster::new(&[]);
-    let node = test_node("reminders", cluster.folder.path());
-    cluster.command("up -n 3 --port 0 --").arg(node.get_program()).args(node.get_args()).text();
+    let cluster = Cluster::of_test_nodes("reminders");
     let wall_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     let reminder = |number: u64, at_ms| {
         let data = json!({ "number": number });
@@ -233,18 +235,8 @@ fn scheduled_events_are_on_time_among_a_million_pending_events() {
     sleep(millis(first_ms - wall_ms()) + secs(seconds));
     let journal = || text_of(cluster.folder.join("handled"));
     becomes(secs(30), n_due, || journal().lines().count() as u64);
-    let parse = |line: &str| -> (u64, i64) {
-        let (number, late_ms) = line.split_once(' ').unwrap();
-        (number.parse().unwrap(), late_ms.parse().unwrap())
-    };
-    let (numbers, mut late_ms): (BTreeSet<_>, Vec<_>) = journal().lines().map(parse).unzip();
-    assert!(numbers.into_iter().eq(0..n_due));
-    late_ms.sort_unstable();
-    let [least, median, p99, most] =
-        [0, 50, 99, 100].map(|it| late_ms[(late_ms.len() - 1) * it / 100]);
-    println!("late by {least} ms at least, {median} (median), {p99} (p99), and {most} at most");
+    assert_on_time(&journal(), n_due);
     assert_eq!(cluster.list("scheduled ls --limit 1")[0]["deliver_at"], time_text(later_ms));
-    assert!(0 <= least && p99 < by_profile(i64::MAX, 100));
 }
 
 #[test]

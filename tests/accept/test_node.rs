@@ -1,4 +1,4 @@
-//! A node whose services misbehave on purpose, for the tests in `handlers.rs`.
+//! A node whose services misbehave on purpose, or hold much state, for the acceptance tests.
 //!
 //! Usage: `test-node SERVICES FOLDER [RETENTION_BYTES]`. The handlers append lines to journals in
 //! the folder. Unlike the setting, the limit of the log may be smaller than four segments.
@@ -9,7 +9,11 @@ use std::hint::black_box;
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
+use tidings::axum::http::StatusCode;
+use tidings::axum::routing::post;
+use tidings::axum::{Router, extract};
 use tidings::config::load::{Options, load};
 use tidings::prelude::*;
 
@@ -34,6 +38,10 @@ async fn main() -> tidings::Result<()> {
             node.service(move || Drinker { handled: handled.clone(), is_fixed: true })
         }
         "reminders" => node.service(move || Reminders(handled.clone())),
+        "alarms" => node.service(move || Alarms(handled.clone())),
+        "profiles" => node.service(|| Profiles).routes(|publisher| {
+            Router::new().route("/profiles/{user}", post(visit)).with_state(publisher)
+        }),
         "archive" => node.service(move || Archive(handled.clone())),
         "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),
         other => panic!("there are no services {other}"),
@@ -165,11 +173,104 @@ impl Service for Reminders {
 
 impl Reminders {
     async fn reminder_due(&mut self, reminder: ReminderDue, cx: &mut Cx) -> Handled {
-        let late_ms = match cx.now().duration_since(cx.time()) {
-            Ok(late) => late.as_millis().to_string(),
-            Err(early) => format!("-{}", early.duration().as_millis()),
-        };
-        Ok(self.0.add(format!("{} {late_ms}", reminder.number))?)
+        Ok(self.0.add(format!("{} {}", reminder.number, late_ms(cx, cx.time())))?)
+    }
+}
+
+/// Negative if the handler is early.
+fn late_ms(cx: &Cx, due: SystemTime) -> i128 {
+    match cx.now().duration_since(due) {
+        Ok(late) => late.as_millis() as i128,
+        Err(early) => -(early.duration().as_millis() as i128),
+    }
+}
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "alarms", type = "alarm.set.v1", key = number)]
+struct AlarmSet {
+    number: u64,
+    /// Milliseconds since 1970.
+    at_ms: u64,
+}
+
+/// Sets a timer for each alarm. Records its number, and by how many milliseconds the timer was late.
+struct Alarms(Journal);
+
+impl Service for Alarms {
+    const GROUP: &'static str = "alarms";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::alarm_set).on(Self::timer)
+    }
+}
+
+impl Stateful for Alarms {
+    /// The time that was asked for.
+    type State = Duration;
+}
+
+impl Alarms {
+    async fn alarm_set(&mut self, at: &mut Duration, alarm: AlarmSet, cx: &mut Cx) -> Handled {
+        *at = Duration::from_millis(alarm.at_ms);
+        let delay = (SystemTime::UNIX_EPOCH + *at).duration_since(cx.now());
+        cx.set_timer("alarm", delay.unwrap_or_default());
+        Ok(())
+    }
+
+    async fn timer(&mut self, at: &mut Duration, timer: Timer, cx: &mut Cx) -> Handled {
+        cx.delete_state();
+        Ok(self.0.add(format!("{} {}", timer.key(), late_ms(cx, SystemTime::UNIX_EPOCH + *at)))?)
+    }
+}
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "visits", type = "profile.visited.v1", key = user)]
+struct ProfileVisited {
+    user: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Profile {
+    n_visits: u64,
+    text: String,
+}
+
+/// Keeps 1 KiB of JSON for each user.
+struct Profiles;
+
+impl Service for Profiles {
+    const GROUP: &'static str = "profiles";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::visited)
+    }
+}
+
+impl Stateful for Profiles {
+    type State = Profile;
+}
+
+impl Profiles {
+    async fn visited(
+        &mut self,
+        profile: &mut Profile,
+        visit: ProfileVisited,
+        _: &mut Cx,
+    ) -> Handled {
+        profile.n_visits += 1;
+        profile.text = format!("{:010}", visit.user).repeat(100);
+        Ok(())
+    }
+}
+
+/// Answers with the number of visits, once this visit is committed.
+async fn visit(
+    extract::State(publisher): extract::State<Publisher>,
+    extract::Path(user): extract::Path<u64>,
+) -> Result<String, (StatusCode, String)> {
+    match publisher.ask::<Profiles>(&ProfileVisited { user }, 8.secs()).await {
+        Ok(profile) => Ok(profile.unwrap_or_default().n_visits.to_string()),
+        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
     }
 }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::harness::{Cli, Folder, Servers, eventually, node, number, secs, tidings};
+use crate::harness::{Cli, Folder, Run, Servers, eventually, node, number, secs, tidings};
 
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 /// Three nodes and their load share the cores of one machine, so most tests relax the timeouts.
@@ -29,6 +29,15 @@ impl Cluster {
         let cluster = Self::new(variables);
         cluster.run("up -n 3 --port 0");
         cluster.run("topic create t");
+        cluster
+    }
+
+    /// Three running nodes with services of `test_node.rs`, whose journals are in the cluster's folder.
+    #[track_caller]
+    pub(crate) fn of_test_nodes(services: &str) -> Self {
+        let cluster = Self::new(&[]);
+        let node = node::test_node(services, cluster.folder.path());
+        cluster.command("up -n 3 --port 0 --").arg(node.get_program()).args(node.get_args()).text();
         cluster
     }
 

@@ -1,0 +1,163 @@
+//! The checks of keyed state and timers. A debug build runs small loads, and judges no speed.
+
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant, SystemTime};
+
+use rustix::process::Signal;
+use tidings_client::{Connection, JSON};
+
+use crate::harness::*;
+use crate::release::lateness::assert_on_time;
+use crate::verify::{assert_bank_balances, n_faults, verify};
+
+#[test]
+#[ignore = "release"]
+fn the_bank_survives_all_faults_and_a_restore() {
+    let load = by_profile(
+        "--for 60s --rate 100 --replace-every 40s",
+        "--for 5m --rate 1000 --replace-every 100s",
+    );
+    let faults = "--kill-every 10s --pause-every 25s --partition-every 12s --scale-every 30s";
+    let bank = "--workload bank --nodes 3 --instances 3 --retention 45s --restore";
+    let report = verify(&format!("{bank} {load} {faults}"));
+    assert_bank_balances(&report, 10_000);
+    for kind in ["kill", "cut", "scaling", "loss of the disk"] {
+        assert!(0 < n_faults(&report, &[kind]), "no fault `{kind}`");
+    }
+}
+
+/// Each question starts a process, so it is asked seldom.
+fn wait_until_settled(cluster: &Cluster, group: &str) {
+    wait_until(secs(600), || {
+        sleep(millis(500));
+        cluster.try_run(&format!("group show {group}")).is_ok_and(|group| group["lag"] == 0)
+    });
+}
+
+/// The figures of a cluster. The memory is taken before any node is killed.
+struct Figures {
+    /// Of the node that has the most.
+    resident_mib: u64,
+    /// From the kill of the leader until keys of every node have changed their state; the median.
+    failover: Duration,
+    /// From the start of a killed node until it is ready; the maximum.
+    ready: Duration,
+}
+
+impl Figures {
+    fn measure(cluster: &Cluster, name: &str) -> Self {
+        let memory_mib = |field: &str| {
+            NODES.map(|node| {
+                let status = text_of(format!("/proc/{}/status", cluster.pid(node)));
+                line_after(&status, field).trim_end_matches("kB").trim().parse::<u64>().unwrap()
+                    >> 10
+            })
+        };
+        let (resident, peak) = (memory_mib("VmRSS:"), memory_mib("VmHWM:"));
+        println!("{name}: {resident:?} MiB are resident, and the peaks were {peak:?} MiB");
+        let (mut failovers, starts): (Vec<_>, Vec<_>) =
+            (0..by_profile(1, 7)).map(|_| kill_and_revive_leader(cluster)).unzip();
+        println!("{name}: failovers took {failovers:.0?}, and starts {starts:.0?}");
+        failovers.sort_unstable();
+        Self {
+            resident_mib: resident.into_iter().max().unwrap(),
+            failover: failovers[failovers.len() / 2],
+            ready: starts.into_iter().max().unwrap(),
+        }
+    }
+}
+
+/// Returns the time of the failover, and the time of the start.
+fn kill_and_revive_leader(cluster: &Cluster) -> (Duration, Duration) {
+    let leader = cluster.leader();
+    let survivor = NODES.into_iter().find(|node| *node != leader).unwrap();
+    let mut connection = Connection::local(cluster.port(survivor));
+    // Among 16 keys, some belong to the workers of the leader.
+    let mut visit_keys = || {
+        for key in (0..16).map(|n| n * 1_000) {
+            eventually(secs(60), || {
+                RUNTIME.block_on(connection.post(&format!("/profiles/{key}"), JSON, ""))?.success()
+            });
+        }
+    };
+    visit_keys();
+    let (pid, killed) = (cluster.pid(&leader), Instant::now());
+    signal(pid, Signal::KILL);
+    visit_keys();
+    let failover = killed.elapsed();
+    becomes(secs(10), 2, || cluster.n_running());
+    let started = Instant::now();
+    cluster.run(&format!("revive {leader}"));
+    wait_until(secs(60), || cluster.is_ready(&leader));
+    (failover, started.elapsed())
+}
+
+#[test]
+#[ignore = "release"]
+fn two_million_keys_cost_little_memory_and_no_failover_time() {
+    let n_keys = by_profile(16_000, 2_000_000);
+    let cluster = Cluster::of_test_nodes("profiles");
+    let empty = Figures::measure(&cluster, "empty");
+
+    let began = Instant::now();
+    let visit =
+        |key| format!(r#"{{"type":"profile.visited.v1","key":"{key}","data":{{"user":{key}}}}}"#);
+    cluster.publish_all("visits", (0..n_keys).map(visit)).unwrap();
+    wait_until_settled(&cluster, "profiles");
+    let on_disk = Command::new("du").arg("-sm").arg(cluster.file("n1", "data")).try_text();
+    let on_disk = on_disk.as_deref().unwrap_or("?").split('\t').next().unwrap();
+    println!("{n_keys} keys of 1 KiB after {:.0?}; n1 has {on_disk} MiB on disk", began.elapsed());
+    let full = Figures::measure(&cluster, "full");
+
+    let more_mib = full.resident_mib.saturating_sub(empty.resident_mib);
+    let ratio = full.failover.div_duration_f64(empty.failover);
+    println!("memory: {more_mib} MiB more than an empty node (target: 512)");
+    println!(
+        "failover: {:.0?} against {:.0?}, {ratio:.2} times (target: 1.25)",
+        full.failover, empty.failover
+    );
+    println!("ready after a kill: {:.0?} (target: 5s)", full.ready);
+    let mut connection = Connection::local(cluster.port("n1"));
+    for key in (1..n_keys).step_by(997).filter(|key| key % 1_000 != 0) {
+        let visited = RUNTIME.block_on(connection.post(&format!("/profiles/{key}"), JSON, ""));
+        assert_eq!(visited.unwrap().json::<u64>().unwrap(), 2, "the visits of key {key}");
+    }
+    assert!(more_mib <= 512);
+    assert!(by_profile(true, ratio <= 1.25 && full.ready <= secs(5)));
+}
+
+/// A million timers stay pending on three nodes, while 5,000 further timers a second become due. The lateness is
+/// measured in the handler.
+#[test]
+#[ignore = "release"]
+fn timers_are_on_time_among_a_million_pending_timers() {
+    const HOUR_MS: u64 = 3_600_000;
+    let (n_pending, rate, seconds) = by_profile((5_000, 200, 5), (1_000_000, 5_000, 30));
+    let n_due = rate * seconds;
+    let cluster = Cluster::of_test_nodes("alarms");
+    let wall_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let alarm = |number: u64, at_ms: u64| {
+        let data = format!(r#"{{"number":{number},"at_ms":{at_ms}}}"#);
+        format!(r#"{{"type":"alarm.set.v1","key":"{number}","data":{data}}}"#)
+    };
+
+    let (began, later_ms) = (Instant::now(), wall_ms() + HOUR_MS);
+    // The times are in no order, as the times of real timers.
+    let pending = (0..n_pending).map(|n| alarm(n_due + n, later_ms + n * 7_919 % HOUR_MS));
+    cluster.publish_all("alarms", pending).unwrap();
+    wait_until_settled(&cluster, "alarms");
+    println!("{n_pending} timers are set after {:?}", began.elapsed());
+    let first_ms = wall_ms() + 5_000 + 2 * began.elapsed().as_millis() as u64 * n_due / n_pending;
+    cluster
+        .publish_all("alarms", (0..n_due).map(|n| alarm(n, first_ms + n * 1_000 / rate)))
+        .unwrap();
+    wait_until_settled(&cluster, "alarms");
+    assert!(wall_ms() < first_ms, "timers were due before all of them were set");
+
+    // Reading the journal earlier would take time from the nodes.
+    sleep(millis(first_ms.saturating_sub(wall_ms())) + secs(seconds));
+    let journal = || text_of(cluster.folder.join("handled"));
+    wait_until(secs(120), || n_due <= journal().lines().count() as u64);
+    assert_on_time(&journal(), n_due);
+}
