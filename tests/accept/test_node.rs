@@ -294,7 +294,7 @@ impl Service for Archive {
 
 impl Archive {
     async fn scan_stored(&mut self, scan: ScanStored, _: &mut Cx) -> Handled {
-        tokio::time::sleep(std::time::Duration::from_micros(500)).await;
+        tokio::time::sleep(Duration::from_micros(500)).await;
         Ok(self.0.add(scan.number)?)
     }
 }

@@ -58,7 +58,7 @@ impl Figures {
         println!("{name}: {resident:?} MiB are resident, and the peaks were {peak:?} MiB");
         let (mut failovers, starts): (Vec<_>, Vec<_>) =
             (0..by_profile(1, 7)).map(|_| kill_and_revive_leader(cluster)).unzip();
-        println!("{name}: failovers took {failovers:.0?}, and starts {starts:.0?}");
+        println!("{name}: failovers took {failovers:.2?}, and starts {starts:.2?}");
         failovers.sort_unstable();
         Self {
             resident_mib: resident.into_iter().max().unwrap(),
@@ -107,17 +107,17 @@ fn two_million_keys_cost_little_memory_and_no_failover_time() {
     wait_until_settled(&cluster, "profiles");
     let on_disk = Command::new("du").arg("-sm").arg(cluster.file("n1", "data")).try_text();
     let on_disk = on_disk.as_deref().unwrap_or("?").split('\t').next().unwrap();
-    println!("{n_keys} keys of 1 KiB after {:.0?}; n1 has {on_disk} MiB on disk", began.elapsed());
+    println!("{n_keys} keys of 1 KiB after {:.2?}; n1 has {on_disk} MiB on disk", began.elapsed());
     let full = Figures::measure(&cluster, "full");
 
     let more_mib = full.resident_mib.saturating_sub(empty.resident_mib);
     let ratio = full.failover.div_duration_f64(empty.failover);
     println!("memory: {more_mib} MiB more than an empty node (target: 512)");
     println!(
-        "failover: {:.0?} against {:.0?}, {ratio:.2} times (target: 1.25)",
+        "failover: {:.2?} against {:.2?}, {ratio:.2} times (target: 1.25)",
         full.failover, empty.failover
     );
-    println!("ready after a kill: {:.0?} (target: 5s)", full.ready);
+    println!("ready after a kill: {:.2?} (target: 5s)", full.ready);
     let mut connection = Connection::local(cluster.port("n1"));
     for key in (1..n_keys).step_by(997).filter(|key| key % 1_000 != 0) {
         let visited = RUNTIME.block_on(connection.post(&format!("/profiles/{key}"), JSON, ""));
