@@ -9,19 +9,22 @@ use tidings_client::{Connection, JSON};
 
 use crate::harness::*;
 use crate::release::lateness::assert_on_time;
-use crate::verify::{assert_bank_balances, n_faults, verify};
+use crate::verify::{assert_bank_balances, n_faults};
 
 #[test]
 #[ignore = "release"]
 fn the_bank_survives_all_faults_and_a_restore() {
-    let load = by_profile(
-        "--for 60s --rate 100 --replace-every 40s",
-        "--for 5m --rate 1000 --replace-every 100s",
+    // A debug build is too slow for the default timeouts with eight processes.
+    let (variables, n_accounts, load) = by_profile(
+        (Some(RELAXED), 1_000, "--for 40s --rate 50 --replace-every 25s"),
+        (None, 10_000, "--for 5m --rate 1000 --replace-every 100s"),
     );
     let faults = "--kill-every 10s --pause-every 25s --partition-every 12s --scale-every 30s";
     let bank = "--workload bank --nodes 3 --instances 3 --retention 45s --restore";
-    let report = verify(&format!("{bank} {load} {faults}"));
-    assert_bank_balances(&report, 10_000);
+    let words = format!("verify -o json {bank} --accounts {n_accounts} {load} {faults}");
+    let report = tidings(&words).envs(variables).json();
+    println!("{report}");
+    assert_bank_balances(&report, n_accounts);
     for kind in ["kill", "cut", "scaling", "loss of the disk"] {
         assert!(0 < n_faults(&report, &[kind]), "no fault `{kind}`");
     }
