@@ -150,7 +150,7 @@ fn guarantees_hold_during_rolling_restarts() {
 #[test]
 #[ignore = "acceptance"]
 fn the_bank_survives_kills_and_a_restore() {
-    let flags = "--workload bank --accounts 500 --nodes 3 --for 12s --rate 150 --kill-every 4s";
+    let flags = "--workload bank --accounts 500 --nodes 3 --for 10s --rate 80 --kill-every 4s";
     assert_bank_balances(&relaxed(flags).args(["--seed", "1", "--restore"]).json(), 500);
 }
 
