@@ -17,6 +17,7 @@
 #![expect(clippy::disallowed_types, reason = "no decision depends on the order of the map")]
 
 use std::collections::{HashMap, VecDeque};
+use std::iter::once;
 use std::mem;
 
 use bytes::Bytes;
@@ -289,8 +290,8 @@ struct OpenSection {
 }
 
 impl GroupDispatcher {
-    /// Takes the outcome of an event in flight. In a stateful group a success waits for its validation, and a
-    /// failure waits for the earlier results of its key.
+    /// Takes the outcome of an event in flight. In a stateful group a success waits for its validation. So does a
+    /// failure behind an unsettled event of its key, because its handler has seen a row that may never be committed.
     pub(super) fn take_outcome(
         &mut self,
         (id, batch): (TrackedId, (MemberIdx, BatchId)),
@@ -303,7 +304,7 @@ impl GroupDispatcher {
         }
         let (hash, tracked) = (self.scheduler.key_hash(id), self.scheduler.get(id));
         let must_wait = result.is_success()
-            || (*result != DeliveryResult::NotStarted && self.commits.keys.contains_key(&hash));
+            || (*result != DeliveryResult::NotStarted && !self.scheduler.are_next(once(id)));
         if tracked.is_settled || !must_wait {
             return self.apply_result(id, result, step);
         }
