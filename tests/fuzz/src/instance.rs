@@ -12,7 +12,9 @@ use bytes::Bytes;
 use tidings_core::Message;
 use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_core::session::{MemberService, Resume, ResumeBatch, ResumeEvent, SessionId, ToLeader};
-use tidings_core::worker_batches::{BatchId, BatchReport, DeliveryResult};
+use tidings_core::worker_batches::{
+    BatchId, BatchReport, Delivery, DeliveryResult, Outcome, StateChange,
+};
 use tidings_types::codec::decode;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, Token, WorkerId};
@@ -20,10 +22,14 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::{Command, DeadReason, GroupStart, PoisonEvent};
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::layout::row::{Row, RowTimer, row_hash};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::timer::EXPIRY_TYPE;
 
-use super::platform::{AUDIT, BILLING, HONEST, HOSTILE, ORDERS, PRIVATE, Platform, outcome};
+use super::platform::{
+    AUDIT, BILLING, HONEST, HOSTILE, LEDGER, ORDERS, PRIVATE, Platform, outcome,
+};
 use super::split::{joined, parts};
 
 const PARTS_MAX: usize = 48;
@@ -85,7 +91,7 @@ pub fn run(bytes: &[u8]) {
     assert_eq!(platform.n_handled, ends[0] + ends[1], "each event is handled once");
 }
 
-/// Named inputs that reach each action, and a group with possible poison events.
+/// Named inputs that reach each action, a group with possible poison events, and a stateful group.
 #[expect(clippy::too_many_lines, reason = "a table")]
 pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let id = Token::new(1);
@@ -150,6 +156,21 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             ]),
         ),
         (
+            "state",
+            joined(&[
+                &[11, 3],
+                &[1, 4],
+                &[2, 4, 3, 0, 1, 17],
+                &[3, 0, 0, 0, 0, 0, 0, 0, 0, 2, 5, 0, 6, 1],
+                &[3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 9],
+                &[3, 0, 0, 0, 0, 0, 1],
+                &[5, 2],
+                &[3],
+                &[3],
+                &[2, 4, 3, 0, 1, 17, 0, 0, 0, 0, 0, 0, 0, 0, 1, 9, 1, 1, 1, 0, 1],
+            ]),
+        ),
+        (
             "broadcast",
             with(&[
                 &[9, 0, 0],
@@ -206,9 +227,9 @@ impl Attacker<'_> {
         }
     }
 
-    /// Its own group, the honest group, or a group that it may have created.
+    /// Its own group, the honest group, a group that it may have created, or its stateful group.
     fn group(&mut self) -> GroupId {
-        self.pick(&[BILLING, AUDIT, GroupId::new(3), GroupId::new(4)])
+        self.pick(&[BILLING, AUDIT, GroupId::new(4), GroupId::new(5), LEDGER])
     }
 
     fn section(&mut self, producer: ProducerId, sequence: u64) -> Bytes {
@@ -257,6 +278,33 @@ impl Attacker<'_> {
         }
     }
 
+    /// Without further choices, a valid change by one event with this key, which has seen this row.
+    fn change(&mut self, key: &[u8], row: Option<&Bytes>) -> Option<Box<StateChange>> {
+        let n_events = (self.number() as u32).wrapping_add(1);
+        let key = Bytes::copy_from_slice(self.pick(&[key, b"", b"l", &[b'k'; 2_000]]));
+        let seen = row_hash(row.map_or(&[], |row| row)) ^ u64::from(self.byte());
+        let timers = (0..self.byte() % 3).map(|token| RowTimer {
+            due_ms: self.number(),
+            token: token.into(),
+            name: self.pick(&["t", RowTimer::EXPIRY]).to_owned(),
+        });
+        let valid = Row { version: 1, timers: timers.collect(), state: Bytes::from_static(b"1") };
+        let row = match self.byte() % 5 {
+            0 => Some(valid.encode()),
+            1 => Some(Bytes::new()),
+            2 => Some(Bytes::copy_from_slice(self.choices)),
+            3 => None,
+            _ => return None,
+        };
+        Some(Box::new(StateChange { key, seen, n_events, row }))
+    }
+
+    fn outcome(&mut self, group: GroupId, delivery: &Delivery) -> Outcome {
+        let outcome = outcome(delivery, self.result());
+        let change = || self.change(delivery.event.key(), delivery.row.as_ref());
+        Outcome { change: (group == LEDGER).then(change).flatten(), ..outcome }
+    }
+
     fn limit(&mut self) -> Limit {
         Limit {
             concurrency: NonZeroU32::new(self.number() as u32),
@@ -267,7 +315,7 @@ impl Attacker<'_> {
     fn declaration(&mut self) -> Declaration {
         let mut types = || {
             let bits = self.byte();
-            let types = ["a.v1", "a.v2", "b.v1", "*"].into_iter().enumerate();
+            let types = ["a.v1", "a.v2", "b.v1", "*", EXPIRY_TYPE].into_iter().enumerate();
             types.filter(|(bit, _)| bits >> bit & 1 == 1).map(|(_, name)| name.to_owned()).collect()
         };
         let (handled, ignored, batched) = (Some(types()), types(), types());
@@ -344,7 +392,7 @@ impl Attacker<'_> {
             attempt: self.number() as u32,
             redrive: self.number().checked_sub(1),
             result: (position < n_reported).then(|| self.result()),
-            change: None,
+            change: (group == LEDGER).then(|| self.change(b"k", None)).flatten(),
         };
         let events = (0..n_events).map(event).collect();
         ResumeBatch { group, worker: WorkerId::new(0), batch, n_events, n_reported, events }
@@ -360,7 +408,7 @@ impl Attacker<'_> {
             (usize::from(self.byte() % 4), self.duration(), self.number() as u32);
         let n_ended = held.deliveries.len().saturating_sub(n_open + n_returned as usize);
         let outcomes =
-            held.deliveries.drain(..n_ended).map(|it| outcome(&it, self.result())).collect();
+            held.deliveries.drain(..n_ended).map(|it| self.outcome(held.group, &it)).collect();
         let report =
             BatchReport { batch: held.batch, outcomes, n_returned, is_last: n_open == 0, duration };
         self.send_as(

@@ -25,11 +25,13 @@ use super::node::open_log;
 
 const LEADER: NodeId = NodeId::new(1);
 pub const HONEST: NodeId = NodeId::instance(1);
-/// Two instances with one credential. They may read `orders` in the group `billing`, and publish to it.
+/// Two instances with one credential. They may read `orders` in the groups `billing` and `ledger`, and publish to it.
 pub const HOSTILE: [NodeId; 2] = [NodeId::instance(2), NodeId::instance(3)];
 /// The group of the honest instance.
 pub const AUDIT: GroupId = GroupId::new(1);
 pub const BILLING: GroupId = GroupId::new(2);
+/// A stateful group.
+pub const LEDGER: GroupId = GroupId::new(3);
 pub const ORDERS: TopicId = TopicId::new(1);
 /// No hostile instance may read this topic or publish to it.
 pub const PRIVATE: TopicId = TopicId::new(2);
@@ -250,28 +252,27 @@ pub fn outcome(delivery: &Delivery, result: DeliveryResult) -> Outcome {
     Outcome { topic, offset, epoch, attempt, result, duration: Duration::ZERO, change: None }
 }
 
-/// Creates the groups, their topics, a credential for each group, and the instances.
+/// Creates the groups, their topics, a credential for each service, and the instances.
 fn setup() -> Vec<Command> {
     let mut commands = Vec::new();
-    for (name, topics, n_instances) in
-        [("audit", &["orders", "private"][..], 1), ("billing", &["orders"], 2)]
-    {
-        let group = GroupName::new(name).expect("the name is valid");
+    for (name, groups, topics, n_instances) in [
+        ("audit", &["audit"][..], &["orders", "private"][..], 1),
+        ("billing", &["billing", "ledger"], &["orders"], 2),
+    ] {
+        let groups = groups.iter().map(|name| GroupName::new(*name).expect("the name is valid"));
         let credential = CredentialName::new(name).expect("the name is valid");
         let patterns =
             || topics.iter().map(|topic| topic.parse().expect("the pattern is valid")).collect();
-        let permissions =
-            Permissions { consume: [(group.clone(), patterns())].into(), publish: patterns() };
+        let consume = groups.clone().map(|group| (group, patterns())).collect();
+        let permissions = Permissions { consume, publish: patterns() };
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
         let change = CredentialChange::Create(Credential::new(permissions, verifier, 0));
-        let topics =
-            topics.iter().map(|topic| TopicName::new(*topic).expect("the name is valid")).collect();
-        commands.push(Command::CreateGroup {
-            name: group,
-            topics,
-            start: GroupStart::Earliest,
-            types: Default::default(),
-        });
+        for name in groups {
+            let timers = name.timer_topic().ok().filter(|_| name.as_str() == "ledger");
+            let topics = topics.iter().map(|it| TopicName::new(*it).expect("the name is valid"));
+            let (topics, start) = (topics.chain(timers).collect(), GroupStart::Earliest);
+            commands.push(Command::CreateGroup { name, topics, start, types: Default::default() });
+        }
         commands.push(Command::ChangeCredential { name: credential.clone(), change });
         let open = |number| Command::OpenInstance {
             credential: credential.clone(),
