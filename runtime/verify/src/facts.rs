@@ -162,6 +162,8 @@ pub(crate) struct EventFacts {
     pub(crate) is_settled_dead: bool,
     /// Line at which an operator gave it up.
     pub(crate) forced: Option<usize>,
+    /// Line from which a stateful group may reject its outcomes.
+    pub(crate) invalidated: Option<usize>,
     /// Line that lists it as a dead letter.
     pub(crate) dead_letter: Option<usize>,
     /// Line from which it counts as dead-lettered when no line says so explicitly.
@@ -352,6 +354,14 @@ impl Facts<'_> {
     pub(crate) fn forced_at(&self, handling: &Handling) -> Option<usize> {
         let subscription = self.subscriptions.get(handling.subscription)?;
         subscription.event_facts.get(handling.place)?.forced
+    }
+
+    /// Whether a stateful group may have rejected the earlier outcomes of a handling's event.
+    pub(crate) fn is_invalidated(&self, handling: &Handling) -> bool {
+        let subscription = self.subscriptions.get(handling.subscription);
+        let invalidated =
+            subscription.and_then(|it| it.event_facts.get(handling.place)?.invalidated);
+        invalidated.is_some_and(|line| line < handling.line)
     }
 
     /// Whether a handling's worker or process ended between two lines.

@@ -129,6 +129,9 @@ pub enum HistoryEvent {
     },
     /// An operator gave up an event for a group. A worker that has it may still handle it.
     ForcedDeadLetter { group: u32, topic: u32, offset: u64 },
+    /// A stateful group may reject the outcomes of this event and handle it again, for example because an
+    /// operator has changed the state of its key.
+    Invalidated { group: u32, topic: u32, offset: u64 },
     /// A node reported a group's ack floor on a topic.
     Floor {
         node: u32,

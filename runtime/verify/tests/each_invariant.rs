@@ -407,6 +407,9 @@ fn i13_an_event_comes_again_for_nothing() {
     // The reused attempt number violates I10.
     again(false, None).breaks(&[I10, I13]);
     again(true, Some(gone)).breaks(&[I13]);
+    let invalidated = HistoryEvent::Invalidated { group: GROUP, topic: TOPIC, offset: 0 };
+    again(false, Some(invalidated.clone())).breaks(&[]);
+    again(true, Some(invalidated)).breaks(&[I13]);
 }
 
 /// Node 2 has another state after the same entry.

@@ -38,6 +38,11 @@ impl Builder<'_> {
                     event_facts.forced.get_or_insert(at);
                 }
             }
+            HistoryEvent::Invalidated { group, topic, offset } => {
+                if let Some(event_facts) = self.event_facts(*group, *topic, *offset) {
+                    event_facts.invalidated.get_or_insert(at);
+                }
+            }
             HistoryEvent::Floor { group, topic, .. } => {
                 self.subscription(*group, *topic);
             }

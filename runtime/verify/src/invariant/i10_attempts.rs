@@ -6,7 +6,7 @@
 //!
 //! The first attempt is 1. The next number is used only after the attempt before it failed or was
 //! cut off by a crash of its worker. A number is reused only if the outcome of its attempt may have
-//! been lost: its worker, process or membership ended since. An event on which three processes
+//! been lost: its worker, process or membership ended since, or a stateful group rejected it. An event on which three processes
 //! crashed is dead-lettered before its attempts are used up, and one on which fewer crashed may get
 //! as many attempts more. An instance cannot report its own crash, so the leader counts the attempt
 //! of an event that it had sent there alone, even if no handler had started.
@@ -153,6 +153,7 @@ fn wrong(
         matches!(earlier.end, Some((_, HandlerOutcome::Lost)))
             || facts.taken(earlier, earlier.line, handling.line).is_some()
             || facts.may_be_removed(earlier, handling)
+            || facts.is_invalidated(handling)
     };
     (!same.any(can_be_lost)).then_some("that number was used, and its outcome cannot be lost")
 }

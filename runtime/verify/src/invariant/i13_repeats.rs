@@ -3,7 +3,7 @@
 //! For a user: "at least once" does not mean "often". An event is handled again only if its handler
 //! failed, or if its worker, process or membership ended before the outcome was committed. A run
 //! without faults and failures has no duplicates, a change of leader alone causes none, and settled
-//! events are never redelivered.
+//! events are never redelivered. A stateful group also repeats an event whose outcome it has rejected.
 //!
 //! Each duplicate must have its cause, and their total must not exceed the events in flight at each
 //! crash, plus the events taken from removed members, plus failed attempts.
@@ -30,7 +30,8 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         n_repeats += 1;
         last = handling.line;
         let cause = cause(facts, handling, before);
-        bound = bound.saturating_add(u64::from(cause == Ok(Cause::Removed)));
+        bound = bound
+            .saturating_add(u64::from(matches!(cause, Ok(Cause::Removed | Cause::Invalidated))));
         n_retries += u64::from(cause == Ok(Cause::Failed));
         let Err(why) = cause else { continue };
         breaks.add(handling.line, || {
@@ -76,6 +77,7 @@ enum Cause {
     Failed,
     Crashed,
     Removed,
+    Invalidated,
 }
 
 fn cause(facts: &Facts<'_>, handling: &Handling, before: &Handling) -> Result<Cause, &'static str> {
@@ -95,6 +97,9 @@ fn cause(facts: &Facts<'_>, handling: &Handling, before: &Handling) -> Result<Ca
         (_, Some(Interruption::Removed)) => Ok(Cause::Removed),
         (Some((_, HandlerOutcome::Done)), None) if facts.may_be_removed(before, handling) => {
             Ok(Cause::Removed)
+        }
+        (Some((_, HandlerOutcome::Done)), None) if facts.is_invalidated(handling) => {
+            Ok(Cause::Invalidated)
         }
         (Some((_, HandlerOutcome::Done)), None) => {
             Err("it had succeeded, and neither its worker nor its process nor its membership ended")
