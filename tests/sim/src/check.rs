@@ -6,6 +6,8 @@ pub(crate) mod breakers;
 
 pub(crate) mod group_model;
 
+pub(crate) mod keyed_state;
+
 pub(crate) mod leaders;
 
 pub(crate) mod limits;

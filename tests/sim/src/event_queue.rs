@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use bytes::Bytes;
-use tidings_core::{Message, Task};
+use tidings_core::{Message, Task, TaskResult};
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
 
@@ -72,6 +72,8 @@ pub(crate) enum ProcessEvent {
     CheckpointWritten,
     /// A disk read is complete.
     Read(Task),
+    /// The result of a read of the store arrives. The store may have changed since.
+    StoreRead(TaskResult),
     /// A Raft message of another replica.
     Raft { from: NodeId, bytes: Bytes },
     /// A link to another process is up. If that process is an instance, it has an admission.

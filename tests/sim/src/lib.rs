@@ -7,8 +7,6 @@
 // Each module uses only the modules above it.
 mod rng;
 
-mod payload;
-
 mod trace;
 
 mod record;
@@ -22,6 +20,8 @@ mod net;
 mod fault;
 
 mod workload;
+
+mod payload;
 
 mod plan;
 

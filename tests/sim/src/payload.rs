@@ -4,10 +4,15 @@
 //!    0 mark 8 B    8 event u64    16 key u64    24 length u32 (of all)    28 filler
 //!    at the end: crc32c u32 of all bytes before
 //! ```
+//!
+//! The leader writes the payload of a timer's event. Its token is the number of that event.
 
 use std::sync::LazyLock;
 
 use memchr::memmem::Finder;
+use tidings_types::timer::FiredTimer;
+
+use crate::workload::key_number;
 
 /// Start of each payload, which occurs nowhere else in written data.
 const MARK: [u8; 8] = *b"\xF7t1d1ng\xF5";
@@ -40,6 +45,11 @@ pub(crate) fn encode(event: u64, key: u64, n_filler: usize) -> Vec<u8> {
 
 /// Decodes a payload. Unreadable fields are 0, which is no event.
 pub(crate) fn decode(bytes: &[u8]) -> Content {
+    if bytes.starts_with(b"{")
+        && let Ok(FiredTimer { token, key, .. }) = serde_json::from_slice(bytes)
+    {
+        return Content { event: token.into(), key: key_number(key.as_bytes()), is_whole: true };
+    }
     let number = |at: usize| bytes.get(at..at + 8)?.try_into().ok().map(u64::from_le_bytes);
     let is_whole = bytes.split_last_chunk::<CRC_BYTES>().is_some_and(|(before, crc)| {
         before.starts_with(&MARK)

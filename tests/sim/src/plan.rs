@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_types::id::NodeId;
+use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::retention::Retention;
@@ -14,6 +14,8 @@ use crate::rng::SimRng;
 use crate::workload::Workload;
 
 const SECOND: u64 = 1_000_000;
+/// The first group, which is the stateful one if a run has one.
+pub(crate) const STATEFUL_GROUP: GroupId = GroupId::new(1);
 
 /// Id of the topic with this number.
 pub(crate) const fn topic_id(number: u32) -> u32 {
@@ -48,6 +50,8 @@ pub(crate) struct Handlers {
     pub(crate) kill: u64,
     /// The handler emits an event.
     pub(crate) emit: u64,
+    /// Most calls take microseconds, so that a batch has many events, and several of one key.
+    pub(crate) are_fast: bool,
 }
 
 impl Handlers {
@@ -60,6 +64,7 @@ impl Handlers {
             hang: some(30, 20),
             kill: some(20, 4),
             emit: some(50, 200),
+            are_fast: false,
         }
     }
 }
@@ -86,6 +91,8 @@ pub struct Plan {
     pub(crate) n_keys: u64,
     /// Topic numbers of each group.
     pub(crate) groups: Vec<Vec<u32>>,
+    /// Whether the first group keeps a state and timers for each key.
+    pub(crate) is_stateful: bool,
     pub(crate) noise: Noise,
     /// Slowest and fastest monotonic clock, relative to 1000.
     pub(crate) clock_rates: (u64, u64),
@@ -126,7 +133,7 @@ impl Plan {
     pub fn random(n_stores: usize, seed: u64) -> Self {
         let rng = &mut SimRng::new(seed ^ (n_stores as u64).rotate_left(40) ^ 0x7469_6469_6E67);
         let plan = Self::without_rollback(n_stores, seed, rng);
-        match rng.below(100) {
+        let plan = match rng.below(100) {
             0..4 if n_stores > 1 => {
                 // The incarnations of a restored node repeat, so its workers could handle events
                 // again before it finds that out. Only an instance runs workers.
@@ -148,7 +155,15 @@ impl Plan {
             10..20 => plan.steady(),
             20..30 => plan.steady().troubled(rng),
             _ => plan,
-        }
+        };
+        if plan.is_served() && rng.percent(40) { plan.stateful(rng) } else { plan }
+    }
+
+    /// The same load with a stateful group, which can have no handler of batches.
+    fn stateful(mut self, rng: &mut SimRng) -> Self {
+        (self.is_stateful, self.workload.batching) = (true, None);
+        self.handlers.are_fast = rng.percent(65);
+        self
     }
 
     /// The same load without faults.
@@ -203,6 +218,7 @@ impl Plan {
             n_topics,
             n_keys: if rng.percent(50) { rng.between(1, 12) } else { rng.between(12, 60) },
             groups,
+            is_stateful: false,
             serving,
             retention: Retention {
                 age: rng
@@ -231,6 +247,29 @@ impl Plan {
             faults: fault::schedule(rng, (n_stores, n_instances), load_us),
             wants_trace: false,
         }
+    }
+
+    pub(crate) fn has_state(&self, group: GroupId) -> bool {
+        self.is_stateful && group == STATEFUL_GROUP
+    }
+
+    /// Id of the timer topic, if the run has a stateful group.
+    pub(crate) const fn timer_topic(&self) -> u32 {
+        topic_id(self.n_topics)
+    }
+
+    /// Id of the topic that no credential allows, which is created last.
+    pub(crate) const fn private_topic(&self) -> u32 {
+        topic_id(self.n_topics + self.is_stateful as u32)
+    }
+
+    /// The id of each group, with the ids of its topics.
+    pub(crate) fn subscriptions(&self) -> Vec<(u32, Vec<u32>)> {
+        let with_topics = |(group, reads): (u32, &Vec<u32>)| {
+            let timers = self.has_state(GroupId::new(group)).then(|| self.timer_topic());
+            (group, reads.iter().map(|topic| topic_id(*topic)).chain(timers).collect())
+        };
+        (1..).zip(&self.groups).map(with_topics).collect()
     }
 
     /// For each group, whether this node runs workers.
@@ -272,6 +311,7 @@ impl Plan {
             n_topics: 2,
             n_keys: 6,
             groups,
+            is_stateful: false,
             serving,
             retention: Retention::FOREVER,
             n_workers: 2,
@@ -303,11 +343,10 @@ impl Plan {
         // Two nodes can be removed; three always remain.
         let shrinks = self.faults.iter().any(|(_, fault)| matches!(fault, Fault::Shrink(_)));
         let n_voters_min = if shrinks { self.n_stores.min(3) } else { self.n_stores };
-        let topics = |reads: &Vec<u32>| reads.iter().map(|topic| topic_id(*topic)).collect();
         RunInfo {
             seed: self.seed,
             n_voters: n_voters_min as u32,
-            groups: (1..).zip(self.groups.iter().map(topics)).collect(),
+            groups: self.subscriptions(),
             attempts_max: self.attempts_max,
             worker_in_flight_max: DELIVERY_EVENTS_MAX as u64,
             acknowledged_min: self.acknowledged_min,

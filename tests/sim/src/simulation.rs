@@ -34,6 +34,8 @@ mod scheduling;
 
 mod services;
 
+mod stateful;
+
 mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +66,7 @@ use duplicates::ChosenIds;
 use instances::Instances;
 use scheduled::ScheduledEvents;
 use scheduling::Scheduling;
+use stateful::Stateful;
 
 pub(crate) const MS: u64 = 1_000;
 pub(crate) const SECOND: u64 = 1_000 * MS;
@@ -104,6 +107,7 @@ pub(crate) struct Simulation {
     chosen_ids: ChosenIds,
     scheduled: ScheduledEvents,
     scheduling: Scheduling,
+    stateful: Stateful,
     /// Groups that the operator has told to forget the new event type.
     forgetting: BTreeSet<GroupId>,
     /// Whether a wall clock has ever jumped.
@@ -172,6 +176,7 @@ impl Simulation {
             chosen_ids: ChosenIds::default(),
             scheduled: ScheduledEvents::default(),
             scheduling: Scheduling::default(),
+            stateful: Stateful::default(),
             forgetting: BTreeSet::new(),
             has_jumped: false,
             checkpoint: None,
@@ -285,6 +290,7 @@ impl Simulation {
             ProcessEvent::Written => self.written(at),
             ProcessEvent::CheckpointWritten => self.checkpoint_written(at),
             ProcessEvent::Read(task) => self.run_now(at, task),
+            ProcessEvent::StoreRead(result) => self.send_input(at, Input::TaskDone(result)),
             ProcessEvent::Raft { from, bytes } => {
                 self.trace.note(u64::from(crc32c::crc32c(&bytes)));
                 self.send_input(at, Input::Message { from, message: Message::Raft(bytes) });

@@ -86,6 +86,22 @@ counts! {
     open_breaker_checks,
     /// Events that used up their attempts and were checked against outages (I30).
     exhaustion_checks,
+    /// Successes in a stateful group that were committed, and checked against their row (I21, I22).
+    committed_successes,
+    /// Key transactions with several events.
+    shared_commits,
+    /// Events that were emitted in a key transaction (I23).
+    committed_emits,
+    /// Successes that were repeated after an edit, or for another reason that only a stateful group has.
+    rejected_successes,
+    /// Edits of an operator that were confirmed.
+    edits,
+    /// Timers on which a worker acted (I25).
+    timer_effects,
+    /// Expiries among them.
+    expiries,
+    /// Timers that were cancelled after they had fired.
+    skipped_timers,
     /// Dead letters at the end of runs.
     dead_letters,
     /// Service instances that were admitted.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
+use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
 use crate::rng::SimRng;
 
@@ -26,11 +27,26 @@ pub(crate) enum EventType {
     Added,
     /// No version declares it.
     Foreign,
+    /// A timer of the stateful group.
+    Timer,
+    /// The timer that deletes a row.
+    Expiry,
 }
 
 impl EventType {
     /// The types that the new version handles.
     pub(crate) const DECLARED: [Self; 3] = [Self::Happened, Self::Charged, Self::Added];
+    /// The types that each version of a stateful service handles, too.
+    const TIMERS: [Self; 2] = [Self::Timer, Self::Expiry];
+
+    pub(crate) fn of(name: &str) -> Self {
+        let mut known = Self::DECLARED.into_iter().chain(Self::TIMERS);
+        known.find(|it| it.name() == name).unwrap_or(Self::Foreign)
+    }
+
+    pub(crate) fn is_timer(self) -> bool {
+        Self::TIMERS.contains(&self)
+    }
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -38,6 +54,8 @@ impl EventType {
             Self::Charged => "sim.charged.v1",
             Self::Added => "sim.added.v1",
             Self::Foreign => "sim.foreign.v1",
+            Self::Timer => TIMER_TYPE,
+            Self::Expiry => EXPIRY_TYPE,
         }
     }
 }
@@ -205,9 +223,10 @@ impl Workload {
         }
     }
 
-    pub(crate) fn declaration(&self, version: Version) -> Declaration {
+    pub(crate) fn declaration(&self, version: Version, is_stateful: bool) -> Declaration {
         let names = |is_named: &dyn Fn(EventType) -> bool| -> BTreeSet<String> {
-            let types = EventType::DECLARED.into_iter().filter(|it| is_named(*it));
+            let timers = EventType::TIMERS.into_iter().filter(|_| is_stateful);
+            let types = EventType::DECLARED.into_iter().chain(timers).filter(|it| is_named(*it));
             types.map(|it| it.name().to_owned()).collect()
         };
         let tenant_limit = TenantLimit { separator: ':', limit: self.tenant_limit };
@@ -240,4 +259,10 @@ pub(crate) const fn tenant(key: u64) -> u64 {
 /// A key as it is published.
 pub(crate) fn key_text(key: u64) -> String {
     if key < KEYLESS { format!("t{}:key-{key}", tenant(key)) } else { String::new() }
+}
+
+/// The reverse of [`key_text`], for an event with a key.
+pub(crate) fn key_number(text: &[u8]) -> u64 {
+    let number = str::from_utf8(text).ok().and_then(|text| text.rsplit_once('-')?.1.parse().ok());
+    number.expect("the simulator has chosen the key")
 }

@@ -26,6 +26,7 @@ fn three_nodes_keep_all_invariants() {
     let stats = run_all(3, 2_025..2_050);
     assert!(stats.acked > 4_000 && stats.powercuts > 20 && stats.cuts > 10, "{stats:?}");
     assert!(stats.duplicates > 100, "{stats:?}");
+    assert!(stats.committed_successes > 500 && stats.timer_effects > 20, "{stats:?}");
     assert!(stats.flushes > 100 && stats.row_fetches > 2 && stats.row_checks > 100, "{stats:?}");
 }
 
@@ -58,8 +59,8 @@ fn seed_repeats_a_run() {
     }
 }
 
-/// Each situation of scheduling and of instances must occur, and each of its checks must have something to judge.
-/// Otherwise the seeds would pass for lack of it.
+/// Each situation of scheduling, of keyed state and of instances must occur, and each of its checks must have
+/// something to judge. Otherwise the seeds would pass for lack of it.
 #[test]
 fn every_situation_occurs() {
     let stats = run_all(1, 4_060..4_120);
@@ -84,6 +85,14 @@ fn every_situation_occurs() {
         ("must_count_checks", stats.must_count_checks, 20),
         ("open_breaker_checks", stats.open_breaker_checks, 5),
         ("exhaustion_checks", stats.exhaustion_checks, 3),
+        ("committed_successes", stats.committed_successes, 2_000),
+        ("shared_commits", stats.shared_commits, 20),
+        ("committed_emits", stats.committed_emits, 50),
+        ("rejected_successes", stats.rejected_successes, 10),
+        ("edits", stats.edits, 50),
+        ("timer_effects", stats.timer_effects, 100),
+        ("expiries", stats.expiries, 20),
+        ("skipped_timers", stats.skipped_timers, 50),
         ("reused_ids", stats.reused_ids, 3),
         ("refused_instances", stats.refused_instances, 1),
         ("forbidden_writes", stats.forbidden_writes, 20),

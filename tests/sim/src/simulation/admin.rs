@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use tidings_core::{CommandFailure, CommandResult, Input};
+use tidings_core::{CommandFailure, CommandResult, Input, StateEdit};
 use tidings_replica::RemovalRefused;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId, TopicId};
@@ -12,7 +12,7 @@ use tidings_types::name::TopicName;
 use crate::credentials::create_credential;
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::Caller;
-use crate::plan::{Plan, group_name, topic_id, topic_name};
+use crate::plan::{Plan, STATEFUL_GROUP, group_name, topic_id, topic_name};
 use crate::simulation::{MS, Simulation};
 use crate::workload::EventType;
 
@@ -20,6 +20,8 @@ use crate::workload::EventType;
 #[derive(Clone, Debug)]
 pub(crate) enum AdminRequest {
     Command(Command),
+    /// Sets or removes the state of a key of the stateful group.
+    Edit(StateEdit),
     /// Removes nodes. Another node may take over their vote.
     Remove(Vec<NodeId>, Option<NodeId>),
 }
@@ -43,7 +45,8 @@ impl Admin {
         let topics = names.iter().map(|name| Command::CreateTopic { name: name.clone() });
         let groups = plan.groups.iter().enumerate().map(|(number, reads)| {
             let name = group_name(number);
-            let topics = reads.iter().map(|topic| topic_name(*topic)).collect();
+            let timers = name.timer_topic().ok().filter(|_| plan.is_stateful && number == 0);
+            let topics = reads.iter().map(|topic| topic_name(*topic)).chain(timers).collect();
             Command::CreateGroup {
                 name,
                 topics,
@@ -116,6 +119,7 @@ impl Simulation {
         self.request_checkpoint();
         self.check_progress();
         self.operate_groups();
+        self.operate_state();
         self.operate_recoveries();
         if let Some((at, start, _)) = self.admin.in_flight
             && self.node(at).start == start
@@ -139,6 +143,10 @@ impl Simulation {
         match admin_request {
             AdminRequest::Command(command) => {
                 self.send_input(at, Input::Command { command, reply })
+            }
+            AdminRequest::Edit(edit) => {
+                self.stateful.model.send_edit(edit.clone());
+                self.send_input(at, Input::EditState { group: STATEFUL_GROUP, edit, reply });
             }
             AdminRequest::Remove(nodes, _) if nodes.contains(&self.id(at)) => {
                 // The leader cannot remove itself: another replica must lead first.
@@ -192,16 +200,22 @@ impl Simulation {
             Ok(CommandReply::Topic { topic, .. }) => {
                 // The history refers to topics by the ids that they must get.
                 let number = self.admin.topics.len() as u32;
-                if topic.get() != topic_id(number) {
+                let is_private = number == self.plan.n_topics;
+                let id = if is_private { self.plan.private_topic() } else { topic_id(number) };
+                if topic.get() != id {
                     self.fail(format!("topic {number} became {topic}"));
                 }
-                if number < self.plan.n_topics {
-                    self.admin.topics.push(topic);
-                } else {
+                if is_private {
                     self.admin.has_private_topic = true;
+                } else {
+                    self.admin.topics.push(topic);
                 }
             }
             Ok(reply @ CommandReply::Discarded(_)) => self.scheduled_cancelled(&reply),
+            Ok(CommandReply::StateEdited { .. }) => self.edit_confirmed(),
+            Err(refused) if matches!(admin_request, Some(AdminRequest::Edit(_))) => {
+                self.fail(format!("an edit is refused: {refused}"));
+            }
             Ok(CommandReply::Group(group)) => {
                 self.admin.groups.push(group);
                 (0..self.nodes.len()).for_each(|at| self.schedule(at, 0, ProcessEvent::Join));

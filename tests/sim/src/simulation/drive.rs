@@ -92,6 +92,9 @@ impl Simulation {
                 }
                 break;
             }
+            if running.store.as_ref().is_some_and(|store| store.leads) {
+                self.stateful.leader_wall_ms = self.stateful.leader_wall_ms.max(now.wall_ms);
+            }
             let mut out = Vec::new();
             if !running.process.deliver(now, &mut out) {
                 break;
@@ -144,6 +147,9 @@ impl Simulation {
                 Output::Damaged(damage) => return self.damaged(at, &damage),
                 Output::Note(note) => self.note(at, note),
             }
+        }
+        if self.plan.is_stateful {
+            self.check_state();
         }
         self.start_write(at);
     }
@@ -290,9 +296,15 @@ impl Simulation {
     pub(crate) fn run_now(&mut self, at: usize, task: Task) {
         let node = self.node(at);
         let (Some(disk), Some(store)) = (&node.disk, node.store()) else { return };
+        let is_store_read = matches!(task, Task::ReadStore(_));
         let result = task.run(disk, &store.reader, &store.rows);
         if let Some(error) = result.fatal_error() {
             return self.abort(at, &error.to_string());
+        }
+        if is_store_read {
+            let is_slow = !self.is_steady() && self.rng.percent(5);
+            let delay = self.rng.below(if is_slow { 50 * MS } else { MS });
+            return self.schedule(at, delay, ProcessEvent::StoreRead(result));
         }
         self.send_input(at, Input::TaskDone(result));
     }

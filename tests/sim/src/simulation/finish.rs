@@ -95,7 +95,8 @@ impl Simulation {
                 return Some(format!("{} is behind the leader: {other:?}", self.id(at)));
             }
         }
-        self.unpublished().or_else(|| self.undelivered(leader)).or_else(|| self.unclosed(leader))
+        let waiting = self.unpublished().or_else(|| self.unfired());
+        waiting.or_else(|| self.undelivered(leader)).or_else(|| self.unclosed(leader))
     }
 
     /// Publishes to each topic at each node. All of these events must be stored.
@@ -167,6 +168,10 @@ impl Simulation {
             }
             for topic in self.admin.topics().to_vec() {
                 self.read_topic(at, topic);
+            }
+            if self.plan.is_stateful {
+                self.read_topic(at, TopicId::new(self.plan.timer_topic()));
+                self.check_rows(at);
             }
         }
         self.record(HistoryEvent::End);

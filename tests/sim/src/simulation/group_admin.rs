@@ -1,11 +1,10 @@
 //! The operator's commands for groups: pause, resume, retry and dead-letter.
 
 use tidings_replica::Replica;
-use tidings_state::RetryingEventView;
-use tidings_types::id::GroupId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason};
 use tidings_types::layout::records::single_event;
-use tidings_types::offset::GroupEpoch;
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::simulation::Simulation;
 use crate::simulation::admin::AdminRequest;
@@ -28,24 +27,17 @@ impl Simulation {
             0 => Command::SetPaused { group, is_paused: true },
             1..4 => Command::SetPaused { group, is_paused: false },
             _ => {
-                let leader = self.stores().into_iter().find(|at| self.node(*at).leads());
-                let Some(replica) = leader.and_then(|at| self.node(at).replica()) else { return };
-                let mut failing = replica.state().failing(group);
+                let Some(replica) = self.leading_replica() else { return };
+                let failing: Vec<_> = replica.state().failing(group).take(EVENTS_MAX).collect();
                 if self.admin.n_requests().is_multiple_of(3) {
-                    let forced =
-                        failing.next().and_then(|event| force_dead_letter(replica, group, &event));
-                    let Some(command) = forced else { return };
-                    command
-                } else {
-                    let events = failing.map(|event| (event.topic, event.offset));
-                    Command::RetryNow { group, events: events.take(EVENTS_MAX).collect() }
+                    let Some(event) = failing.first() else { return };
+                    let (place, attempts) = ((event.topic, event.offset), event.attempts);
+                    return self.force_dead_letter(group, place, attempts);
                 }
+                let events = failing.iter().map(|event| (event.topic, event.offset)).collect();
+                Command::RetryNow { group, events }
             }
         };
-        if let Command::AddDeadLetter { dead_letter, .. } = &command {
-            let DeadLetter { topic, offset, .. } = dead_letter;
-            self.forced.insert((group.get(), topic.get(), offset.get()));
-        }
         self.admin.request(AdminRequest::Command(command));
     }
 
@@ -56,26 +48,33 @@ impl Simulation {
                 .request(AdminRequest::Command(Command::SetPaused { group, is_paused: false }));
         }
     }
-}
 
-/// Gives up an event, like `tidings group dead-letter`.
-fn force_dead_letter(
-    replica: &Replica,
-    group: GroupId,
-    event: &RetryingEventView,
-) -> Option<Command> {
-    let &RetryingEventView { topic, offset, attempts, .. } = event;
-    let blocks = replica.reader().read(topic, offset, 1).ok()?;
-    let event = blocks.first()?.event(offset)?;
-    let dead_letter = DeadLetter {
-        group,
-        topic,
-        offset,
-        epoch: GroupEpoch::ZERO,
-        reason: DeadReason::Operator,
-        message: "the operator gives it up".to_owned(),
-        attempts,
-        records: single_event(topic, &event.as_new()).to_vec(),
-    };
-    Some(Command::AddDeadLetter { dead_letter, wall_ms: 0, is_forced: true })
+    fn leading_replica(&self) -> Option<&Replica> {
+        let leader = self.stores().into_iter().find(|at| self.node(*at).leads());
+        self.node(leader?).replica()
+    }
+
+    /// Gives up an event, like `tidings group dead-letter`.
+    pub(crate) fn force_dead_letter(
+        &mut self,
+        group: GroupId,
+        (topic, offset): (TopicId, Offset),
+        attempts: u32,
+    ) {
+        let blocks = self.leading_replica().and_then(|it| it.reader().read(topic, offset, 1).ok());
+        let Some(event) = blocks.and_then(|blocks| blocks.first()?.event(offset)) else { return };
+        let dead_letter = DeadLetter {
+            group,
+            topic,
+            offset,
+            epoch: GroupEpoch::ZERO,
+            reason: DeadReason::Operator,
+            message: "the operator gives it up".to_owned(),
+            attempts,
+            records: single_event(topic, &event.as_new()).to_vec(),
+        };
+        self.forced.insert((group.get(), topic.get(), offset.get()));
+        let command = Command::AddDeadLetter { dead_letter, wall_ms: 0, is_forced: true };
+        self.admin.request(AdminRequest::Command(command));
+    }
 }

@@ -22,14 +22,10 @@ impl Simulation {
         self.plan.workload.version(at, self.node(at).start)
     }
 
-    pub(crate) fn event_type(&self, delivery: &Delivery) -> EventType {
-        self.plan.workload.event_type(payload::decode(delivery.event.payload()).event)
-    }
-
     /// Whether a process has a handler for an event. It must not get an event of a declared type that
     /// it neither handles nor ignores on purpose.
     pub(crate) fn has_handler(&mut self, at: usize, group: GroupId, delivery: &Delivery) -> bool {
-        let (version, event_type) = (self.version(at), self.event_type(delivery));
+        let (version, event_type) = (self.version(at), EventType::of(delivery.event.kind()));
         if !version.may_get(event_type) && !self.forgetting.contains(&group) {
             let (node, Delivery { topic, offset, .. }) = (self.id(at), delivery);
             self.fail(format!(
@@ -68,7 +64,7 @@ impl Simulation {
         let (workload, takes_us) = (&self.plan.workload, self.rng.below(10 * MS));
         let behaviour = workload.behaviour(payload::decode(delivery.event.payload()).key);
         let is_down = workload.outage_us.contains(&self.now_us)
-            && self.event_type(delivery) == EventType::Charged;
+            && EventType::of(delivery.event.kind()) == EventType::Charged;
         let result = match behaviour {
             _ if is_down => {
                 self.stats.outage_attempts += 1;

@@ -19,7 +19,7 @@ use crate::event_queue::SimEvent;
 use crate::links::Admission;
 use crate::node::{Caller, Exit};
 use crate::payload;
-use crate::plan::{topic_id, topic_name};
+use crate::plan::topic_name;
 use crate::simulation::admin::AdminRequest;
 use crate::simulation::{MS, Simulation};
 
@@ -163,7 +163,7 @@ impl Simulation {
     }
 
     fn private_topic(&self) -> TopicId {
-        TopicId::new(topic_id(self.plan.n_topics))
+        TopicId::new(self.plan.private_topic())
     }
 
     /// A section that a handler emits to a topic.

@@ -25,6 +25,7 @@ impl Simulation {
                 }
                 if is_leader {
                     self.forgive_unreported_crashes();
+                    self.invalidate_beyond_pool();
                 }
                 self.record_status(at);
                 self.disturb();
@@ -82,6 +83,7 @@ impl Simulation {
                     self.check_permitted(*topic);
                     self.note_scheduled(value);
                 }
+                Effect::Write(write) => self.state_written(at, write),
                 Effect::Purge { .. } => self.stats.purges += 1,
                 Effect::RetentionChanged => self.stats.trims += 1,
                 Effect::Lost { group, topic, .. } => self.fail(format!(
@@ -112,6 +114,7 @@ impl Simulation {
         self.require(agrees);
         self.remember_batch(at, accepted, hash);
         self.check_appended(accepted, &events);
+        events.iter().for_each(|&event| self.stateful.model.store(event));
         self.check_stored_once(accepted.offset_range, &events);
         self.events_appended(accepted, &records);
         self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });

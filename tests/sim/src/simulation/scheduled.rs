@@ -70,6 +70,7 @@ impl Simulation {
             return self.fail("the row of a scheduled event is invalid".to_owned());
         };
         let number = payload::decode(event.payload()).event;
+        self.stateful.model.store(number);
         let ScheduledEvents { waiting, published, cancelled, .. } = &mut self.scheduled;
         if !published.contains_key(&number) && !cancelled.contains(&number) {
             waiting.insert(number, event.time_ms);

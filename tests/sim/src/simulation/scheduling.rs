@@ -17,10 +17,9 @@ use crate::check::group_model::{Attempt, Ending, GroupModel, Place, Stage, Unset
 use crate::check::limits::{check_limits, check_pools};
 use crate::check::progress::Moment;
 use crate::payload;
-use crate::plan::topic_id;
 use crate::simulation::{SECOND, Simulation};
 use crate::workers::WorkerKey;
-use crate::workload::Version;
+use crate::workload::{EventType, Version};
 
 /// After a disturbance, the cluster has this long to remove members, resume and read its backlog.
 const RECOVERY_US: u64 = 2 * SECOND;
@@ -110,6 +109,8 @@ impl Simulation {
             return;
         }
         *end = first + u64::from(accepted.offset_range.n_events);
+        let mut subscriptions = self.plan.subscriptions();
+        subscriptions.retain(|(_, topics)| topics.contains(&topic));
         for (stored, offset) in records.events().flatten().zip(first..) {
             let payload::Content { event, key, .. } = payload::decode(stored.payload());
             self.scheduling.largest_bytes =
@@ -117,21 +118,25 @@ impl Simulation {
             let unsettled = Unsettled {
                 event,
                 key,
-                event_type: self.plan.workload.event_type(event),
+                event_type: EventType::of(stored.kind()),
                 n_bytes: stored.payload().len(),
                 stage: Stage::Due { at_us: self.now_us },
                 failures: Vec::new(),
             };
-            for (group, topics) in (1..).zip(&self.plan.groups) {
-                if topics.iter().any(|number| topic_id(*number) == topic) {
-                    let model = self.scheduling.groups.entry(group).or_default();
-                    model.add((topic, offset), unsettled.clone());
+            for &(group, _) in &subscriptions {
+                let model = self.scheduling.groups.entry(group).or_default();
+                model.add((topic, offset), unsettled.clone());
+                if self.plan.has_state(GroupId::new(group)) {
+                    self.stateful_event_appended((topic, offset), stored.payload());
                 }
             }
         }
     }
 
     fn event_settled(&mut self, group: u32, place: Place, is_dead: bool) {
+        if self.plan.has_state(GroupId::new(group)) {
+            self.stateful_event_settled(place, is_dead);
+        }
         if self.scheduling.poison_events.remove(&(group, place)) {
             self.disturb();
         }
@@ -264,6 +269,7 @@ impl Simulation {
         if self.nodes.iter().all(|node| node.replica().is_none()) {
             return self.disturb();
         }
+        self.check_timers(from_us);
         for group in self.admin.groups().to_vec() {
             let workers = self.workers_of(group);
             let Self { scheduling, plan, stats, now_us, .. } = self;

@@ -20,7 +20,8 @@ impl Simulation {
         for group in served {
             let Some(running) = self.running_mut(at) else { return };
             if running.services.insert(group) {
-                let declaration = self.plan.workload.declaration(self.version(at));
+                let declaration =
+                    self.plan.workload.declaration(self.version(at), self.plan.has_state(group));
                 let reply = Caller::Service(group);
                 self.send_input(at, Input::JoinGroup { group, declaration, reply });
             }

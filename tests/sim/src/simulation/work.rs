@@ -18,9 +18,10 @@ use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::Running;
 use crate::payload;
 use crate::plan::topic_id;
+use crate::simulation::stateful::result_without_handler;
 use crate::simulation::{MS, Simulation};
 use crate::workers::{HANDLER_TIMEOUT, HandlerEnding, Worker, WorkerKey};
-use crate::workload::key_text;
+use crate::workload::{EventType, key_text};
 
 /// One event in this number kills every process that handles it.
 const OFFSETS_PER_KILLER: u64 = 50;
@@ -28,7 +29,7 @@ const OFFSETS_PER_KILLER: u64 = 50;
 const EMITTERS: u32 = 1 << 24;
 
 impl Simulation {
-    fn worker(&mut self, at: usize, key: WorkerKey) -> Option<&mut Worker> {
+    pub(crate) fn worker(&mut self, at: usize, key: WorkerKey) -> Option<&mut Worker> {
         self.running_mut(at)?.workers.get_mut(&key)
     }
 
@@ -95,6 +96,9 @@ impl Simulation {
 
     /// Ends the running event. The worker continues with the next event.
     fn finish_event(&mut self, at: usize, key: WorkerKey, result: DeliveryResult) {
+        if self.plan.has_state(key.0) {
+            self.change_state(at, key, &result);
+        }
         let now = self.mono(at);
         let Some(worker) = self.worker(at, key) else { return };
         worker.batches.finish(result, now);
@@ -126,7 +130,7 @@ impl Simulation {
     }
 
     fn next_of_call(&mut self, at: usize, key: WorkerKey, last: &Delivery) -> Option<Delivery> {
-        if !self.plan.workload.is_batched(self.event_type(last)) {
+        if !self.plan.workload.is_batched(EventType::of(last.event.kind())) {
             return None;
         }
         let now = self.mono(at);
@@ -162,7 +166,13 @@ impl Simulation {
 
     /// Chooses how a handler ends, and how long it takes.
     fn handler_ending(&mut self, group: GroupId, delivery: &Delivery) -> (HandlerEnding, u64) {
+        if self.plan.has_state(group)
+            && let Some(result) = result_without_handler(delivery)
+        {
+            return (HandlerEnding::Returns(result), 0);
+        }
         let takes = match self.rng.below(100) {
+            7.. if self.plan.handlers.are_fast => self.rng.below(30),
             // The final phase must finish soon.
             _ if self.is_calm => self.rng.below(2 * MS),
             0..4 => 100 * MS + self.rng.below(700 * MS),
@@ -316,6 +326,10 @@ impl Simulation {
     ) {
         let (after, class, message) = (Duration::from_secs(1), FailureClass::Error, String::new());
         self.record_end(at, key, delivery, &DeliveryResult::Retry { after, class, message });
+        if self.plan.has_state(key.0) {
+            // The earlier successes of its run have given their change to this outcome.
+            self.invalidate(Some(payload::decode(delivery.event.payload()).key));
+        }
         let section = self.forbidden_section(topic);
         self.finish_event(at, key, DeliveryResult::DoneEmitting(vec![section]));
     }

@@ -1,0 +1,283 @@
+//! I21 to I25: the model of a stateful group, built from the log and from its own handlers.
+//!
+//! A key has one transaction at a time, and the leader applies it before it proposes the next one. So the
+//! entries that no replica has applied before change each key once at most: by a run of successes, or by an
+//! edit. The model collects their effects in a [`Step`], and then looks for the handlers that explain them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use bytes::Bytes;
+use tidings_core::StateEdit;
+use tidings_state::StateTotals;
+use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::store::{StoreWrite, Table};
+
+use crate::check::group_model::Place;
+use crate::stats::Stats;
+use crate::workload::{key_number, key_text};
+
+/// A success of a handler, which may never be committed.
+#[derive(Clone, Debug)]
+pub(crate) struct Success {
+    pub(crate) seen: Bytes,
+    pub(crate) left: Bytes,
+    pub(crate) emitted: Option<u64>,
+    /// The handler has acted on the timer of its event.
+    pub(crate) is_timer_effect: bool,
+}
+
+/// An event that is not settled.
+#[derive(Debug)]
+struct OpenEvent {
+    /// Ascends in the order of the log.
+    order: u64,
+    event: u64,
+    key: u64,
+    successes: Vec<Success>,
+    /// The leader may reject its outcomes.
+    is_invalidated: bool,
+}
+
+/// The effects that are not checked yet.
+#[derive(Debug, Default)]
+struct Step {
+    /// The last row that was written for each key.
+    rows: BTreeMap<u64, Bytes>,
+    /// The events of each key that were settled by a success.
+    acked: BTreeMap<u64, Vec<OpenEvent>>,
+    /// The emitted events that were stored.
+    stored: BTreeSet<u64>,
+}
+
+/// The model. A timer is known by its token, which is also the number of its event.
+#[derive(Debug, Default)]
+pub(crate) struct KeyedState {
+    rows: BTreeMap<u64, Bytes>,
+    /// The index of timers, as the state machine has written it.
+    index: BTreeSet<Bytes>,
+    open: BTreeMap<Place, OpenEvent>,
+    n_events: u64,
+    /// The events that handlers have emitted, until they are stored.
+    emitted: BTreeSet<u64>,
+    dead_letters: BTreeSet<u64>,
+    /// The timers that are committed and have not fired, each with the wall time from which it can fire.
+    waiting: BTreeMap<u64, u64>,
+    /// The edits that were sent and not confirmed, and whether each was applied.
+    edits: Vec<(StateEdit, bool)>,
+    step: Step,
+}
+
+fn parse(row: &Bytes) -> Row {
+    Row::parse(row.clone()).expect("the handlers and the operator write valid rows")
+}
+
+fn edited(row: &Bytes, edit: &StateEdit) -> Bytes {
+    let set = |(version, state)| Row { version, state, timers: parse(row).timers }.encode();
+    edit.state.clone().map(set).unwrap_or_default()
+}
+
+fn has_timer(row: &Bytes, token: u64) -> bool {
+    parse(row).timers.iter().any(|timer| u64::from(timer.token) == token)
+}
+
+impl KeyedState {
+    /// An event was appended to a topic of the group.
+    pub(crate) fn add(&mut self, place: Place, (event, key): (u64, u64)) {
+        self.n_events += 1;
+        self.waiting.remove(&event);
+        let (order, successes) = (self.n_events, Vec::new());
+        self.open.insert(place, OpenEvent { order, event, key, successes, is_invalidated: false });
+    }
+
+    /// A handler has succeeded. Returns whether it repeats a success that the leader was allowed to reject.
+    pub(crate) fn succeed(&mut self, place: Place, success: Success) -> bool {
+        self.emitted.extend(success.emitted);
+        let Some(event) = self.open.get_mut(&place) else { return false };
+        event.successes.push(success);
+        event.is_invalidated && 1 < event.successes.len()
+    }
+
+    /// An event is in its topic, or is scheduled.
+    pub(crate) fn store(&mut self, event: u64) {
+        self.step.stored.extend(self.emitted.take(&event));
+    }
+
+    /// Returns the key of the event.
+    pub(crate) fn settle(&mut self, place: Place, is_dead: bool) -> Option<u64> {
+        let event = self.open.remove(&place)?;
+        let key = event.key;
+        if is_dead {
+            self.dead_letters.insert(event.event);
+        } else {
+            self.step.acked.entry(key).or_default().push(event);
+        }
+        Some(key)
+    }
+
+    /// Takes a write. Earlier writes may be repeated before it, because each write replaces a whole row.
+    pub(crate) fn write(&mut self, write: &StoreWrite) {
+        match write {
+            StoreWrite::Put { table: Table::State(_), key, value } => {
+                self.step.rows.insert(key_number(key), value.clone());
+            }
+            StoreWrite::Delete { table: Table::State(_), key } => {
+                self.step.rows.insert(key_number(key), Bytes::new());
+            }
+            StoreWrite::Put { table: Table::Timers(_), key, .. } => {
+                self.index.insert(key.clone());
+            }
+            StoreWrite::Delete { table: Table::Timers(_), key } => _ = self.index.remove(key),
+            _ => {}
+        }
+    }
+
+    /// The operator sends an edit. Without a reply, it can be applied at any later time.
+    pub(crate) fn send_edit(&mut self, edit: StateEdit) {
+        self.edits.push((edit, false));
+    }
+
+    /// The last edit is confirmed.
+    pub(crate) fn confirm_edit(&mut self) -> Result<(), String> {
+        match self.edits.pop() {
+            Some((edit, false)) => Err(format!("I21: {edit:?} is confirmed, but not applied")),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn n_unsettled(&self) -> usize {
+        self.open.len()
+    }
+
+    /// The leader may reject the outcomes of the unsettled events of one key, or of all keys. Returns the
+    /// events for which that is new.
+    pub(crate) fn invalidate(&mut self, key: Option<u64>) -> Vec<Place> {
+        let events = self.open.iter_mut().filter(|(_, it)| key.is_none_or(|key| it.key == key));
+        let mark = |(&place, event): (&Place, &mut OpenEvent)| {
+            (!mem::replace(&mut event.is_invalidated, true)).then_some(place)
+        };
+        events.filter_map(mark).collect()
+    }
+
+    /// The timer that can fire first, with that time.
+    pub(crate) fn next_timer(&self) -> Option<(u64, u64)> {
+        self.waiting.iter().map(|(&token, &due_ms)| (token, due_ms)).min_by_key(|it| it.1)
+    }
+
+    /// Checks the effects since the last call. Returns the keys that were edited.
+    pub(crate) fn end_step(&mut self, wall_ms: u64, stats: &mut Stats) -> Result<Vec<u64>, String> {
+        let Step { mut rows, acked, mut stored } = mem::take(&mut self.step);
+        for (key, mut run) in acked {
+            run.sort_unstable_by_key(|event| event.order);
+            let row = rows.remove(&key).unwrap_or_else(|| self.row(key));
+            stats.committed_successes += run.len() as u64;
+            stats.shared_commits += u64::from(1 < run.len());
+            stats.committed_emits += self.check_run((key, &run), &row, &mut stored)?;
+            self.replace_row(key, row, wall_ms)?;
+        }
+        if let Some(event) = stored.first() {
+            return Err(format!("I23: event {event} is stored without the ack of its handler"));
+        }
+        let mut edited_keys = Vec::new();
+        for (key, row) in rows {
+            let (old, mut is_edited) = (self.row(key), false);
+            for (edit, is_applied) in &mut self.edits {
+                if key_number(&edit.key) == key && edited(&old, edit) == row {
+                    (*is_applied, is_edited) = (true, true);
+                }
+            }
+            if !is_edited && row != old {
+                return Err(format!("I23: key {key} gets {row:?} without an ack or an edit"));
+            }
+            edited_keys.extend(is_edited.then_some(key));
+            self.replace_row(key, row, wall_ms)?;
+        }
+        Ok(edited_keys)
+    }
+
+    fn row(&self, key: u64) -> Bytes {
+        self.rows.get(&key).cloned().unwrap_or_default()
+    }
+
+    /// Checks that successes of these events lead to this row. Takes the events that they have emitted out of
+    /// `stored`, and returns their number.
+    fn check_run(
+        &self,
+        (key, run): (u64, &[OpenEvent]),
+        row: &Bytes,
+        stored: &mut BTreeSet<u64>,
+    ) -> Result<u64, String> {
+        let first_open = self.open.values().filter(|it| it.key == key).min_by_key(|it| it.order);
+        let (mut rows, mut n_emitted) = (vec![self.row(key)], 0);
+        for OpenEvent { order, event, successes, .. } in run {
+            if let Some(earlier) = first_open.filter(|it| it.order < *order) {
+                return Err(format!("I21: event {event} is applied before {}", earlier.event));
+            }
+            // An event can have several successes, and the log does not tell which of them it has taken.
+            let mut fitting: Vec<_> =
+                successes.iter().filter(|it| rows.contains(&it.seen)).collect();
+            if fitting.is_empty() {
+                return Err(format!("I22: event {event} follows {rows:?}, but has {successes:?}"));
+            }
+            let emitted = fitting.iter().find_map(|it| stored.take(&it.emitted?));
+            fitting.retain(|it| it.emitted == emitted);
+            if fitting.is_empty() {
+                return Err(format!("I23: event {event} is acked without its emitted event"));
+            }
+            if fitting.iter().any(|it| it.is_timer_effect && !has_timer(&it.seen, *event)) {
+                return Err(format!("I25: timer {event} takes effect although it is not set"));
+            }
+            n_emitted += u64::from(emitted.is_some());
+            rows = fitting.into_iter().map(|it| it.left.clone()).collect();
+        }
+        if !rows.contains(row) {
+            return Err(format!("I21: key {key} has {row:?}, but its handlers have left {rows:?}"));
+        }
+        Ok(n_emitted)
+    }
+
+    fn replace_row(&mut self, key: u64, row: Bytes, wall_ms: u64) -> Result<(), String> {
+        let (old, new) = (parse(&self.row(key)).timers, parse(&row).timers);
+        let is_indexed =
+            |it: &RowTimer| self.index.contains(&it.index_key(key_text(key).as_bytes()));
+        for removed in old.iter().filter(|timer| !new.contains(timer)) {
+            if is_indexed(removed) {
+                return Err(format!("I25: {removed:?} is cancelled, but stays in the index"));
+            }
+            self.waiting.remove(&removed.token.into());
+        }
+        for added in new.iter().filter(|timer| !old.contains(timer)) {
+            self.waiting.insert(added.token.into(), added.due_ms.max(wall_ms));
+        }
+        self.rows.insert(key, row);
+        Ok(())
+    }
+
+    /// Checks the rows and the totals of a replica, after all timers have fired and all events are settled.
+    pub(crate) fn check_end(
+        &self,
+        stored: &[(Bytes, Bytes)],
+        totals: Option<StateTotals>,
+    ) -> Result<(), String> {
+        let found: BTreeMap<_, _> =
+            stored.iter().map(|(key, row)| (key_number(key), row)).collect();
+        let expected = self.rows.iter().filter(|(_, row)| !row.is_empty());
+        let expected: BTreeMap<_, _> = expected.map(|(&key, row)| (key, row)).collect();
+        if found != expected {
+            return Err(format!("I24: the store has {found:?} instead of {expected:?}"));
+        }
+        let timers: Vec<_> = stored.iter().flat_map(|(_, row)| parse(row).timers).collect();
+        if let Some(lost) = timers.iter().find(|it| !self.dead_letters.contains(&it.token.into())) {
+            return Err(format!("I25: {lost:?} has neither taken effect nor become a dead letter"));
+        }
+        let counted = StateTotals {
+            n_keys: stored.len() as u64,
+            n_bytes: stored.iter().map(|(key, row)| (key.len() + row.len()) as u64).sum(),
+            n_timers: timers.len() as u64,
+        };
+        if totals != Some(counted) {
+            return Err(format!("I24: the totals are {totals:?}, but the rows have {counted:?}"));
+        }
+        Ok(())
+    }
+}
