@@ -27,10 +27,11 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 
-pub use crate::worker_batches::delivery::{Delivery, DeliveryResult, FinalError, Outcome};
+pub use crate::worker_batches::delivery::{
+    Delivery, DeliveryResult, FinalError, Outcome, StateChange,
+};
 pub(crate) use crate::worker_batches::failed_keys::FailedKeys;
 use crate::worker_batches::key_run::KeyRun;
-pub use crate::worker_batches::key_run::StateChange;
 
 /// Identifies a delivered batch. A member does not get an id again while it remembers the first
 /// batch.

@@ -9,7 +9,6 @@ use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
-use crate::keyed_state::KeyQuery;
 use crate::service_summary::ServiceSummary;
 
 /// The largest question. The leader keeps one report of each instance.
@@ -30,6 +29,14 @@ pub(crate) enum Question {
     ServedElsewhere(BTreeSet<GroupName>),
     /// The answer is as in [`NodeHandle::read_key`](crate::handle::NodeHandle::read_key).
     Key(KeyQuery),
+}
+
+/// A request for the state of a key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct KeyQuery {
+    pub(crate) group: GroupName,
+    pub(crate) key: String,
+    pub(crate) event: Option<(TopicName, Offset)>,
 }
 
 /// The part of the replicated state that an instance needs.

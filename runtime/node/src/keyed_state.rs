@@ -10,24 +10,13 @@ use tidings_store::{Read, Store};
 use tidings_types::id::GroupId;
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::layout::row::Row;
-use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::LogIndex;
 use tidings_types::store::Table;
 
-use crate::error::CommandError;
-use crate::handle::NodeHandle;
-use crate::instance_question::Question;
+use crate::instance_question::KeyQuery;
 use crate::shared::Shared;
 
-/// A request for the state of a key.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct KeyQuery {
-    pub(crate) group: GroupName,
-    key: String,
-    event: Option<(TopicName, Offset)>,
-}
-
-/// The result of [`NodeHandle::read_key`].
+/// The result of [`NodeHandle::read_key`](crate::handle::NodeHandle::read_key).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct KeyReading {
     /// The version of the state's type, and the state as JSON. `None` if the key has no state.
@@ -54,12 +43,8 @@ pub enum ReadStateError {
     },
 }
 
-fn unavailable(error: impl ToString) -> ReadStateError {
+pub(crate) fn unavailable(error: impl ToString) -> ReadStateError {
     ReadStateError::Unavailable { reason: error.to_string() }
-}
-
-fn no_leader(_: CommandError) -> ReadStateError {
-    unavailable("no leader has answered in time")
 }
 
 /// The part of a [`KeyQuery`] that is left for the store.
@@ -113,27 +98,5 @@ impl KeyLookup {
             reading.dead_letter = Some(DeadLetterRow::parse(&row).map_err(unavailable)?.message);
         }
         Ok((applied, reading))
-    }
-}
-
-impl NodeHandle {
-    /// Reads the state of a key, and whether the group has given up this `event`. The result includes everything
-    /// that the cluster had committed when this was called.
-    ///
-    /// # Errors
-    /// See [`ReadStateError`].
-    pub async fn read_key(
-        &self,
-        group: GroupName,
-        key: String,
-        event: Option<(TopicName, Offset)>,
-    ) -> Result<KeyReading, ReadStateError> {
-        let query = KeyQuery { group, key, event };
-        if self.shared.is_instance() {
-            return self.ask(&Question::Key(query)).await.map_err(no_leader)?;
-        }
-        self.catch_up().await.map_err(no_leader)?;
-        let lookup = self.read_state(|state| query.resolve(state)).await.map_err(unavailable)??;
-        Ok(lookup.read(&self.shared).await?.1)
     }
 }

@@ -98,7 +98,7 @@
 // The derive macro generates paths that start with `::tidings`, also in this crate's tests.
 extern crate self as tidings;
 
-// In reading order.
+// Each module uses only those above it.
 pub mod codec;
 
 pub mod event;
@@ -123,9 +123,13 @@ pub mod hook;
 
 mod worker_context;
 
+pub mod state;
+
 pub mod handler;
 
 mod run;
+
+mod run_stateful;
 
 pub mod limit;
 
@@ -139,9 +143,7 @@ mod mixed_batch;
 
 pub mod service;
 
-pub mod state;
-
-mod run_stateful;
+pub mod query;
 
 pub mod error;
 

@@ -435,11 +435,6 @@ impl<S> Plan<S> {
     }
 }
 
-/// The options of a handler unless the plan sets others.
-pub(crate) fn default_policy() -> HandlerPolicy {
-    HandlerPolicy { reacts: true, ..HandlerPolicy::default() }
-}
-
 pub(crate) fn task_spec<F>(
     name: &'static str,
     restart: Restart,

@@ -6,7 +6,6 @@ use tidings_types::timer::EXPIRY_TYPE;
 
 use crate::event::Event;
 use crate::handler::{Handler, StatefulHandler};
-use crate::plan::default_policy;
 use crate::run::{Runnable, Runner};
 use crate::run_stateful;
 use crate::state::Stateful;
@@ -59,4 +58,9 @@ where
     fn planned(self) -> PlannedHandler<S> {
         PlannedHandler::of::<E>(run_stateful::runner(self), true)
     }
+}
+
+/// The options of a handler unless the plan sets others.
+pub(crate) fn default_policy() -> HandlerPolicy {
+    HandlerPolicy { reacts: true, ..HandlerPolicy::default() }
 }

@@ -27,12 +27,9 @@ use crate::codec::EncodeError;
 use crate::event::{Event, EventId};
 
 mod error;
-mod state;
 mod wait;
 
 pub use error::PublishError;
-pub use state::StateError;
-pub use tidings_node::keyed_state::ReadStateError;
 pub use wait::{Position, WaitError};
 
 /// Id and position of a stored event.
@@ -110,7 +107,7 @@ pub struct RawEvent<'a> {
 #[derive(Clone, Debug)]
 pub struct Publisher {
     node: publish::RawPublisher,
-    handle: NodeHandle,
+    pub(crate) handle: NodeHandle,
     /// A read-write lock, because each publish reads it and only the first event of a topic writes
     /// it.
     topics: Arc<RwLock<HashMap<&'static str, TopicId>>>,

@@ -21,8 +21,8 @@ use tidings_types::timer::TIMER_TYPE;
 use crate::context::{Probes, ServiceContext};
 use crate::failure::{Failure, FinalError};
 use crate::mixed_batch::run_mixed_batch;
-use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan, default_policy};
-use crate::planned_handler::PlannedHandler;
+use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan};
+use crate::planned_handler::{PlannedHandler, default_policy};
 use crate::worker_context::WorkerContext;
 use tidings_node::headers;
 

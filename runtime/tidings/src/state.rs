@@ -17,7 +17,6 @@ use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 use crate::codec::{DecodeError, EncodeError, Json};
 use crate::event::Event;
 use crate::publish::IS_DECODING_CHECKED;
-use crate::service::Service;
 
 /// A service that keeps a state for each key. Each of its handlers has this signature:
 ///
@@ -71,13 +70,13 @@ use crate::service::Service;
 ///   [`Publisher::ask`](crate::publish::Publisher::ask).
 ///
 /// A group is stateful from its first start or never: to add state to an existing service, give it a new
-/// [`GROUP`](Service::GROUP). A stateful service can neither take batches nor
+/// [`GROUP`](crate::service::Service::GROUP). A stateful service can neither take batches nor
 /// [broadcast](crate::plan::Plan::broadcast), and does not start with `[broker]`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has a handler that takes a state, but is not stateful",
     note = "add `impl Stateful for {Self} {{ type State = …; }}`"
 )]
-pub trait Stateful: Service {
+pub trait Stateful: Sized + Send + 'static {
     /// The state of one key. It is stored as JSON, under the rules of [`Json::encode`].
     type State: Default + Serialize + DeserializeOwned + Send + 'static;
 

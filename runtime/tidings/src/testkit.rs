@@ -278,7 +278,7 @@ impl TestNode {
     ///
     /// # Panics
     /// If the state cannot be read or decoded.
-    pub async fn state<S: Stateful>(&self, key: impl fmt::Display) -> Option<S::State> {
+    pub async fn state<S: Service + Stateful>(&self, key: impl fmt::Display) -> Option<S::State> {
         self.publisher.state::<S>(key).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
@@ -287,7 +287,7 @@ impl TestNode {
     ///
     /// # Panics
     /// If the event becomes a dead letter, or is not handled after an hour.
-    pub async fn ask<S: Stateful>(&self, event: impl Event) -> Option<S::State> {
+    pub async fn ask<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
         let asked = self.publisher.ask::<S>(&event, SETTLE_TIMEOUT).await;
         asked.unwrap_or_else(|error| panic!("{error}"))
     }

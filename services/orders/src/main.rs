@@ -1,4 +1,6 @@
-//! The orders service as a program. Start it with `cargo run --bin orders`, and try it:
+//! The orders service as a program.
+//!
+//! Start it with `cargo run --bin orders`, and try it:
 //!
 //! ```text
 //! curl -X PUT localhost:7270/orders/A-1 -H 'content-type: application/json' -d '{"cents":950}'

@@ -35,7 +35,7 @@ use tidings_types::offset::GroupEpoch;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
-use crate::dispatcher::pending_proposals::PendingProposal;
+use crate::dispatcher::pending_proposals::{PendingProposal, Proposed};
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
@@ -78,15 +78,6 @@ struct HeldResult {
     batch: (MemberIdx, BatchId),
     result: DeliveryResult,
     change: Option<Box<StateChange>>,
-}
-
-/// The content of a proposed transaction.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Proposed {
-    /// The first results of the key.
-    Run { n_events: usize },
-    /// The first edit of the key.
-    Edit { had_row: bool },
 }
 
 /// How a key continues.

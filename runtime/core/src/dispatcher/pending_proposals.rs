@@ -9,7 +9,6 @@ use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::{GroupEpoch, Offset};
 
-use crate::dispatcher::key_commits::Proposed;
 use crate::dispatcher::tracked_events::TrackedId;
 
 /// Marks the tokens of the dispatcher's proposals. The producer's tokens have the bit above it.
@@ -51,6 +50,15 @@ pub(super) enum PendingOutcomes {
     },
     Transaction(PendingTransaction),
     DeadLetter(PendingDeadLetter),
+}
+
+/// The content of a proposed key transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Proposed {
+    /// The first results of the key.
+    Run { n_events: usize },
+    /// The first edit of the key.
+    Edit { had_row: bool },
 }
 
 /// A failed attempt, and the

@@ -12,8 +12,6 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
 
-use crate::worker_batches::key_run::StateChange;
-
 /// One delivery of an event to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
@@ -151,5 +149,24 @@ impl Outcome {
         }
         let &Delivery { topic, offset, epoch, attempt, .. } = delivery;
         Self { topic, offset, epoch, attempt, result, duration, change: None }
+    }
+}
+
+/// The effect of consecutive successes of one key, a *run*, on its row. It is part of the run's last outcome.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateChange {
+    pub key: Bytes,
+    /// The [hash](tidings_types::layout::row::row_hash) of the row that the first handler has seen.
+    pub seen: u64,
+    /// The number of events in the run.
+    pub n_events: u32,
+    /// The new row; `None` if no handler has changed it.
+    pub row: Option<Bytes>,
+}
+
+impl StateChange {
+    /// The memory that it takes, approximately.
+    pub(crate) fn n_bytes(&self) -> usize {
+        size_of::<Self>() + self.key.len() + self.row.as_ref().map_or(0, Bytes::len)
     }
 }

@@ -4,30 +4,10 @@
 //! event before it has left. Only the last row of a run is reported, so a hot key costs one row per batch.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tidings_types::layout::row::row_hash;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 
-use crate::worker_batches::delivery::{Delivery, Outcome};
-
-/// The effect of a run on its row. It is part of the run's last outcome.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StateChange {
-    pub key: Bytes,
-    /// The [hash](row_hash) of the row that the first handler has seen.
-    pub seen: u64,
-    /// The number of events in the run.
-    pub n_events: u32,
-    /// The new row; `None` if no handler has changed it.
-    pub row: Option<Bytes>,
-}
-
-impl StateChange {
-    /// The memory that it takes, approximately.
-    pub(crate) fn n_bytes(&self) -> usize {
-        size_of::<Self>() + self.key.len() + self.row.as_ref().map_or(0, Bytes::len)
-    }
-}
+use crate::worker_batches::delivery::{Delivery, Outcome, StateChange};
 
 /// The run of the current key.
 #[derive(Debug, Default)]

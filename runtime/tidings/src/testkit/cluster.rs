@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use crate::error::Result;
 use crate::event::Event;
 use crate::publish::Published;
+use crate::service::Service;
 use crate::state::Stateful;
 use crate::testkit::instance::{TestCredential, TestInstance, permissions};
 use crate::testkit::{POLL_MAX, StoppedNode, TestNode, TestNodeBuilder};
@@ -136,7 +137,7 @@ impl TestCluster {
     ///
     /// # Panics
     /// If the state cannot be read or decoded.
-    pub async fn state<S: Stateful>(&self, key: impl Display) -> Option<S::State> {
+    pub async fn state<S: Service + Stateful>(&self, key: impl Display) -> Option<S::State> {
         self.any().state::<S>(key).await
     }
 
@@ -144,7 +145,7 @@ impl TestCluster {
     ///
     /// # Panics
     /// If the event becomes a dead letter, or is not handled after an hour.
-    pub async fn ask<S: Stateful>(&self, event: impl Event) -> Option<S::State> {
+    pub async fn ask<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
         self.any().ask::<S>(event).await
     }
 

@@ -1,7 +1,7 @@
 //! Keyed state while nodes and instances stop, crash and are cut off.
 
 use tidings::prelude::*;
-use tidings::publish::ReadStateError;
+use tidings::query::ReadStateError;
 use tidings::testkit::{TestCluster, TestNode};
 use tokio::time::sleep;
 

@@ -1,6 +1,6 @@
-//! A section of key transactions: for each key of a stateful group, the acks of its next events, its new
-//! row, and the events that the handlers emitted.
+//! A section of key transactions, by which a stateful group commits its outcomes.
 //!
+//! A transaction has the acks of one key's next events, its new row, and the events that the handlers emitted.
 //! Each transaction is applied completely or not at all, whatever happens to the others.
 //!
 //! ```text

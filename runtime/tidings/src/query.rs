@@ -4,13 +4,15 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_node::keyed_state::ReadStateError;
 use tidings_types::name::GroupName;
 use tidings_types::offset::Offset;
 
-use super::{PublishError, Published, Publisher, WaitError};
 use crate::event::Event;
+use crate::publish::{PublishError, Published, Publisher, WaitError};
+use crate::service::Service;
 use crate::state::{self, Stateful, UnreadableState};
+
+pub use tidings_node::keyed_state::ReadStateError;
 
 /// Why [`Publisher::state`] or [`Publisher::ask`] has no state to return.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -74,7 +76,7 @@ impl Publisher {
     /// - [`StateError::Read`] if no leader answers for 5 s, if the group is not stateful, or if the credential of
     ///   this instance does not name the group.
     /// - [`StateError::Unreadable`] if the state has a newer version or cannot be decoded.
-    pub async fn state<S: Stateful>(
+    pub async fn state<S: Service + Stateful>(
         &self,
         key: impl Display,
     ) -> Result<Option<S::State>, StateError> {
@@ -107,7 +109,7 @@ impl Publisher {
     /// - [`StateError::Wait`] if the event is not handled within `timeout` after it was stored. It stays stored.
     /// - [`StateError::DeadLetter`] if the service has given the event up.
     /// - The errors of [`state`](Self::state), after the event was handled.
-    pub async fn ask<S: Stateful>(
+    pub async fn ask<S: Service + Stateful>(
         &self,
         event: &impl Event,
         timeout: Duration,
@@ -121,7 +123,7 @@ impl Publisher {
         self.read_state::<S>(key, Some(published)).await
     }
 
-    async fn read_state<S: Stateful>(
+    async fn read_state<S: Service + Stateful>(
         &self,
         key: String,
         after: Option<Published>,
