@@ -420,7 +420,9 @@ impl GroupDispatcher {
     /// get every second batch and half of the workers at most.
     fn next_batch(&mut self, member_idx: MemberIdx) -> Option<(AttemptKind, BatchSize)> {
         let member = self.members.get(member_idx);
-        let adaptive = BatchSize::Adaptive(member.speed.batch_size());
+        let n_events = member.speed.batch_size();
+        let n_with_last_key = if self.is_stateful() { member.speed.run_size() } else { n_events };
+        let adaptive = BatchSize::Adaptive { n_events, n_with_last_key };
         let declaration = member.declaration.as_ref()?;
         let first = self.scheduler.peek(member_idx, AttemptKind::First).map(|event| {
             let is_batched = declaration.is_batched(event.kind());

@@ -42,7 +42,17 @@ impl HandlerSpeed {
 
     /// Events in the next batch.
     pub(super) fn batch_size(self) -> usize {
-        let n_events = BATCH_WORK.as_nanos() / self.event_time.as_nanos().max(1);
+        self.n_events_in(BATCH_WORK)
+    }
+
+    /// Events of one key in the next batch of a stateful group. The key waits for a commit after each batch, so
+    /// it gets as many events as can safely start before the batch returns them.
+    pub(super) fn run_size(self) -> usize {
+        self.n_events_in(RETURN_AFTER / 2)
+    }
+
+    fn n_events_in(self, work: Duration) -> usize {
+        let n_events = work.as_nanos() / self.event_time.as_nanos().max(1);
         n_events.clamp(1, DELIVERY_EVENTS_DEFAULT as u128) as usize
     }
 

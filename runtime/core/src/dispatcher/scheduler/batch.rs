@@ -21,8 +21,8 @@ use crate::worker_batches::Delivery;
 /// How many events a batch may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::dispatcher) enum BatchSize {
-    /// A worker handles the events one after the other.
-    Adaptive(usize),
+    /// A worker handles the events one after the other. The last key may fill the batch up to `n_with_last_key`.
+    Adaptive { n_events: usize, n_with_last_key: usize },
     /// A handler takes all events in one call.
     Fixed(Batching),
 }
@@ -121,7 +121,11 @@ impl Scheduler {
         size: BatchSize,
     ) -> Vec<TrackedId> {
         let mut batch = self.open_batch(size);
-        while batch.ids.len() < batch.n_events_max
+        let n_events = match size {
+            BatchSize::Adaptive { n_events, .. } => n_events.min(batch.n_events_max),
+            BatchSize::Fixed(_) => batch.n_events_max,
+        };
+        while batch.ids.len() < n_events
             && let Some(key) = self.next_key(member, kind)
             && self.take_events((member, key), &mut batch)
         {}
@@ -186,7 +190,7 @@ impl Scheduler {
     fn open_batch(&self, size: BatchSize) -> OpenBatch {
         let per_second = self.limit.per_second;
         let (n_events, n_bytes, n_tokens) = match size {
-            BatchSize::Adaptive(n_events) => {
+            BatchSize::Adaptive { n_with_last_key: n_events, .. } => {
                 (n_events, DELIVERY_BYTES_MAX, self.bucket.n_tokens(per_second, self.mono_ms))
             }
             // The batch may take the tokens of a whole second in advance. The next batch waits
