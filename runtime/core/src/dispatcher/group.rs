@@ -14,6 +14,7 @@
 //! one member must not start at another.
 
 use std::collections::BTreeSet;
+use std::iter::once;
 use std::mem;
 use std::ops::Range;
 
@@ -187,7 +188,11 @@ impl GroupDispatcher {
             PendingProposal::Outcomes(outcomes) => {
                 self.outcome_queue.proposal_applied(outcomes, &mut self.scheduler, step);
             }
-            PendingProposal::Keys { epoch, keys } => self.keys_applied((epoch, keys), step),
+            PendingProposal::Keys { epoch, keys } => self.commits.proposal_applied(
+                (epoch, keys),
+                (&mut self.scheduler, &mut self.outcome_queue),
+                step,
+            ),
             PendingProposal::Timers => self.timers.iter_mut().for_each(Timers::proposal_applied),
         }
     }
@@ -199,7 +204,9 @@ impl GroupDispatcher {
             PendingProposal::Outcomes(outcomes) => {
                 self.outcome_queue.proposal_lost(outcomes, now_ms)
             }
-            PendingProposal::Keys { keys, .. } => self.keys_lost(&keys, now_ms),
+            PendingProposal::Keys { keys, .. } => {
+                self.commits.proposal_lost(&keys, &mut self.scheduler, now_ms)
+            }
             PendingProposal::Timers => {
                 self.timers.iter_mut().for_each(|it| it.proposal_lost(now_ms))
             }
@@ -280,7 +287,10 @@ impl GroupDispatcher {
         // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
         let must_scan = !self.commits.is_empty() && 0 < self.scheduler.n_unread();
         while must_scan && self.scan_reported(step) {}
-        let unread_rows = self.commit_keys(step);
+        let rest = self.commits.propose((&mut self.scheduler, &mut self.outcome_queue), step);
+        for (id, mut result) in rest.failures {
+            self.apply_result(id, &mut result, step);
+        }
         // Delivering makes room for new events, and new events give more to deliver.
         loop {
             let has_scanned = is_served && self.scan_events(may_deliver, step);
@@ -301,7 +311,7 @@ impl GroupDispatcher {
         if is_served {
             self.scheduler.request_loads(step);
         }
-        self.scheduler.request_rows(unread_rows, step);
+        self.scheduler.request_rows(rest.unread, step);
         self.timers.iter_mut().for_each(|timers| timers.advance(step));
         self.outcome_queue.propose(&mut self.scheduler, step);
         self.update_pauses(step);
@@ -507,13 +517,30 @@ impl GroupDispatcher {
         }
     }
 
-    /// Turns the result of an event in flight into an outcome, or lets the event wait again.
-    pub(super) fn apply_result(
+    /// Takes the outcome of an event in flight. In a stateful group a success waits for its validation. So does a
+    /// failure behind an unsettled event of its key, because its handler has seen a row that may never be committed.
+    pub(super) fn take_outcome(
         &mut self,
-        id: TrackedId,
-        result: &mut DeliveryResult,
+        (id, batch): (TrackedId, (MemberIdx, BatchId)),
+        outcome: &mut Outcome,
         step: &StepContext<'_>,
     ) {
+        let must_wait = |result: &DeliveryResult| {
+            result.is_success()
+                || (*result != DeliveryResult::NotStarted && !self.scheduler.are_next(once(id)))
+        };
+        if !self.is_stateful() || self.scheduler.get(id).is_settled || !must_wait(&outcome.result) {
+            outcome.change = None;
+            return self.apply_result(id, &mut outcome.result, step);
+        }
+        if matches!(outcome.result, DeliveryResult::Done | DeliveryResult::DoneEmitting(_)) {
+            self.scheduler.note_success(id);
+        }
+        self.commits.add_outcome((id, batch), outcome, &mut self.scheduler);
+    }
+
+    /// Turns the result of an event into an outcome, or lets the event wait again.
+    fn apply_result(&mut self, id: TrackedId, result: &mut DeliveryResult, step: &StepContext<'_>) {
         if self.scheduler.get(id).is_settled {
             return self.scheduler.requeue(id);
         }

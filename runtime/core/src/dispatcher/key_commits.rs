@@ -17,7 +17,6 @@
 #![expect(clippy::disallowed_types, reason = "no decision depends on the order of the map")]
 
 use std::collections::{HashMap, VecDeque};
-use std::iter::once;
 use std::mem;
 
 use bytes::Bytes;
@@ -33,8 +32,7 @@ use tidings_types::limits::{KEY_BYTES_MAX, ROWS_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::offset::GroupEpoch;
 
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
+use crate::dispatcher::outcome_queue::{LOST_PAUSE_MS, OutcomeQueue};
 use crate::dispatcher::pending_proposals::{PendingProposal, Proposed};
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::step::StepContext;
@@ -280,123 +278,135 @@ struct OpenSection {
     n_bytes: usize,
 }
 
-impl GroupDispatcher {
-    /// Takes the outcome of an event in flight. In a stateful group a success waits for its validation. So does a
-    /// failure behind an unsettled event of its key, because its handler has seen a row that may never be committed.
-    pub(super) fn take_outcome(
+impl OpenSection {
+    fn has_room_for(&self, transaction: &KeyTransaction) -> bool {
+        self.n_bytes + transaction.encoded_bytes() <= TRANSACTIONS_BYTES_MAX
+    }
+
+    fn add(&mut self, key: (u64, Proposed), transaction: KeyTransaction) {
+        self.n_bytes += transaction.encoded_bytes();
+        self.transactions.push(transaction);
+        self.keys.push(key);
+    }
+}
+
+/// The work that is left after [`KeyCommits::propose`].
+#[derive(Default)]
+pub(super) struct Rest {
+    /// The keys whose rows must be read, with their hashes.
+    pub(super) unread: Vec<(u64, Bytes)>,
+    /// The failures whose events are the next ones of their keys now. They count like any failure.
+    pub(super) failures: Vec<(TrackedId, DeliveryResult)>,
+}
+
+impl KeyCommits {
+    /// Keeps the outcome of an event in flight until it can be validated. Takes its emitted events and its change.
+    pub(super) fn add_outcome(
         &mut self,
         (id, batch): (TrackedId, (MemberIdx, BatchId)),
         outcome: &mut Outcome,
-        step: &StepContext<'_>,
+        scheduler: &mut Scheduler,
     ) {
-        let (result, change) = (&mut outcome.result, outcome.change.take());
-        if !self.is_stateful() {
-            return self.apply_result(id, result, step);
-        }
-        let (hash, tracked) = (self.scheduler.key_hash(id), self.scheduler.get(id));
-        let must_wait = result.is_success()
-            || (*result != DeliveryResult::NotStarted && !self.scheduler.are_next(once(id)));
-        if tracked.is_settled || !must_wait {
-            return self.apply_result(id, result, step);
-        }
-        let delivery_id = tracked.delivery_id;
-        let result = match result {
+        let result = match &mut outcome.result {
             DeliveryResult::DoneEmitting(emitted) => {
                 DeliveryResult::DoneEmitting(mem::take(emitted))
             }
             other => other.clone(),
         };
-        if matches!(result, DeliveryResult::Done | DeliveryResult::DoneEmitting(_)) {
-            self.scheduler.note_success(id);
-        }
+        let (delivery_id, change) = (scheduler.get(id).delivery_id, outcome.change.take());
         let held = HeldResult { id, delivery_id, batch, result, change };
-        self.commits.n_bytes += held.n_bytes();
-        self.commits.hold(hash, &mut self.scheduler).results.push_back(held);
-        self.scheduler.await_commit(id, Stage::Reported);
+        self.n_bytes += held.n_bytes();
+        self.hold(scheduler.key_hash(id), scheduler).results.push_back(held);
+        scheduler.await_commit(id, Stage::Reported);
     }
 
-    /// Proposes the transactions that are valid. Returns the keys whose rows must be read, with their hashes.
-    pub(super) fn commit_keys(&mut self, step: &mut StepContext<'_>) -> Vec<(u64, Bytes)> {
-        let (mut section, mut unread, mut waiting) =
-            (OpenSection::default(), Vec::new(), Vec::new());
-        while self.commits.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX
-            && self.commits.propose_after_ms <= step.now_ms
-            && let Some(&hash) = self.commits.due.front()
+    /// Proposes the transactions that are valid.
+    pub(super) fn propose(
+        &mut self,
+        (scheduler, outcome_queue): (&mut Scheduler, &mut OutcomeQueue),
+        step: &mut StepContext<'_>,
+    ) -> Rest {
+        let (mut section, mut rest, mut waiting) =
+            (OpenSection::default(), Rest::default(), Vec::new());
+        while self.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX
+            && self.propose_after_ms <= step.now_ms
+            && let Some(hash) = self.due.pop_front()
         {
-            self.commits.forget_settled(hash, &self.scheduler);
-            match self.commits.held(hash).verdict(hash, &self.scheduler) {
-                Verdict::Propose(transaction, proposed) => {
-                    let n_bytes = section.n_bytes + transaction.encoded_bytes();
-                    if TRANSACTIONS_BYTES_MAX < n_bytes {
-                        self.propose_section(mem::take(&mut section), step);
-                        continue;
-                    }
-                    section.n_bytes = n_bytes;
-                    section.transactions.push(transaction);
-                    section.keys.push((hash, proposed));
-                }
-                Verdict::NeedsRow(key) => {
-                    unread.push((hash, key));
-                    waiting.push(hash);
-                }
-                Verdict::Wait => waiting.push(hash),
-                Verdict::Unlock => self.commits.unlock(hash, &mut self.scheduler),
-                other => {
-                    self.drop_first(hash, &other, step);
+            self.forget_settled(hash, scheduler);
+            match self.held(hash).verdict(hash, scheduler) {
+                Verdict::Propose(transaction, proposed) if section.has_room_for(&transaction) => {
+                    section.add((hash, proposed), transaction);
                     continue;
                 }
-            }
-            self.commits.due.pop_front();
-        }
-        self.commits.due.extend(waiting);
-        self.propose_section(section, step);
-        unread
-    }
-
-    /// Takes the first results or the first edit of a key out, because they need no transaction.
-    fn drop_first(&mut self, hash: u64, verdict: &Verdict, step: &mut StepContext<'_>) {
-        match *verdict {
-            Verdict::Failure => {
-                let mut held = self.commits.take_result(hash);
-                self.apply_result(held.id, &mut held.result, step);
-            }
-            Verdict::Redeliver { n_events } => {
-                for _ in 0..n_events {
-                    self.scheduler.requeue(self.commits.take_result(hash).id);
+                Verdict::NeedsRow(key) => {
+                    rest.unread.push((hash, key));
+                    waiting.push(hash);
+                    continue;
+                }
+                Verdict::Wait => {
+                    waiting.push(hash);
+                    continue;
+                }
+                Verdict::Unlock => {
+                    self.unlock(hash, scheduler);
+                    continue;
+                }
+                Verdict::Propose(..) => {
+                    self.propose_section(mem::take(&mut section), outcome_queue.epoch(), step);
+                }
+                Verdict::Failure => {
+                    let HeldResult { id, result, .. } = self.take_result(hash);
+                    rest.failures.push((id, result));
+                }
+                Verdict::Redeliver { n_events } => {
+                    (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
+                }
+                Verdict::Reject { n_events } => {
+                    self.reject((hash, n_events), (scheduler, outcome_queue), step);
+                }
+                Verdict::RefuseEdit => {
+                    let failure = CommandFailure::Refused(Refused::Malformed);
+                    step.out.replies.push((self.take_edit(hash), Err(failure)));
                 }
             }
-            // Alone, each event shows whether it is at fault.
-            Verdict::Reject { n_events } => {
-                for _ in 0..n_events {
-                    self.reject(hash, step);
-                }
+            // The key needs another verdict.
+            self.due.push_front(hash);
+        }
+        self.due.extend(waiting);
+        self.propose_section(section, outcome_queue.epoch(), step);
+        rest
+    }
+
+    /// Delivers the first events of a key again, each alone, which shows the event that is at fault.
+    fn reject(
+        &mut self,
+        (hash, n_events): (u64, usize),
+        (scheduler, outcome_queue): (&mut Scheduler, &mut OutcomeQueue),
+        step: &StepContext<'_>,
+    ) {
+        for _ in 0..n_events {
+            let HeldResult { id, change, .. } = self.take_result(hash);
+            if scheduler.get(id).must_run_alone() && change.is_some_and(|it| it.n_events == 1) {
+                let why =
+                    (DeadReason::Fatal, "the new state or the emitted events cannot be stored");
+                outcome_queue.dead_letter(id, why, Vec::new(), scheduler, step);
+            } else {
+                scheduler.change_history(id, |history| history.must_run_alone = true);
+                scheduler.requeue(id);
             }
-            Verdict::RefuseEdit => {
-                let failure = CommandFailure::Refused(Refused::Malformed);
-                step.out.replies.push((self.commits.take_edit(hash), Err(failure)));
-            }
-            Verdict::Propose(..) | Verdict::NeedsRow(_) | Verdict::Wait | Verdict::Unlock => {}
         }
     }
 
-    fn reject(&mut self, hash: u64, step: &StepContext<'_>) {
-        let HeldResult { id, change, .. } = self.commits.take_result(hash);
-        let Self { scheduler, outcome_queue, .. } = self;
-        if scheduler.get(id).must_run_alone() && change.is_some_and(|it| it.n_events == 1) {
-            let why = (DeadReason::Fatal, "the new state or the emitted events cannot be stored");
-            outcome_queue.dead_letter(id, why, Vec::new(), scheduler, step);
-        } else {
-            scheduler.change_history(id, |history| history.must_run_alone = true);
-            scheduler.requeue(id);
-        }
-    }
-
-    fn propose_section(&mut self, section: OpenSection, step: &mut StepContext<'_>) {
+    fn propose_section(
+        &mut self,
+        section: OpenSection,
+        epoch: GroupEpoch,
+        step: &mut StepContext<'_>,
+    ) {
         let OpenSection { transactions, keys, .. } = section;
         if !keys.is_empty() {
-            let epoch = self.outcome_queue.epoch();
             let body = KeyTransactions { group: step.group, epoch, transactions }.encode();
-            self.commits.n_sections_in_flight += 1;
+            self.n_sections_in_flight += 1;
             step.propose(PendingProposal::Keys { epoch, keys }, body);
         }
     }
@@ -405,42 +415,48 @@ impl GroupDispatcher {
     ///
     /// If the epoch has changed, the other transactions are validated again. That also repeats an edit that was
     /// applied just before the change, which is harmless: its key has stayed locked.
-    pub(super) fn keys_applied(
+    pub(super) fn proposal_applied(
         &mut self,
         (epoch, keys): (GroupEpoch, Vec<(u64, Proposed)>),
+        (scheduler, outcome_queue): (&mut Scheduler, &mut OutcomeQueue),
         step: &mut StepContext<'_>,
     ) {
-        self.commits.n_sections_in_flight -= 1;
-        let is_current = epoch == self.outcome_queue.epoch();
+        self.n_sections_in_flight -= 1;
+        let is_current = epoch == outcome_queue.epoch();
         for (hash, proposed) in keys {
-            let has_settled = self.commits.forget_settled(hash, &self.scheduler);
+            let has_settled = self.forget_settled(hash, scheduler);
             match proposed {
                 Proposed::Run { n_events } if is_current && !has_settled => {
-                    self.drop_first(hash, &Verdict::Reject { n_events }, step);
+                    self.reject((hash, n_events), (scheduler, outcome_queue), step);
                 }
                 Proposed::Edit { had_row } if is_current => {
                     let reply = CommandReply::StateEdited { had_row };
-                    step.out.replies.push((self.commits.take_edit(hash), Ok(reply)));
+                    step.out.replies.push((self.take_edit(hash), Ok(reply)));
                 }
                 Proposed::Run { .. } | Proposed::Edit { .. } => {}
             }
-            let HeldKey { results, edits } = self.commits.held(hash);
+            let HeldKey { results, edits } = self.held(hash);
             if results.is_empty() && edits.is_empty() {
-                self.commits.unlock(hash, &mut self.scheduler);
+                self.unlock(hash, scheduler);
             } else {
-                self.scheduler.forget_row(hash);
-                self.commits.due.push_back(hash);
+                scheduler.forget_row(hash);
+                self.due.push_back(hash);
             }
         }
     }
 
     /// A section was not proposed, so its keys are validated again after a pause.
-    pub(super) fn keys_lost(&mut self, keys: &[(u64, Proposed)], now_ms: u64) {
-        self.commits.n_sections_in_flight -= 1;
-        self.commits.propose_after_ms = now_ms + LOST_PAUSE_MS;
+    pub(super) fn proposal_lost(
+        &mut self,
+        keys: &[(u64, Proposed)],
+        scheduler: &mut Scheduler,
+        now_ms: u64,
+    ) {
+        self.n_sections_in_flight -= 1;
+        self.propose_after_ms = now_ms + LOST_PAUSE_MS;
         for &(hash, _) in keys {
-            self.scheduler.forget_row(hash);
-            self.commits.due.push_back(hash);
+            scheduler.forget_row(hash);
+            self.due.push_back(hash);
         }
     }
 }
