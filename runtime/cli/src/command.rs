@@ -85,6 +85,7 @@ use tidings_devtools::{bench, demo, verify};
 
 /// All subcommands.
 #[derive(Debug, Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one command")]
 pub(crate) enum Command {
     /// Run a node with three example services and simulated sign-ups
     #[cfg(feature = "devtools")]

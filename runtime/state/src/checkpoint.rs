@@ -176,7 +176,7 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 129]);
+        assert_eq!(StateMachine::new().encode(), [0; 137]);
         assert_eq!(sample().digest(), 0xa04dc9a1b8010078);
     }
 

@@ -148,7 +148,7 @@ fn a_row_leaves_once() {
         let is_seek = matches!(first, Command::Seek { .. });
         assert_eq!(command(&mut state, first.clone()).is_err(), is_seek, "{first:?}");
     }
-    let twice = redrive(&mut state.clone(), GROUP, &[row.clone(), row.clone()]);
+    let twice = redrive(&mut state, GROUP, &[row.clone(), row.clone()]);
     assert_eq!(twice, Err(Refused::NoSuchDeadLetter { topic: TOPIC, offset: row.offset }));
 }
 

@@ -483,7 +483,6 @@ fn poison_event((group, topic, offset, n_crashes): (u32, u32, u64, u32)) -> Pois
     PoisonEvent { group, topic, offset, n_crashes }
 }
 
-#[expect(clippy::too_many_lines, reason = "one arm for each operation")]
 fn command(op: Op, model: &Model) -> Command {
     match op {
         Op::DeadLetter { group, topic, offset, fence, is_whole } => {

@@ -147,9 +147,9 @@ async fn with_dead_letters(n_events: usize) -> (TestNode, Journal, GroupName) {
     let for_workers = journal.clone();
     let node = TestNode::start(move || Strict { journal: for_workers.clone() }).await;
     let events: Vec<_> = (0..n_events).map(|n| dose(&format!("who-{n}"), 150)).collect();
-    node.publisher().publish_all(&events).await.unwrap();
+    node.publisher().publish_all(&events).await.expect("the node runs");
     node.wait_until_settled("strict").await;
-    (node, journal, GroupName::new("strict").unwrap())
+    (node, journal, GroupName::new("strict").expect("the name is valid"))
 }
 
 /// A redrive of more than the window must wait for room, and must take each dead letter once, although

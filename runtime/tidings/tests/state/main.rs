@@ -78,7 +78,6 @@ impl Stateful for Accounts {
 }
 
 impl Accounts {
-    #[expect(clippy::ptr_arg, reason = "a handler takes its state as it is")]
     async fn told(&mut self, lines: &mut Vec<String>, order: Told, cx: &mut Cx) -> Handled {
         for step in order.steps {
             match step {

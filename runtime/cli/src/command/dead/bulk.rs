@@ -24,6 +24,7 @@ struct Step {
 ///
 /// # Errors
 /// If a request fails. The work of earlier requests stays done.
+#[expect(clippy::indexing_slicing, reason = "the request is a JSON object")]
 pub(super) async fn run(
     context: &Context,
     (group, route): (&str, &str),
@@ -77,6 +78,7 @@ pub(super) async fn run(
 }
 
 /// Counts the dead letters that a request selects.
+#[expect(clippy::indexing_slicing, reason = "the request is a JSON object")]
 async fn count(client: &NodeClient, path: &str, mut request: Value) -> Result<u32, CliError> {
     request["dry_run"] = json!(true);
     let mut n_all = 0;

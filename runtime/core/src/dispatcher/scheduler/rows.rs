@@ -5,8 +5,8 @@
 //! ```
 //!
 //! There is no cache to keep valid: a row is read again after each commit, usually from the write buffer of
-//! the store. Only a [locked](Scheduler::lock_key) key can change, and a read that overlaps the end of a
-//! change does not count.
+//! the store. No read overlaps a change of its row: there is one read at a time, a change is proposed only for
+//! a loaded row, and its key stays [locked](Scheduler::lock_key) until the change is applied.
 
 #![expect(clippy::disallowed_types, reason = "the maps are never iterated")]
 
@@ -33,8 +33,6 @@ pub(super) struct Rows {
     reader: StoreReader,
     /// The keys of the current read.
     reading: Vec<u64>,
-    /// The keys that may have changed since the current read began.
-    outdated: HashSet<u64>,
 }
 
 impl Rows {
@@ -89,11 +87,7 @@ impl Scheduler {
 
     /// The row of a locked key may have changed.
     pub(in crate::dispatcher) fn forget_row(&mut self, hash: u64) {
-        let Some(rows) = &mut self.rows else { return };
-        rows.remove(hash);
-        if !rows.reading.is_empty() {
-            rows.outdated.insert(hash);
-        }
+        self.rows.iter_mut().for_each(|rows| rows.remove(hash));
     }
 
     pub(in crate::dispatcher) fn unlock_key(&mut self, hash: u64) {
@@ -139,9 +133,8 @@ impl Scheduler {
     ) {
         let Some(rows) = self.rows.as_mut() else { return };
         let Some(found) = rows.reader.end_read(result, step) else { return };
-        let outdated = mem::take(&mut rows.outdated);
         for (hash, row) in mem::take(&mut rows.reading).into_iter().zip(found) {
-            if let Some(rows) = self.rows.as_mut().filter(|_| !outdated.contains(&hash))
+            if let Some(rows) = &mut self.rows
                 && (rows.is_locked(hash) || self.table.find_key(hash).is_some())
             {
                 rows.insert(hash, row);
