@@ -231,9 +231,9 @@ fn quota_of_scheduled_events_is_per_topic() {
     schedule(&mut state, TOPIC).unwrap();
     let nearly_full = ScheduledTotals { n_events: 1, n_bytes: TOPIC_SCHEDULED_BYTES_MAX - 1 };
     state.schedule.set_totals(TOPIC, nearly_full);
-    assert_eq!(schedule(&mut state, TOPIC), Ok(CommandReply::Done));
+    assert_eq!(schedule(&mut state, TOPIC), Ok(CommandReply::Scheduled(Vec::new())));
     assert_eq!(schedule(&mut state, TOPIC), Err(Refused::ScheduleFull));
-    assert_eq!(schedule(&mut state, other), Ok(CommandReply::Done));
+    assert_eq!(schedule(&mut state, other), Ok(CommandReply::Scheduled(Vec::new())));
     assert!(StateMachine::decode(&state.encode()).unwrap().full_schedules().iter().eq([&TOPIC]));
 
     let event = only_event(scheduled(TOPIC).into()).unwrap();

@@ -122,7 +122,7 @@ fn size_of_redriven_events_is_limited() {
 /// command must change nothing. A new dead letter in between must disturb only a seek.
 #[test]
 fn a_row_leaves_once() {
-    let (state, rows) = with_rows(3);
+    let (mut state, rows) = with_rows(3);
     let (group, read_at, row) = (GROUP, state.applied(), &rows[2]);
     let dead_letters = DeadLetterCount { read_at, totals: DeadLetterTotals::one(row.n_bytes()) };
     let commands = [
