@@ -112,7 +112,7 @@ codes! {
 
     // T03: queries and commands to the node.
     NOT_FOUND = "T0301" 404 AfterRefresh "not found"
-        "check the name, id or offset in the detail";
+        "check the name, id, key or offset";
     GONE = "T0302" 410 AfterRefresh "events are no longer retained"
         "read from the first retained offset, which the detail names";
     STOPPED = "T0303" 503 AfterRefresh "node is stopping"
@@ -124,7 +124,7 @@ codes! {
     COMMAND_UNKNOWN = "T0306" 504 Unknown "command outcome unknown"
         "check the current state before you retry";
     COMMAND_REFUSED = "T0307" 409 Never "command refused"
-        "see the detail for the reason; nothing was done";
+        "nothing was done";
     LOG_UNREADABLE = "T0308" 500 SameRequest "log cannot be read"
         "ask another node; `tidings status` says whether this node is damaged, and how to repair it";
     NOT_READY = "T0309" 503 SameRequest "node is not ready"

@@ -203,8 +203,7 @@ impl Cx {
 
     /// Fails if the handler has used a method of stateful handlers, although it has no state.
     pub(crate) fn check_stateless(&self) -> Handled {
-        let why =
-            "timers and state can be changed only by a handler that takes the state of its key";
+        let why = "timers and state can be changed only by a handler that takes the state of its key; see `Stateful`";
         if self.edits.is_empty() { Ok(()) } else { Err(Failure::fatal(why)) }
     }
 

@@ -4,6 +4,7 @@
 //! stored event changes the state exactly once, whichever process is killed. Handlers and their external
 //! effects still run *at least* once.
 
+use std::panic::catch_unwind;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 
 use crate::codec::{DecodeError, EncodeError, Json};
 use crate::event::Event;
+use crate::failure::Failure;
 use crate::publish::IS_DECODING_CHECKED;
 
 /// A service that keeps a state for each key. Each of its handlers has this signature:
@@ -93,7 +95,7 @@ pub trait Stateful: Sized + Send + 'static {
     ///
     /// ```
     /// # use tidings::prelude::*;
-    /// # use tidings::codec::{DecodeError, Json};
+    /// # use tidings::codec::Json;
     /// # struct Views;
     /// # impl Service for Views {
     /// #     const GROUP: &'static str = "views";
@@ -107,7 +109,7 @@ pub trait Stateful: Sized + Send + 'static {
     ///     const VERSION: u32 = 2;
     ///
     ///     /// Version 1 was a number.
-    ///     fn upgrade(_version: u32, json: &[u8]) -> Result<Page, DecodeError> {
+    ///     fn upgrade(_version: u32, json: &[u8]) -> Result<Page, Failure> {
     ///         Ok(Page { n_views: Json::decode(json)?, n_likes: 0 })
     ///     }
     /// }
@@ -115,11 +117,15 @@ pub trait Stateful: Sized + Send + 'static {
     /// ```
     ///
     /// # Errors
-    /// If the state cannot be decoded. It is then never overwritten: the events of its key are retried, without
+    /// If the state cannot be decoded; a panic counts the same. It is then never overwritten: the events of its key are retried, without
     /// using an attempt, until a deploy or `tidings state set` has repaired it.
-    fn upgrade(version: u32, json: &[u8]) -> Result<Self::State, DecodeError> {
-        let _ = version;
-        Json::decode(json)
+    fn upgrade(version: u32, json: &[u8]) -> Result<Self::State, Failure> {
+        let known = Self::VERSION;
+        Json::decode(json).map_err(|DecodeError { reason }| {
+            Failure::retryable(format!(
+                "{reason}; implement `Stateful::upgrade` from version {version} to {known}"
+            ))
+        })
     }
 }
 
@@ -150,8 +156,12 @@ pub(crate) fn decode<S: Stateful>(version: u32, json: &[u8]) -> Result<S::State,
     if S::VERSION < version {
         return Err(UnreadableState::Newer { stored: version, known: S::VERSION });
     }
-    let decoded = if version < S::VERSION { S::upgrade(version, json) } else { Json::decode(json) };
-    decoded.map_err(|DecodeError { reason }| UnreadableState::Undecodable { version, reason })
+    let decoded = match version < S::VERSION {
+        true => catch_unwind(|| S::upgrade(version, json).map_err(|failure| failure.to_string()))
+            .unwrap_or_else(|_| Err("`Stateful::upgrade` has panicked".to_owned())),
+        false => Json::decode(json).map_err(|DecodeError { reason }| reason),
+    };
+    decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
 }
 
 /// Encodes a state. The error is the text for a dead letter.

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep};
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
 use crate::event::Event;
 use crate::failure::{Failure, Handled};
-use crate::plan::{Restart, task_spec};
+use crate::plan::{Plan, Restart, task_spec};
 use crate::publish::{Published, Publisher};
 use crate::service::{Service, node_task, spec};
 use crate::state::Stateful;
@@ -44,6 +44,8 @@ pub use instance::{TestCredential, TestInstance};
 /// How long [`TestNode::wait_until_settled`] waits, in virtual time. By default, an event becomes a
 /// dead letter much earlier.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// A group that does not exist after this time has a wrong name.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_secs(1);
 const PAGE_EVENTS: usize = 1_000;
@@ -218,6 +220,10 @@ impl TestNodeBuilder {
     }
 }
 
+const fn type_of<E: Event>(_: &E) -> &'static str {
+    E::TYPE
+}
+
 /// Pauses the clock, unless `start_paused` did so already: pausing twice panics.
 fn pause() {
     let start = sleep(Duration::ZERO).deadline();
@@ -257,7 +263,7 @@ impl TestNode {
     /// `tokio::time::sleep(10.mins()).await`, which takes no real time.
     ///
     /// # Panics
-    /// If events are unsettled after an hour. The message shows the state of the group.
+    /// If the group does not exist after a minute, or events are unsettled after an hour. The message shows the state of the group.
     pub async fn wait_until_settled(&self, group: &str) {
         let mut waited = Duration::ZERO;
         let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
@@ -265,6 +271,9 @@ impl TestNode {
             let found = self.group(group).await;
             if found.as_ref().is_some_and(|group| group.lag == 0 && group.redriven == 0) {
                 return;
+            }
+            if found.is_none() && JOIN_TIMEOUT <= waited {
+                self.assert_group_exists(group).await;
             }
             assert!(waited < SETTLE_TIMEOUT, "group {group} is not settled: {found:?}");
             let poll = backoff.next_delay();
@@ -286,10 +295,27 @@ impl TestNode {
     /// its key.
     ///
     /// # Panics
-    /// If the event becomes a dead letter, or is not handled after an hour.
+    /// If the service has no handler for the event, or the event becomes a dead letter or is not handled after an hour.
     pub async fn ask<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
+        let (group, event_type) = (S::GROUP, type_of(&event));
+        let has_handler = S::plan(Plan::new()).declaration().handles(event_type);
+        assert!(has_handler, "{group} has no handler for {event_type}");
         let asked = self.publisher.ask::<S>(&event, SETTLE_TIMEOUT).await;
         asked.unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// A node that cannot catch up does not know the groups, and passes.
+    async fn assert_group_exists(&self, group: &str) {
+        let names = self
+            .core
+            .handle
+            .read_state(|state| state.group_names().map(ToString::to_string).collect::<Vec<_>>());
+        if let (Ok(()), Ok(names)) = (self.core.handle.catch_up().await, names.await) {
+            assert!(
+                names.iter().any(|name| name == group),
+                "there is no group {group}; the groups are {names:?}"
+            );
+        }
     }
 
     async fn group(&self, group: &str) -> Option<GroupInfo> {

@@ -65,6 +65,9 @@ fn describe_reset(group: &str, reset: &ResetInfo) -> String {
             ));
         }
     }
+    text.push_str(
+        "\nAn event that is emitted again has a new id, so other groups repeat its effects",
+    );
     text
 }
 

@@ -103,6 +103,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 let version = version.unwrap_or_default();
                 format!("state of {} {how}, with version {version}", printable(key))
             })?;
+            if version.is_none() {
+                output.hint("a service with a higher VERSION passes this state to its `upgrade`; if the state has the new form already, set it again with --version");
+            }
             output.next(&[&get_command(&key.group, &key.key)]);
         }
         Command::Rm { key } => {

@@ -207,3 +207,16 @@ async fn timer_that_could_never_fire_is_an_error() {
     node.publish(Counted { account: "ann".to_owned(), n_lines: 0 }).await;
     assert!(error(node).await.contains("only by a handler that takes the state"));
 }
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "accounts has no handler for account.counted.v1")]
+async fn test_that_asks_the_wrong_service_fails_at_once() {
+    let event = Counted { account: "ann".to_owned(), n_lines: 0 };
+    accounts().start().await.ask::<Accounts>(event).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "there is no group acounts; the groups are [\"accounts\"]")]
+async fn test_that_waits_for_an_unknown_group_fails_soon() {
+    accounts().start().await.wait_until_settled("acounts").await;
+}

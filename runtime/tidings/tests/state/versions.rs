@@ -1,6 +1,6 @@
 //! Versions of a state's type, alone and during a deploy.
 
-use tidings::codec::{DecodeError, Json};
+use tidings::codec::Json;
 use tidings::prelude::*;
 use tidings::state::UnreadableState;
 use tidings::testkit::TestNode;
@@ -28,7 +28,8 @@ impl Stateful for Counting {
     type State = Count;
     const VERSION: u32 = 2;
 
-    fn upgrade(_: u32, json: &[u8]) -> Result<Count, DecodeError> {
+    fn upgrade(_: u32, json: &[u8]) -> Result<Count, Failure> {
+        assert_ne!(json, b"null", "a careless upgrade");
         Ok(Count { n_events: Json::decode::<Vec<String>>(json)?.len() })
     }
 }
@@ -87,4 +88,18 @@ async fn unreadable_state_is_never_overwritten() {
     let node = TestNode::builder().service(|| Counting).start_on(node.stop().await).await;
     node.wait_until_settled("accounts").await;
     assert_eq!(node.state::<Counting>("new").await, Some(Count { n_events: 2 }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn upgrade_that_panics_gives_no_event_up() {
+    let node = TestNode::start(|| Counting).await;
+    node.ask::<Counting>(told("healthy", [])).await;
+    edit(&node, "ann", Some((1, "null"))).await;
+    node.publish(told("ann", [])).await;
+    sleep(10.secs()).await;
+    let error = node.publisher().state::<Counting>("ann").await.unwrap_err().to_string();
+    assert!(error.ends_with("`Stateful::upgrade` has panicked"), "{error}");
+    edit(&node, "ann", Some((1, "[]"))).await;
+    node.wait_until_settled("accounts").await;
+    assert_eq!(node.state::<Counting>("ann").await, Some(Count { n_events: 1 }));
 }
