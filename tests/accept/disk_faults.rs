@@ -291,6 +291,7 @@ mod alone {
             cluster.publish(n).unwrap();
             assert!(began.elapsed() < secs(5), "event {n} took {:?}", began.elapsed());
         }
-        assert_ne!(cluster.leader(), old);
+        // Two followers are a majority, so all events can be acknowledged before the leader hands over.
+        wait_until(secs(30), || cluster.leader() != old);
     }
 }
