@@ -13,7 +13,7 @@ use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
-use tidings_types::store::{KeyRange, Table};
+use tidings_types::store::{KeyRange, Table, successor};
 use tokio::time::sleep;
 
 use crate::admin::{Admin, unreadable};
@@ -204,11 +204,6 @@ fn checked_key(key: &str) -> Result<Bytes, StateError> {
 
 fn no_state(group: &GroupName, key: &str) -> StateError {
     FindError::NotFound { what: format!("state of key {key:?} in group {group}") }.into()
-}
-
-/// The first key after this key.
-fn successor(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
 }
 
 /// The first key after all keys that start with the prefix, if there is one.

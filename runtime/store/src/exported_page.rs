@@ -7,8 +7,8 @@
 use bytes::{BufMut, Bytes};
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Term};
+use tidings_types::store::successor;
 
-use crate::key;
 use crate::write_batch::{WriteBatch, put_bytes, take_bytes};
 
 /// Consecutive rows of all tables. The keys that mark its place have the prefixes of their tables, and the first
@@ -26,7 +26,7 @@ impl ExportedPage {
     /// The start of the next page, if there is one.
     pub fn next(&self) -> Option<Bytes> {
         let last = self.rows.rows().last_key_value().filter(|_| self.has_more);
-        last.map(|(key, _)| key::after(key))
+        last.map(|(key, _)| successor(key))
     }
 
     pub fn encode(&self) -> Vec<u8> {

@@ -21,11 +21,6 @@ pub(crate) fn without_prefix(key: &Bytes) -> Bytes {
     key.slice(PREFIX_BYTES..)
 }
 
-/// The smallest key that is greater than this key.
-pub(crate) fn after(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
-}
-
 pub(crate) fn range(table: Table, keys: &KeyRange) -> Range<Bytes> {
     let end = keys.end.as_ref().map_or_else(|| next_prefix(table), |end| full(table, end));
     full(table, &keys.start)..end

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tidings_log::Reader;
 use tidings_log::page_file::STORE_PATH;
 use tidings_types::offset::{LogIndex, Term};
-use tidings_types::store::StoreWrite;
+use tidings_types::store::{StoreWrite, successor};
 
 use crate::error::StoreError;
 use crate::files::{Files, NEW_PATH};
@@ -140,7 +140,7 @@ impl Store {
             let (key, value) = row?;
             n_read += key.len() + value.len();
             if n_bytes <= n_read {
-                return Ok(Some(key::after(&key)));
+                return Ok(Some(successor(&key)));
             }
         }
         Ok(None)

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::offset::{LogIndex, Term};
+use tidings_types::store::successor;
 
 use crate::error::StoreError;
 use crate::exported_page::ExportedPage;
@@ -55,7 +56,7 @@ impl Store {
         let incoming = files.take_incoming()?.filter(|it| needed <= it.coverage.complete);
         let last_key = incoming.as_ref().map(RowFile::last_key).transpose();
         let start = last_key.inspect_err(|error| files.import_failed(error))?.flatten();
-        let start = start.map(|last| key::after(&last)).unwrap_or_default();
+        let start = start.map(|last| successor(&last)).unwrap_or_default();
         let Some(page) = page.filter(|it| it.start == start && needed <= it.last_write.0) else {
             files.incoming = incoming;
             return Ok(Some(start));

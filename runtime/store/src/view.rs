@@ -5,6 +5,7 @@ use std::iter;
 use std::ops::Range;
 
 use bytes::Bytes;
+use tidings_types::store::successor;
 
 use crate::error::StoreError;
 use crate::key;
@@ -51,7 +52,7 @@ impl<'a> View<'a> {
         let (mut page, mut runs) = (Page::default(), Vec::new());
         let (mut n_bytes, mut n_tombstones) = (0, 0);
         let run_until = |end: &Bytes, page: &Page, n_tombstones| {
-            let start = || page.rows.last().map_or(keys.start.clone(), |(key, _)| key::after(key));
+            let start = || page.rows.last().map_or(keys.start.clone(), |(key, _)| successor(key));
             (TOMBSTONE_RUN_MIN <= n_tombstones).then(|| start()..end.clone())
         };
         for row in self.rows(keys.clone()) {

@@ -55,6 +55,11 @@ impl KeyRange {
     }
 }
 
+/// The smallest key that is greater than this key.
+pub fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
 /// A change to a table. Its bytes may share the memory of a whole log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreWrite {

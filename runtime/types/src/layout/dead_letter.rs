@@ -19,7 +19,7 @@ use crate::codec;
 use crate::id::TopicId;
 use crate::limits::DEAD_LETTER_OVERHEAD_BYTES;
 use crate::offset::{EventPosition, LogIndex, Offset};
-use crate::store::KeyRange;
+use crate::store::{KeyRange, successor};
 
 const KEY_BYTES: usize = 24;
 
@@ -121,7 +121,7 @@ impl DeadLetterKey {
 
     /// The first bytes that sort after this key.
     pub fn successor(self) -> Bytes {
-        [&self.encode()[..], &[0]].concat().into()
+        successor(&self.encode())
     }
 
     pub fn encode(self) -> Bytes {
