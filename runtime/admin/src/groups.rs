@@ -41,7 +41,7 @@ const WARN_BEFORE: Duration = Duration::from_secs(24 * 3_600);
 pub struct GroupRemoval {
     /// Allows the removal of a stateful group, with the state and the timers of all its keys.
     pub delete_state: bool,
-    /// Only checks.
+    /// Checks that the group can be removed, and changes nothing.
     pub dry_run: bool,
 }
 

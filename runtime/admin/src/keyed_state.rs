@@ -107,7 +107,7 @@ impl Admin {
         Ok((timers, cursor))
     }
 
-    /// Replaces the state of a key with these very bytes, and keeps its timers. The default `version` is the stored
+    /// Replaces the state of a key with this JSON, byte for byte, and keeps its timers. The default `version` is the stored
     /// version, or else 1. A handler of the key that runs meanwhile runs again. Only the leader can do this.
     ///
     /// # Errors

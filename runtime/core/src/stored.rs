@@ -1,4 +1,4 @@
-//! Where the events of a batch are stored, as their publishers learn it.
+//! The positions of the stored events of a batch, for their publishers.
 
 use std::sync::Arc;
 

@@ -222,7 +222,7 @@ fn is_in_window(stored_ms: u64, now_ms: u64) -> bool {
     now_ms.saturating_sub(stored_ms) <= millis(DUPLICATE_WINDOW)
 }
 
-/// Consecutive events of a section that are no duplicates.
+/// Consecutive events of a section that are not duplicates.
 #[derive(Debug)]
 pub(crate) struct Run {
     /// Size of the section's events before the run.

@@ -17,7 +17,7 @@ use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 /// Events that handlers emit are refused only from this multiple of the quota on, because the
-/// handler's work is already done. Normally its process sees before that that the quota is used up, and
+/// handler's work is already done. Normally its process notices the full quota earlier, and
 /// retries the event later.
 pub(crate) const HANDLERS_FACTOR: u64 = 2;
 

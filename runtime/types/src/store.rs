@@ -13,7 +13,7 @@ use crate::id::{GroupId, TopicId};
 pub enum Table {
     /// The state and the timers of each key of a stateful group.
     State(GroupId),
-    /// The keys of a stateful group that have timers, by the time of their earliest timer.
+    /// The timers of a stateful group that have not fired, by their time.
     Timers(GroupId),
     /// The dead letters of a group.
     DeadLetters(GroupId),

@@ -222,7 +222,7 @@ impl Admin {
 }
 
 impl BulkCursor {
-    /// The reverse of its text. `None` if the text is no cursor.
+    /// Parses the text that `Display` writes. `None` if the text is not a cursor.
     pub fn parse(text: &str) -> Option<Self> {
         let numbers: Vec<u64> = text.split('-').map(|it| it.parse().ok()).collect::<Option<_>>()?;
         let (&[began_ms, cut_off], key) = numbers.split_first_chunk()?;

@@ -12,7 +12,7 @@
 //! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
 //! and for a handler that runs while an operator changes its row.
 //!
-//! A key is [locked](Scheduler::lock_key) while anything of it is here.
+//! A key is [locked](Scheduler::lock_key) while it has an outcome or an edit that is not committed.
 
 #![expect(clippy::disallowed_types, reason = "no decision depends on the order of the map")]
 
@@ -97,7 +97,7 @@ enum Verdict {
     },
     /// The first edit is impossible.
     RefuseEdit,
-    /// Nothing is left.
+    /// The key has no result and no edit left.
     Unlock,
 }
 

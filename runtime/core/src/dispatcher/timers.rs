@@ -40,7 +40,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Timers of which nothing is known yet.
+    /// The first call of [`Timers::advance`] reads the index.
     pub(super) fn new(topic: TopicId) -> Self {
         Self { topic, next_ms: Some(0), reader: StoreReader::default(), is_firing: false }
     }

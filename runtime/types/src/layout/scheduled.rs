@@ -55,7 +55,7 @@ impl ScheduleKey {
     }
 }
 
-/// Names the rows of a scheduled event. It has all that the state machine needs to remove them.
+/// Names the rows of a scheduled event. The state machine can remove them with these fields alone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledRef {
     pub topic: TopicId,

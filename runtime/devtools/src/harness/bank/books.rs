@@ -1,4 +1,4 @@
-//! Everything that a run has observed of one cluster, which is all that the audit needs.
+//! The observations of one cluster during a run: the only input of the audit.
 
 use std::collections::BTreeMap;
 
