@@ -8,7 +8,7 @@ use tidings_log::page_file::PageFile;
 use tidings_log::{ReadError, Reader};
 
 /// A flush syncs after this many bytes. One large sync would delay the syncs of the log on the same device.
-const SYNC_EVERY_BYTES: usize = 8 << 20;
+const SYNC_EVERY_BYTES: usize = 1 << 20;
 
 /// One use of a file by redb. Clones share it.
 #[derive(Clone)]

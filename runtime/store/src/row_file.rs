@@ -19,8 +19,9 @@ const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 /// The numbers of [`Coverage`].
 const COVERAGE: TableDefinition<'_, (), (u64, u64, u64)> = TableDefinition::new("coverage");
 
-/// Memory for pages that were read, and for the pages of the current flush.
-const CACHE_BYTES: usize = 128 << 20;
+/// Memory for pages that were read, and for the pages of the current flush. The kernel caches the file too. The
+/// process keeps several times this much, because the allocator has an arena for each thread that fills the cache.
+const CACHE_BYTES: usize = 32 << 20;
 
 /// The entries whose writes a file has. The two indexes differ only after a snapshot, whose pages
 /// were read at different times.
