@@ -5,7 +5,9 @@ mod fields;
 use std::io::{self, IsTerminal};
 
 use tidings_config::config::LogFormat;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 
@@ -17,25 +19,26 @@ const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 /// # Errors
 /// A text that names the invalid directive.
 pub fn start(directives: &str, format: LogFormat) -> Result<(), String> {
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter(directives)?)
+    let subscriber = tracing_subscriber::registry().with(filter(directives)?);
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)
         // Otherwise each line that cannot be written, for example on a full disk, is a panic.
         .log_internal_errors(false);
     // On a terminal the variable NO_COLOR decides.
-    let subscriber =
-        if io::stderr().is_terminal() { subscriber } else { subscriber.with_ansi(false) };
+    let lines = if io::stderr().is_terminal() { lines } else { lines.with_ansi(false) };
     // Fails only if the program has set up its own logging meanwhile.
     let _ = match format {
-        LogFormat::Text => subscriber.fmt_fields(fields::Fields).try_init(),
-        LogFormat::Json => subscriber.json().try_init(),
+        LogFormat::Text => subscriber.with(lines.fmt_fields(fields::Fields)).try_init(),
+        LogFormat::Json => subscriber.with(lines.json()).try_init(),
     };
     Ok(())
 }
 
-/// Parses the log filter. `EnvFilter` takes a misspelled level for a module name and then logs
+/// Parses the log filter. `Targets` takes a misspelled level for a module name and then logs
 /// almost nothing, so that is reported as an error.
-fn filter(directives: &str) -> Result<EnvFilter, String> {
+///
+/// An `EnvFilter` could also filter by spans, but takes a lock whenever the span of a handler is entered or left.
+fn filter(directives: &str) -> Result<Targets, String> {
     let is_level = |word: &str| LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
     let directive = |word: &str| word.is_empty() || word.contains('=') || is_level(word);
     if let Some(bad) = directives.split(',').find(|word| !directive(word)) {
@@ -46,9 +49,10 @@ fn filter(directives: &str) -> Result<EnvFilter, String> {
     let quiet = ["ractor=warn", "ractor_cluster=error", "async_nats=warn"]
         .into_iter()
         .filter(|quiet| !directives.contains(quiet.split_once('=').map_or(*quiet, |it| it.0)));
-    let directives = quiet.chain([directives]).collect::<Vec<_>>().join(",");
-    EnvFilter::try_new(&directives)
-        .map_err(|error| format!("{directives:?} is not a valid log filter: {error}"))
+    // An empty directive would mean the level `error`.
+    let given = directives.split(',').filter(|word| !word.is_empty());
+    let directives = quiet.chain(given).collect::<Vec<_>>().join(",");
+    directives.parse().map_err(|error| format!("{directives:?} is not a valid log filter: {error}"))
 }
 
 #[cfg(test)]
@@ -64,5 +68,6 @@ mod tests {
         for bad in ["bogus", "tidings_node", "info,bogus", "tidings_node=bogus", "info, debug"] {
             assert!(filter(bad).is_err(), "{bad}");
         }
+        assert!(filter("info,").unwrap().would_enable("tidings", &tracing::Level::INFO));
     }
 }

@@ -1,4 +1,4 @@
-//! Writes the fields of log lines and spans as `tracing-subscriber` does, but faster for plain strings.
+//! Writes the fields of log lines and spans as `tracing-subscriber` does, but faster for plain strings and digits.
 //!
 //! The fields of a span are written when it is created, and each handler call has a span. The default
 //! escapes each string character by character, which takes as long as the delivery of the event.
@@ -32,7 +32,17 @@ struct Line {
     result: fmt::Result,
 }
 
+/// Whether the default writes the field with its name as it is.
+fn is_plain(name: &str) -> bool {
+    name != "message" && !name.starts_with("r#")
+}
+
 impl Line {
+    fn push_name(&mut self, name: &str) {
+        let separator = if self.text.is_empty() { "" } else { " " };
+        self.text.extend([separator, name, "="]);
+    }
+
     fn record_by_default(&mut self, record: impl FnOnce(&mut DefaultVisitor<'_>)) {
         let is_empty = self.text.is_empty();
         let mut visitor = DefaultVisitor::new(Writer::new(&mut self.text), is_empty);
@@ -45,11 +55,21 @@ impl Visit for Line {
     fn record_str(&mut self, field: &Field, value: &str) {
         let needs_no_escape = |byte| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
         let name = field.name();
-        if name == "message" || name.starts_with("r#") || !value.bytes().all(needs_no_escape) {
+        if !is_plain(name) || !value.bytes().all(needs_no_escape) {
             return self.record_by_default(|visitor| visitor.record_str(field, value));
         }
-        let separator = if self.text.is_empty() { "" } else { " " };
-        self.text.extend([separator, name, "=\"", value, "\""]);
+        self.push_name(name);
+        self.text.extend(["\"", value, "\""]);
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        match u32::try_from(value).ok().and_then(|value| char::from_digit(value, 10)) {
+            Some(digit) if is_plain(field.name()) => {
+                self.push_name(field.name());
+                self.text.push(digit);
+            }
+            _ => self.record_debug(field, &value),
+        }
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {
@@ -75,9 +95,9 @@ mod tests {
             subscriber.with_writer(file.reopen().unwrap()).finish(),
             || {
                 for key in ["plain", "", "it's", "a \"b\" \\", "two\nlines", "größe"] {
-                    let _span =
-                        tracing::error_span!("event", group = "mail", key, attempt = 2).entered();
-                    tracing::warn!(r#type = "a.v1", key, "failed: {key}");
+                    let _span = tracing::error_span!("event", group = "mail", key, attempt = 2_u32)
+                        .entered();
+                    tracing::warn!(r#type = "a.v1", key, n_bytes = key.len() * 2, "failed: {key}");
                 }
             },
         );

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::*;
@@ -65,8 +67,8 @@ async fn the_hook_sees_each_call_and_log_lines_name_their_event() {
     let lines = Notes::default();
     let writer = lines.clone();
     let logs = tracing_subscriber::fmt().with_ansi(false).without_time().with_target(false);
-    let logs = logs.with_env_filter("error,authoring=warn").with_writer(move || writer.clone());
-    logs.finish().init();
+    let filter: Targets = "error,authoring=warn".parse().unwrap();
+    logs.with_writer(move || writer.clone()).finish().with(filter).init();
     let own_lines = || lines.all().into_iter().filter(|line| line.contains(r#"group="shop""#));
     let node = TestNode::start(|| Shop).await;
 
