@@ -280,7 +280,7 @@ impl ToMember {
         let Self::Deliver { deliveries, .. } = self else { return 0 };
         let n_bytes = |it: &Delivery| {
             it.event.encoded_bytes()
-                + it.row.as_ref().map_or(0, Bytes::len)
+                + it.row.as_deref().map_or(0, Bytes::len)
                 + DELIVERY_OVERHEAD_BYTES
         };
         deliveries.iter().map(n_bytes).sum()

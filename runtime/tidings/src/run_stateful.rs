@@ -11,6 +11,7 @@ use tidings_types::backoff::Backoff;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
+use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 
 use crate::codec::Json;
@@ -48,7 +49,7 @@ pub(crate) fn runner<S: Stateful, E: Event>(
 /// The handler that every stateful service has for the expiry of a key. It needs no decoded state.
 pub(crate) fn expiry_runner<S>() -> Runner<S> {
     Runner::Each(Box::new(|_, _, events, delivery| {
-        let result = match take_fired(&mut row_of(&delivery), &delivery) {
+        let result = match take_fired(&mut row_of(&delivery), &delivery, events) {
             Ok(()) => {
                 events.change_row(Bytes::new());
                 DeliveryResult::Done
@@ -75,7 +76,7 @@ async fn handle<S: Stateful, E: Event>(
     }
     let mut row = row_of(&delivery);
     let is_timer = E::TYPE == TIMER_TYPE;
-    if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery)) {
+    if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery, events)) {
         return skipped;
     }
     let stored = (!row.state.is_empty()).then(|| state::decode::<S>(row.version, &row.state));
@@ -108,15 +109,24 @@ async fn handle<S: Stateful, E: Event>(
 }
 
 fn row_of(delivery: &Delivery) -> Row {
-    let row = delivery.row.clone().expect("the group was created with its timer topic");
+    let row = delivery.row.as_deref().cloned().expect("the group was created with its timer topic");
     Row::parse(row).expect("the log accepts only valid rows")
 }
 
 /// Takes the timer of this event out of the row.
 ///
 /// # Errors
-/// The result of the event, if the row no longer has that timer.
-fn take_fired(row: &mut Row, delivery: &Delivery) -> Result<(), DeliveryResult> {
+/// The result of the event, if it is not from the timer topic or the row no longer has that timer.
+fn take_fired(
+    row: &mut Row,
+    delivery: &Delivery,
+    events: &WorkerEvents,
+) -> Result<(), DeliveryResult> {
+    // Any publisher can give an event the type of a timer.
+    let topic = events.topic_name(delivery.topic);
+    if let Some(topic) = topic.filter(|name| !name.starts_with(TIMER_TOPIC_PREFIX)) {
+        return Err(DeliveryResult::Skipped { reason: format!("{topic} is not a timer topic") });
+    }
     let fired = Json::decode::<FiredTimer>(delivery.event.payload()).ok();
     let fired = fired.filter(|fired| delivery.event.is_kind(fired.event_type()));
     let idx = fired.and_then(|fired| row.timers.iter().position(|timer| fired.is_of(timer)));
@@ -148,7 +158,7 @@ async fn commit(
             "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
         )));
     }
-    if delivery.row.as_ref() != Some(&row) {
+    if delivery.row.as_deref() != Some(&row) {
         events.change_row(row);
     }
     Ok(if sections.is_empty() {

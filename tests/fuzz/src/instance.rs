@@ -301,7 +301,7 @@ impl Attacker<'_> {
 
     fn outcome(&mut self, group: GroupId, delivery: &Delivery) -> Outcome {
         let outcome = outcome(delivery, self.result());
-        let change = || self.change(delivery.event.key(), delivery.row.as_ref());
+        let change = || self.change(delivery.event.key(), delivery.row.as_deref());
         Outcome { change: (group == LEDGER).then(change).flatten(), ..outcome }
     }
 

@@ -34,8 +34,10 @@ pub struct Delivery {
     pub event: Event,
     /// In a stateful group, the encoded [row](tidings_types::layout::row) of the event's key. The leader sets
     /// it for the first event of each key in a batch, and the worker for the other events when they start.
-    pub row: Option<Bytes>,
+    pub row: Option<Arc<Bytes>>,
 }
+
+const _: () = assert!(size_of::<Delivery>() <= 128, "each move of a larger value calls `memcpy`");
 
 impl Delivery {
     /// The position by which users know the event. [`Self::offset`] is its place in the log.

@@ -3,6 +3,8 @@
 //! The leader sends the row with the first event of each key, and each further event sees the row that the
 //! event before it has left. Only the last row of a run is reported, so a hot key costs one row per batch.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tidings_types::layout::row::row_hash;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
@@ -13,7 +15,7 @@ use crate::worker_batches::delivery::{Delivery, Outcome, StateChange};
 #[derive(Debug, Default)]
 pub(super) struct KeyRun {
     /// The row after the last success. `None` in a group without state.
-    row: Option<Bytes>,
+    row: Option<Arc<Bytes>>,
     /// The row that the running handler wants to leave.
     new_row: Option<Bytes>,
     /// The next success may continue the run of the last outcome.
@@ -43,7 +45,7 @@ impl KeyRun {
         (previous, outcome): (Option<&mut Outcome>, &mut Outcome),
     ) {
         let new_row = self.new_row.take();
-        let Some(seen) = delivery.row.as_ref().filter(|_| outcome.result.is_success()) else {
+        let Some(seen) = delivery.row.as_deref().filter(|_| outcome.result.is_success()) else {
             return;
         };
         let row_bytes = new_row.as_ref().unwrap_or(seen).len();
@@ -58,7 +60,7 @@ impl KeyRun {
         });
         change.n_events += 1;
         if let Some(row) = new_row {
-            (self.row, change.row) = (Some(row.clone()), Some(row));
+            (self.row, change.row) = (Some(Arc::new(row.clone())), Some(row));
         }
         (outcome.change, self.is_open) = (Some(change), true);
     }

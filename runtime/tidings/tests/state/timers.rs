@@ -3,10 +3,15 @@
 use std::time::Duration;
 
 use tidings::prelude::*;
+use tidings::publish::RawEvent;
+use tidings_admin::NodeInternals;
 use tidings_state::StateTotals;
+use tidings_types::layout::row::Row;
+use tidings_types::store::Table;
+use tidings_types::timer::FiredTimer;
 use tokio::time::sleep;
 
-use crate::{Accounts, Step, accounts, lines, note, told, totals};
+use crate::{Accounts, Step, accounts, group, lines, note, told, totals};
 
 fn timer(name: &str, delay: Duration) -> Step {
     Step::SetTimer(name.to_owned(), delay)
@@ -103,4 +108,21 @@ async fn many_timers_with_the_same_time_all_fire() {
     sleep(62.secs()).await;
     assert!(matches!(totals(&node).await, StateTotals { n_keys: 2_500, n_timers: 0, .. }));
     assert_eq!((node.attempts(), node.dead_letters().await.len()), (5_000, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_of_a_timer_in_another_topic_does_not_fire_it() {
+    let node = accounts().start().await;
+    node.ask::<Accounts>(told("ann", [note("a"), timer("b", 1.mins()), Step::ExpireIn(2.mins())]))
+        .await;
+    let id = node.handle().read_state(|state| state.group(&group()).map(|it| it.id)).await.unwrap();
+    let rows = node.handle().store().get(Table::State(id.unwrap()), &["ann".into()]).unwrap().value;
+    for pending in Row::parse(rows[0].clone().unwrap()).unwrap().timers {
+        let copy = FiredTimer::new(pending, b"ann");
+        let (event_type, payload) = (copy.event_type(), &serde_json::to_vec(&copy).unwrap());
+        let event = RawEvent { id: None, event_type, key: "ann", headers: &[], payload };
+        node.publisher().publish_raw("commands", &event).await.unwrap();
+    }
+    assert_eq!(node.ask::<Accounts>(told("ann", [])).await, lines(&["a"]));
+    assert_eq!(totals(&node).await.n_timers, 2);
 }

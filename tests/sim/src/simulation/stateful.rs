@@ -45,7 +45,7 @@ fn fired_timer(delivery: &Delivery) -> Option<FiredTimer> {
 }
 
 fn row_of(delivery: &Delivery) -> Row {
-    let row = delivery.row.clone().expect("an event of a stateful group has its row");
+    let row = delivery.row.as_deref().cloned().expect("an event of a stateful group has its row");
     Row::parse(row).expect("the log accepts only valid rows")
 }
 
@@ -76,7 +76,7 @@ impl Simulation {
         let is_skipped = matches!(result, DeliveryResult::Skipped { .. });
         let has_run =
             !is_skipped && *result != DeliveryResult::Ignored && !delivery.event.key().is_empty();
-        let seen = delivery.row.clone().unwrap_or_default();
+        let seen = delivery.row.as_deref().cloned().unwrap_or_default();
         let left = if has_run { self.next_row(&delivery).encode() } else { seen.clone() };
         if let Some(worker) = self.worker(at, key).filter(|_| left != seen) {
             worker.batches.change_row(left.clone());

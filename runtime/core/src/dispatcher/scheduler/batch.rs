@@ -147,7 +147,7 @@ impl Scheduler {
         let mut last_key = None;
         for (delivery, &id) in deliveries.iter_mut().zip(ids).take_while(|_| self.rows.is_some()) {
             if last_key.replace(self.get(id).key) != Some(self.get(id).key) {
-                delivery.row = self.row_of(id).cloned();
+                delivery.row = self.row_of(id).cloned().map(Into::into);
             }
         }
         deliveries
