@@ -93,6 +93,13 @@ pub enum SeekError {
          allow that with --keep-state, or build the state anew with `tidings group seek {group} --reset-state`"
     )]
     AppliesTwice { group: String, n_events: u64 },
+    /// A reset would emit events again that the group also finds in the log.
+    #[error(
+        "group {group} handles events that it has emitted itself, so after a reset they would change its state \
+         twice: as they are in the log, and as they are emitted again; repair keys with `tidings state set`, \
+         or restore a backup"
+    )]
+    HandlesOwnEvents { group: String },
     /// A timer fires once, so its event must not be skipped.
     #[error(
         "{topic} has the fired timers of group {group}, which a seek could lose; move its other topics"
@@ -112,9 +119,10 @@ impl SeekError {
         match self {
             Self::NoSuchOffset { .. } => RetryClass::AfterRefresh,
             Self::HandlersRunning { .. } => RetryClass::SameRequest,
-            Self::AppliesTwice { .. } | Self::TimerTopic { .. } | Self::NotStateful { .. } => {
-                RetryClass::Never
-            }
+            Self::AppliesTwice { .. }
+            | Self::HandlesOwnEvents { .. }
+            | Self::TimerTopic { .. }
+            | Self::NotStateful { .. } => RetryClass::Never,
             Self::Find(find) => find.retry(),
         }
     }

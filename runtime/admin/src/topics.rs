@@ -49,7 +49,7 @@ impl Admin {
     /// Changes the retention settings of a topic, unless this is a dry run.
     ///
     /// # Errors
-    /// If the topic does not exist, or the command fails.
+    /// If the topic does not exist, a timer topic would drop events, or the command fails.
     pub async fn change_retention(
         &self,
         name: &TopicName,
@@ -60,9 +60,12 @@ impl Admin {
         let mut retention = self.reader.topic(name).await?.retention;
         change(&mut retention);
         let (cluster, now_ms) = (self.reports.retention(), self.node.cluster_ms());
-        let query =
-            move |state: &StateMachine| state.expired_with((topic, retention), &cluster, now_ms);
-        let expired = self.node.read_state(query).await?;
+        let query = move |state: &StateMachine| match retention.drops && state.is_timer_topic(topic)
+        {
+            true => Err(CommandError::Refused(Refused::DropsTimers)),
+            false => Ok(state.expired_with((topic, retention), &cluster, now_ms)),
+        };
+        let expired = self.node.read_state(query).await??;
         if !dry_run {
             self.node.run(Command::SetRetention { topic, retention }).await?;
         }

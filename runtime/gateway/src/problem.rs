@@ -210,6 +210,7 @@ impl From<&SeekError> for Problem {
             SeekError::NoSuchOffset { .. } => error_codes::NOT_FOUND,
             SeekError::HandlersRunning { .. } => error_codes::NOT_PROPOSED,
             SeekError::AppliesTwice { .. }
+            | SeekError::HandlesOwnEvents { .. }
             | SeekError::TimerTopic { .. }
             | SeekError::NotStateful { .. } => error_codes::COMMAND_REFUSED,
             SeekError::Find(find) => return find.into(),

@@ -186,7 +186,7 @@ fn emit_records(
     effects: &mut Vec<Effect>,
 ) {
     if records.is_scheduled() {
-        state.schedule.add(records, effects);
+        scheduled::add_without_duplicates(state, records, section, effects);
     } else {
         append_records(state, at, records, section, effects);
     }

@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_format() {
         assert_eq!(StateMachine::new().encode(), [0; 137]);
-        assert_eq!(sample().digest(), 0x136587fea9d9cb6a);
+        assert_eq!(sample().digest(), 0x3c59e39ea41ef2e5);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.

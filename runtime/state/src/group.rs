@@ -56,6 +56,12 @@ pub(crate) struct Group {
     pub(crate) idle_since_ms: u64,
     /// `None` unless the group is stateful.
     pub(crate) state: Option<StateTotals>,
+    /// The topics that a stateful group no longer reads, each with its end at that time. A new subscription
+    /// continues there, because earlier events may have changed the state.
+    pub(crate) left_topics: BTreeMap<TopicId, Offset>,
+    /// A stateful group has emitted an event that it handles itself. A reset would apply that event twice: as it
+    /// is in the log, and as it is emitted again.
+    pub(crate) handles_own_events: bool,
 }
 
 impl Group {
@@ -73,6 +79,8 @@ impl Group {
             poison_events: PoisonEvents::new(),
             idle_since_ms: now_ms,
             state: None,
+            left_topics: BTreeMap::new(),
+            handles_own_events: false,
         }
     }
 
@@ -374,5 +382,6 @@ impl Group {
             let is_open = self.check_open(topic, offset, topics).is_ok();
             0 < n_crashes && is_open && quota.reserve_poison_event()
         }) && self.dead_letters.is_sound(quota)
+            && self.left_topics.iter().all(|(&topic, &left_at)| left_at <= topics.end(topic))
     }
 }

@@ -1,14 +1,20 @@
 //! Key transactions: each is applied completely or not at all.
 
 use bytes::Bytes;
-use tidings_types::effect::Effect;
+use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::effect::{Effect, Refused};
+use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, SECTION_HEADER_BYTES, SectionKind};
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions, RowWrite};
+use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::retention::TopicRetention;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
+use tidings_types::timer::TIMER_TYPE;
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
@@ -19,8 +25,26 @@ use crate::view::EventState;
 /// A stateful group with four events.
 fn stateful() -> StateMachine {
     let mut state = StateMachine::new();
-    create_group(&mut state, "group", &["topic".into(), "tidings.timers.group".into()]).unwrap();
+    declare(&mut state, &[TIMER_TYPE]);
     apply(&mut state, SectionKind::Records, &emitted(TOPIC, 4));
+    state
+}
+
+/// Starts the only version of the service, which handles these types.
+fn declare(state: &mut StateMachine, types: &[&str]) {
+    let name = GroupName::new("group").unwrap();
+    let topics = vec![TopicName::new("topic").unwrap(), name.timer_topic().unwrap()];
+    let types = DeclaredTypes::Replace(types.iter().map(|&kind| kind.to_owned()).collect());
+    command(state, Command::CreateGroup { name, topics, start: GroupStart::Earliest, types })
+        .unwrap();
+}
+
+/// A stateful group whose first event has left this row, and has emitted an event.
+fn after_first_event(types: &[&str], row: Bytes) -> StateMachine {
+    let mut state = stateful();
+    declare(&mut state, types);
+    let body = section(GroupEpoch::FIRST, vec![transaction("a", &[0], (Bytes::new(), row))]);
+    apply(&mut state, SectionKind::KeyTransactions, &body);
     state
 }
 
@@ -119,4 +143,81 @@ fn removed_group_leaves_no_rows_and_no_timer_topic() {
         assert!(writes.contains(&StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
     }
     assert_eq!(state.topic_name(TopicId::new(2)), None);
+}
+
+#[test]
+fn seek_needs_consent_to_repeat_an_event() {
+    let mut state = after_first_event(&[], row(&[]));
+    let mut seek = |to, keeps_state| {
+        let (to, dead_letters) = (Offset::new(to), Default::default());
+        command(
+            &mut state,
+            Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state },
+        )
+        .err()
+    };
+    assert_eq!(
+        [seek(0, false), seek(1, false), seek(0, true)],
+        [Some(Refused::AppliesTwice), None, None]
+    );
+}
+
+#[test]
+fn topic_that_is_read_again_does_not_repeat_its_events() {
+    let mut state = after_first_event(&[], row(&[]));
+    command(&mut state, Command::Unsubscribe { group: GROUP, topic: TOPIC }).unwrap();
+    apply(&mut state, SectionKind::Records, &emitted(TOPIC, 1));
+    let mut state = StateMachine::decode(&state.encode()).unwrap();
+    declare(&mut state, &[]);
+    let is_settled = [0, 4, 5].map(|offset| event_state(&state, offset) == EventState::Settled);
+    assert_eq!(is_settled, [true, true, false]);
+}
+
+#[test]
+fn reset_is_refused_only_if_the_group_handles_its_own_events() {
+    let reset = |kind| {
+        command(&mut after_first_event(&[kind], row(&[])), Command::ResetState { group: GROUP })
+            .err()
+    };
+    assert_eq!([reset("t.v1"), reset("other.v1")], [Some(Refused::AppliesTwice), None]);
+}
+
+#[test]
+fn rollback_keeps_the_type_of_timers_while_there_are_timers() {
+    let types_after_rollback = |timers| {
+        let mut state = after_first_event(&[TIMER_TYPE], row(timers));
+        declare(&mut state, &[]);
+        state.groups().next().unwrap().types.len()
+    };
+    assert_eq!([types_after_rollback(&["unpaid"]), types_after_rollback(&[])], [1, 0]);
+}
+
+#[test]
+fn timer_topic_drops_no_events() {
+    let (mut state, retention) = (stateful(), TopicRetention { drops: true, ..Default::default() });
+    let mut set = |topic| command(&mut state, Command::SetRetention { topic, retention }).err();
+    assert_eq!([set(TopicId::new(2)), set(TOPIC)], [Some(Refused::DropsTimers), None]);
+}
+
+#[test]
+fn broadcast_group_keeps_no_state() {
+    let created = create_group(&mut StateMachine::new(), "a.n1", &["tidings.timers.a.n1".into()]);
+    assert_eq!(created, Err(Refused::Stateful));
+}
+
+#[test]
+fn id_that_two_handlers_schedule_is_stored_once() {
+    let mut builder = RecordsBuilder::with_capacity(0);
+    let event =
+        NewEvent { id: "remind-7", kind: "t.v1", key: b"", time_ms: 9, headers: b"", payload: b"" };
+    builder.push_with(&event, DuplicateCheck::Id);
+    builder.mark_scheduled();
+    let later = builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0));
+    let scheduling = |key, offset| KeyTransaction {
+        emitted: vec![later.clone()],
+        ..transaction(key, &[offset], (Bytes::new(), row(&[])))
+    };
+    let (mut state, both) = (stateful(), vec![scheduling("a", 0), scheduling("b", 1)]);
+    apply(&mut state, SectionKind::KeyTransactions, &section(GroupEpoch::FIRST, both));
+    assert_eq!((totals(&state).unwrap().n_keys, state.n_scheduled()), (2, 1));
 }

@@ -610,7 +610,13 @@ fn command_after_read(op: Op, model: &Model) -> Command {
             let (group, read_at, rows) = read(group, lag, &|at| at.0 == topic && to <= at.1);
             let totals = rows.iter().map(|row| DeadLetterTotals::one(row.n_bytes())).sum();
             let dead_letters = DeadLetterCount { read_at, totals };
-            Command::Seek { group, topic: TopicId::new(topic), to: Offset::new(to), dead_letters }
+            Command::Seek {
+                group,
+                topic: TopicId::new(topic),
+                to: Offset::new(to),
+                dead_letters,
+                keeps_state: false,
+            }
         }
         Op::Edit { group, lag, topic, offset, payload, is_other } => {
             // Any dead letter of the group is edited, because there are few.

@@ -572,7 +572,7 @@ impl Model {
                 self.edit(group, read_at, edited)
             }
             Command::SetDeadLetterQuota { group, n_bytes } => self.set_quota(group, n_bytes),
-            Command::Seek { group, topic, to, dead_letters } => {
+            Command::Seek { group, topic, to, dead_letters, .. } => {
                 self.check_count(group, (topic, to.get()), dead_letters.read_at)?;
                 self.seek(group, topic, to)
             }

@@ -224,6 +224,16 @@ impl StateMachine {
         Some(subscription.cursor().n_acked_in(events))
     }
 
+    /// Whether a stateful group has ever emitted an event that it handles itself.
+    pub fn handles_own_events(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|found| found.handles_own_events)
+    }
+
+    /// Whether the timers of a group fire to this topic.
+    pub fn is_timer_topic(&self, topic: TopicId) -> bool {
+        self.groups.values().any(|group| group.timer_topic(&self.topics) == Some(topic))
+    }
+
     /// The events of a topic that a group has not settled, as ranges in ascending order; `None` if it is
     /// not subscribed to the topic.
     pub fn unsettled(&self, group: GroupId, topic: TopicId) -> Option<Vec<AckRange>> {

@@ -101,7 +101,8 @@ impl Admin {
     /// its topics again. It waits for handlers and is cancel safe, as [`Self::seek`].
     ///
     /// # Errors
-    /// If the group does not exist or is not stateful, handlers are still running after 5 s, or the command fails.
+    /// If the group does not exist, is not stateful or handles events that it has emitted, handlers are still
+    /// running after 5 s, or the command fails.
     pub async fn reset_state(
         self: &Arc<Self>,
         name: &GroupName,
@@ -150,8 +151,9 @@ impl Admin {
         let to = self.offset_of(context, &seek.topic, seek.to).await?;
         for _ in 0..CONFLICTS_MAX {
             let (preview, dead_letters) = self.preview(context, seek, to).await?;
+            let (topic, keeps_state) = (context.topic, seek.keeps_state);
             let command =
-                Command::Seek { group: context.group, topic: context.topic, to, dead_letters };
+                Command::Seek { group: context.group, topic, to, dead_letters, keeps_state };
             if self.run_unless_changed(command).await?.is_some() {
                 return Ok(preview);
             }
@@ -244,6 +246,11 @@ impl Admin {
         let group = self.find_group(name).await?;
         let totals =
             group.state.ok_or_else(|| SeekError::NotStateful { group: name.to_string() })?;
+        let id = group.id;
+        let query = move |state: &StateMachine| state.handles_own_events(id);
+        if self.node.read_state(query).await.map_err(FindError::from)? {
+            return Err(SeekError::HandlesOwnEvents { group: name.to_string() });
+        }
         let ids: Vec<_> = group.subscriptions.iter().map(|it| it.topic).collect();
         let query = move |state: &StateMachine| {
             ids.into_iter().filter_map(|id| state.topic(id)).collect::<Vec<_>>()

@@ -37,7 +37,14 @@ impl Copies {
         for topic in topics.await? {
             if matches!(topic.name.source(), TopicSource::Copy { .. }) {
                 let (to, dead_letters) = (topic.end, DeadLetterCount::default());
-                node.run(Command::Seek { group, topic: topic.id, to, dead_letters }).await?;
+                node.run(Command::Seek {
+                    group,
+                    topic: topic.id,
+                    to,
+                    dead_letters,
+                    keeps_state: false,
+                })
+                .await?;
             }
         }
         Ok(())

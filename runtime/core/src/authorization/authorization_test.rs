@@ -204,6 +204,7 @@ fn an_instance_runs_only_its_own_commands() {
             topic: ALLOWED,
             to: Offset::ZERO,
             dead_letters: Default::default(),
+            keeps_state: false,
         },
         Command::SetPaused { group: OWN, is_paused: true },
         Command::RemoveGroup { group: OWN },

@@ -10,7 +10,7 @@
 //!
 //! Otherwise its events are delivered again, which uses no attempt. These rules do not depend on where and
 //! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
-//! and for a handler that runs while an operator changes its row.
+//! and for a handler that succeeds while an operator changes its row. A failure counts whichever row it has seen.
 //!
 //! A key is [locked](Scheduler::lock_key) while it has an outcome or an edit that is not committed.
 
@@ -66,6 +66,8 @@ struct HeldKey {
     results: VecDeque<HeldResult>,
     /// They follow the results.
     edits: VecDeque<(Token, StateEdit)>,
+    /// The key had a row when the first edit was proposed. A repeated removal no longer finds that row.
+    had_row: bool,
 }
 
 /// The result of an event in [`Stage::Reported`].
@@ -430,12 +432,14 @@ impl KeyCommits {
                     self.reject((hash, n_events), (scheduler, outcome_queue), step);
                 }
                 Proposed::Edit { had_row } if is_current => {
+                    let had_row = mem::take(&mut self.held(hash).had_row) || had_row;
                     let reply = CommandReply::StateEdited { had_row };
                     step.out.replies.push((self.take_edit(hash), Ok(reply)));
                 }
-                Proposed::Run { .. } | Proposed::Edit { .. } => {}
+                Proposed::Edit { had_row } => self.held(hash).had_row |= had_row,
+                Proposed::Run { .. } => {}
             }
-            let HeldKey { results, edits } = self.held(hash);
+            let HeldKey { results, edits, .. } = self.held(hash);
             if results.is_empty() && edits.is_empty() {
                 self.unlock(hash, scheduler);
             } else {

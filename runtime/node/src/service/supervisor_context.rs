@@ -8,6 +8,7 @@ use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::{Command, DeclaredTypes};
 use tidings_types::name::GroupName;
 use tidings_types::seam::SplitMix;
+use tidings_types::timer::TIMER_TYPE;
 use tracing::warn;
 
 use crate::error::CommandError;
@@ -102,7 +103,10 @@ async fn warn_of_forgotten_types(
 ) -> Result<(), CommandError> {
     let name = group.clone();
     let known = node.read_state(move |state| state.group(&name)).await?;
-    for event_type in known.iter().flat_map(|it| &it.types).filter(|it| !handled.contains(it)) {
+    let Some(known) = known else { return Ok(()) };
+    let has_timers = known.state.is_some_and(|totals| 0 < totals.n_timers);
+    let is_kept = |kind: &String| handled.contains(kind) || (has_timers && kind == TIMER_TYPE);
+    for event_type in known.types.iter().filter(|kind| !is_kept(kind)) {
         warn!(
             %group,
             event_type,

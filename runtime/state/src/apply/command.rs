@@ -14,6 +14,7 @@ use tidings_types::limits::{
 };
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
+use tidings_types::timer::TIMER_TYPE;
 
 use super::{apply_dead_letter, apply_reaction, dead_letters, keyed_state, purge, scheduled};
 use crate::group::{Group, group_mut};
@@ -75,7 +76,10 @@ pub(super) fn apply(
             effects.push(Effect::Discarded { group });
             Ok(CommandReply::Done)
         }
-        Command::Seek { group, topic, to, dead_letters } => {
+        Command::Seek { group, topic, to, dead_letters, keeps_state } => {
+            if !keeps_state {
+                keyed_state::check_seek(state, group, (topic, to))?;
+            }
             seek(state, group, (topic, to), dead_letters, effects).map(|()| CommandReply::Done)
         }
         Command::SetPaused { group, is_paused } => {
@@ -114,6 +118,9 @@ pub(super) fn apply(
         }
         Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
         Command::SetRetention { topic, retention } => {
+            if retention.drops && state.is_timer_topic(topic) {
+                return Err(Refused::DropsTimers);
+            }
             if !state.topics.set_retention(topic, retention) {
                 return Err(Refused::NoSuchTopic { topic });
             }
@@ -152,8 +159,10 @@ fn create_group(
     match known.and_then(|group| state.groups.get(&group)).map(|found| found.state.is_some()) {
         Some(true) if !is_stateful => return Err(Refused::Stateful),
         Some(false) if is_stateful => return Err(Refused::NotStateful),
-        // A replay would apply every event a second time.
-        _ if is_stateful && start == GroupStart::Replay => return Err(Refused::Stateful),
+        // A replay would apply every event a second time, and a broadcast group ends with its owner.
+        _ if is_stateful && (start == GroupStart::Replay || name.owner().is_some()) => {
+            return Err(Refused::Stateful);
+        }
         _ => check_group(state, known, &topics)?,
     }
     if start == GroupStart::Beginning {
@@ -192,11 +201,9 @@ fn create_group(
         });
         let found = group_mut(&mut state.groups, group).expect("known or just made");
         let is_new = !found.subscriptions.contains_key(&topic);
-        if start != GroupStart::Now
-            && Offset::ZERO < floor
-            && (is_new || start == GroupStart::Replay)
-        {
-            missed.push(Effect::Missed { group, topic, n_events: floor.get() });
+        let left_at = found.left_topics.remove(&topic).unwrap_or(Offset::ZERO);
+        if start != GroupStart::Now && left_at < floor && (is_new || start == GroupStart::Replay) {
+            missed.push(Effect::Missed { group, topic, n_events: floor.since(left_at) });
         }
         if start == GroupStart::Replay && !is_new {
             found.seek((topic, floor), &state.topics, &mut state.quota)?;
@@ -208,7 +215,7 @@ fn create_group(
         }
         found.subscriptions.entry(topic).or_insert_with(|| {
             has_changed = true;
-            Subscription::new(floor)
+            Subscription::new(floor.max(left_at))
         });
     }
     if is_replayed {
@@ -242,7 +249,11 @@ fn check_group(
     let is_added = |name: &&&TopicName| !state.topics.id(name).is_some_and(is_read);
     let n_added = topics.iter().filter(is_added).count();
     let n_subscriptions = subscriptions.map_or(0, |found| found.len());
-    let n_everywhere: usize = state.groups.values().map(|group| group.subscriptions.len()).sum();
+    let n_everywhere: usize = state
+        .groups
+        .values()
+        .map(|group| group.subscriptions.len() + group.left_topics.len())
+        .sum();
     if GROUP_SUBSCRIPTIONS_MAX < n_subscriptions + n_added
         || ALL_SUBSCRIPTIONS_MAX < n_everywhere + n_added
     {
@@ -273,10 +284,16 @@ fn types_after(
     known: Option<GroupId>,
     declared: DeclaredTypes,
 ) -> Result<BTreeSet<String>, Refused> {
-    let before = known.and_then(|group| state.groups.get(&group)).map(|group| &*group.types);
+    let known = known.and_then(|group| state.groups.get(&group));
+    let before = known.map(|group| &*group.types);
     let types: BTreeSet<String> = match declared {
         DeclaredTypes::Add(added) => before.into_iter().flatten().cloned().chain(added).collect(),
-        DeclaredTypes::Replace(types) => types.into_iter().collect(),
+        DeclaredTypes::Replace(types) => {
+            // After a rollback, fired timers wait for their handler instead of being skipped.
+            let has_timers = known.and_then(|group| group.state).is_some_and(|it| 0 < it.n_timers);
+            let kept = before.and_then(|types| types.get(TIMER_TYPE)).filter(|_| has_timers);
+            types.into_iter().chain(kept.cloned()).collect()
+        }
     };
     if types.iter().any(|event_type| ID_BYTES_MAX < event_type.len()) {
         return Err(Refused::Malformed);

@@ -39,6 +39,7 @@ pub(super) fn apply_key_transactions(
     let KeyTransactions { group, epoch, transactions } = section;
     let found = state.groups.get(&group).filter(|found| found.epoch == epoch);
     let Some(mut totals) = found.and_then(|found| found.state) else { return Ok(()) };
+    let mut handles_own_events = state.handles_own_events(group);
     let mut end = at as usize + KEY_TRANSACTIONS_HEADER_BYTES;
     let mut settled: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
     for transaction in transactions {
@@ -50,6 +51,7 @@ pub(super) fn apply_key_transactions(
         for (records, section) in emitted.iter().zip(sections) {
             let at = (start + EMITTED_HEADER_BYTES) as u32;
             start += n_bytes(&section);
+            handles_own_events = handles_own_events || handles_any(state, group, records);
             emit_records(state, at, records, section, effects);
         }
         if let Some(write) = write {
@@ -61,7 +63,7 @@ pub(super) fn apply_key_transactions(
         }
     }
     let found = group_mut(&mut state.groups, group).expect("just found");
-    found.state = Some(totals);
+    (found.state, found.handles_own_events) = (Some(totals), handles_own_events);
     // Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
     for (topic, mut offsets) in settled {
         for range in ack_ranges(&mut offsets) {
@@ -87,6 +89,13 @@ fn check(
     let emitted = emitted.collect::<Result<Vec<_>, _>>().ok()?;
     check_emitted(state, &emitted).ok()?;
     Some((row.transpose().ok()?.unwrap_or_default().timers, emitted))
+}
+
+/// Whether the group will get one of these events, and has a handler for it.
+fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
+    let reader =
+        state.groups.get(&group).filter(|it| it.subscriptions.contains_key(&records.topic));
+    reader.is_some_and(|it| records.events().flatten().any(|event| it.types.contains(event.kind())))
 }
 
 /// Writes a row, and keeps the index of timers in step. A timer that has fired stays out of the index.
@@ -131,10 +140,25 @@ pub(super) fn fire_timers(
     Ok(CommandReply::Done)
 }
 
+/// Checks that a seek delivers no event again that has changed a state. The proposer has checked that too, but
+/// another seek or a new leader may have resumed delivery since then.
+pub(super) fn check_seek(
+    state: &StateMachine,
+    group: GroupId,
+    (topic, to): (TopicId, Offset),
+) -> Result<(), Refused> {
+    let is_stateful = state.groups.get(&group).is_some_and(|found| found.state.is_some());
+    let end = state.topics.end(topic);
+    match state.n_settled(group, topic, to.min(end)..end) {
+        Some(1..) if is_stateful => Err(Refused::AppliesTwice),
+        _ => Ok(()),
+    }
+}
+
 /// Lets a group build its state again from the retained events.
 ///
 /// # Errors
-/// If the group is not stateful.
+/// If the group is not stateful, or handles events that it has emitted.
 pub(super) fn reset_state(
     state: &mut StateMachine,
     group: GroupId,
@@ -143,13 +167,15 @@ pub(super) fn reset_state(
     let StateMachine { groups, topics, quota, applied, .. } = state;
     let found = group_mut(groups, group)?;
     let timer_topic = found.timer_topic(topics).ok_or(Refused::NotStateful)?;
+    if found.handles_own_events {
+        return Err(Refused::AppliesTwice);
+    }
+    found.left_topics.clear();
     for topic in found.subscriptions.keys().copied().collect::<Vec<_>>() {
         let retained = topics.get(topic).expect("a topic that is read cannot be removed");
-        // The redriven events go with the first seek.
-        found.seek((topic, retained.start), topics, quota).expect("the offset exists");
-        if topic == timer_topic {
-            found.seek((topic, retained.end), topics, quota).expect("the offset exists");
-        }
+        found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
+        let to = if topic == timer_topic { retained.end } else { retained.start };
+        found.seek((topic, to), topics, quota).expect("the offset exists");
         let (all, rows) = ((topic, Offset::ZERO), &mut found.dead_letters);
         let totals = rows.stored_of(topic);
         effects.extend(forget_from((group, rows), all, totals, *applied));

@@ -98,8 +98,12 @@ pub(super) fn unsubscribe(
         return Err(Refused::HasDeadLetters);
     }
     // The seek releases the quota of the subscription's failures.
-    found.seek((topic, state.topics.end(topic)), &state.topics, &mut state.quota)?;
+    let end = state.topics.end(topic);
+    found.seek((topic, end), &state.topics, &mut state.quota)?;
     found.subscriptions.remove(&topic);
+    if found.state.is_some() {
+        found.left_topics.insert(topic, end);
+    }
     effects.push(Effect::SeekApplied(found.snapshot(group, &state.topics)));
     Ok(CommandReply::Done)
 }
@@ -115,6 +119,9 @@ pub(super) fn remove_topic(
     }
     if !state.topics.remove(topic) {
         return Err(Refused::NoSuchTopic { topic });
+    }
+    for group in state.groups.values_mut().filter(|it| it.left_topics.contains_key(&topic)) {
+        Arc::make_mut(group).left_topics.remove(&topic);
     }
     state.schedule.remove_topic(topic, state.applied, effects);
     effects.push(Effect::TopicRemoved { topic });

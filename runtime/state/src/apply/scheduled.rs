@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::layout::records::Records;
 use tidings_types::layout::scheduled::ScheduledRef;
@@ -25,12 +26,22 @@ pub(super) fn add(
     let records = records.ok_or(Refused::Malformed)?;
     check_topic_records(state, &records)?;
     state.schedule.check_room(&records, false)?;
-    let duplicates = state.recent_ids.admit(&records, Offset::ZERO, state.ts_ms);
-    for run in runs(&records, section, &duplicates) {
+    Ok(CommandReply::Scheduled(add_without_duplicates(state, &records, section, effects)))
+}
+
+/// Stores the events of a checked section, and returns the duplicates among them.
+pub(super) fn add_without_duplicates(
+    state: &mut StateMachine,
+    records: &Records,
+    section: Bytes,
+    effects: &mut Vec<Effect>,
+) -> Vec<Duplicate> {
+    let duplicates = state.recent_ids.admit(records, Offset::ZERO, state.ts_ms);
+    for run in runs(records, section, &duplicates) {
         let run = Records::parse(run.section).expect("it is part of a valid section");
         state.schedule.add(&run, effects);
     }
-    Ok(CommandReply::Scheduled(duplicates))
+    duplicates
 }
 
 /// Removes events that the store had after the entry `read_at`, and appends the sections with the due events,

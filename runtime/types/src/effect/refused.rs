@@ -165,6 +165,13 @@ pub enum Refused {
          {DEAD_LETTER_BYTES_MAX}; publish the corrected event and discard the dead letter"
     )]
     DeadLetterTooLarge { n_bytes: u64 },
+    /// The group has settled or emitted events since the proposer has checked it.
+    #[error(
+        "events would change the state of their keys a second time; repeat the command to see why"
+    )]
+    AppliesTwice,
+    #[error("a timer topic cannot drop unsettled events, because its timers would never fire")]
+    DropsTimers,
 }
 
 impl From<Forbidden> for Refused {
@@ -212,6 +219,8 @@ impl Refused {
             | Self::HasDeadLetters
             | Self::NotStateful
             | Self::Stateful
+            | Self::AppliesTwice
+            | Self::DropsTimers
             | Self::TopicInUse { .. }
             | Self::Malformed => RetryClass::Never,
         }

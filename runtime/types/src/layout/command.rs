@@ -117,6 +117,8 @@ pub enum Command {
         /// The dead letters of the topic from `to` on. The command is refused if they may have changed
         /// since they were counted. A seek to the end of the topic needs no count.
         dead_letters: DeadLetterCount,
+        /// Whether a stateful group may get settled events again, which then change its state twice.
+        keeps_state: bool,
     },
     /// Settles an event for one group and stores it as a dead letter, in one step.
     AddDeadLetter {
@@ -342,9 +344,10 @@ mod tests {
         let pause = Command::SetPaused { group, is_paused: true };
         assert_eq!(pause.encode(), b"\0\0\0\0\x0B\0\0\0\x02\0\0\0\x01");
         let dead_letters = DeadLetterCount::default();
-        let seek = Command::Seek { group, topic, to: Offset::new(4), dead_letters };
+        let seek =
+            Command::Seek { group, topic, to: Offset::new(4), dead_letters, keeps_state: false };
         let golden = b"\0\0\0\0\x0C\0\0\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0";
-        assert_eq!(seek.encode(), [&golden[..], &[0; 24]].concat());
+        assert_eq!(seek.encode(), [&golden[..], &[0; 25]].concat());
     }
 
     proptest! {

@@ -237,7 +237,7 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
             }
         ),
         (group(), topic(), offset(), count).prop_map(|(group, topic, to, dead_letters)| {
-            Command::Seek { group, topic, to, dead_letters }
+            Command::Seek { group, topic, to, dead_letters, keeps_state: true }
         }),
         (group(), any::<u64>())
             .prop_map(|(group, n_bytes)| Command::SetDeadLetterQuota { group, n_bytes }),
