@@ -9,9 +9,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 22] = [
+const LAYERS: [(&str, &str); 23] = [
     ("runtime/types", "tidings-types"),
     ("runtime/api", "tidings-api"),
+    ("runtime/schema", "tidings-schema"),
     ("cluster-config", "tidings-config"),
     ("runtime/resources", "tidings-resources"),
     ("runtime/log", "tidings-log"),

@@ -11,6 +11,7 @@ mod events;
 mod groups;
 mod instances;
 pub mod json;
+mod schemas;
 mod services;
 mod state;
 mod text;
@@ -36,6 +37,9 @@ pub use groups::{
     SeekInfo, SubscriptionInfo, UndecodableInfo,
 };
 pub use instances::{InstanceInfo, InstanceServiceInfo, InstanceState};
+pub use schemas::{
+    FieldError, RemovedSchemasInfo, SchemaInfo, SchemaRole, TopicTypeInfo, TopicTypesInfo,
+};
 pub use services::{ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
 pub use state::{
     KeyStateInfo, KeyStatePage, KeyedStateInfo, ResetInfo, ResetTopicInfo, StateEditInfo,

@@ -25,6 +25,7 @@ use tidings_types::limits::{
     CREDENTIAL_INSTANCES_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX,
 };
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
+use tidings_types::schema::SchemaOwner;
 
 use crate::declaration::Declaration;
 use crate::message::{CommandFailure, Message};
@@ -125,12 +126,15 @@ impl<'a> Principal<'a> {
         Ok(())
     }
 
-    fn check_command(&self, command: &Command) -> Result<(), Refused> {
+    fn check_command(&self, command: &mut Command) -> Result<(), Refused> {
         let check_own = |process| match process == self.process {
             true => Ok(()),
             false => Err(Refused::from(Forbidden::Command)),
         };
-        match command {
+        if let Command::RegisterSchema { topic, schema } = command {
+            return self.check_schema_owner(topic, &mut schema.owner);
+        }
+        match &*command {
             Command::CreateTopic { name } => self.check_publish(name),
             Command::Schedule { records } => self.check_section(&Bytes::copy_from_slice(records)),
             Command::CreateGroup { name, topics, start, types } => {
@@ -152,6 +156,25 @@ impl<'a> Principal<'a> {
                 check_own((node, incarnation))
             }
             _ => Err(Forbidden::Command.into()),
+        }
+    }
+
+    /// A publisher's schema gets the name of the credential, so that no instance can displace the versions of
+    /// another service, or get a further quota by a further name.
+    fn check_schema_owner(
+        &self,
+        topic: &TopicName,
+        owner: &mut SchemaOwner,
+    ) -> Result<(), Refused> {
+        match owner {
+            SchemaOwner::Publisher(name) => {
+                *name = self.credential.to_string();
+                self.check_publish(topic)
+            }
+            SchemaOwner::Consumer(name) => {
+                let group = GroupName::new(name.clone()).ok().filter(|it| it.owner().is_none());
+                self.check_group(&group.ok_or(Refused::Malformed)?, [topic].into_iter())
+            }
         }
     }
 

@@ -464,6 +464,7 @@ impl Dispatcher {
             | Effect::Lost { .. }
             | Effect::Missed { .. }
             | Effect::RetentionChanged
+            | Effect::SchemasChanged
             | Effect::Write(_)
             | Effect::TopicRemoved { .. }
             | Effect::Purge { .. } => {}

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use thiserror::Error;
 use tidings_types::codec;
 use tidings_types::limits::{
-    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX,
-    DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX,
-    PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
-    REDRIVEN_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
+    ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX,
+    CREDENTIALS_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX,
+    NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX,
+    PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
@@ -45,6 +45,7 @@ const INSTANCE_GROUPS_BUDGETED: usize = PERMISSIONS_MAX;
 const _: () = assert!(
     REDRIVEN_BYTES_MAX
         + FAILED_MESSAGE_BYTES_MAX
+        + ALL_SCHEMA_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
         + DUPLICATE_WINDOW_IDS_MAX * RECENT_ID_BYTES
         + GROUPS_MAX * (4 * FIELDS_BYTES + NAME_BYTES_MAX)
@@ -176,8 +177,8 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 137]);
-        assert_eq!(sample().digest(), 0x3c59e39ea41ef2e5);
+        assert_eq!(StateMachine::new().encode(), [0; 145]);
+        assert_eq!(sample().digest(), 0x5134f4ef9d0aedfa);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.

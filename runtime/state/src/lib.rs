@@ -44,6 +44,8 @@ mod group;
 
 mod instances;
 
+mod schemas;
+
 mod state;
 
 mod retention;
@@ -82,6 +84,9 @@ mod retention_test;
 
 #[cfg(test)]
 mod keyed_state_test;
+
+#[cfg(test)]
+mod schemas_test;
 
 pub use checkpoint::DecodeError;
 pub use instances::Instance;

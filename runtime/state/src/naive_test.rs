@@ -557,6 +557,9 @@ impl Model {
                 self.remove_scheduled((read_at, events), released, at + body.len() as u32)
             }
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
+            Command::RegisterSchema { .. } | Command::RemoveSchemas { .. } => {
+                unreachable!("`schemas_test` covers schemas")
+            }
             Command::Redrive { group, read_at, dead_letters } => {
                 self.redrive(group, read_at, dead_letters)
             }

@@ -18,6 +18,7 @@ use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
 use crate::recent_ids::RecentIds;
 use crate::schedule::{Schedule, ScheduledTotals};
+use crate::schemas::Schemas;
 use crate::topics::Topics;
 
 /// The state machine. Equal entries in equal order give equal states.
@@ -44,6 +45,7 @@ pub struct StateMachine {
     pub(crate) schedule: Schedule,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) instances: Arc<BTreeMap<NodeId, Instance>>,
+    pub(crate) schemas: Schemas,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,
     #[serde(skip)]

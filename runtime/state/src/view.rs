@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::credential::Credential;
@@ -11,6 +12,7 @@ use tidings_types::layout::dead_letter::DeadLetterTotals;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::retention::TopicRetention;
+use tidings_types::schema::{TopicReader, TopicTypes};
 
 use crate::group::Group;
 use crate::instances::Instance;
@@ -122,6 +124,17 @@ impl StateMachine {
 
     pub fn topic(&self, id: TopicId) -> Option<TopicView> {
         self.topics.get(id).map(|topic| topic_view(id, topic))
+    }
+
+    /// The schemas of a topic, and the groups that read the topic or a copy of it.
+    pub fn topic_types(&self, topic: TopicId) -> TopicTypes {
+        let shown = |topic| self.topic_name(topic).map(TopicName::shown);
+        let name = shown(topic);
+        let reads = |group: &&Arc<Group>| group.subscriptions.keys().any(|&it| shown(it) == name);
+        let reader =
+            |it: &Arc<Group>| TopicReader { group: it.name.clone(), types: Arc::clone(&it.types) };
+        let readers = self.groups.values().filter(reads).map(reader).collect();
+        TopicTypes { readers, schemas: self.schemas.of(topic).to_vec() }
     }
 
     /// All groups, by id.

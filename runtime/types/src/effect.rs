@@ -110,6 +110,8 @@ pub enum Effect {
     Missed { group: GroupId, topic: TopicId, n_events: u64 },
     /// The starts or the retention settings of topics have changed.
     RetentionChanged,
+    /// Schemas were registered or removed.
+    SchemasChanged,
     /// Entries up to `index` may be deleted, once the archive has their retained events.
     Purge { index: LogIndex },
     /// A change to the store. The replica has made it before other parts see this effect.
@@ -230,7 +232,7 @@ pub enum CommandReply {
     Redriven(u32),
     /// Number of events that are retried now.
     Retried(u32),
-    /// Number of dead letters, or of scheduled events, that were deleted permanently.
+    /// Number of dead letters, scheduled events or schemas that were deleted permanently.
     Discarded(u32),
     /// The command was applied.
     Done,

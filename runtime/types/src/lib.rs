@@ -14,6 +14,8 @@ pub mod name;
 
 pub mod credential;
 
+pub mod schema;
+
 pub mod retention;
 
 pub mod retry;

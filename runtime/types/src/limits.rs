@@ -250,6 +250,14 @@ pub const ALL_SUBSCRIPTIONS_MAX: usize = 100_000;
 pub const GROUP_TYPES_MAX: usize = 2_000;
 /// Event types that all groups together remember.
 pub const ALL_TYPES_MAX: usize = 100_000;
+/// The JSON text of one schema.
+pub const SCHEMA_BYTES_MAX: usize = 128 * 1024;
+/// The versions of a schema that are kept for each owner and event type.
+pub const SCHEMA_VERSIONS_MAX: usize = 4;
+/// The schemas of one owner, so that one service cannot use up the room of the others.
+pub const OWNER_SCHEMA_BYTES_MAX: usize = 2 * MIB;
+/// All schemas. They are part of the checkpoint.
+pub const ALL_SCHEMA_BYTES_MAX: usize = 16 * MIB;
 /// Bytes that the scheduled events of one topic take in the store. Further events are refused.
 pub const TOPIC_SCHEDULED_BYTES_MAX: u64 = 4 * 1024 * MIB as u64;
 /// Due events that one command appends to their topics.

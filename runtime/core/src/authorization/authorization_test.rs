@@ -7,6 +7,7 @@ use tidings_types::layout::command::CredentialChange;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::schema::RegisteredSchema;
 
 use super::*;
 use crate::session::{Resume, ResumeBatch, SessionId};
@@ -316,4 +317,32 @@ fn a_closed_or_revoked_instance_is_nobody() {
     cluster
         .apply(Command::ChangeCredential { name: credential(), change: CredentialChange::Revoke });
     assert!(Principal::of(&cluster.0, SIBLING).is_none());
+}
+
+/// An instance must not set rules for foreign topics, act for a foreign group, or displace another publisher.
+#[test]
+fn schemas_are_registered_only_for_own_topics_and_under_own_names() {
+    let cluster = Cluster::new();
+    let register = |topic: &str, owner| {
+        let schema = RegisteredSchema { event_type: "t.v1".to_owned(), owner, json: "true".into() };
+        Command::RegisterSchema { topic: TopicName::new(topic).unwrap(), schema }
+    };
+    let publisher = |name: &str| SchemaOwner::Publisher(name.to_owned());
+    let consumer = |name: &str| SchemaOwner::Consumer(name.to_owned());
+    assert_eq!(cluster.run(register("orders", consumer("billing"))), None);
+    for (topic, owner) in [
+        ("private", publisher("billing")),
+        ("private", consumer("billing")),
+        ("orders", consumer("audit")),
+        ("orders", consumer("billing.i1")),
+    ] {
+        assert!(cluster.run(register(topic, owner.clone())).is_some(), "{topic}, {owner}");
+    }
+    let event_type = "t.v1".to_owned();
+    let remove =
+        Command::RemoveSchemas { topic: ALLOWED, event_type, owner: None, keeps_newest: false };
+    assert_eq!(cluster.run(remove), Some(Forbidden::Command.into()));
+    let sent =
+        |name| Message::Command { id: Token::new(1), command: register("orders", publisher(name)) };
+    assert_eq!(cluster.send(sent("shop")), Ok(Verdict::Allow(sent("billing"))));
 }

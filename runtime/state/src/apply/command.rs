@@ -14,6 +14,7 @@ use tidings_types::limits::{
 };
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
+use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{apply_dead_letter, apply_reaction, dead_letters, keyed_state, purge, scheduled};
@@ -127,7 +128,31 @@ pub(super) fn apply(
             effects.push(Effect::RetentionChanged);
             Ok(CommandReply::Done)
         }
+        Command::RegisterSchema { topic, schema } => register_schema(state, topic, schema, effects),
+        Command::RemoveSchemas { topic, event_type, owner, keeps_newest } => {
+            let is_selected = |schema: &RegisteredSchema| {
+                schema.event_type == event_type
+                    && owner.as_ref().is_none_or(|name| name == schema.owner.name())
+            };
+            effects.push(Effect::SchemasChanged);
+            Ok(CommandReply::Discarded(state.schemas.remove(topic, is_selected, keeps_newest)))
+        }
     }
+}
+
+fn register_schema(
+    state: &mut StateMachine,
+    topic: TopicName,
+    schema: RegisteredSchema,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    state.schemas.check(state.topics.id(&topic), &schema)?;
+    if let CommandReply::Topic { topic, .. } = create_topic(state, topic, effects)?
+        && state.schemas.add(topic, schema)
+    {
+        effects.push(Effect::SchemasChanged);
+    }
+    Ok(CommandReply::Done)
 }
 
 fn create_topic(

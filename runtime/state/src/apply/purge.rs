@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::name::service_of;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::Retention;
+use tidings_types::schema::SchemaOwner;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use super::keyed_state::delete_state;
@@ -60,11 +62,16 @@ pub(super) fn remove_group(
     group: GroupId,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    if !group_mut(&mut state.groups, group)?.members.is_empty() {
+    let found = group_mut(&mut state.groups, group)?;
+    if !found.members.is_empty() {
         return Err(Refused::GroupInUse { group });
     }
+    let owner = SchemaOwner::of_group(&found.name);
     let timer_topic = state.groups.remove(&group).and_then(|it| it.timer_topic(&state.topics));
     Arc::make_mut(&mut state.group_ids).retain(|_, id| *id != group);
+    if state.group_ids.keys().all(|name| service_of(name.as_str()).0 != owner.name()) {
+        state.schemas.remove_owner(&owner);
+    }
     state.quota = Quota::default();
     let StateMachine { groups, topics, quota, .. } = state;
     for found in groups.values() {
@@ -123,6 +130,7 @@ pub(super) fn remove_topic(
     for group in state.groups.values_mut().filter(|it| it.left_topics.contains_key(&topic)) {
         Arc::make_mut(group).left_topics.remove(&topic);
     }
+    state.schemas.remove(topic, |_| true, false);
     state.schedule.remove_topic(topic, state.applied, effects);
     effects.push(Effect::TopicRemoved { topic });
     Ok(CommandReply::Done)

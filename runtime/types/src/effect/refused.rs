@@ -5,9 +5,10 @@ use thiserror::Error;
 use crate::credential::Forbidden;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
-    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX,
-    DEAD_LETTER_BYTES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX,
-    PERMISSIONS_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX,
+    CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
+    INSTANCES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX, SCHEMA_BYTES_MAX,
+    TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -172,6 +173,15 @@ pub enum Refused {
     AppliesTwice,
     #[error("a timer topic cannot drop unsettled events, because its timers would never fire")]
     DropsTimers,
+    #[error("schema of {n_bytes} bytes exceeds {SCHEMA_BYTES_MAX} bytes")]
+    SchemaTooLarge { n_bytes: u64 },
+    #[error(
+        "schema limit reached: {} MiB per owner, {} MiB in all; `tidings schema rm` removes schemas that \
+         are no longer used",
+        OWNER_SCHEMA_BYTES_MAX >> 20,
+        ALL_SCHEMA_BYTES_MAX >> 20
+    )]
+    TooManySchemas,
 }
 
 impl From<Forbidden> for Refused {
@@ -221,6 +231,8 @@ impl Refused {
             | Self::Stateful
             | Self::AppliesTwice
             | Self::DropsTimers
+            | Self::SchemaTooLarge { .. }
+            | Self::TooManySchemas
             | Self::TopicInUse { .. }
             | Self::Malformed => RetryClass::Never,
         }

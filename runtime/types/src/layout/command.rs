@@ -14,6 +14,7 @@ use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
 use crate::retention::{Retention, TopicRetention};
+use crate::schema::RegisteredSchema;
 
 /// A command with the version of its encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,6 +202,18 @@ pub enum Command {
     },
     /// Replaces the quota of a group for its dead letters. A lower quota deletes no dead letter.
     SetDeadLetterQuota { group: GroupId, n_bytes: u64 },
+    /// Makes a schema the newest version of its owner. The oldest versions beyond
+    /// [`SCHEMA_VERSIONS_MAX`](crate::limits::SCHEMA_VERSIONS_MAX) are deleted. A missing topic is created.
+    RegisterSchema { topic: TopicName, schema: RegisteredSchema },
+    /// Deletes schemas of an event type.
+    RemoveSchemas {
+        topic: TopicId,
+        event_type: String,
+        /// The name of their owner; `None` for all owners.
+        owner: Option<String>,
+        /// Whether each owner keeps its newest version.
+        keeps_newest: bool,
+    },
 }
 
 /// A change to one credential. The order is persisted.

@@ -24,6 +24,7 @@ use crate::name::CredentialName;
 use crate::name::{GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
 use crate::retention::{Retention, TopicRetention};
+use crate::schema::{RegisteredSchema, SchemaOwner};
 
 fn offset() -> impl Strategy<Value = Offset> {
     any::<u64>().prop_map(Offset::new)
@@ -286,8 +287,24 @@ fn command() -> impl Strategy<Value = Command> {
         purges().boxed(),
         publishing().boxed(),
         instances().boxed(),
+        schemas().boxed(),
         Just(Command::Checkpoint).boxed(),
     ])
+}
+
+fn schemas() -> impl Strategy<Value = Command> {
+    prop_oneof![
+        any::<[String; 3]>().prop_map(|[event_type, name, json]| {
+            let owner = SchemaOwner::Consumer(name);
+            let schema = RegisteredSchema { event_type, owner, json: json.into() };
+            Command::RegisterSchema { topic: TopicName::new("users").unwrap(), schema }
+        }),
+        (topic(), any::<(String, Option<String>, bool)>()).prop_map(
+            |(topic, (event_type, owner, keeps_newest))| {
+                Command::RemoveSchemas { topic, event_type, owner, keeps_newest }
+            }
+        ),
+    ]
 }
 
 fn instances() -> impl Strategy<Value = Command> {
@@ -344,6 +361,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::ResetState { .. } => 28,
         Command::RemoveScheduled { .. } => 29,
         Command::SetDeadLetterQuota { .. } => 30,
+        Command::RegisterSchema { .. } => 31,
+        Command::RemoveSchemas { .. } => 32,
     }
 }
 

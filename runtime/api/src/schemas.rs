@@ -1,0 +1,84 @@
+//! The event types of topics, and their schemas.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The event types of a topic, and the services on both sides of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicTypesInfo {
+    pub topic: String,
+    /// The owners of publishers' schemas, and the publishers that the running nodes have seen.
+    pub publishers: Vec<String>,
+    /// The groups that read the topic. The groups of a broadcast service appear as that service.
+    pub consumers: Vec<String>,
+    /// By name. A type without a schema is missing if all its groups read several topics.
+    pub types: Vec<TopicTypeInfo>,
+}
+
+/// An event type on a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicTypeInfo {
+    #[serde(rename = "type")]
+    pub event_type: String,
+    /// The consumers of the topic that handle this type.
+    pub consumers: Vec<String>,
+    /// The newest first.
+    pub schemas: Vec<SchemaInfo>,
+}
+
+/// One registered version of a schema.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SchemaInfo {
+    pub role: SchemaRole,
+    /// The name of a service, a credential or a group, or `http` for operators.
+    pub owner: String,
+    /// Whether it is the version that its owner has registered last.
+    pub is_newest: bool,
+    /// Whether it is among the schemas of which one must accept an event.
+    pub is_enforced: bool,
+    /// A JSON Pointer to the field of the payload that has the event's key.
+    pub key: Option<String>,
+    /// The JSON Schema; `null` if the registered text is not JSON.
+    pub schema: Value,
+}
+
+/// The side of a topic from which a schema comes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SchemaRole {
+    Publisher,
+    Consumer,
+}
+
+impl fmt::Display for SchemaRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Publisher => "publisher",
+            Self::Consumer => "consumer",
+        })
+    }
+}
+
+/// The result of a removal of schemas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedSchemasInfo {
+    /// The number of removed versions.
+    pub removed: u32,
+}
+
+/// A wrong field of an event, in the form of the example in section 3 of RFC 9457.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldError {
+    /// `#`, and a JSON Pointer into the event: `#/data/items/0/grams` or `#/key`.
+    pub pointer: String,
+    /// Such as `is required`.
+    pub detail: String,
+}
+
+impl fmt::Display for FieldError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.pointer, self.detail)
+    }
+}

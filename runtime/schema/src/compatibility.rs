@@ -1,0 +1,304 @@
+//! Decides whether the code of one schema can read the events of another schema.
+//!
+//! `jsonschema` proves that one schema accepts every value of another. That alone would call an added optional
+//! field breaking and a narrower integer compatible, so both schemas are prepared for it first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use jsonschema::PatternOptions;
+use jsonschema::canonical::{CanonicalSchema, Containment, Satisfiability};
+use serde_json::{Map, Value, json};
+
+use crate::example::example;
+use crate::formats;
+use crate::schema::Schema;
+use crate::subschemas::{
+    ALIAS_OF, DEFINITIONS, MAP_KEYS, Subject, UNCHECKED, branches, edit_all, edit_with_subjects,
+    list, pointer_to, properties, target, text, types,
+};
+
+/// The name under which the root of a schema is defined.
+const ROOT: &str = "tidings.root";
+/// Ends the name of the closed twin of a definition.
+const CLOSED: &str = ".tidings.closed";
+const ANNOTATIONS: [&str; 5] = ["title", "description", "examples", "default", "deprecated"];
+
+/// Whether a reader can decode all events of a writer. The variants ascend by severity.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Compatibility {
+    Compatible,
+    /// Neither could be proven, for this reason.
+    Unknown(String),
+    /// Some events cannot be decoded, for this reason.
+    Breaking(String),
+}
+
+impl fmt::Display for Compatibility {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Compatible => f.write_str("compatible"),
+            Self::Unknown(reason) => write!(f, "unknown: {reason}"),
+            Self::Breaking(reason) => write!(f, "BREAKING: {reason}"),
+        }
+    }
+}
+
+/// Whether code with the schema `reader` can decode every event that code with the schema `writer` writes.
+///
+/// A writer is taken to write only the fields that its schema names.
+pub fn can_read(reader: &Schema, writer: &Schema) -> Compatibility {
+    if reader.accepted == writer.accepted && reader.written == writer.written {
+        return Compatibility::Compatible;
+    }
+    let written = writer.written.as_ref().unwrap_or(&writer.accepted);
+    match covers(reader, written) {
+        Ok(Compatibility::Compatible) => {
+            let doubt = renamed_field(&reader.accepted, written)
+                .or_else(|| narrowed_keys(&reader.accepted, &writer.accepted))
+                .or_else(|| reordered_variants(reader.written.as_ref()?, written));
+            doubt.map_or(Compatibility::Compatible, Compatibility::Unknown)
+        }
+        Ok(other) => other,
+        Err(error) => Compatibility::Unknown(format!("the schemas cannot be compared: {error}")),
+    }
+}
+
+fn covers(
+    reader: &Schema,
+    written: &Value,
+) -> Result<Compatibility, jsonschema::CanonicalizationError> {
+    let unknown = |reason: &str| Ok(Compatibility::Unknown(reason.to_owned()));
+    let written = canonical(closed(with_defined_root(written.clone())))?;
+    // Every reader covers a writer without values.
+    if written.satisfiability() == Satisfiability::No {
+        return unknown("the schema of the writer accepts no value");
+    }
+    let accepted = with_defined_root(reader.accepted.clone());
+    if canonical(certain(accepted.clone()))?.covers(&written)? == Containment::Yes {
+        return Ok(Compatibility::Compatible);
+    }
+    let accepted = canonical(accepted)?;
+    match accepted.covers(&written)? {
+        Containment::No => Ok(Compatibility::Breaking(first_error(reader, &accepted, &written))),
+        Containment::Yes => {
+            unknown("it depends on aliases or on a custom decoder that no schema shows")
+        }
+        Containment::Unknown(_) => unknown("the schemas are too complex to be compared"),
+    }
+}
+
+fn canonical(mut schema: Value) -> Result<CanonicalSchema, jsonschema::CanonicalizationError> {
+    edit_all(&mut schema, &mut |keywords| {
+        formats::remove_unchecked(keywords);
+        formats::replace_with_range(keywords);
+    });
+    let options = jsonschema::canonical::options().offline().should_validate_formats(true);
+    options.with_pattern_options(PatternOptions::regex()).canonicalize(&schema)
+}
+
+/// The values that a reader certainly decodes.
+fn certain(mut accepted: Value) -> Value {
+    edit_all(&mut accepted, &mut |keywords| {
+        if keywords.contains_key(UNCHECKED) {
+            *keywords = Map::from_iter([("not".to_owned(), json!({}))]);
+        }
+    });
+    accepted
+}
+
+/// Moves the root into the definitions. A recursion is proven only if both schemas have the same form.
+fn with_defined_root(mut schema: Value) -> Value {
+    let Value::Object(keywords) = &mut schema else { return schema };
+    let mut outer = Map::from_iter([("$ref".to_owned(), json!("#"))]);
+    let moved = DEFINITIONS.into_iter().chain(["$schema"]);
+    outer.extend(moved.filter_map(|keyword| keywords.remove_entry(keyword)));
+    if let Value::Object(definitions) = outer.entry("$defs").or_insert(json!({})) {
+        definitions.insert(ROOT.to_owned(), schema);
+    }
+    let mut outer = Value::Object(outer);
+    edit_all(&mut outer, &mut |keywords| {
+        if let Some(reference) = keywords.get_mut("$ref").filter(|it| **it == "#") {
+            *reference = format!("#/$defs/{ROOT}").into();
+        }
+    });
+    outer
+}
+
+/// Forbids the properties that a schema does not name.
+///
+/// Only the schema of a whole value is closed. A closed part of it would forbid the tag or the flattened fields
+/// beside it, and so accept nothing.
+fn closed(mut outer: Value) -> Value {
+    let root = outer.clone();
+    edit_with_subjects(&mut outer, Subject::Member, &mut |subject, keywords| {
+        if subject == Subject::Member {
+            close(keywords, &root);
+        }
+    });
+    for keyword in DEFINITIONS {
+        let Some(Value::Object(definitions)) = outer.get_mut(keyword) else { continue };
+        for (name, mut twin) in definitions.clone() {
+            twin.as_object_mut().into_iter().for_each(|keywords| close(keywords, &root));
+            definitions.insert(format!("{name}{CLOSED}"), twin);
+        }
+    }
+    outer
+}
+
+/// Closes the schema of a whole value. It avoids `unevaluatedProperties` where it can, because that keyword
+/// makes a recursive schema too complex to compare.
+fn close(keywords: &mut Map<String, Value>, root: &Value) {
+    let mut parts = ["properties", "$ref", "anyOf", "oneOf", "allOf"].to_vec();
+    parts.retain(|keyword| keywords.contains_key(*keyword));
+    let part = parts.first().and_then(|keyword| keywords.get_mut(*keyword));
+    match (parts.as_slice(), part) {
+        (["properties"], _) => drop(keywords.entry("additionalProperties").or_insert(false.into())),
+        (["$ref"], Some(Value::String(reference))) => reference.push_str(CLOSED),
+        (["anyOf" | "oneOf"], Some(Value::Array(branches))) => {
+            branches.iter_mut().filter_map(Value::as_object_mut).for_each(|it| close(it, root));
+        }
+        _ => {
+            if names_all_properties(&keywords.clone().into(), root) == Some(true) {
+                keywords.entry("unevaluatedProperties").or_insert(false.into());
+            }
+        }
+    }
+}
+
+/// `Some(false)` if the schema allows objects of which it names no property, and `None` if it allows no objects.
+fn names_all_properties(schema: &Value, root: &Value) -> Option<bool> {
+    let is_constant = schema.get("const").or(schema.get("enum")).is_some();
+    if is_constant || (schema.get("type").is_some() && types(schema).all(|name| name != "object")) {
+        return None;
+    }
+    if schema.get("properties").is_some() {
+        return Some(true);
+    }
+    let parts: Vec<_> = branches(schema).chain(target(schema, root)).collect();
+    if parts.is_empty() {
+        return Some(false);
+    }
+    parts.into_iter().filter_map(|part| names_all_properties(part, root)).reduce(|a, b| a && b)
+}
+
+/// The error of an event that the writer can write and the reader refuses.
+fn first_error(reader: &Schema, accepted: &CanonicalSchema, written: &CanonicalSchema) -> String {
+    let difference =
+        written.subtract(accepted).unwrap_or_else(|_| written.clone()).to_json_schema();
+    let payload = example(&difference, &difference);
+    let is_written = jsonschema::canonical::options()
+        .should_validate_formats(true)
+        .with_pattern_options(PatternOptions::regex())
+        .canonicalize(&json!({ "const": payload }))
+        .is_ok_and(|it| written.covers(&it).is_ok_and(|it| it == Containment::Yes));
+    match reader.errors(payload.to_string().as_bytes()).first().filter(|_| is_written) {
+        Some(error) => format!("{error}, but an event can be {payload}"),
+        None => "some events do not match the schema of the reader".to_owned(),
+    }
+}
+
+/// After a renaming of an optional field, events are decoded but the value is lost.
+fn renamed_field(accepted: &Value, written: &Value) -> Option<String> {
+    let (read, written) = (Outline::of(accepted), Outline::of(written));
+    written.fields.iter().find_map(|(pointer, written)| {
+        let read = read.fields.get(pointer)?;
+        let (ignored, _) = written.iter().find(|(name, _)| !read.contains_key(*name))?;
+        let (missing, _) = read.iter().find(|(name, is_alias)| !**is_alias && !written.contains_key(*name))?;
+        let [ignored, missing] = [ignored, missing].map(|name| pointer_to(pointer, name));
+        Some(format!(
+            "the reader ignores #/data{ignored} and never gets #/data{missing}; if the field was renamed, its \
+             value is lost"
+        ))
+    })
+}
+
+/// The schema of a map says neither how large its integer keys can be, nor which texts they are.
+fn narrowed_keys(read: &Value, written: &Value) -> Option<String> {
+    let (read, written) = (Outline::of(read), Outline::of(written));
+    let (pointer, _) =
+        read.map_keys.iter().find(|&(pointer, read)| match written.map_keys.get(pointer) {
+            Some(written) => written.iter().any(|key| !read.contains(key)),
+            None => written.pointers.contains(pointer),
+        })?;
+    Some(format!("the map #/data{pointer} may have keys that the reader cannot decode"))
+}
+
+/// An untagged enum takes the first variant that fits, so a variant that moves forward can take the values of another.
+fn reordered_variants(read: &Value, written: &Value) -> Option<String> {
+    let (read, written) = (Outline::of(read), Outline::of(written));
+    let kind =
+        |variant: &Value| text(variant, "type").map(|name| name.replace("integer", "number"));
+    let may_overlap = |a: &Value, b: &Value| kind(a).zip(kind(b)).is_none_or(|(a, b)| a == b);
+    let (pointer, _) = written.untagged.iter().find(|&(pointer, written)| {
+        let read = read.untagged.get(pointer).map_or(&[][..], Vec::as_slice);
+        written.iter().enumerate().any(|(idx, variant)| {
+            let is_new_rival = |it: &Value| {
+                may_overlap(it, variant) && !written.iter().take(idx).any(|old| old == it)
+            };
+            let read_idx = read.iter().position(|it| it == variant).unwrap_or(idx);
+            read.iter().take(read_idx).any(is_new_rival)
+        })
+    })?;
+    Some(format!(
+        "the untagged variants of #/data{pointer} have another order, so a value may change its variant"
+    ))
+}
+
+/// The fields, untagged variants and map keys of a schema, by the pointer to their value. `*` stands for any item.
+#[derive(Default)]
+struct Outline {
+    pointers: BTreeSet<String>,
+    /// The name of each field, and whether it is an alias.
+    fields: BTreeMap<String, BTreeMap<String, bool>>,
+    /// The variants in their order, without `null` and without annotations.
+    untagged: BTreeMap<String, Vec<Value>>,
+    /// The sample keys of each map whose keys are not any text.
+    map_keys: BTreeMap<String, Vec<Value>>,
+    followed: BTreeSet<String>,
+}
+
+impl Outline {
+    fn of(root: &Value) -> Self {
+        let mut root = root.clone();
+        edit_all(&mut root, &mut |keywords| {
+            keywords.retain(|name, _| !ANNOTATIONS.contains(&name.as_str()))
+        });
+        let mut outline = Self::default();
+        outline.add(&root, &root, "");
+        outline
+    }
+
+    fn add(&mut self, schema: &Value, root: &Value, pointer: &str) {
+        self.pointers.insert(pointer.to_owned());
+        let variants = list(schema, "anyOf").iter().filter(|it| text(it, "type") != Some("null"));
+        if 1 < variants.clone().count() {
+            self.untagged.entry(pointer.to_owned()).or_default().extend(variants.cloned());
+        }
+        if schema.get(MAP_KEYS).is_some() {
+            self.map_keys.insert(pointer.to_owned(), list(schema, MAP_KEYS).to_vec());
+        }
+        for (name, field) in properties(schema) {
+            let is_alias = field.get(ALIAS_OF).is_some();
+            self.fields.entry(pointer.to_owned()).or_default().insert(name.clone(), is_alias);
+            self.add(field, root, &pointer_to(pointer, name));
+        }
+        let patterns = schema
+            .get("patternProperties")
+            .and_then(Value::as_object)
+            .into_iter()
+            .flat_map(Map::values);
+        let items =
+            ["items", "additionalProperties"].into_iter().filter_map(|keyword| schema.get(keyword));
+        for item in items.chain(patterns).chain(list(schema, "prefixItems")) {
+            self.add(item, root, &pointer_to(pointer, "*"));
+        }
+        branches(schema).for_each(|branch| self.add(branch, root, pointer));
+        if let Some((reference, referred)) = text(schema, "$ref").zip(target(schema, root))
+            && self.followed.insert(reference.to_owned())
+        {
+            self.add(referred, root, pointer);
+            self.followed.remove(reference);
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Limits the work that a schema can cause, because services that are not trusted register schemas.
+
+use serde_json::Value;
+use thiserror::Error;
+
+use crate::subschemas::{DEFINITIONS, Subject, children, target, text};
+
+/// Subschemas, when each reference is replaced with its target.
+const SUBSCHEMAS_MAX: usize = 10_000;
+/// Levels of these subschemas.
+const DEPTH_MAX: usize = 64;
+/// Regular expressions, each of which takes memory.
+const PATTERNS_MAX: usize = 64;
+/// Subschemas times bytes of a payload, up to which each wrong field is looked for.
+const EXPLANATION_STEPS_MAX: usize = 1 << 24;
+
+/// A schema needs too much work, or refers to something that it does not contain.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum TooComplex {
+    #[error(
+        "it has more than {SUBSCHEMAS_MAX} subschemas or {DEPTH_MAX} levels, counting the targets of $ref"
+    )]
+    Size,
+    #[error("it has more than {PATTERNS_MAX} patterns")]
+    Patterns,
+    #[error("$ref must be \"#\" or name an entry of $defs in this schema, but is {0:.80}")]
+    Reference(String),
+    #[error("a $ref leads back to itself without entering a property or an item")]
+    Cycle,
+    #[error("the keyword {0} is not supported in this place")]
+    Keyword(&'static str),
+}
+
+/// The size of a schema that is within the limits.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Complexity {
+    n_subschemas: usize,
+    n_patterns: usize,
+    /// References to a schema that contains them.
+    n_recursions: usize,
+}
+
+impl Complexity {
+    pub(crate) fn of(root: &Value) -> Result<Self, TooComplex> {
+        let mut complexity = Self::default();
+        complexity.check_keywords(root, root)?;
+        complexity.expand(root, root, &mut Vec::new(), 0)?;
+        Ok(complexity)
+    }
+
+    /// Whether it is cheap to list the errors of a payload. That tries every branch of a recursive schema at
+    /// each level of the payload.
+    pub(crate) fn can_explain(self, payload: &[u8]) -> bool {
+        // No payload has more levels than opening brackets.
+        let n_levels_max = payload.iter().filter(|byte| b"{[".contains(byte)).count();
+        let n_paths = self.n_recursions.max(1).saturating_pow(n_levels_max as u32);
+        n_paths.saturating_mul(self.n_subschemas * payload.len()) <= EXPLANATION_STEPS_MAX
+    }
+
+    fn check_keywords(&mut self, schema: &Value, root: &Value) -> Result<(), TooComplex> {
+        let only_in_root = ["$id", "$schema"]
+            .into_iter()
+            .chain(DEFINITIONS)
+            .filter(|_| !std::ptr::eq(schema, root));
+        let mut unsupported = only_in_root.chain(["$dynamicRef", "$recursiveRef"]);
+        if let Some(keyword) = unsupported.find(|keyword| schema.get(keyword).is_some()) {
+            return Err(TooComplex::Keyword(keyword));
+        }
+        if let Some(reference) = text(schema, "$ref") {
+            let is_plain = match *reference.split('/').collect::<Vec<_>>() {
+                ["#"] => true,
+                ["#", keyword, name] => DEFINITIONS.contains(&keyword) && !name.contains('%'),
+                _ => false,
+            };
+            if !is_plain || target(schema, root).is_none() {
+                return Err(TooComplex::Reference(reference.to_owned()));
+            }
+        }
+        let for_names = schema.get("patternProperties").and_then(Value::as_object);
+        self.n_patterns +=
+            usize::from(schema.get("pattern").is_some()) + for_names.map_or(0, |it| it.len());
+        if PATTERNS_MAX < self.n_patterns {
+            return Err(TooComplex::Patterns);
+        }
+        children(schema).into_iter().try_for_each(|(_, child)| self.check_keywords(child, root))
+    }
+
+    /// `path` has the schemas around this schema. Each has its `level`: the depth of the value that it describes.
+    fn expand<'a>(
+        &mut self,
+        schema: &'a Value,
+        root: &'a Value,
+        path: &mut Vec<(&'a Value, usize)>,
+        level: usize,
+    ) -> Result<(), TooComplex> {
+        if let Some(&(_, outer_level)) = path.iter().find(|(outer, _)| std::ptr::eq(*outer, schema))
+        {
+            self.n_recursions += 1;
+            return if outer_level == level { Err(TooComplex::Cycle) } else { Ok(()) };
+        }
+        self.n_subschemas += 1;
+        if SUBSCHEMAS_MAX < self.n_subschemas || DEPTH_MAX <= path.len() {
+            return Err(TooComplex::Size);
+        }
+        path.push((schema, level));
+        let referred = target(schema, root).map(|it| (Subject::Same, it));
+        for (subject, child) in children(schema).into_iter().chain(referred) {
+            match subject {
+                Subject::Same => self.expand(child, root, path, level)?,
+                Subject::Member => self.expand(child, root, path, level + 1)?,
+                Subject::Referrer => {}
+            }
+        }
+        path.pop();
+        Ok(())
+    }
+}

@@ -1,0 +1,102 @@
+//! Makes up a small value for a schema.
+//!
+//! It knows the keywords that generators write. The value may be invalid, so callers must check it.
+
+use serde_json::{Map, Value, json};
+
+use crate::subschemas::{list, target, text, types};
+
+/// References that are followed within each other. Deeper values are `null`.
+const REFERENCES_MAX: u32 = 3;
+/// Items of an array, times the items of the arrays around it.
+const ITEMS_MAX: u64 = 1_024;
+
+/// A value for a subschema of `root`.
+pub(crate) fn example(schema: &Value, root: &Value) -> Value {
+    Examples { root, n_references: 0, n_items_max: ITEMS_MAX }.of(schema)
+}
+
+/// The required properties of a schema, without the properties of its branches.
+pub(crate) fn required_properties(schema: &Value, root: &Value) -> Map<String, Value> {
+    Examples { root, n_references: 0, n_items_max: ITEMS_MAX }.required(schema)
+}
+
+#[derive(Clone, Copy)]
+struct Examples<'a> {
+    root: &'a Value,
+    n_references: u32,
+    n_items_max: u64,
+}
+
+impl Examples<'_> {
+    fn of(self, schema: &Value) -> Value {
+        if let Some(value) = schema.get("const").or(list(schema, "enum").first()) {
+            return value.clone();
+        }
+        let deeper = Self { n_references: self.n_references + 1, ..self };
+        let referred = target(schema, self.root).filter(|_| self.n_references < REFERENCES_MAX);
+        let chosen =
+            ["anyOf", "oneOf"].into_iter().filter_map(|keyword| list(schema, keyword).first());
+        let branches = list(schema, "allOf").iter().chain(chosen).map(|branch| self.of(branch));
+        let mut value = self.of_type(schema);
+        for part in referred.map(|it| deeper.of(it)).into_iter().chain(branches) {
+            match (&mut value, part) {
+                (Value::Object(whole), Value::Object(part)) => whole.extend(part),
+                (Value::Null, part) => value = part,
+                _ => {}
+            }
+        }
+        value
+    }
+
+    fn of_type(self, schema: &Value) -> Value {
+        let implied = schema.get("required").map(|_| "object");
+        match types(schema).find(|name| *name != "null").or(implied) {
+            Some("object") => self.required(schema).into(),
+            Some("array") => {
+                let n_items = schema.get("minItems").and_then(Value::as_u64).unwrap_or(0);
+                let n_items = n_items.min(self.n_items_max);
+                let inner = Self { n_items_max: self.n_items_max / n_items.max(1), ..self };
+                let item = |idx| list(schema, "prefixItems").get(idx).or(schema.get("items"));
+                (0..n_items as usize)
+                    .map(|idx| item(idx).map_or(Value::Null, |it| inner.of(it)))
+                    .collect()
+            }
+            Some("string") => text_in(text(schema, "format")).into(),
+            Some("integer" | "number") => {
+                let number = |keyword| schema.get(keyword).and_then(Value::as_f64);
+                let beyond_one = match (number("minimum"), number("maximum")) {
+                    (Some(min), _) if 1.0 < min => schema.get("minimum"),
+                    (_, Some(max)) if max < 1.0 => schema.get("maximum"),
+                    _ => None,
+                };
+                beyond_one.cloned().unwrap_or(json!(1))
+            }
+            Some("boolean") => false.into(),
+            _ => Value::Null,
+        }
+    }
+
+    fn required(self, schema: &Value) -> Map<String, Value> {
+        let value = |name: &str| Some(self.of(schema.get("properties")?.get(name)?));
+        let names = list(schema, "required").iter().filter_map(Value::as_str);
+        names.map(|name| (name.to_owned(), value(name).unwrap_or_default())).collect()
+    }
+}
+
+fn text_in(format: Option<&str>) -> &'static str {
+    match format.unwrap_or_default() {
+        "uuid" => "7d444840-9dc0-11d1-b245-5ffdce74fad2",
+        "date-time" => "2026-01-02T03:04:05Z",
+        "partial-date-time" => "2026-01-02T03:04:05",
+        "date" => "2026-01-02",
+        "time" | "partial-time" => "03:04:05",
+        "duration" => "PT1S",
+        "ip" | "ipv4" => "192.0.2.1",
+        "ipv6" => "2001:db8::1",
+        "uri" => "https://example.org/",
+        "email" => "ada@example.org",
+        // A digit is also a character and a decimal number.
+        _ => "1",
+    }
+}

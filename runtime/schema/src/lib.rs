@@ -1,0 +1,42 @@
+//! JSON Schemas of events: made from Rust types, checked against events, and compared.
+//!
+//! A schema is a standard [JSON Schema](https://json-schema.org/draft/2020-12) for the payloads that its owner
+//! can decode. These keywords, which other tools ignore, add to it:
+//!
+//! | keyword | place | meaning |
+//! |---|---|---|
+//! | `x-key` | root | a JSON Pointer to the field that has the event's key |
+//! | `x-topic`, `x-type` | root of a file | the events that the file describes |
+//! | `x-written` | root | the schema of the payloads that a Rust type writes |
+//! | `x-unchecked` | anywhere | the decoder may accept these values, but that is not certain |
+//! | `x-alias-of` | a property | the property is another name for that property |
+//! | `x-map-keys` | a map | its keys are not any text; of some sample keys, the decoder takes these |
+//!
+//! The crate has no clock and no I/O.
+
+// In reading order; each module uses only the modules above it.
+mod subschemas;
+
+mod formats;
+
+mod example;
+
+mod complexity;
+
+mod field_errors;
+
+mod schema;
+
+mod rules;
+
+mod compatibility;
+
+mod rust_type;
+
+mod asyncapi;
+
+pub use asyncapi::asyncapi;
+pub use compatibility::{Compatibility, can_read};
+pub use rules::{CheckedEvents, Refusal, TopicRules, UnhandledType};
+pub use rust_type::schema_of;
+pub use schema::{InvalidSchema, Schema};

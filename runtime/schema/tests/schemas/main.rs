@@ -1,0 +1,28 @@
+//! Schemas are judged by the real decoders of the types that they come from.
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
+
+mod asyncapi;
+mod compatibility;
+mod decoding;
+mod rules;
+
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use tidings_schema::{Schema, schema_of};
+
+/// Gives types the derives of an event.
+macro_rules! types {
+    ($($item:item)*) => {$(
+        #[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema, Debug, PartialEq)]
+        $item
+    )*};
+}
+use types;
+
+fn text_of<T: JsonSchema + DeserializeOwned>() -> String {
+    schema_of::<T>(|_| String::new())
+}
+
+fn schema<T: JsonSchema + DeserializeOwned>() -> Schema {
+    Schema::parse(&text_of::<T>()).unwrap()
+}

@@ -1,0 +1,129 @@
+//! Which schemas decide about an event, and which schemas are refused themselves.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use tidings_schema::{CheckedEvents, InvalidSchema, Schema, TopicRules};
+use tidings_types::event::NewEvent;
+use tidings_types::name::GroupName;
+use tidings_types::schema::{RegisteredSchema, SchemaOwner, TopicReader, TopicTypes};
+
+const BOOKED: &str = "parcel.booked.v1";
+
+/// The owner `shop` is a publisher. Each group has the types that it handles.
+fn rules(schemas: &[(&str, Value)], groups: &[(&str, &[&str])]) -> TopicRules {
+    let schema = |(owner, json): &(&str, Value)| RegisteredSchema {
+        event_type: BOOKED.to_owned(),
+        owner: match *owner {
+            "shop" => SchemaOwner::Publisher("shop".to_owned()),
+            group => SchemaOwner::Consumer(group.to_owned()),
+        },
+        json: json.to_string().into(),
+    };
+    let reader = |(group, types): &(&str, &[&str])| TopicReader {
+        group: GroupName::new(*group).unwrap(),
+        types: Arc::new(types.iter().map(|&it| it.to_owned()).collect()),
+    };
+    TopicRules::new(TopicTypes {
+        schemas: schemas.iter().map(schema).collect(),
+        readers: groups.iter().map(reader).collect(),
+    })
+}
+
+fn check(rules: &TopicRules, (kind, key): (&str, &str), payload: &str) -> CheckedEvents {
+    let (key, payload) = (key.as_bytes(), payload.as_bytes());
+    rules.check(&[NewEvent { id: "1", kind, key, time_ms: 0, headers: b"", payload }], 1)
+}
+
+/// Which of a number, a string and a boolean are accepted.
+fn accepted(rules: &TopicRules) -> [bool; 3] {
+    ["1", "\"a\"", "true"].map(|payload| check(rules, (BOOKED, ""), payload).refused.is_empty())
+}
+
+#[test]
+fn any_version_of_a_publisher_may_accept_and_consumers_change_nothing() {
+    let (number, string) = (json!({"type": "number"}), json!({"type": "string"}));
+    let schemas =
+        [("lax", json!(true)), ("strict", json!(false)), ("shop", number), ("shop", string)];
+    assert_eq!(
+        accepted(&rules(&schemas, &[("lax", &[BOOKED]), ("strict", &[BOOKED])])),
+        [true, true, false]
+    );
+}
+
+#[test]
+fn consumers_refuse_only_events_that_no_group_could_decode() {
+    let schemas = [("a", json!({"type": "number"})), ("b", json!({"type": "string"}))];
+    let (a, b): ((_, &[_]), (_, &[_])) = (("a", &[BOOKED]), ("b.n1", &[BOOKED]));
+    assert_eq!(accepted(&rules(&schemas, &[a, b])), [true, true, false]);
+    assert_eq!(accepted(&rules(&schemas, &[a, ("c", &["other.v1"])])), [true, false, false]);
+    assert_eq!(accepted(&rules(&schemas, &[a, ("no-schema", &[BOOKED])])), [true; 3]);
+    assert_eq!(accepted(&rules(&schemas, &[a, ("takes-all", &[])])), [true; 3]);
+    assert_eq!(accepted(&rules(&schemas, &[])), [true; 3]);
+}
+
+#[test]
+fn an_invalid_schema_refuses_nothing_and_is_reported() {
+    let rules = rules(&[("shop", json!({"type": 7}))], &[]);
+    assert_eq!(accepted(&rules), [true; 3]);
+    assert_eq!(rules.invalid_schemas().count(), 1);
+}
+
+#[test]
+fn a_missing_key_is_taken_from_its_field_and_a_contradicting_key_is_refused() {
+    let of = |field: Value, key, id: &str| {
+        let rules = rules(&[("shop", json!({"x-key": "/id", "properties": {"id": field}}))], &[]);
+        let mut checked = check(&rules, (BOOKED, key), &format!(r#"{{"id":{id}}}"#));
+        let refused = checked.refused.pop().map(|(_, refusal)| refusal.errors[0].pointer.clone());
+        refused.or(checked.keys.pop().map(|(_, key)| key)).unwrap_or_default()
+    };
+    for (key, id, expected) in [
+        ("", r#""p\u002d1""#, "p-1"),
+        ("", "18446744073709551615", "18446744073709551615"),
+        ("p-1", r#""p-1""#, ""),
+        ("-7", "-7", ""),
+        ("any", "[1]", ""),
+        ("p-2", r#""p-1""#, "#/key"),
+        ("07", "7", "#/key"),
+        ("", r#""a\nb""#, "#/key"),
+    ] {
+        assert_eq!(of(json!({}), key, id), expected, "{key} {id}");
+    }
+    let (usual, other) =
+        ("7d444840-9dc0-11d1-b245-5ffdce74fad2", "7D4448409DC011D1B2455FFDCE74FAD2");
+    for key in ["", other] {
+        assert_eq!(of(json!({"format": "uuid"}), key, &format!("\"{other}\"")), usual);
+    }
+}
+
+#[test]
+fn a_type_without_a_handler_names_the_nearest_known_type() {
+    let billing: (_, &[_]) = ("billing", &[BOOKED, "parcel.lost.v1"]);
+    let warning = |groups: &[_], kind| check(&rules(&[], groups), (kind, ""), "1").unhandled.pop();
+    let misspelled = warning(&[billing], "parcel.boked.v1").unwrap();
+    let expected =
+        "no group handles the type parcel.boked.v1; the nearest known type is parcel.booked.v1";
+    assert_eq!((misspelled.to_string().as_str(), misspelled.is_likely_mistake), (expected, true));
+    assert!(!warning(&[billing], "parcel.delivered.v1").unwrap().is_likely_mistake);
+    assert_eq!(warning(&[billing], BOOKED), None);
+    assert_eq!(warning(&[billing, ("takes-all", &[])], "parcel.boked.v1"), None);
+}
+
+#[test]
+fn schemas_beyond_the_limits_are_refused() {
+    let wide: serde_json::Map<_, _> = (0..10_000).map(|n| (n.to_string(), json!(true))).collect();
+    for (schema, expected) in [
+        (json!({"$ref": "https://example.org/a.json"}), "$ref must be"),
+        (json!({"$ref": "#/$defs/missing"}), "$ref must be"),
+        (json!({"anyOf": [{"$ref": "#"}]}), "leads back to itself"),
+        (json!({"properties": wide}), "more than 10000 subschemas"),
+        (json!({"anyOf": vec![json!({"pattern": "a"}); 65]}), "more than 64 patterns"),
+        (json!({"pattern": "(?=a)"}), "not a valid JSON Schema"),
+        (json!({"type": "text"}), "not a valid JSON Schema"),
+        (json!({"x-key": "id"}), "x-key must be"),
+    ] {
+        let error = Schema::parse(&schema.to_string()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    assert!(matches!(Schema::parse("{"), Err(InvalidSchema::NotJson(_))));
+}

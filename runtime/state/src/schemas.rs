@@ -1,0 +1,105 @@
+//! The registered schemas of all topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::effect::Refused;
+use tidings_types::event::is_word;
+use tidings_types::id::TopicId;
+use tidings_types::limits::{
+    ALL_SCHEMA_BYTES_MAX, NAME_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, SCHEMA_BYTES_MAX,
+    SCHEMA_VERSIONS_MAX,
+};
+use tidings_types::schema::{RegisteredSchema, SchemaOwner};
+
+/// The schemas of each topic that has any, the newest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Schemas(Arc<BTreeMap<TopicId, Vec<RegisteredSchema>>>);
+
+impl Schemas {
+    pub(crate) fn of(&self, topic: TopicId) -> &[RegisteredSchema] {
+        self.0.get(&topic).map_or(&[], Vec::as_slice)
+    }
+
+    /// Checks that no limit forbids a schema. `topic` is `None` if it does not exist yet.
+    pub(crate) fn check(
+        &self,
+        topic: Option<TopicId>,
+        schema: &RegisteredSchema,
+    ) -> Result<(), Refused> {
+        if !is_word(&schema.event_type) || NAME_BYTES_MAX < schema.owner.name().len() {
+            return Err(Refused::Malformed);
+        }
+        if SCHEMA_BYTES_MAX < schema.json.len() {
+            return Err(Refused::SchemaTooLarge { n_bytes: schema.json.len() as u64 });
+        }
+        let before = topic.map_or(&[][..], |topic| self.of(topic));
+        let freed = displaced(before, schema).map_or(0, RegisteredSchema::held_bytes);
+        let (mut n_all, mut n_own) = (schema.held_bytes(), schema.held_bytes());
+        for other in self.0.values().flatten() {
+            n_all += other.held_bytes();
+            n_own += if other.owner == schema.owner { other.held_bytes() } else { 0 };
+        }
+        if ALL_SCHEMA_BYTES_MAX < n_all - freed || OWNER_SCHEMA_BYTES_MAX < n_own - freed {
+            return Err(Refused::TooManySchemas);
+        }
+        Ok(())
+    }
+
+    /// Makes a checked schema the newest version. Returns `false` if it was that already.
+    pub(crate) fn add(&mut self, topic: TopicId, schema: RegisteredSchema) -> bool {
+        if self.of(topic).iter().find(|it| it.is_version_of(&schema)) == Some(&schema) {
+            return false;
+        }
+        let displaced = displaced(self.of(topic), &schema).cloned();
+        let schemas = Arc::make_mut(&mut self.0).entry(topic).or_default();
+        schemas.retain(|it| Some(it) != displaced.as_ref());
+        schemas.insert(0, schema);
+        true
+    }
+
+    /// Deletes the selected schemas of a topic, and returns their number.
+    pub(crate) fn remove(
+        &mut self,
+        topic: TopicId,
+        is_selected: impl Fn(&RegisteredSchema) -> bool,
+        keeps_newest: bool,
+    ) -> u32 {
+        let (before, mut seen) = (self.of(topic), BTreeSet::new());
+        let is_kept = |it: &&RegisteredSchema| {
+            !is_selected(it)
+                || (keeps_newest && seen.insert((it.event_type.clone(), it.owner.clone())))
+        };
+        let kept: Vec<_> = before.iter().filter(is_kept).cloned().collect();
+        let n_removed = before.len() - kept.len();
+        if 0 < n_removed {
+            let topics = Arc::make_mut(&mut self.0);
+            if kept.is_empty() {
+                topics.remove(&topic)
+            } else {
+                topics.insert(topic, kept)
+            };
+        }
+        n_removed as u32
+    }
+
+    /// Deletes the schemas of an owner on all topics.
+    pub(crate) fn remove_owner(&mut self, owner: &SchemaOwner) {
+        for topic in self.0.keys().copied().collect::<Vec<_>>() {
+            self.remove(topic, |schema| schema.owner == *owner, false);
+        }
+    }
+}
+
+/// The version whose place a new version takes: an equal one, or the oldest one at the limit.
+fn displaced<'a>(
+    schemas: &'a [RegisteredSchema],
+    new: &RegisteredSchema,
+) -> Option<&'a RegisteredSchema> {
+    let mut versions = schemas.iter().filter(|it| it.is_version_of(new));
+    versions
+        .clone()
+        .find(|it| it.json == new.json)
+        .or_else(|| versions.nth(SCHEMA_VERSIONS_MAX - 1))
+}

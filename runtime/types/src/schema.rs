@@ -1,0 +1,107 @@
+//! Registered schemas: their owners, and which of them decide about an event.
+//!
+//! The replicated state keeps a schema as text. `tidings-schema` reads it.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{ID_BYTES_MAX, NAME_BYTES_MAX};
+use crate::name::{GroupName, service_of};
+
+/// The party that has registered a schema. The order is persisted.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum SchemaOwner {
+    /// A service on a node, a credential, or `http`. Its schema is a contract for all publishers.
+    Publisher(String),
+    /// A group, or a broadcast service. Its schema describes the events that it can decode.
+    Consumer(String),
+}
+
+impl SchemaOwner {
+    /// The owner of the schemas of a group. The groups of a broadcast service share one.
+    pub fn of_group(group: &GroupName) -> Self {
+        Self::Consumer(service_of(group.as_str()).0.to_owned())
+    }
+
+    pub fn name(&self) -> &str {
+        let (Self::Publisher(name) | Self::Consumer(name)) = self;
+        name
+    }
+
+    pub const fn is_publisher(&self) -> bool {
+        matches!(self, Self::Publisher(_))
+    }
+}
+
+impl fmt::Display for SchemaOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let role = if self.is_publisher() { "publisher" } else { "consumer" };
+        write!(f, "{role} {}", self.name())
+    }
+}
+
+/// One version of the schema of an event type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegisteredSchema {
+    pub event_type: String,
+    pub owner: SchemaOwner,
+    /// A JSON Schema. It may be invalid, because instances are not trusted.
+    pub json: Arc<str>,
+}
+
+impl RegisteredSchema {
+    /// The bytes of the quotas that it holds: its text, and the most that its names and lengths can take.
+    pub fn held_bytes(&self) -> usize {
+        self.json.len() + ID_BYTES_MAX + NAME_BYTES_MAX + 64
+    }
+
+    /// Whether both are versions of the same schema.
+    pub fn is_version_of(&self, other: &Self) -> bool {
+        self.event_type == other.event_type && self.owner == other.owner
+    }
+}
+
+/// A group that reads a topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicReader {
+    pub group: GroupName,
+    /// The types that it handles, on any of its topics. Empty if it takes events of every type.
+    pub types: Arc<BTreeSet<String>>,
+}
+
+impl TopicReader {
+    pub fn handles(&self, event_type: &str) -> bool {
+        self.types.is_empty() || self.types.contains(event_type)
+    }
+}
+
+/// The facts that the replicated state has about the event types of one topic.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TopicTypes {
+    pub readers: Vec<TopicReader>,
+    /// The newest first.
+    pub schemas: Vec<RegisteredSchema>,
+}
+
+impl TopicTypes {
+    /// The schemas of which one must accept an event of this type, the newest first. Without any, every event
+    /// is accepted.
+    ///
+    /// These are the schemas of its publishers. If there are none, the schemas of consumers refuse only events that
+    /// no group could decode. So a consumer can neither weaken a contract nor keep events from other groups.
+    pub fn enforced(&self, event_type: &str) -> Vec<&RegisteredSchema> {
+        let of_type = || self.schemas.iter().filter(|schema| schema.event_type == event_type);
+        if of_type().any(|schema| schema.owner.is_publisher()) {
+            return of_type().filter(|schema| schema.owner.is_publisher()).collect();
+        }
+        let handling = self.readers.iter().filter(|reader| reader.handles(event_type));
+        let consumers: BTreeSet<_> = handling.map(|it| SchemaOwner::of_group(&it.group)).collect();
+        if !consumers.iter().all(|consumer| of_type().any(|schema| schema.owner == *consumer)) {
+            return Vec::new();
+        }
+        of_type().filter(|schema| consumers.contains(&schema.owner)).collect()
+    }
+}
