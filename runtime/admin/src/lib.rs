@@ -18,6 +18,7 @@ mod events;
 mod gauges;
 mod groups;
 mod keyed_state;
+mod schemas;
 mod services;
 mod status;
 mod topics;

@@ -121,6 +121,7 @@ pub(crate) fn service_with<H: Handler + 'static>(
         new_handler: tidings_node::service::new_handler(new_handler),
         bridge: None,
         declaration: Declaration::default(),
+        schemas: Vec::new(),
         pausing_topics: Vec::new(),
         source: None,
         policy: Arc::new(move |_| HandlerPolicy {

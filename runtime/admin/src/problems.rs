@@ -24,6 +24,7 @@ pub(crate) mod log;
 pub(crate) mod node;
 pub(crate) mod retention;
 pub(crate) mod schedule;
+mod schemas;
 pub(crate) mod text;
 
 /// All problems, the most severe first.

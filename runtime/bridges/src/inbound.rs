@@ -14,6 +14,7 @@ use thiserror::Error;
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
 use tidings_node::error::CommandError;
+use tidings_node::handle::NodeHandle;
 use tidings_node::publish::RawPublisher;
 use tidings_node::service::{ServiceSpec, TaskSpec};
 use tidings_types::event::{ID_BYTES, NewEvent};
@@ -49,9 +50,9 @@ pub(crate) fn spec<R: Reader + 'static>(bridge: Bridge) -> ServiceSpec {
     let (group, status) = (bridge.group(), Arc::clone(&bridge.status));
     let bridge = Arc::new(bridge);
     let run = Arc::new(move |env: &tidings_node::service::ServiceEnv| {
-        let (bridge, publisher) = (Arc::clone(&bridge), env.publisher.clone());
+        let (bridge, node) = (Arc::clone(&bridge), env.handle.clone());
         let copying = async move {
-            copy_for_ever::<R>(&bridge, &publisher).await;
+            copy_for_ever::<R>(&bridge, &node).await;
             Ok(())
         };
         Box::pin(copying) as std::pin::Pin<Box<dyn Future<Output = _> + Send>>
@@ -61,11 +62,11 @@ pub(crate) fn spec<R: Reader + 'static>(bridge: Bridge) -> ServiceSpec {
 }
 
 /// Reconnects by itself, however long the broker is away: a task that crashes often is stopped.
-async fn copy_for_ever<R: Reader>(bridge: &Bridge, publisher: &RawPublisher) {
+async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle) {
     let mut backoff = Backoff::new();
     loop {
         bridge.status.wait_until(false).await;
-        if let Err(failure) = copy::<R>(bridge, publisher, &mut backoff).await {
+        if let Err(failure) = copy::<R>(bridge, node, &mut backoff).await {
             if matches!(failure, Failure::Broker(BrokerError::Disconnected(_))) {
                 bridge.needs_small_batches.store(true, Ordering::Relaxed);
             }
@@ -84,9 +85,12 @@ pub(crate) async fn interrupted(bridge: &Bridge, failure: &Failure, backoff: &mu
 /// Returns without an error if an operator pauses the bridge.
 async fn copy<R: Reader>(
     bridge: &Bridge,
-    publisher: &RawPublisher,
+    node: &NodeHandle,
     backoff: &mut Backoff,
 ) -> Result<(), Failure> {
+    // After a restart, the first messages must not be checked against the schemas of an old checkpoint.
+    node.catch_up().await?;
+    let publisher = &node.publisher();
     let topic = publisher.topic(&bridge.topic()).await?;
     publisher.add_publisher(topic, bridge.group().as_str());
     let mut reader = R::connect(bridge, backoff.has_failed()).await?;
@@ -105,6 +109,7 @@ async fn copy<R: Reader>(
         };
         let (messages, receipts): (Vec<_>, Vec<_>) = read.into_iter().unzip();
         let mut batch = Batch::new(messages, &R::HEADERS, (&kind, source.as_str()));
+        batch.check_schemas(node, topic).await?;
         let began = Instant::now();
         // A new connection would not help, and some brokers count how often they deliver a message.
         while let Err(failure) = batch.store(bridge, publisher, topic).await {
@@ -155,6 +160,23 @@ impl Batch {
             }
         }
         batch
+    }
+
+    /// Moves the events that do not match their schema to the refused messages, and fills in missing keys.
+    async fn check_schemas(
+        &mut self,
+        node: &NodeHandle,
+        topic: TopicId,
+    ) -> Result<(), PublishError> {
+        let events: Vec<_> = self.events.iter().map(Received::event).collect();
+        let checked = node.check_events(topic, &events, usize::MAX).await?;
+        for (idx, key) in checked.keys {
+            self.events.get_mut(idx).expect("it was checked").key = key;
+        }
+        for (idx, refusal) in checked.refused.into_iter().rev() {
+            self.refused.push((refusal.to_string(), self.events.remove(idx)));
+        }
+        Ok(())
     }
 
     /// Stores the messages that are not stored yet, in order and in as few requests as possible.

@@ -66,6 +66,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         bridge: Some(status),
         // The bridge takes every type in batches, however long the broker takes to confirm a batch.
         declaration: Declaration { batched: ["*".to_owned()].into(), ..Declaration::default() },
+        schemas: Vec::new(),
         pausing_topics: Vec::new(),
         source: None,
     }

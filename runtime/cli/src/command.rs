@@ -61,6 +61,10 @@ mod scale;
 
 mod scheduled;
 
+mod schema_check;
+
+mod schema;
+
 mod serve;
 
 mod service;
@@ -123,6 +127,11 @@ pub(crate) enum Command {
     /// Topics: list, show, create, set retention
     #[command(subcommand, visible_alias = "t")]
     Topic(topic::Command),
+    /// Schemas of event types: list, show, register, remove, check a change
+    #[command(subcommand)]
+    Schema(schema::Command),
+    /// Print the AsyncAPI 3 document of all topics, types and groups
+    Asyncapi,
     /// Consumer groups: list, show, pause, seek
     #[command(subcommand, visible_alias = "g")]
     Group(group::Command),
@@ -197,6 +206,8 @@ impl Command {
             Self::Consume(args) => wait_for(consume::run(context, args)),
             Self::Event(args) => wait_for(event::run(context, args)),
             Self::Topic(command) => wait_for(topic::run(context, command)),
+            Self::Schema(command) => wait_for(schema::run(context, command)),
+            Self::Asyncapi => wait_for(schema::asyncapi(context)),
             Self::Group(command) => wait_for(group::run(context, command)),
             Self::Service(command) => wait_for(service::run(context, command)),
             Self::Node(command) => wait_for(node::run(context, command)),

@@ -290,3 +290,44 @@ fn node_works_without_its_log() {
     node.ask(&["publish", "orders", r#"{"n":1}"#, "--type", "order.v1"]);
     assert_eq!(node.terminate(), Some(0));
 }
+
+/// A publisher wants to require a new field and to drop a field that one of two groups needs.
+#[test]
+fn schema_check_tries_stored_events_and_names_the_affected_groups() {
+    let dir = tempfile::tempdir().expect("the system has a folder for tests");
+    let node = Node::serve(&dir.path().join("data"), Stdio::null());
+    let file = |required: &[&str]| {
+        let properties: serde_json::Map<_, _> = required
+            .iter()
+            .map(|&name| (name.to_owned(), serde_json::json!({"type": "integer"})))
+            .collect();
+        let schema = serde_json::json!({
+            "x-topic": "parcels", "x-type": "booked.v1", "type": "object", "required": required, "properties": properties,
+        });
+        let path = dir.path().join(required.concat() + ".json");
+        std::fs::write(&path, schema.to_string()).expect("the folder is ours");
+        path.to_string_lossy().into_owned()
+    };
+    node.ask(&["schema", "put", "parcels", "booked.v1", &file(&["id", "grams"])]);
+    node.ask(&["publish", "parcels", r#"{"id":1,"grams":2}"#, "--type", "booked.v1"]);
+    for (group, field) in [("billing", "grams"), ("mail", "id")] {
+        let consume = ["consume", group, "--topic", "parcels", "-n", "1", "--server", &node.url];
+        assert!(
+            command(&consume).args(["--", "true"]).output().is_ok_and(|it| it.status.success())
+        );
+        node.ask(&["schema", "put", "parcels", "booked.v1", &file(&[field]), "--group", group]);
+    }
+    assert!(node.ask(&["schema", "ls"]).contains("billing, mail"));
+    assert_eq!(node.ask(&["schema", "check"]).matches("compatible").count(), 2);
+    assert_eq!(
+        node.ask(&["schema", "check", &file(&["id", "grams"])]).matches("compatible").count(),
+        4
+    );
+    node.ask(&["schema", "check", "--consumer", &file(&["id"])]);
+
+    let output = tidings(&["schema", "check", &file(&["id", "cents"]), "--server", &node.url]);
+    let (table, error) = (stdout(&output), stderr(&output));
+    assert!(table.contains("it refuses 1; in parcels@0, #/data/cents is required"), "{table}");
+    assert!(error.contains("3 breaking, 0 unknown; affected groups: billing\n"), "{table}{error}");
+    assert_eq!(output.status.code(), Some(1));
+}

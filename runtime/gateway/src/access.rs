@@ -94,9 +94,9 @@ pub(crate) async fn authorize(
     if let Some(action) = action_of(method, path)? {
         return caller.check(node, action).await;
     }
-    caller.check(node, Action::ReadDescription).await?;
+    caller.check(node, Action::Authenticate).await?;
     let detail = format!(
-        "credential {} may only publish, lease, report, and show its groups and the state of their keys; \
+        "credential {} may only publish, lease, report, register schemas, and show its groups and the state of their keys; \
          this request needs the token of an operator",
         secret.name()
     );
@@ -118,7 +118,9 @@ fn action_of(method: &Method, path: &str) -> Result<Option<Action>, Problem> {
         ("GET", &["", "v1", "groups", name] | &["", "v1", "groups", name, "state"]) => {
             Action::ShowGroup(group(name.to_owned())?)
         }
-        ("GET", &["", "v1", "openapi.json"]) => Action::ReadDescription,
+        // Its handler checks the topic, because the query says whether a publisher or a group registers.
+        ("PUT", &["", "v1", "topics", _, "schemas", _]) => Action::Authenticate,
+        ("GET", &["", "v1", "openapi.json"]) => Action::Authenticate,
         _ => return Ok(None),
     }))
 }

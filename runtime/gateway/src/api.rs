@@ -42,6 +42,8 @@ pub(crate) mod publish;
 
 pub(crate) mod scheduled;
 
+pub(crate) mod schemas;
+
 pub(crate) mod services;
 
 pub(crate) mod state;

@@ -27,8 +27,8 @@ pub(crate) enum Action {
     Consume(GroupName, Vec<TopicName>),
     /// Reads a group, or the state of one of its keys.
     ShowGroup(GroupName),
-    /// Reads the description of the API, which every valid credential allows.
-    ReadDescription,
+    /// Only shows a valid credential, as for the description of the API.
+    Authenticate,
 }
 
 impl Caller {
@@ -71,7 +71,7 @@ impl Caller {
                     topic,
                 })
             }
-            Action::ShowGroup(_) | Action::ReadDescription => None,
+            Action::ShowGroup(_) | Action::Authenticate => None,
         };
         forbidden.map_or(Ok(()), |it| Err(Problem::new(error_codes::FORBIDDEN, it.to_string())))
     }
@@ -81,7 +81,7 @@ impl Action {
     const fn consumed_group(&self) -> Option<&GroupName> {
         match self {
             Self::Consume(group, _) => Some(group),
-            Self::Publish(_) | Self::ShowGroup(_) | Self::ReadDescription => None,
+            Self::Publish(_) | Self::ShowGroup(_) | Self::Authenticate => None,
         }
     }
 }

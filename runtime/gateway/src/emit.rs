@@ -1,13 +1,15 @@
 //! Encodes the events that a consumer emits with an ack, as a Rust handler would emit them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use tidings_core::worker_batches::Delivery;
+use tidings_node::handle::NodeHandle;
 use tidings_node::headers::of_emitted;
 use tidings_node::publish::RawPublisher;
+use tidings_schema::CheckedEvents;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::headers;
@@ -15,7 +17,9 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 
+use crate::caller::{Action, Caller};
 use crate::error_codes;
+use crate::event_check::{check_events, warnings};
 use crate::event_request::{json_problem, read_one};
 use crate::problem::Problem;
 
@@ -24,6 +28,7 @@ use crate::problem::Problem;
 pub(crate) struct Emitted {
     /// One section for each topic, and another one for its scheduled events.
     sections: BTreeMap<(TopicName, bool), RecordsBuilder>,
+    pub(crate) warnings: BTreeSet<String>,
 }
 
 /// The field that an emitted event has in addition to a published event.
@@ -34,13 +39,18 @@ struct Target {
 
 impl Emitted {
     /// Adds an event that `group` emits while it handles `cause`.
-    pub(crate) fn push(
+    pub(crate) async fn push(
         &mut self,
         json: &RawValue,
         (group, cause): (&GroupName, &Delivery),
-        publisher: &RawPublisher,
+        (node, caller): (&NodeHandle, &Caller),
     ) -> Result<(), Problem> {
         let Target { topic } = serde_json::from_str(json.get()).map_err(|it| json_problem(&it))?;
+        // The errors of a schema are only for callers that may publish to its topic.
+        if self.sections.keys().all(|(allowed, _)| *allowed != topic) {
+            caller.check(node, Action::Publish(topic.clone())).await?;
+        }
+        let publisher = node.publisher();
         let request = read_one(json.get().as_bytes())?;
         let (now_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
         let event = request.as_new(publisher.new_id(request.appended_ms(now_ms)?, &mut id), now_ms);
@@ -48,8 +58,14 @@ impl Emitted {
         let own: Vec<_> = own.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         let headers = of_emitted(&own, cause, (group.as_str(), &[]))
             .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
-        let event = NewEvent { headers: &headers, ..event };
+        let mut event = NewEvent { headers: &headers, ..event };
         event.check()?;
+        let checked = match publisher.known_topic(&topic) {
+            Some(topic) => check_events(node, (topic, &[event]), |_, problem| problem).await?,
+            None => CheckedEvents::default(),
+        };
+        checked.set_keys(std::slice::from_mut(&mut event));
+        self.warnings.extend(warnings(&checked));
 
         let is_scheduled = request.deliver_at.is_some();
         let section = self.sections.entry((topic, is_scheduled));
@@ -64,10 +80,6 @@ impl Emitted {
             return Err(Problem::new(error_codes::BATCH_TOO_LARGE, detail));
         }
         Ok(())
-    }
-
-    pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicName> {
-        self.sections.keys().map(|(topic, _)| topic)
     }
 
     /// Finishes the sections, and creates the topics that do not exist.

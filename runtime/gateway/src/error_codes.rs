@@ -69,6 +69,9 @@ codes! {
         "send the same events again: events with ids of your own are stored only once";
     PUBLISH_REFUSED = "T0128" 503 SameRequest "publish refused"
         "check the status: after 504 the events may be stored, otherwise they are not";
+    SCHEMA_MISMATCH = "T0129" 422 Never "event does not match its schema"
+        "correct the fields that the errors name; `tidings schema ls` lists the schemas; nothing was \
+         stored";
 
     // T02: the request itself.
     NOT_JSON = "T0201" 400 Never "body is not JSON"
@@ -138,6 +141,8 @@ codes! {
         "ask for a new lease; the events without an outcome are delivered again";
     BAD_STATE = "T0313" 422 Never "invalid state"
         "correct the state as the detail says; nothing was changed";
+    BAD_SCHEMA = "T0314" 422 Never "invalid schema"
+        "correct the schema as the detail says; nothing was changed";
     OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
         "send the same request again, or to another node; `tidings status` says more";
 }

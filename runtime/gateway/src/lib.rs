@@ -20,6 +20,8 @@ mod payload;
 
 mod event_request;
 
+mod event_check;
+
 mod page;
 
 mod time_spec;

@@ -9,9 +9,11 @@ use tidings_admin::error::{
     EditError, FindError, ForgetError, MembershipError, RemoveError, RestartError, SeekError,
     StateError,
 };
+use tidings_api::FieldError;
 use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_node::leases::LeaseError;
+use tidings_schema::Refusal;
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::retry::RetryClass;
@@ -32,6 +34,7 @@ pub struct Problem {
     detail: String,
     line: Option<usize>,
     start: Option<u64>,
+    errors: Vec<FieldError>,
 }
 
 #[derive(Serialize)]
@@ -49,13 +52,23 @@ struct ProblemBody<'a> {
     line: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     start: Option<u64>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    errors: &'a [FieldError],
 }
 
 impl Problem {
     /// `detail` names the cause and the limit.
     pub fn new(code: &'static ErrorCode, detail: impl Into<String>) -> Self {
         let (status, retry) = (code.status, code.retry);
-        Self { code, status, retry, detail: detail.into(), line: None, start: None }
+        Self {
+            code,
+            status,
+            retry,
+            detail: detail.into(),
+            line: None,
+            start: None,
+            errors: Vec::new(),
+        }
     }
 
     /// Adds the line of the bad event in a batch, counted from 1.
@@ -63,6 +76,13 @@ impl Problem {
     pub fn at_line(mut self, line: usize) -> Self {
         self.detail = format!("line {line}: {}", self.detail);
         self.line = Some(line);
+        self
+    }
+
+    /// Says which part of the request is wrong, such as `emit 2 of users@7`.
+    #[must_use]
+    pub(crate) fn at_part(mut self, part: &str) -> Self {
+        self.detail = format!("{part}: {}", self.detail);
         self
     }
 
@@ -104,6 +124,7 @@ impl Problem {
             retry_after_ms: self.retry_after().map(|wait| wait.as_secs() * 1_000),
             line: self.line,
             start: self.start,
+            errors: &self.errors,
         };
         serde_json::to_vec(&body).expect("a struct of text and numbers is always JSON")
     }
@@ -140,6 +161,13 @@ impl From<&PublishError> for Problem {
             _ => code.status,
         };
         Self { status, retry: error.retry(), ..Self::new(code, error.to_string()) }
+    }
+}
+
+impl From<Refusal> for Problem {
+    fn from(refusal: Refusal) -> Self {
+        let problem = Self::new(error_codes::SCHEMA_MISMATCH, refusal.to_string());
+        Self { errors: refusal.errors, ..problem }
     }
 }
 

@@ -6,7 +6,7 @@ use axum::routing::{MethodRouter, delete, get, post, put};
 
 use crate::api::{
     Api, backup, bridges, cluster, credentials, dead_letters, events, groups, leases, openapi,
-    probes, publish, scheduled, services, state, topics,
+    probes, publish, scheduled, schemas, services, state, topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
@@ -22,7 +22,7 @@ const NONE: &str = "none";
 type Route = (&'static str, AnsweredBy, MethodRouter<Api>);
 
 fn table() -> Vec<Route> {
-    general_routes().into_iter().chain(state_routes()).collect()
+    general_routes().into_iter().chain(state_routes()).chain(schema_routes()).collect()
 }
 
 fn general_routes() -> Vec<Route> {
@@ -103,6 +103,20 @@ fn state_routes() -> Vec<Route> {
         ("/v1/groups/{group}/state/keys", UpToDateNode, get(state::keys)),
         ("/v1/groups/{group}/state/timers", UpToDateNode, get(state::timers)),
         ("/v1/groups/{group}/state/reset", Leader, post(state::reset)),
+    ]
+}
+
+fn schema_routes() -> Vec<Route> {
+    use AnsweredBy::UpToDateNode;
+    vec![
+        ("/v1/schemas", UpToDateNode, get(schemas::list)),
+        ("/v1/topics/{topic}/schemas", UpToDateNode, get(schemas::show)),
+        (
+            "/v1/topics/{topic}/schemas/{type}",
+            UpToDateNode,
+            put(schemas::register).delete(schemas::remove),
+        ),
+        ("/v1/asyncapi", UpToDateNode, get(schemas::asyncapi)),
     ]
 }
 

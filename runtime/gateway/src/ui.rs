@@ -72,6 +72,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "state-view.js",
         "store.js",
         "topics-page.js",
+        "types-view.js",
         "code.woff2",
         "text.woff2",
     ];

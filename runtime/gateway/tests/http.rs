@@ -6,6 +6,7 @@ mod common;
 mod leases;
 mod times;
 mod values;
+mod wrong_events;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -294,6 +295,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
         }),
         bridge: None,
         declaration: Declaration::default(),
+        schemas: Vec::new(),
         pausing_topics: Vec::new(),
         source: None,
         policy: Arc::new(move |_| HandlerPolicy {

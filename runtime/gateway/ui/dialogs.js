@@ -439,7 +439,7 @@ export async function openPublish(
       : null;
   const last = page?.events[0] ?? {
     type: 'user.signed_up.v1',
-    data: '{"email":"ada@example.org"}',
+    data: '{"user_id":"u-1","email":"ada@example.org"}',
   };
   const form = { topic: name, type: last.type, key: last.key ?? '' };
   const draft = new PayloadDraft(hasJson(last) ? last.data : '{}');
@@ -462,7 +462,11 @@ export async function openPublish(
     return stored;
   };
   const onsubmit = onSubmit(() =>
-    run(publish, (stored) => `Stored as ${position(stored.topic, stored)}.`),
+    run(
+      publish,
+      (stored) =>
+        `Stored as ${[position(stored.topic, stored), ...(stored.warnings ?? [])].join(', but ')}.`,
+    ),
   );
   openDialog(() => {
     const { error } = draft;

@@ -262,7 +262,7 @@ function shortResult(results) {
 }
 
 function firstSteps() {
-  const curl = `curl ${location.origin}/v1/topics/users/events \\\n  -H 'content-type: application/json' \\\n  -d '{"type":"user.signed_up.v1","data":{"email":"ada@example.org"}}'`;
+  const curl = `curl ${location.origin}/v1/topics/users/events \\\n  -H 'content-type: application/json' \\\n  -d '{"type":"user.signed_up.v1","data":{"user_id":"u-1","email":"ada@example.org"}}'`;
   return h(
     'div.headline',
     { key: 'first-steps' },

@@ -7,6 +7,7 @@ import { brief, bytes, clock, count, eventLink, number, rate, short } from './fo
 import { clientName } from './map-view.js';
 import { payloadLine } from './payload.js';
 import { colour, get, request, services, state, stateOf, topicNamed, update } from './store.js';
+import { typesView } from './types-view.js';
 
 const PAGE = 40;
 const ROWS_MAX = 200;
@@ -177,6 +178,7 @@ export function topicPage(name) {
           groups.map((group) => positionView(group, topic)),
         )
       : null,
+    typesView(topic),
     eventsView(topic),
   );
 }

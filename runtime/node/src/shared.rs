@@ -35,6 +35,7 @@ use crate::metrics::Metrics;
 use crate::observer::Observer;
 use crate::peer_message::PeerMessage;
 use crate::running_file::RunningFile;
+use crate::schema_table::SchemaTable;
 use crate::service_registry::{ServiceRegistry, ServiceState};
 use crate::shortages::Shortages;
 use crate::topic_store::TopicStore;
@@ -64,6 +65,7 @@ pub(crate) struct Shared {
 
     pub(crate) batches: Arc<OpenBatches>,
     pub(crate) topics: TopicTable,
+    pub(crate) schemas: SchemaTable,
     pub(crate) groups: GroupTable,
     pub(crate) backlogs: Backlogs,
     /// The decode failures of the services in this process.

@@ -14,7 +14,7 @@ use tidings_types::name::TopicName;
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::context::ServiceContext;
-use crate::event::{Event, EventId};
+use crate::event::{Event, EventId, EventType};
 use crate::failure::Failure;
 use crate::publish::{EncodedEvent, Publisher};
 use tidings_node::headers;
@@ -46,8 +46,9 @@ pub(crate) struct Emitted {
 
 #[derive(Debug)]
 struct EmittedSection {
-    topic: &'static str,
-    name: TopicName,
+    /// The type of its first event.
+    first_type: EventType,
+    other_types: Vec<EventType>,
     /// Its events are published later.
     is_scheduled: bool,
     builder: RecordsBuilder,
@@ -129,38 +130,46 @@ impl Emitted {
         is_scheduled: bool,
     ) -> Result<&mut RecordsBuilder, String> {
         let is_its = |section: &EmittedSection| {
-            section.topic == E::TOPIC && section.is_scheduled == is_scheduled
+            section.first_type.topic == E::TOPIC && section.is_scheduled == is_scheduled
         };
         let found = sections.iter().position(is_its);
         let idx = match found {
             Some(idx) => idx,
             None => {
-                let name = TopicName::new(E::TOPIC).map_err(|error| error.to_string())?;
+                TopicName::new(E::TOPIC).map_err(|error| error.to_string())?;
                 let mut builder = RecordsBuilder::with_capacity(0);
                 if is_scheduled {
                     builder.mark_scheduled();
                 }
-                let section = EmittedSection { topic: E::TOPIC, name, is_scheduled, builder };
+                let (first_type, other_types) = (EventType::of::<E>(), Vec::new());
+                let section = EmittedSection { first_type, other_types, is_scheduled, builder };
                 sections.push(section);
                 sections.len() - 1
             }
         };
         let section = sections.get_mut(idx).expect("found or just pushed");
+        if section.other_types.iter().chain([&section.first_type]).all(|it| it.name != E::TYPE) {
+            section.other_types.push(EventType::of::<E>());
+        }
         Ok(&mut section.builder)
     }
 
-    /// Finishes the sections. Creates topics that do not exist.
+    /// Finishes the sections. Creates topics that do not exist, and registers the schemas of new types.
     pub(crate) async fn seal(self, publisher: &Publisher) -> Result<Vec<Bytes>, Failure> {
         if let Some(problem) = self.problem {
             return Err(Failure::fatal(problem));
         }
         let mut sealed = Vec::with_capacity(self.sections.len());
         for section in self.sections {
-            let topic = publisher.topic_named(section.topic, &section.name).await?;
+            let topic = publisher.topic_of(&section.first_type).await?;
+            for other in &section.other_types {
+                publisher.topic_of(other).await?;
+            }
             if section.is_scheduled
                 && let Err(refused) = publisher.check_schedule(topic)
             {
-                let why = format!("cannot schedule an event of {}: {refused}", section.name);
+                let why =
+                    format!("cannot schedule an event of {}: {refused}", section.first_type.topic);
                 return Err(Failure::retryable(why));
             }
             sealed.push(section.builder.finish(topic, ProducerId::NONE, Sequence::new(0)));

@@ -1,10 +1,12 @@
 //! Event types: each has a topic, a wire name and an ordering key.
 
+use std::any::TypeId;
 use std::fmt::{self, Display};
 
 use serde::{Serialize, Serializer};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::ID_BYTES;
+use tidings_types::layout::records;
 
 use crate::codec::{DecodeError, EncodeError};
 
@@ -53,6 +55,9 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// process instead, or waits, if another version of the service handles its type: see
     /// [`Plan::ignore`](crate::plan::Plan::ignore).
     const TYPE: &'static str;
+    /// The previous version, from `#[event(upgrades = Previous)]`. A handler of this type also gets the events
+    /// of that type, through [`upgrade`](Self::upgrade).
+    const UPGRADES: Option<fn() -> EventType> = None;
 
     /// Ordering key. Events with equal keys are handled in the order in which they were published.
     /// An event with an empty key is unordered.
@@ -69,6 +74,24 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// # Errors
     /// A [`DecodeError`] if the bytes are not content of this type. The event then becomes a dead letter.
     fn decode(payload: &[u8]) -> Result<Self, DecodeError>;
+
+    /// Decodes the content of an earlier version, which has the wire name `event_type`.
+    ///
+    /// # Errors
+    /// As [`decode`](Self::decode).
+    fn upgrade(event_type: &str, _payload: &[u8]) -> Result<Self, DecodeError> {
+        Err(DecodeError::new(format_args!("{} does not upgrade {event_type}", Self::TYPE)))
+    }
+
+    /// The [JSON Schema](https://json-schema.org) of the content, as text. A derived type has one if it
+    /// implements [`JsonSchema`](schemars::JsonSchema).
+    ///
+    /// A service registers the schemas of the types that it handles when it starts, and the schema of a type
+    /// that it publishes with its first event. Nodes then refuse wrong events from HTTP clients and bridges.
+    /// `docs/events.md` has the rules.
+    fn schema() -> Option<String> {
+        None
+    }
 
     /// Adds a header, which is stored with the event when it is published or emitted.
     ///
@@ -127,6 +150,50 @@ pub trait Event: Sized + Send + Sync + 'static {
     }
 }
 
+/// The parts of an [`Event`] that need no value of it.
+#[derive(Clone, Copy, Debug)]
+pub struct EventType {
+    pub(crate) id: TypeId,
+    pub(crate) topic: &'static str,
+    pub(crate) name: &'static str,
+    pub(crate) schema: fn() -> Option<String>,
+    upgrades: Option<fn() -> Self>,
+}
+
+impl EventType {
+    /// Describes the type `E`.
+    pub fn of<E: Event>() -> Self {
+        Self {
+            id: TypeId::of::<E>(),
+            topic: E::TOPIC,
+            name: E::TYPE,
+            schema: E::schema,
+            upgrades: E::UPGRADES,
+        }
+    }
+
+    /// This type and the types that it upgrades, the newest first. It does not end if they form a cycle.
+    pub(crate) fn versions(self) -> impl Iterator<Item = Self> {
+        std::iter::successors(Some(self), |newer| newer.upgrades.map(|previous| previous()))
+    }
+}
+
+/// Decodes content with the wire name `event_type`, which is the type `E` or a type that `E` upgrades.
+///
+/// # Errors
+/// As [`Event::decode`].
+pub fn decode_as<E: Event>(event_type: &str, payload: &[u8]) -> Result<E, DecodeError> {
+    if event_type == E::TYPE { E::decode(payload) } else { E::upgrade(event_type, payload) }
+}
+
+/// Decodes an event for the handler of `E`.
+pub(crate) fn decode_stored<E: Event>(event: &records::Event) -> Result<E, DecodeError> {
+    match E::UPGRADES {
+        Some(_) => decode_as(event.kind(), event.payload()),
+        None => E::decode(event.payload()),
+    }
+}
+
 /// An event and the headers to publish with it. See [`Event::with_header`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WithHeaders<E> {
@@ -161,6 +228,10 @@ impl<E: Event> Event for WithHeaders<E> {
         Ok(Self { event: E::decode(payload)?, headers: Vec::new() })
     }
 
+    fn schema() -> Option<String> {
+        E::schema()
+    }
+
     fn headers(&self) -> &[(String, String)] {
         &self.headers
     }
@@ -192,6 +263,10 @@ impl<E: Event> Event for WithId<E> {
 
     fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
         Ok(Self { event: E::decode(payload)?, id: String::new() })
+    }
+
+    fn schema() -> Option<String> {
+        E::schema()
     }
 
     fn headers(&self) -> &[(String, String)] {

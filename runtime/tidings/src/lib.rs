@@ -103,6 +103,9 @@ pub mod codec;
 
 pub mod event;
 
+#[doc(hidden)]
+pub mod schema_probe;
+
 pub mod failure;
 
 pub mod units;
@@ -170,6 +173,11 @@ pub mod prelude;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide.md")]
 struct Guide;
+
+/// They also run the chapter on events.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/events.md")]
+struct Events;
 
 #[cfg(feature = "http")]
 pub use axum;

@@ -132,6 +132,8 @@ impl<S> Plan<S> {
     ///   one starts once this one has succeeded or is a dead letter.
     /// - **Duplicates.** Events are delivered *at least* once. As the idempotency key for external
     ///   effects, use [`Cx::event_id`](crate::cx::Cx::event_id), which is the same at each attempt.
+    /// - **Versions.** If the type has `#[event(upgrades = Previous)]`, the handler also gets the events of
+    ///   `Previous`, converted with `From`.
     /// - **State.** In a [`Stateful`](crate::state::Stateful) service, each handler also takes the state of its
     ///   event's key.
     /// - **Panics and timeouts** are a failed attempt. The worker then restarts with a new service
@@ -398,17 +400,22 @@ impl<S> Plan<S> {
         self.handlers.iter().any(|planned| planned.is_stateful)
     }
 
+    /// The topic and the wire name of each type that has a handler.
+    pub(crate) fn types(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        self.handlers.iter().flat_map(PlannedHandler::types)
+    }
+
     /// The event types and limits, as the leader gets them.
     pub(crate) fn declaration(&self) -> Declaration {
-        let kind = |planned: &PlannedHandler<S>| planned.kind.to_owned();
+        let kind = |(_, kind): (&str, &str)| kind.to_owned();
         let batched = self.handlers.iter().filter(|it| matches!(it.runner, Runner::Batch(_)));
         let tenant_limit = self.tenant_limits.first().map(|&(separator, _)| TenantLimit {
             separator,
             limit: Limit::strictest(self.tenant_limits.iter().map(|&(_, limit)| limit)),
         });
         Declaration {
-            handled: Some(self.handlers.iter().map(kind).collect()),
-            batched: batched.map(kind).collect(),
+            handled: Some(self.types().map(kind).collect()),
+            batched: batched.flat_map(PlannedHandler::types).map(kind).collect(),
             ignored: self.ignored.iter().map(|&kind| kind.to_owned()).collect(),
             batching: self.batching.unwrap_or_default(),
             limit: Limit::strictest(self.limits.iter().copied()),
@@ -417,7 +424,7 @@ impl<S> Plan<S> {
     }
 
     pub(crate) fn find(&self, kind: &str) -> HandlerMatch<'_, S> {
-        if let Some(idx) = self.handlers.iter().position(|planned| planned.kind == kind) {
+        if let Some(idx) = self.handlers.iter().position(|planned| planned.handles(kind)) {
             return match &self.handlers.get(idx).expect("just found").runner {
                 Runner::Each(run) => HandlerMatch::Each(&**run),
                 Runner::Batch(run) => HandlerMatch::Batch(idx, &**run),

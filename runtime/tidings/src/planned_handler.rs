@@ -1,10 +1,11 @@
 //! A handler in a plan: a method of any allowed signature, with its types erased.
 
 use tidings_node::service::HandlerPolicy;
+use tidings_types::limits::GROUP_TYPES_MAX;
 use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::EXPIRY_TYPE;
 
-use crate::event::Event;
+use crate::event::{Event, EventType};
 use crate::handler::{Handler, StatefulHandler};
 use crate::run::{Runnable, Runner};
 use crate::run_stateful;
@@ -14,6 +15,8 @@ use crate::state::Stateful;
 pub struct PlannedHandler<S> {
     pub(crate) topic: &'static str,
     pub(crate) kind: &'static str,
+    /// Its event type, and the types which that one upgrades. Empty for the handler of expiries.
+    pub(crate) versions: Vec<EventType>,
     pub(crate) policy: HandlerPolicy,
     pub(crate) runner: Runner<S>,
     /// Whether it takes the state of its event's key.
@@ -24,11 +27,37 @@ impl<S> PlannedHandler<S> {
     /// The handler that tidings adds to a stateful service.
     pub(crate) fn of_expiry() -> Self {
         let (policy, runner) = (HandlerPolicy::default(), run_stateful::expiry_runner());
-        Self { topic: TIMER_TOPIC_PREFIX, kind: EXPIRY_TYPE, policy, runner, is_stateful: true }
+        Self {
+            topic: TIMER_TOPIC_PREFIX,
+            kind: EXPIRY_TYPE,
+            versions: Vec::new(),
+            policy,
+            runner,
+            is_stateful: true,
+        }
     }
 
     fn of<E: Event>(runner: Runner<S>, is_stateful: bool) -> Self {
-        Self { topic: E::TOPIC, kind: E::TYPE, policy: default_policy(), runner, is_stateful }
+        // The check of the plan finds a cycle, as a type that is named twice.
+        let versions = EventType::of::<E>().versions().take(GROUP_TYPES_MAX + 1).collect();
+        Self {
+            topic: E::TOPIC,
+            kind: E::TYPE,
+            versions,
+            policy: default_policy(),
+            runner,
+            is_stateful,
+        }
+    }
+
+    /// The topic and the wire name of each type that it gets.
+    pub(crate) fn types(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let earlier = self.versions.iter().skip(1).map(|version| (version.topic, version.name));
+        [(self.topic, self.kind)].into_iter().chain(earlier)
+    }
+
+    pub(crate) fn handles(&self, kind: &str) -> bool {
+        self.kind == kind || self.versions.iter().skip(1).any(|version| version.name == kind)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Everything that a service usually needs: `use tidings::prelude::*;`.
 
+pub use schemars::JsonSchema;
 pub use serde::{Deserialize, Serialize};
 pub use tidings_derive::Event;
 pub use uuid::Uuid;

@@ -1,5 +1,6 @@
 //! Publishing typed events.
 
+use std::any::TypeId;
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -24,7 +25,7 @@ use tidings_types::seam::millis;
 use tokio::time::{sleep, timeout};
 
 use crate::codec::EncodeError;
-use crate::event::{Event, EventId};
+use crate::event::{Event, EventId, EventType};
 
 mod error;
 mod wait;
@@ -108,9 +109,9 @@ pub struct RawEvent<'a> {
 pub struct Publisher {
     node: publish::RawPublisher,
     pub(crate) handle: NodeHandle,
-    /// A read-write lock, because each publish reads it and only the first event of a topic writes
+    /// A read-write lock, because each publish reads it and only the first event of a type writes
     /// it.
-    topics: Arc<RwLock<HashMap<&'static str, TopicId>>>,
+    topics: Arc<RwLock<HashMap<TypeId, TopicId>>>,
     /// The publisher's name, for operators: the name of a service, or `http`.
     source: Arc<str>,
     /// Whether handlers use it, which must not wait for other handlers.
@@ -233,7 +234,8 @@ impl Publisher {
         Ok(ids.into_iter().zip(stored).map(published).collect())
     }
 
-    /// Publishes an event without a Rust type, such as one from another program, to any topic.
+    /// Publishes an event without a Rust type, such as one from another program, to any topic. It is not
+    /// checked against a schema.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -291,40 +293,34 @@ impl Publisher {
         self.node.check_schedule(topic)
     }
 
-    /// The topic of an event type, which is created if it does not exist.
-    pub(crate) async fn topic<E: Event>(&self) -> Result<TopicId, PublishError> {
-        if let Some(topic) = self.known_topic(E::TOPIC) {
-            return Ok(topic);
-        }
-        self.create_topic(E::TOPIC, &topic_name(E::TOPIC, E::TYPE)?).await
-    }
-
-    /// The topic with this valid name, which is created if it does not exist.
-    pub(crate) async fn topic_named(
-        &self,
-        topic: &'static str,
-        name: &TopicName,
-    ) -> Result<TopicId, PublishError> {
-        match self.known_topic(topic) {
+    async fn topic<E: Event>(&self) -> Result<TopicId, PublishError> {
+        match self.known_topic(TypeId::of::<E>()) {
             Some(topic) => Ok(topic),
-            None => self.create_topic(topic, name).await,
+            None => self.prepare(&EventType::of::<E>()).await,
         }
     }
 
-    fn known_topic(&self, topic: &'static str) -> Option<TopicId> {
+    /// The topic of an event type. The first call creates the topic and registers the schema.
+    pub(crate) async fn topic_of(&self, event_type: &EventType) -> Result<TopicId, PublishError> {
+        match self.known_topic(event_type.id) {
+            Some(topic) => Ok(topic),
+            None => self.prepare(event_type).await,
+        }
+    }
+
+    fn known_topic(&self, event_type: TypeId) -> Option<TopicId> {
         // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
-        let known = self.topics.read().unwrap_or_else(PoisonError::into_inner).get(topic).copied();
+        let known =
+            self.topics.read().unwrap_or_else(PoisonError::into_inner).get(&event_type).copied();
         // It may have been removed since, and then gets another id.
         known.filter(|&id| self.node.has_topic(id))
     }
 
-    async fn create_topic(
-        &self,
-        topic: &'static str,
-        name: &TopicName,
-    ) -> Result<TopicId, PublishError> {
-        let id = self.find_or_create(name).await?;
-        self.topics.write().unwrap_or_else(PoisonError::into_inner).insert(topic, id);
+    async fn prepare(&self, event_type: &EventType) -> Result<TopicId, PublishError> {
+        let name = topic_name(event_type.topic, event_type.name)?;
+        let id = self.find_or_create(&name).await?;
+        self.handle.offer_schema((id, name), (event_type.name, event_type.schema), &self.source);
+        self.topics.write().unwrap_or_else(PoisonError::into_inner).insert(event_type.id, id);
         Ok(id)
     }
 

@@ -12,7 +12,7 @@ use tracing::Instrument;
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};
 use crate::cx::Cx;
 use crate::emit::Emitted;
-use crate::event::Event;
+use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, FinalError, Handled};
 use crate::handler::{Handler, HandlerInput, Reaction};
 use crate::row_edits::RowEdits;
@@ -85,7 +85,7 @@ pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
 ) -> Box<ReactionFn<S>> {
     Box::new(move |service, worker_context, events, (delivery, error)| {
         Box::pin(async move {
-            let event = match E::decode(delivery.event.payload()) {
+            let event = match decode_stored::<E>(&delivery.event) {
                 Ok(event) => event,
                 Err(error) => return worker_context.undecodable(&delivery, &error),
             };
@@ -123,7 +123,7 @@ async fn run_each<E: Event, S: Send>(
 ) -> Option<Delivery> {
     let mut delivery = first;
     loop {
-        let result = match E::decode(delivery.event.payload()) {
+        let result = match decode_stored::<E>(&delivery.event) {
             Ok(event) => {
                 let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
                 let running = worker_context.started(&cx.delivery, events);
@@ -163,7 +163,7 @@ async fn run_batch<E: Event, S: Send>(
             results.push(Some(DeliveryResult::NotStarted));
             continue;
         }
-        match E::decode(delivery.event.payload()) {
+        match decode_stored::<E>(&delivery.event) {
             Ok(event) => {
                 let topic = worker_context.topic(delivery.topic, events);
                 put(&mut batch, &mut cx, topic, delivery, event);

@@ -17,7 +17,7 @@ use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 use crate::codec::Json;
 use crate::cx::Cx;
 use crate::emit::Emitted;
-use crate::event::Event;
+use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::handler::StatefulHandler;
 use crate::run::{Runner, new_cx};
@@ -66,7 +66,7 @@ async fn handle<S: Stateful, E: Event>(
     events: &WorkerEvents,
     delivery: Delivery,
 ) -> DeliveryResult {
-    let event = match E::decode(delivery.event.payload()) {
+    let event = match decode_stored::<E>(&delivery.event) {
         Ok(event) => event,
         Err(error) => return worker_context.undecodable(&delivery, &error),
     };

@@ -16,6 +16,7 @@ use tidings_types::limits::{
 };
 use tidings_types::name::{BadName, GroupName, TopicName};
 use tidings_types::retry::RetryClass;
+use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use tidings_types::timer::TIMER_TYPE;
 
 use crate::context::{Probes, ServiceContext};
@@ -306,11 +307,12 @@ where
         if matches!(plan.start, GroupStart::Replay) {
             journal.add_replay(group);
         }
-        plan.handlers.iter().for_each(|it| journal.add_handler(group, it.topic, it.kind));
+        plan.types().for_each(|(topic, kind)| journal.add_handler(group, topic, kind));
     }
     let plan = Arc::new(plan);
     Ok(ServiceSpec {
         pausing_topics: pausing_topics(&plan, &name),
+        schemas: schemas(&plan, &name),
         group: name,
         topics,
         declaration: plan.declaration(),
@@ -381,7 +383,7 @@ fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
 }
 
 fn check_types<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let (group, n_types) = (S::GROUP, plan.handlers.len() + plan.ignored.len());
+    let (group, n_types) = (S::GROUP, plan.types().count() + plan.ignored.len());
     if GROUP_TYPES_MAX < n_types {
         return Err(PlanError::TooManyTypes { group, n_types });
     }
@@ -389,7 +391,7 @@ fn check_types<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
         if !(1..=ID_BYTES_MAX).contains(&kind.len()) {
             return Err(PlanError::IgnoredType { group, event_type: kind });
         }
-        if plan.handlers.iter().any(|planned| planned.kind == kind) {
+        if plan.handlers.iter().any(|planned| planned.handles(kind)) {
             return Err(PlanError::HandledAndIgnored { group, event_type: kind });
         }
     }
@@ -429,14 +431,13 @@ fn check_batching<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
 fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
     let group = S::GROUP;
     let mut topics = Vec::new();
-    for (idx, planned) in plan.handlers.iter().enumerate() {
-        if plan.handlers.iter().take(idx).any(|earlier| earlier.kind == planned.kind) {
-            return Err(PlanError::Twice { group, event_type: planned.kind });
+    for (idx, (topic, kind)) in plan.types().enumerate() {
+        if plan.types().take(idx).any(|(_, earlier)| earlier == kind) {
+            return Err(PlanError::Twice { group, event_type: kind });
         }
-        let topic = planned.topic;
         let name = TopicName::new(topic);
         let name = name.map_err(|source| PlanError::Topic { group, topic, source })?;
-        if planned.kind != TIMER_TYPE && !topics.contains(&name) {
+        if kind != TIMER_TYPE && !topics.contains(&name) {
             topics.push(name);
         }
     }
@@ -446,16 +447,27 @@ fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
 fn pausing_topics<S>(plan: &Plan<S>, group: &GroupName) -> Vec<TopicName> {
     let pauses = |policy: &HandlerPolicy| policy.on_max_attempts == OnMaxAttempts::PauseKey;
     let pausing = plan.handlers.iter().filter(|planned| pauses(&planned.policy));
-    let topic = |planned: &PlannedHandler<S>| match planned.kind {
+    let topic = |(topic, kind): (&str, &str)| match kind {
         TIMER_TYPE => group.timer_topic(),
-        _ => TopicName::new(planned.topic),
+        _ => TopicName::new(topic),
     };
-    pausing.flat_map(topic).collect()
+    pausing.flat_map(PlannedHandler::types).flat_map(topic).collect()
+}
+
+fn schemas<S>(plan: &Plan<S>, group: &GroupName) -> Vec<(TopicName, RegisteredSchema)> {
+    let versions = plan.handlers.iter().flat_map(|planned| &planned.versions);
+    let schemas = versions.filter_map(|version| {
+        let (event_type, owner) = (version.name.to_owned(), SchemaOwner::of_group(group));
+        let schema = RegisteredSchema { event_type, owner, json: (version.schema)()?.into() };
+        Some((TopicName::new(version.topic).ok()?, schema))
+    });
+    schemas.collect()
 }
 
 fn lookup<S>(plan: &Plan<S>) -> PolicyLookup {
-    let policies: Vec<(&str, HandlerPolicy)> =
-        plan.handlers.iter().map(|planned| (planned.kind, planned.policy)).collect();
+    let policies =
+        plan.handlers.iter().flat_map(|it| it.types().map(|(_, kind)| (kind, it.policy)));
+    let policies: Vec<(&str, HandlerPolicy)> = policies.collect();
     // Without a handler, nothing can react to a dead letter.
     let default = HandlerPolicy { reacts: false, ..default_policy() };
     Arc::new(move |kind| {
@@ -541,7 +553,13 @@ impl<S: Service> ServiceHandler<S> {
         events: &WorkerEvents,
         given_up: (Delivery, Arc<FinalError>),
     ) -> DeliveryResult {
-        match self.plan.reactions.iter().find(|(kind, _)| given_up.0.event.is_kind(kind)) {
+        let handler = self.plan.handlers.iter().find(|it| it.handles(given_up.0.event.kind()));
+        match self
+            .plan
+            .reactions
+            .iter()
+            .find(|(kind, _)| handler.is_some_and(|it| it.kind == *kind))
+        {
             Some((_, run)) => {
                 run(&mut self.service, &mut self.worker_context, events, given_up).await
             }

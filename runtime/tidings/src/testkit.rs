@@ -8,6 +8,8 @@ mod cluster;
 
 mod instance;
 
+mod schema;
+
 use std::fmt;
 use std::future::ready;
 use std::path::{Path, PathBuf};
@@ -40,6 +42,7 @@ use crate::state::Stateful;
 
 pub use cluster::TestCluster;
 pub use instance::{TestCredential, TestInstance};
+pub use schema::{check_consumer_schema, check_schema};
 
 /// How long [`TestNode::wait_until_settled`] waits, in virtual time. By default, an event becomes a
 /// dead letter much earlier.

@@ -19,6 +19,7 @@ use tidings_resources::shortage::Resource;
 use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
+use crate::problems::schemas::schema_problems;
 use crate::problems::text::problem;
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
@@ -60,6 +61,7 @@ pub(crate) fn node_problems(
     problems.extend(checkpoint_failed(name, &node.log));
     problems.extend(archive_failed(name, &node.log));
     problems.extend(store_failed(name, &node.log));
+    problems.extend(schema_problems(&node.schemas));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
     problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));
     // A peer that has halted has a problem of its own.

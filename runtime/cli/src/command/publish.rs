@@ -6,6 +6,7 @@
 
 mod chunks;
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -70,6 +71,8 @@ struct Published {
     offset: u64,
     #[serde(default, rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
     is_duplicate: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -79,6 +82,8 @@ struct Scheduled {
     deliver_at: String,
     #[serde(default, rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
     is_duplicate: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -89,6 +94,8 @@ struct BatchPublished {
     /// Absent without duplicates.
     #[serde(default)]
     events: Vec<EventResult>,
+    #[serde(default)]
+    warnings: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -122,10 +129,14 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
     let path = events_path(&args.topic);
     if args.deliver_at.is_some() {
         let scheduled: Scheduled = client.post(&path, JSON, body).await?;
-        context.output.one(&scheduled, |Scheduled { id, topic, deliver_at, is_duplicate }| {
-            let stored = if *is_duplicate { "duplicate: already stored" } else { "stored" };
-            format!("{stored}, to be published to {topic} at {deliver_at}  id {id}")
-        })?;
+        context.output.one(
+            &scheduled,
+            |Scheduled { id, topic, deliver_at, is_duplicate, .. }| {
+                let stored = if *is_duplicate { "duplicate: already stored" } else { "stored" };
+                format!("{stored}, to be published to {topic} at {deliver_at}  id {id}")
+            },
+        )?;
+        warn(context, &scheduled.warnings);
         let cancel = format!("tidings scheduled cancel {}", shell_quote(&scheduled.id));
         context.output.next(&["tidings scheduled ls", &cancel]);
         return Ok(());
@@ -134,15 +145,20 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
     let duration = began.elapsed();
     context.output.one(
         &published,
-        |Published { id, topic, partition, offset, is_duplicate }| {
+        |Published { id, topic, partition, offset, is_duplicate, .. }| {
             let position = EventPosition::new(partition.unwrap_or_default(), *offset);
             let ms = duration.as_secs_f64() * 1e3;
             let stored = if *is_duplicate { "duplicate: already stored as" } else { "stored" };
             format!("{stored} {topic} @{position}  id {id}  in {ms:.1} ms")
         },
     )?;
+    warn(context, &published.warnings);
     context.output.next(&[&format!("tidings event {}", shell_quote(&published.id))]);
     Ok(())
+}
+
+fn warn<'a>(context: &Context, warnings: impl IntoIterator<Item = &'a String>) {
+    warnings.into_iter().for_each(|warning| context.output.hint(&format!("warning: {warning}")));
 }
 
 fn outgoing(args: &Args) -> Result<String, CliError> {
@@ -180,7 +196,7 @@ async fn publish_file(
     let (reader, n_bytes) = open(file)?;
     let bar = progress::bytes(&context.output, n_bytes);
     let mut chunks = Chunks::new(reader, file);
-    let mut last_line_stored = 0;
+    let (mut last_line_stored, mut warnings) = (0, BTreeSet::new());
     let (began, path) = (Instant::now(), events_path(topic));
     let (mut n_events, mut duplicates, mut first_offset) = (0, 0, None);
     loop {
@@ -198,6 +214,7 @@ async fn publish_file(
         n_events += published.count.saturating_sub(n_duplicates);
         duplicates += n_duplicates;
         first_offset = first_offset.or(published.first_offset);
+        warnings.extend(published.warnings);
         bar.inc(n_bytes as u64);
     }
     bar.finish_and_clear();
@@ -214,6 +231,7 @@ async fn publish_file(
         };
         format!("stored {events} in {topic}{left_out}  in {wall_s:.2} s  ({per_second}/s)")
     })?;
+    warn(context, &warnings);
     if let Some(from) = first_offset {
         context.output.next(&[&format!("tidings tail {} --from {from}", done.topic)]);
     }

@@ -88,6 +88,8 @@ enum OutcomeKind {
 struct ReportResponse {
     open: usize,
     expires_in_ms: u64,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    warnings: BTreeSet<String>,
 }
 
 pub(crate) async fn lease(
@@ -136,12 +138,10 @@ pub(crate) async fn report(
     let ReportBody { outcomes: bodies } = api.read_json(request).await?;
     let emits = bodies.iter().any(|body| !body.emit.is_empty());
     let open = if emits { api.leases().open_events(&lease).await? } else { Vec::new() };
-    let (mut outcomes, mut n_emitted_bytes) = (Vec::new(), 0);
+    let (mut outcomes, mut n_emitted_bytes, mut warnings) = (Vec::new(), 0, BTreeSet::new());
     for body in bodies {
-        let emitted = body.emitted(&api, &lease, &open)?;
-        for topic in emitted.topics() {
-            caller.check(api.handle(), Action::Publish(topic.clone())).await?;
-        }
+        let mut emitted = body.emitted((&api, &caller), &lease, &open).await?;
+        warnings.append(&mut emitted.warnings);
         let emitted = emitted.seal(&lease.group, api.publisher()).await?;
         n_emitted_bytes += emitted.iter().map(|section| section.len()).sum::<usize>();
         if REPORT_EMITTED_BYTES_MAX < n_emitted_bytes {
@@ -163,7 +163,7 @@ pub(crate) async fn report(
         outcomes.push(EventOutcome { topic, offset, outcome });
     }
     let LeaseState { n_open, expires_in } = api.leases().report(&lease, outcomes).await?;
-    ok(&ReportResponse { open: n_open, expires_in_ms: millis(expires_in) })
+    ok(&ReportResponse { open: n_open, expires_in_ms: millis(expires_in), warnings })
 }
 
 impl LeaseBody {
@@ -197,9 +197,9 @@ fn within(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<u64, Pr
 
 impl OutcomeBody {
     /// Checks that the fields fit the outcome, and encodes the emitted events.
-    fn emitted(
+    async fn emitted(
         &self,
-        api: &Api,
+        (api, caller): (&Api, &Caller),
         lease: &LeaseId,
         open: &[LeasedEvent],
     ) -> Result<Emitted, Problem> {
@@ -211,12 +211,16 @@ impl OutcomeBody {
             return Err(Problem::new(error_codes::WRONG_SHAPE, "only an ack can have emit"));
         }
         let mut emitted = Emitted::default();
-        for event in &self.emit {
+        for (number, event) in (1..).zip(&self.emit) {
             let Some(cause) = open.iter().find(|it| it.is_at(&self.topic, self.offset)) else {
                 let (topic, offset) = (self.topic.clone(), self.offset);
                 return Err(LeaseError::NotInLease { topic, offset }.into());
             };
-            emitted.push(event, (&lease.group, &cause.delivery), api.publisher())?;
+            let pushed =
+                emitted.push(event, (&lease.group, &cause.delivery), (api.handle(), caller)).await;
+            pushed.map_err(|it| {
+                it.at_part(&format!("emit {number} of {}@{}", self.topic, self.offset))
+            })?;
         }
         Ok(emitted)
     }

@@ -27,6 +27,7 @@ use tokio::time::timeout;
 
 use crate::api::{Api, ApiResult, json};
 use crate::error_codes;
+use crate::event_check::{check_events, warnings};
 use crate::event_request::{EventRequest, read_lines, read_one};
 use crate::limits::{ADMISSION_TIMEOUT, BODY_BYTES_MAX, REQUEST_ENCODED_BYTES_MAX};
 use crate::params::{PathParams, PublishFormat, publish_content, topic};
@@ -41,6 +42,8 @@ struct PublishedOne<'a> {
     topic: &'a str,
     #[serde(flatten)]
     result: EventResult,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -55,6 +58,8 @@ struct PublishedAll<'a> {
     /// Only with duplicates. Otherwise the offsets follow from the first offset.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     events: Vec<EventResult>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 /// An event has either an offset or a time.
@@ -118,7 +123,10 @@ async fn publish_one(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
     let now_ms = now_ms(api, std::slice::from_ref(&request)).await?;
     let mut id = [0; ID_BYTES];
     let id = new_id(publisher, &request, now_ms, &mut id)?;
-    let event = request.as_new(id, now_ms);
+    let mut event = request.as_new(id, now_ms);
+    event.check()?;
+    let checked = check_events(api.handle(), (topic, &[event]), |_, problem| problem).await?;
+    checked.set_keys(std::slice::from_mut(&mut event));
     let check = request.duplicate_check();
     let result = if request.deliver_at.is_some() {
         schedule(publisher, topic, &[event], &[check]).await?.pop().unwrap_or_default()
@@ -129,7 +137,8 @@ async fn publish_one(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
             timeout(ANSWER_TIMEOUT, receipt).await.map_err(|_| PublishError::Unknown)??;
         EventResult::stored(stored)
     };
-    Ok(json(StatusCode::CREATED, &PublishedOne { id: event.id, topic: name.as_str(), result }))
+    let (topic, warnings) = (name.as_str(), warnings(&checked));
+    Ok(json(StatusCode::CREATED, &PublishedOne { id: event.id, topic, result, warnings }))
 }
 
 async fn publish_all(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -> ApiResult {
@@ -140,8 +149,11 @@ async fn publish_all(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
     let ids = buffers.iter_mut().zip(&request);
     let ids = ids.map(|(buffer, event)| new_id(publisher, event, now_ms, buffer));
     let events = request.iter().zip(ids).map(|(event, id)| Ok(event.as_new(id?, now_ms)));
-    let events = events.collect::<Result<Vec<_>, Problem>>()?;
+    let mut events = events.collect::<Result<Vec<_>, Problem>>()?;
     check_all(&request, &events)?;
+    let blame = |idx: usize, problem| request.get(idx).expect("it was checked").blame(problem);
+    let checked = check_events(api.handle(), (topic, &events), blame).await?;
+    checked.set_keys(&mut events);
     let checks: Vec<_> = request.iter().map(EventRequest::duplicate_check).collect();
     let mut results = if request.iter().any(|event| event.deliver_at.is_some()) {
         schedule(publisher, topic, &events, &checks).await?
@@ -155,8 +167,9 @@ async fn publish_all(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
     if results.iter().all(|result| !result.is_duplicate) {
         results.clear();
     }
-    let (topic, count) = (name.as_str(), events.len());
-    let published = PublishedAll { topic, partition, first_offset, count, events: results };
+    let (topic, count, warnings) = (name.as_str(), events.len(), warnings(&checked));
+    let published =
+        PublishedAll { topic, partition, first_offset, count, events: results, warnings };
     Ok(json(StatusCode::CREATED, &published))
 }
 

@@ -11,6 +11,7 @@ use tidings_core::supervision::{Restart, Strategy};
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
+use tidings_types::schema::RegisteredSchema;
 
 use crate::bridge_status::BridgeStatus;
 use crate::handle::NodeHandle;
@@ -81,6 +82,8 @@ pub struct ServiceSpec {
     pub topics: Vec<TopicName>,
     /// Its event types, batch settings and limits, as the leader gets them.
     pub declaration: Declaration,
+    /// The schemas of the types that it handles, each with its topic.
+    pub schemas: Vec<(TopicName, RegisteredSchema)>,
     /// Start position on topics without a subscription.
     pub start: GroupStart,
     /// Whether each process has its own group and receives every event.
@@ -108,6 +111,7 @@ impl ServiceSpec {
             group: name,
             topics: Vec::new(),
             declaration: Declaration::default(),
+            schemas: Vec::new(),
             start: GroupStart::Earliest,
             is_broadcast: false,
             workers: 0,

@@ -61,13 +61,13 @@ impl SupervisorContext {
     }
 }
 
-/// Creates the group if it does not exist, declares the service's event types, and joins the group.
+/// Creates the group if it does not exist, declares the service's event types and their schemas, and joins the group.
 pub(crate) async fn join_group(
     node: &NodeHandle,
     name: GroupName,
     spec: ServiceSpec,
 ) -> Result<Option<GroupId>, CommandError> {
-    let ServiceSpec { topics, start, is_broadcast, declaration, source, .. } = spec;
+    let ServiceSpec { topics, start, is_broadcast, declaration, schemas, source, .. } = spec;
     let kinds: Vec<_> = declaration.handled.iter().flatten().cloned().collect();
     // If no other process can run the group, no other version of the service can handle an event.
     let is_only_member = is_broadcast || node.shared.timeout_factor.is_none();
@@ -80,6 +80,9 @@ pub(crate) async fn join_group(
     let CommandReply::Group(group) = node.commands.run(create).await? else {
         return Err(CommandError::Unknown);
     };
+    for (topic, schema) in schemas {
+        node.register_schema(topic, schema).await?;
+    }
     if node.shared.is_instance() {
         // An instance has no log from which it would learn these names.
         node.shared.groups.insert(group, &name);

@@ -11,7 +11,7 @@ use crate::options::Options;
 pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
     let name = &input.ident;
     let (generics, arguments, bounds) = input.generics.split_for_impl();
-    let Options { topic, event_type, key } = options;
+    let Options { topic, event_type, key, upgrades } = options;
     // The key's span, so that a missing `Display` is reported at the key.
     let key = match key {
         Some(path) => quote_spanned!(path.span()=> &self.#path),
@@ -19,6 +19,21 @@ pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
     };
     // The type's span, so that a missing `Serialize` is reported at the type.
     let codec = quote_spanned!(name.span()=> ::tidings::codec::Json);
+    // Its span, so that a missing `From` is reported at the previous type.
+    let upgrade = upgrades.as_ref().map(|previous| {
+        quote_spanned! {previous.span()=>
+            const UPGRADES: ::core::option::Option<fn() -> ::tidings::event::EventType> =
+                ::core::option::Option::Some(::tidings::event::EventType::of::<#previous>);
+
+            fn upgrade(
+                event_type: &str,
+                payload: &[u8],
+            ) -> ::core::result::Result<Self, ::tidings::codec::DecodeError> {
+                ::tidings::event::decode_as::<#previous>(event_type, payload)
+                    .map(<Self as ::core::convert::From<#previous>>::from)
+            }
+        }
+    });
     quote! {
         #[automatically_derived]
         impl #generics ::tidings::Event for #name #arguments #bounds {
@@ -41,6 +56,14 @@ pub(crate) fn expand(input: &DeriveInput, options: &Options) -> TokenStream {
             ) -> ::core::result::Result<Self, ::tidings::codec::DecodeError> {
                 #codec::decode(payload)
             }
+
+            fn schema() -> ::core::option::Option<::std::string::String> {
+                #[allow(unused_imports)]
+                use ::tidings::schema_probe::{WithSchema as _, WithoutSchema as _};
+                (&::tidings::schema_probe::Probe::<Self>::NEW).schema()
+            }
+
+            #upgrade
         }
     }
 }

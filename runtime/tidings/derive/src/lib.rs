@@ -23,8 +23,11 @@ use syn::{DeriveInput, parse_macro_input};
 /// - `type = "…"`: wire name of the type. It ends in a version, such as `.v1`.
 /// - `key = field` or `key = outer.inner`: events with equal keys are handled in order. The field
 ///   must implement `Display`. Write `unordered` instead if order does not matter.
+/// - `upgrades = Previous` (optional): a handler of this type also gets the events of the type `Previous`,
+///   and of the types that `Previous` upgrades. This type must implement `From<Previous>`.
 ///
-/// The content is stored as JSON, so the type must implement `Serialize` and `Deserialize`.
+/// The content is stored as JSON, so the type must implement `Serialize` and `Deserialize`. If it also
+/// implements `JsonSchema`, its schema is registered, and wrong events from other publishers are refused.
 #[proc_macro_derive(Event, attributes(event))]
 pub fn derive_event(input: TokenStream) -> TokenStream {
     let input = parse_macro_input!(input as DeriveInput);

@@ -5,7 +5,7 @@ use syn::meta::ParseNestedMeta;
 use syn::parse::Parse;
 use syn::punctuated::Punctuated;
 use syn::spanned::Spanned;
-use syn::{Data, DeriveInput, Error, Fields, LitStr, Member, Result, Token};
+use syn::{Data, DeriveInput, Error, Fields, LitStr, Member, Result, Token, Type};
 
 const EXAMPLE: &str = "#[event(topic = \"users\", type = \"user.signed_up.v1\", key = user_id)]";
 const NAME_BYTES_MAX: usize = 128;
@@ -20,6 +20,8 @@ pub(crate) struct Options {
     pub(crate) event_type: LitStr,
     /// `None`: unordered.
     pub(crate) key: Option<KeyPath>,
+    /// The previous version of the type.
+    pub(crate) upgrades: Option<Type>,
 }
 
 impl Options {
@@ -41,6 +43,7 @@ struct Draft {
     event_type: Option<LitStr>,
     key: Option<KeyPath>,
     unordered: Option<Span>,
+    upgrades: Option<Type>,
 }
 
 impl Draft {
@@ -61,13 +64,17 @@ impl Draft {
         if meta.path.is_ident("unordered") {
             return once(meta, &mut self.unordered, meta.path.span());
         }
+        if meta.path.is_ident("upgrades") {
+            return once(meta, &mut self.upgrades, value(meta)?);
+        }
         if meta.path.is_ident("codec") {
             return Err(meta.error(
                 "remove `codec`: derived events are always JSON; for another format, implement \
                  `Event` manually",
             ));
         }
-        Err(meta.error("unknown option; expected `topic`, `type`, `key` or `unordered`"))
+        Err(meta
+            .error("unknown option; expected `topic`, `type`, `key`, `unordered` or `upgrades`"))
     }
 
     fn finish(self, input: &DeriveInput) -> Result<Options> {
@@ -104,7 +111,7 @@ impl Draft {
         });
         match (all, self.topic, self.event_type) {
             (None, Some(topic), Some(event_type)) => {
-                Ok(Options { topic, event_type, key: self.key })
+                Ok(Options { topic, event_type, key: self.key, upgrades: self.upgrades })
             }
             (all, ..) => Err(all.unwrap_or_else(|| missing("`topic` or `type`"))),
         }

@@ -4,6 +4,7 @@ mod headers;
 mod hooks;
 mod lifecycle;
 mod signatures;
+mod versions;
 mod waiting;
 
 use std::sync::{Arc, Mutex};

@@ -1,0 +1,141 @@
+//! The event types of topics and their schemas: list, register, remove, and describe in AsyncAPI.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+use tidings_api::{RemovedSchemasInfo, SchemaInfo, SchemaRole, TopicTypeInfo, TopicTypesInfo};
+use tidings_node::error::{CallError, CommandError};
+use tidings_state::StateMachine;
+use tidings_types::effect::CommandReply;
+use tidings_types::layout::command::Command;
+use tidings_types::name::{TIMER_TOPIC_PREFIX, TopicName, TopicSource, service_of};
+use tidings_types::schema::{RegisteredSchema, TopicReader, TopicTypes};
+use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
+
+use crate::admin::Admin;
+use crate::error::FindError;
+
+impl Admin {
+    /// The types of all topics, or of `only` this topic. Topics for timers are left out of all topics.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn topic_types(
+        &self,
+        only: Option<&TopicName>,
+    ) -> Result<Vec<TopicTypesInfo>, CallError> {
+        let (view, state) =
+            (self.cluster_view().await?, self.node.read_state(StateMachine::clone).await?);
+        let is_listed = |name: &TopicName| match only {
+            Some(only) => only.as_str() == name.shown(),
+            None => !name.as_str().starts_with(TIMER_TOPIC_PREFIX),
+        };
+        // A topic at a broker may exist only as copies.
+        let mut topics = BTreeMap::new();
+        for topic in state.topics().filter(|topic| is_listed(&topic.name)) {
+            let id = topics.entry(topic.name.shown().to_owned()).or_insert(topic.id);
+            if topic.name.source() == TopicSource::Publishers {
+                *id = topic.id;
+            }
+        }
+        let groups_with_one_topic: BTreeSet<_> = state
+            .groups()
+            .filter(|group| group.subscriptions.len() == 1 + usize::from(group.state.is_some()))
+            .map(|group| group.name)
+            .collect();
+        let info = |(topic, id): (String, _)| {
+            let types = state.topic_types(id);
+            let readers: Vec<_> =
+                types.readers.iter().filter(|it| !self.only_forwards(&it.group, &topic)).collect();
+            let certain = readers.iter().filter(|it| groups_with_one_topic.contains(&it.group));
+            let names = certain
+                .flat_map(|it| &*it.types)
+                .chain(types.schemas.iter().map(|it| &it.event_type));
+            let names: BTreeSet<_> =
+                names.filter(|name| ![TIMER_TYPE, EXPIRY_TYPE].contains(&name.as_str())).collect();
+            let owners = types.schemas.iter().filter(|it| it.owner.is_publisher());
+            let mut publishers: BTreeSet<_> = owners.map(|it| it.owner.name().to_owned()).collect();
+            publishers.extend(view.publishers(&topic));
+            TopicTypesInfo {
+                publishers: publishers.into_iter().collect(),
+                consumers: services(readers.iter().copied()),
+                types: names.into_iter().map(|name| type_info(name, &types, &readers)).collect(),
+                topic,
+            }
+        };
+        Ok(topics.into_iter().map(info).collect())
+    }
+
+    /// Makes a schema the newest version of its owner, and creates its topic if that is missing.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub async fn register_schema(
+        &self,
+        topic: TopicName,
+        schema: RegisteredSchema,
+    ) -> Result<(), CommandError> {
+        self.node.run(Command::RegisterSchema { topic, schema }).await.map(drop)
+    }
+
+    /// Removes the schemas of a type: of one owner or of all owners, and with or without their newest versions.
+    ///
+    /// # Errors
+    /// If the topic does not exist, or the command fails.
+    pub async fn remove_schemas(
+        &self,
+        (topic, event_type): (&TopicName, String),
+        owner: Option<String>,
+        keeps_newest: bool,
+    ) -> Result<RemovedSchemasInfo, FindError> {
+        let (_, topic, _) = self.find_topic(topic).await?;
+        match self
+            .node
+            .run(Command::RemoveSchemas { topic, event_type, owner, keeps_newest })
+            .await?
+        {
+            CommandReply::Discarded(removed) => Ok(RemovedSchemasInfo { removed }),
+            _ => Err(CommandError::Unknown.into()),
+        }
+    }
+
+    /// The AsyncAPI 3 document of the cluster.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn asyncapi(&self) -> Result<Value, CallError> {
+        let topics = self.topic_types(None).await?;
+        // It parses every schema.
+        let document = self.node.core().spawn_blocking(move || tidings_schema::asyncapi(&topics));
+        document.await.map_err(|_| CallError::Stopped)
+    }
+}
+
+fn type_info(event_type: &str, types: &TopicTypes, readers: &[&TopicReader]) -> TopicTypeInfo {
+    let (enforced, mut owners) = (types.enforced(event_type), BTreeSet::new());
+    let schemas = types.schemas.iter().filter(|it| it.event_type == event_type).map(|registered| {
+        let schema: Value = serde_json::from_str(&registered.json).unwrap_or_default();
+        SchemaInfo {
+            role: if registered.owner.is_publisher() {
+                SchemaRole::Publisher
+            } else {
+                SchemaRole::Consumer
+            },
+            owner: registered.owner.name().to_owned(),
+            is_newest: owners.insert(&registered.owner),
+            is_enforced: enforced.contains(&registered),
+            key: schema.get("x-key").and_then(Value::as_str).map(str::to_owned),
+            schema,
+        }
+    });
+    TopicTypeInfo {
+        event_type: event_type.to_owned(),
+        consumers: services(readers.iter().copied().filter(|reader| reader.handles(event_type))),
+        schemas: schemas.collect(),
+    }
+}
+
+fn services<'a>(readers: impl Iterator<Item = &'a TopicReader>) -> Vec<String> {
+    let names: BTreeSet<_> = readers.map(|reader| service_of(reader.group.as_str()).0).collect();
+    names.into_iter().map(str::to_owned).collect()
+}

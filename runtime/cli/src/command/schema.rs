@@ -1,0 +1,159 @@
+//! `tidings schema` and `tidings asyncapi`: the event types of topics, and their schemas.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use serde::Serialize;
+use serde_json::Value;
+use tidings::api::{RemovedSchemasInfo, SchemaInfo, TopicTypeInfo, TopicTypesInfo, shell_quote};
+use tidings_client::{JSON, NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::count_noun;
+
+use crate::command::schema_check::{self, read_json};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List event types with their schemas and consumers
+    Ls {
+        /// Only the types of this topic
+        topic: Option<String>,
+    },
+    /// Print the schemas of an event type, the newest first
+    Show(TypeOnTopic),
+    /// Register a JSON Schema; Rust types register their own
+    Put {
+        #[command(flatten)]
+        of: TypeOnTopic,
+        /// The JSON Schema; "x-key": "/field" in it names the field with the key
+        file: PathBuf,
+        /// It describes the events that this group decodes, and is no contract for publishers
+        #[arg(long)]
+        group: Option<String>,
+    },
+    /// Remove schemas of an event type
+    Rm {
+        #[command(flatten)]
+        of: TypeOnTopic,
+        /// Only the schemas of this service, credential or group
+        #[arg(long)]
+        owner: Option<String>,
+        /// Keep the newest version of each owner, as after a finished deploy
+        #[arg(long)]
+        keep_newest: bool,
+    },
+    Check(schema_check::Args),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TypeOnTopic {
+    /// Name of the topic
+    topic: String,
+    /// Event type with version, such as user.signed_up.v1
+    #[arg(value_name = "TYPE")]
+    event_type: String,
+}
+
+#[derive(Serialize)]
+struct Row<'a> {
+    topic: &'a str,
+    #[serde(flatten)]
+    info: &'a TopicTypeInfo,
+}
+
+const HEADER: [&str; 6] = ["TOPIC", "TYPE", "KEY", "CHECKED BY", "SCHEMAS", "CONSUMERS"];
+
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    let (server, output) = (context.client()?, &context.output);
+    match command {
+        Command::Ls { topic } => {
+            let topics: Vec<TopicTypesInfo> = match topic {
+                Some(topic) => vec![of_topic(&server, &topic).await?],
+                None => server.get("/v1/schemas").await?,
+            };
+            let rows = topics
+                .iter()
+                .flat_map(|it| it.types.iter().map(|info| Row { topic: &it.topic, info }));
+            output.list(&rows.collect::<Vec<_>>(), &HEADER, cells)?;
+            output.next(&["tidings schema show TOPIC TYPE", "tidings schema put TOPIC TYPE FILE"]);
+        }
+        Command::Show(of) => {
+            let types = of_topic(&server, &of.topic).await?.types.into_iter();
+            let schemas: Vec<_> = types
+                .filter(|it| it.event_type == of.event_type)
+                .flat_map(|it| it.schemas)
+                .collect();
+            output.one(&schemas, |schemas| match schemas.as_slice() {
+                [] => format!("{} has no schema on {}", of.event_type, of.topic),
+                schemas => schemas.iter().map(schema_text).collect::<Vec<_>>().join("\n\n"),
+            })?;
+            output.next(&["tidings schema check"]);
+        }
+        Command::Put { of, file, group } => {
+            let query =
+                group.map(|group| format!("?group={}", segment(&group))).unwrap_or_default();
+            let body = read_json(&file)?.to_string();
+            let registered: Value = server.put(&(of.path() + &query), JSON, body).await?;
+            output
+                .one(&registered, |_| format!("the schema of {} is registered", of.event_type))?;
+            let old = format!(
+                "tidings schema rm {} {} --keep-newest",
+                of.topic,
+                shell_quote(&of.event_type)
+            );
+            output.hint("earlier versions still accept events, until they are removed");
+            output.next(&["tidings schema check", &old]);
+        }
+        Command::Rm { of, owner, keep_newest } => {
+            let owner =
+                owner.map(|owner| format!("&owner={}", segment(&owner))).unwrap_or_default();
+            let path = format!("{}?keep_newest={keep_newest}{owner}", of.path());
+            let removed: RemovedSchemasInfo = server.delete(&path).await?;
+            output.one(&removed, |it| {
+                format!("removed {} of {}", count_noun(it.removed.into(), "schema"), of.event_type)
+            })?;
+            output.hint("a Rust service registers its schemas again when it restarts");
+            output.next(&[&format!("tidings schema ls {}", of.topic)]);
+        }
+        Command::Check(args) => schema_check::run(context, &server, args).await?,
+    }
+    Ok(())
+}
+
+pub(crate) async fn asyncapi(context: &Context) -> Result<(), CliError> {
+    let document: Value = context.client()?.get("/v1/asyncapi").await?;
+    context.output.one(&document, |document| format!("{document:#}"))
+}
+
+async fn of_topic(server: &NodeClient, topic: &str) -> Result<TopicTypesInfo, CliError> {
+    Ok(server.get(&format!("/v1/topics/{}/schemas", segment(topic))).await?)
+}
+
+impl TypeOnTopic {
+    fn path(&self) -> String {
+        format!("/v1/topics/{}/schemas/{}", segment(&self.topic), segment(&self.event_type))
+    }
+}
+
+fn cells(Row { topic, info }: &Row<'_>) -> Vec<String> {
+    let or_dash =
+        |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(", ") };
+    let enforced = || info.schemas.iter().filter(|it| it.is_enforced);
+    let owners = enforced().filter(|it| it.is_newest).map(|it| format!("{} {}", it.role, it.owner));
+    vec![
+        (*topic).to_owned(),
+        info.event_type.clone(),
+        or_dash(enforced().find_map(|it| it.key.clone()).as_slice()),
+        or_dash(&owners.collect::<Vec<_>>()),
+        info.schemas.len().to_string(),
+        or_dash(&info.consumers),
+    ]
+}
+
+fn schema_text(info: &SchemaInfo) -> String {
+    let version = if info.is_newest { "newest version" } else { "earlier version" };
+    let effect =
+        if info.is_enforced { "events are checked against it" } else { "only for comparison" };
+    format!("{} {}, {version}; {effect}\n{:#}", info.role, info.owner, info.schema)
+}

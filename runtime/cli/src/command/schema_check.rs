@@ -1,0 +1,284 @@
+//! `tidings schema check`: whether new code and a running cluster can read each other's events.
+//!
+//! The command compares the schemas itself, so that the nodes spend no time on it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tidings::api::{
+    EventInfo, SchemaInfo, SchemaRole, TopicInfo, TopicTypeInfo, TopicTypesInfo, printable,
+};
+use tidings_client::{NodeClient, segment};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{count, count_noun};
+use tidings_schema::{Compatibility, Schema, can_read};
+
+/// Each request searches a topic for up to a second.
+const SEARCHES_MAX: usize = 30;
+
+/// Check that new code and the cluster can read each other's events
+///
+/// Compares each schema file with the registered schemas in both directions, and tries it on the newest
+/// stored events. Without files, it compares the registered schemas of consumers with the schemas of publishers.
+/// The exit code is 1 unless everything is proven compatible.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Files with "x-topic" and "x-type", as `check_schema` writes them, or their folders
+    paths: Vec<PathBuf>,
+    /// The new code only handles these types, so no group has to read its events
+    #[arg(long, requires = "paths")]
+    consumer: bool,
+    /// How many of the newest stored events of each type are tried
+    #[arg(long, value_name = "N", default_value_t = 1_000)]
+    events: usize,
+}
+
+/// The answer to one question about one event type.
+#[derive(Serialize)]
+struct Finding {
+    topic: String,
+    #[serde(rename = "type")]
+    event_type: String,
+    /// Such as `billing reads new events`.
+    check: String,
+    /// `compatible`, `unknown` or `breaking`.
+    result: &'static str,
+    reason: Option<String>,
+    /// The groups that would fail to decode events.
+    affected: Vec<String>,
+}
+
+/// An event type in the cluster, and the findings about it.
+struct Subject<'a> {
+    topic: &'a str,
+    info: &'a TopicTypeInfo,
+    findings: &'a mut Vec<Finding>,
+}
+
+#[derive(Deserialize)]
+struct SearchPage {
+    events: Vec<EventInfo>,
+    searched_to: u64,
+}
+
+pub(crate) async fn run(
+    context: &Context,
+    server: &NodeClient,
+    args: Args,
+) -> Result<(), CliError> {
+    let topics: Vec<TopicTypesInfo> = server.get("/v1/schemas").await?;
+    let mut findings = Vec::new();
+    for path in schema_files(&args.paths)? {
+        let (topic, event_type, new) = read_schema(&path)?;
+        let known = topics.iter().find(|it| it.topic == topic);
+        let stored = match known {
+            Some(_) => newest_events(server, (&topic, &event_type), args.events).await?,
+            None => Some(Vec::new()),
+        };
+        let unknown = TopicTypeInfo { event_type, consumers: Vec::new(), schemas: Vec::new() };
+        let info =
+            known.and_then(|it| it.types.iter().find(|it| it.event_type == unknown.event_type));
+        let mut subject =
+            Subject { topic: &topic, info: info.unwrap_or(&unknown), findings: &mut findings };
+        subject.check_reader(("new code", &Ok(&new)), &[]);
+        subject.try_events(&new, stored.as_deref());
+        if !args.consumer {
+            subject.check_writer(&new);
+        }
+    }
+    for topic in topics.iter().filter(|_| args.paths.is_empty()) {
+        for info in &topic.types {
+            Subject { topic: &topic.topic, info, findings: &mut findings }.check_registered();
+        }
+    }
+    report(context, &findings)
+}
+
+impl Subject<'_> {
+    /// Whether a reader decodes the events of each version of each publisher.
+    fn check_reader(
+        &mut self,
+        (name, reader): (&str, &Result<&Schema, String>),
+        affected: &[String],
+    ) {
+        for writer in self.info.schemas.iter().filter(|it| it.role == SchemaRole::Publisher) {
+            let version = if writer.is_newest { "" } else { "an earlier version of " };
+            let answer = reader.clone().and_then(|reader| Ok(can_read(reader, &parse(writer)?)));
+            let check = format!("{name} reads the events of {version}{}", writer.owner);
+            self.add(check, answer.unwrap_or_else(Compatibility::Unknown), affected);
+        }
+    }
+
+    /// Whether each consumer decodes the events of a new writer.
+    fn check_writer(&mut self, writer: &Schema) {
+        for group in &self.info.consumers {
+            let answer = self.schema_of(group).map(|reader| can_read(&reader, writer));
+            let check = format!("{group} reads the events of new code");
+            self.add(
+                check,
+                answer.unwrap_or_else(Compatibility::Unknown),
+                std::slice::from_ref(group),
+            );
+        }
+    }
+
+    fn check_registered(&mut self) {
+        for group in &self.info.consumers {
+            let reader = self.schema_of(group);
+            self.check_reader(
+                (group, &reader.as_ref().map_err(String::clone)),
+                std::slice::from_ref(group),
+            );
+        }
+    }
+
+    /// `events` is `None` if another broker stores them.
+    fn try_events(&mut self, reader: &Schema, events: Option<&[EventInfo]>) {
+        let Some(events) = events else { return };
+        let mut failures = events.iter().filter_map(|event| {
+            let payload = match (&event.data, &event.data_base64) {
+                (Some(data), _) => data.get(),
+                (None, None) => "null",
+                (None, Some(_)) => "",
+            };
+            Some((event.offset, reader.errors(payload.as_bytes()).into_iter().next()?))
+        });
+        let answer = failures.next().map_or(Compatibility::Compatible, |(offset, error)| {
+            let n_failures = count(1 + failures.count() as u64);
+            Compatibility::Breaking(format!(
+                "it refuses {n_failures}; in {}@{offset}, {error}",
+                self.topic
+            ))
+        });
+        self.add(
+            format!("new code reads {}", count_noun(events.len() as u64, "stored event")),
+            answer,
+            &[],
+        );
+    }
+
+    fn schema_of(&self, group: &str) -> Result<Schema, String> {
+        let is_its = |it: &&SchemaInfo| it.role == SchemaRole::Consumer && it.owner == group;
+        parse(self.info.schemas.iter().find(is_its).ok_or("the group has registered no schema")?)
+    }
+
+    fn add(&mut self, check: String, answer: Compatibility, affected: &[String]) {
+        let (result, reason) = match answer {
+            Compatibility::Compatible => ("compatible", None),
+            Compatibility::Unknown(reason) => ("unknown", Some(reason)),
+            Compatibility::Breaking(reason) => ("breaking", Some(reason)),
+        };
+        let affected = if reason.is_some() { affected.to_vec() } else { Vec::new() };
+        let (topic, event_type) = (self.topic.to_owned(), self.info.event_type.clone());
+        self.findings.push(Finding { topic, event_type, check, result, reason, affected });
+    }
+}
+
+fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
+    context.output.list(findings, &["TYPE", "RESULT", "CHECK", "REASON"], |it| {
+        let reason = it.reason.clone().unwrap_or_default();
+        vec![it.event_type.clone(), it.result.to_owned(), it.check.clone(), reason]
+    })?;
+    let n_of = |result| findings.iter().filter(|it| it.result == result).count();
+    let (n_breaking, n_unknown) = (n_of("breaking"), n_of("unknown"));
+    if findings.is_empty() {
+        context
+            .output
+            .hint("nothing was compared: no type has both a publisher's schema and a consumer");
+    }
+    if n_breaking + n_unknown == 0 {
+        context.output.next(&["tidings schema ls"]);
+        return Ok(());
+    }
+    let mut groups: Vec<_> =
+        findings.iter().flat_map(|it| &it.affected).map(|it| printable(it)).collect();
+    groups.sort();
+    groups.dedup();
+    let affected = if groups.is_empty() {
+        String::new()
+    } else {
+        format!("; affected groups: {}", groups.join(", "))
+    };
+    Err(CliError::Node {
+        exit: 1,
+        code: "T0630",
+        what: format!("not compatible: {n_breaking} breaking, {n_unknown} unknown{affected}"),
+        help: "publish a breaking change as a new version of the type; docs/events.md shows how"
+            .to_owned(),
+    })
+}
+
+/// `None` if another broker stores the topic.
+async fn newest_events(
+    server: &NodeClient,
+    (topic, event_type): (&str, &str),
+    n_events: usize,
+) -> Result<Option<Vec<EventInfo>>, CliError> {
+    let path = format!("/v1/topics/{}", segment(topic));
+    let TopicInfo { start, end: mut before, broker: None, .. } = server.get(&path).await? else {
+        return Ok(None);
+    };
+    let mut events = Vec::new();
+    for _ in 0..SEARCHES_MAX {
+        let limit = n_events.saturating_sub(events.len()).min(1_000);
+        if limit == 0 || before <= start {
+            break;
+        }
+        let query =
+            format!("{path}/events?type={}&before={before}&limit={limit}", segment(event_type));
+        let page: SearchPage = server.get(&query).await?;
+        before = page.searched_to;
+        events.extend(page.events);
+    }
+    Ok(Some(events))
+}
+
+fn parse(info: &SchemaInfo) -> Result<Schema, String> {
+    Schema::parse(&info.schema.to_string())
+        .map_err(|error| format!("{} {}: {error}", info.role, info.owner))
+}
+
+fn schema_files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CliError> {
+    let mut files = Vec::new();
+    for path in paths {
+        if !path.is_dir() {
+            files.push(path.clone());
+            continue;
+        }
+        let entries =
+            fs::read_dir(path).and_then(|entries| entries.map(|it| Ok(it?.path())).collect());
+        let mut found: Vec<_> = entries.map_err(|error| in_file(path, error))?;
+        found.retain(|file| file.extension().is_some_and(|extension| extension == "json"));
+        if found.is_empty() {
+            return Err(in_file(path, "the folder has no .json file"));
+        }
+        found.sort();
+        files.append(&mut found);
+    }
+    Ok(files)
+}
+
+/// The topic, the type and the schema in a file.
+fn read_schema(path: &Path) -> Result<(String, String, Schema), CliError> {
+    let json = read_json(path)?;
+    let name = |keyword| json.get(keyword).and_then(Value::as_str).map(str::to_owned);
+    let Some((topic, event_type)) = name("x-topic").zip(name("x-type")) else {
+        return Err(in_file(
+            path,
+            "the schema must name its topic in \"x-topic\" and its type in \"x-type\"",
+        ));
+    };
+    Ok((topic, event_type, Schema::parse(&json.to_string()).map_err(|error| in_file(path, error))?))
+}
+
+pub(crate) fn read_json(path: &Path) -> Result<Value, CliError> {
+    let text = fs::read_to_string(path).map_err(|error| in_file(path, error))?;
+    serde_json::from_str(&text).map_err(|error| in_file(path, error))
+}
+
+fn in_file(path: &Path, reason: impl ToString) -> CliError {
+    CliError::File { path: path.to_owned(), reason: reason.to_string() }
+}

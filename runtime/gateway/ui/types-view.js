@@ -1,0 +1,73 @@
+// The event types of a topic: their publishers, their consumers and their schemas.
+
+import { h } from './dom.js';
+import { command, quote } from './format.js';
+import { indent, stringify } from './json.js';
+import { clientName } from './map-view.js';
+import { get } from './store.js';
+
+const TYPES_MAX = 200;
+
+export function typesView(topic) {
+  const info = get(`/v1/topics/${topic.name}/schemas`, 5e3).value;
+  if (!info) return null;
+  return h(
+    'section.types',
+    { key: 'types' },
+    h('h2', 'Event types'),
+    h(
+      'p.soft',
+      `Published by ${names(info.publishers.map(clientName))}. Read by ${names(info.consumers)}.`,
+    ),
+    info.types.slice(0, TYPES_MAX).map((type) => typeView(topic, type)),
+    info.types.length > TYPES_MAX
+      ? h('code.command', command(`tidings schema ls ${topic.name}`))
+      : null,
+  );
+}
+
+const names = (list) => (list.length ? list.join(', ') : 'no known service');
+
+function typeView(topic, { type, consumers, schemas }) {
+  const enforced = schemas.filter((it) => it.is_enforced);
+  const owners = [...new Set(enforced.map((it) => clientName(it.owner)))];
+  const key = enforced.find((it) => it.key)?.key;
+  return h(
+    'details',
+    { key: type },
+    h(
+      'summary',
+      h('b', type),
+      h(
+        'span',
+        { class: consumers.length ? 'soft' : 'warn' },
+        consumers.length ? `for ${consumers.join(', ')}` : 'no group handles it',
+      ),
+      h(
+        'span.soft',
+        owners.length ? `checked by the schema of ${owners.join(', ')}` : 'not checked',
+      ),
+      key ? h('span.soft', 'key ', h('span.code', key)) : null,
+    ),
+    schemas.length
+      ? h('div.schemas', schemas.map(schemaView))
+      : [
+          h('p.soft', 'It has no schema. Derive JsonSchema for its Rust type, or register one:'),
+          h('code.command', command(`tidings schema put ${topic.name} ${quote(type)} FILE`)),
+        ],
+  );
+}
+
+function schemaView({ role, owner, is_newest: isNewest, is_enforced: isEnforced, schema }) {
+  // The second schema of a Rust type serves only comparisons.
+  const shown =
+    schema?.constructor === Object
+      ? Object.fromEntries(Object.entries(schema).filter(([name]) => name !== 'x-written'))
+      : schema;
+  const notes = [role, isNewest ? null : 'earlier version', isEnforced ? 'enforced' : null];
+  return h(
+    'div',
+    h('p', h('b', clientName(owner)), h('span.soft', ` ${notes.filter(Boolean).join(', ')}`)),
+    h('pre.data', indent(stringify(shown))),
+  );
+}

@@ -1,0 +1,117 @@
+//! The rules by which this node checks events, and the mistakes that the checks have found.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tidings_schema::{TopicRules, UnhandledType};
+use tidings_types::id::TopicId;
+use tidings_types::schema::SchemaOwner;
+
+/// Mistaken types, and refused registrations, that are remembered.
+const FINDINGS_MAX: usize = 32;
+/// For how long a mistaken type is reported after its last event.
+const MISTAKE_SHOWN_FOR: Duration = Duration::from_secs(3_600);
+
+/// A cache of the replicated schemas in their parsed form. It has the limits of that state.
+#[derive(Debug, Default)]
+pub(crate) struct SchemaTable {
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    rules: BTreeMap<TopicId, Arc<TopicRules>>,
+    /// Counts the changes of schemas and groups.
+    generation: u64,
+    /// Each with the time of its last event.
+    mistakes: BTreeMap<(TopicId, UnhandledType), Duration>,
+    /// The schemas of publishers that this process has begun to register.
+    offered: BTreeSet<(TopicId, &'static str, SchemaOwner)>,
+    refusals: BTreeSet<String>,
+}
+
+/// The mistakes with types and schemas that a node has seen.
+#[derive(Clone, Debug, Default)]
+pub struct SchemaReport {
+    /// Types that were published within the last hour, and are probably misspelled. Each has its topic.
+    pub mistaken_types: Vec<(String, UnhandledType)>,
+    /// Says for each schema that checks nothing why it is invalid, or why it was not registered.
+    pub unusable_schemas: Vec<String>,
+}
+
+impl SchemaTable {
+    /// The rules of a topic, or else the generation with which to [insert](Self::insert) them.
+    pub(crate) fn get(&self, topic: TopicId) -> Result<Arc<TopicRules>, u64> {
+        let inner = self.lock();
+        inner.rules.get(&topic).cloned().ok_or(inner.generation)
+    }
+
+    /// Keeps rules, unless the state has changed since `generation`.
+    pub(crate) fn insert(&self, topic: TopicId, rules: Arc<TopicRules>, generation: u64) {
+        let mut inner = self.lock();
+        if inner.generation == generation {
+            inner.rules.insert(topic, rules);
+        }
+    }
+
+    /// Schemas or groups have changed.
+    pub(crate) fn invalidate(&self) {
+        let mut inner = self.lock();
+        inner.generation += 1;
+        inner.rules.clear();
+        inner.mistakes.clear();
+    }
+
+    pub(crate) fn note_mistake(&self, topic: TopicId, mistake: UnhandledType, now: Duration) {
+        let mistakes = &mut self.lock().mistakes;
+        mistakes.retain(|_, seen| now < *seen + MISTAKE_SHOWN_FOR);
+        let key = (topic, mistake);
+        if mistakes.len() < FINDINGS_MAX || mistakes.contains_key(&key) {
+            mistakes.insert(key, now);
+        }
+    }
+
+    /// Whether this is the first call for this schema.
+    pub(crate) fn offer(
+        &self,
+        topic: TopicId,
+        event_type: &'static str,
+        owner: SchemaOwner,
+    ) -> bool {
+        self.lock().offered.insert((topic, event_type, owner))
+    }
+
+    pub(crate) fn note_refusal(&self, message: String) {
+        let refusals = &mut self.lock().refusals;
+        if refusals.len() < FINDINGS_MAX {
+            refusals.insert(message);
+        }
+    }
+
+    pub(crate) fn report(
+        &self,
+        now: Duration,
+        topic_text: impl Fn(TopicId) -> String,
+    ) -> SchemaReport {
+        let inner = self.lock();
+        let recent = inner.mistakes.iter().filter(|(_, seen)| now < **seen + MISTAKE_SHOWN_FOR);
+        let invalid = inner.rules.values().flat_map(|rules| rules.invalid_schemas());
+        let invalid =
+            invalid.map(|(it, error)| format!("{} of the {}: {error}", it.event_type, it.owner));
+        SchemaReport {
+            mistaken_types: recent
+                .map(|((topic, it), _)| (topic_text(*topic), it.clone()))
+                .collect(),
+            unusable_schemas: invalid
+                .take(FINDINGS_MAX)
+                .chain(inner.refusals.iter().cloned())
+                .collect(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        // A panic cannot leave the maps half-changed, so a poisoned lock is safe to use.
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,132 @@
+//! Checks in a unit test that a change of an event type is safe.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use serde_json::Value;
+use tidings_api::EventInfo;
+use tidings_schema::{Compatibility, Schema, can_read};
+
+use crate::event::{Event, EventType, decode_as};
+
+/// Checks that the type `E` and its committed schema can read each other's events.
+///
+/// The schema is the file `TYPE.json` in `dir`, which belongs in version control. A first call creates the file,
+/// and a compatible change rewrites it. `tidings schema check DIR` compares these files with a running cluster.
+///
+/// If `dir` has a file `TYPE.jsonl` with events from `tidings tail -o jsonl`, then `E` must also decode each of
+/// them that has its type or a type that it upgrades.
+///
+/// ```no_run
+/// # use tidings::prelude::*;
+/// #[derive(Event, Serialize, Deserialize, JsonSchema)]
+/// #[event(topic = "orders", type = "order.placed.v1", key = id)]
+/// struct OrderPlaced { id: u64 }
+///
+/// tidings::testkit::check_schema::<OrderPlaced>("schemas");
+/// ```
+///
+/// # Panics
+/// If the change is breaking or cannot be proven compatible, if the topic or the key's field has changed, if
+/// `E` has no schema, or if a file cannot be read or written.
+#[track_caller]
+pub fn check_schema<E: Event>(dir: impl AsRef<Path>) {
+    if let Err(problems) = check::<E>(dir.as_ref(), true) {
+        panic!("{problems}");
+    }
+}
+
+/// As [`check_schema`], for a type that a service only handles. No other code reads its events, so it may drop
+/// fields and add variants.
+///
+/// # Panics
+/// As [`check_schema`].
+#[track_caller]
+pub fn check_consumer_schema<E: Event>(dir: impl AsRef<Path>) {
+    if let Err(problems) = check::<E>(dir.as_ref(), false) {
+        panic!("{problems}");
+    }
+}
+
+fn check<E: Event>(dir: &Path, is_published: bool) -> Result<(), String> {
+    let file = |extension| dir.join(format!("{}.{extension}", E::TYPE.replace(['/', '\\'], "_")));
+    let (path, new) = (file("json"), document(EventType::of::<E>())?);
+    let mut problems = Vec::from_iter(first_undecodable::<E>(&file("jsonl"))?);
+    let old = read(&path)?.map(|text| serde_json::from_str::<Value>(&text)).transpose();
+    let old = old.map_err(|error| format!("{}: {error}", path.display()))?;
+    if let Some(old) = &old {
+        problems.extend(compare(old, &new, is_published)?);
+    }
+    if !problems.is_empty() {
+        return Err(format!(
+            "the change of {} is not safe:\n  {}\nPublish it as a new version with `#[event(upgrades = …)]`. If \
+             you know that it is safe, delete {}.",
+            E::TYPE,
+            problems.join("\n  "),
+            path.display(),
+        ));
+    }
+    if old.as_ref() == Some(&new) {
+        return Ok(());
+    }
+    let written = fs::create_dir_all(dir).and_then(|()| fs::write(&path, format!("{new:#}\n")));
+    written.map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// The schema of a type, with the names by which `tidings schema check` finds its events.
+fn document(event_type: EventType) -> Result<Value, String> {
+    let EventType { topic, name, schema, .. } = event_type;
+    let json =
+        schema().ok_or_else(|| format!("{name} has no schema; add `#[derive(JsonSchema)]`"))?;
+    Schema::parse(&json).map_err(|error| format!("{name}: {error}"))?;
+    let mut document: Value = serde_json::from_str(&json).expect("it was parsed above");
+    if let Value::Object(keywords) = &mut document {
+        keywords.extend([("x-topic".to_owned(), topic.into()), ("x-type".to_owned(), name.into())]);
+    }
+    Ok(document)
+}
+
+fn compare(old: &Value, new: &Value, is_published: bool) -> Result<Vec<String>, String> {
+    let mut problems = Vec::new();
+    for (keyword, name) in [("x-topic", "topic"), ("x-key", "field of the key")] {
+        if let Some(before) = old.get(keyword).filter(|before| Some(*before) != new.get(keyword)) {
+            problems.push(format!(
+                "the {name} is no longer {before}, so new events can overtake old events"
+            ));
+        }
+    }
+    let parse = |json: &Value| Schema::parse(&json.to_string()).map_err(|error| error.to_string());
+    let (old, new) = (parse(old)?, parse(new)?);
+    let backward = ("new code reads old events", can_read(&new, &old));
+    let forward = is_published.then(|| ("old code reads new events", can_read(&old, &new)));
+    let unsafe_ways =
+        [backward].into_iter().chain(forward).filter(|it| it.1 != Compatibility::Compatible);
+    problems.extend(unsafe_ways.map(|(direction, answer)| format!("{direction}: {answer}")));
+    Ok(problems)
+}
+
+fn first_undecodable<E: Event>(path: &Path) -> Result<Option<String>, String> {
+    let lines = read(path)?.unwrap_or_default();
+    let versions: Vec<_> = EventType::of::<E>().versions().take(100).map(|it| it.name).collect();
+    for (number, line) in (1..).zip(lines.lines()).filter(|(_, line)| !line.trim().is_empty()) {
+        let place = || format!("{}:{number}", path.display());
+        let event: EventInfo =
+            serde_json::from_str(line).map_err(|error| format!("{}: {error}", place()))?;
+        let payload = event.data.as_ref().map_or("null", |data| data.get());
+        if versions.contains(&event.kind.as_str())
+            && let Err(error) = decode_as::<E>(&event.kind, payload.as_bytes())
+        {
+            return Ok(Some(format!("new code reads the stored event {}: {error}", place())));
+        }
+    }
+    Ok(None)
+}
+
+/// `None` if the file does not exist.
+fn read(path: &Path) -> Result<Option<String>, String> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(|error| format!("{}: {error}", path.display())),
+    }
+}
