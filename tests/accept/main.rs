@@ -36,5 +36,6 @@ mod lone_node;
 mod membership;
 mod project;
 mod release;
+mod schemas;
 mod startup;
 mod verify;

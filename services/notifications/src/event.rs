@@ -1,9 +1,9 @@
 //! Events that this service handles and publishes.
 
-use tidings::prelude::{Deserialize, Event, Serialize};
+use tidings::prelude::{Deserialize, Event, JsonSchema, Serialize};
 
 /// A user signed up. Only the fields that the mail needs.
-#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug)]
 #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
 pub struct UserSignedUp {
     /// Id of the user.
@@ -16,7 +16,7 @@ pub struct UserSignedUp {
 }
 
 /// A mail was sent.
-#[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "mail", type = "mail.sent.v1", key = user_id)]
 pub struct MailSent {
     /// Id of the user.

@@ -3,7 +3,7 @@
 use tidings::prelude::*;
 
 /// A customer has placed an order.
-#[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "orders", type = "order.placed.v1", key = order_id)]
 pub struct OrderPlaced {
     pub order_id: String,
@@ -11,7 +11,7 @@ pub struct OrderPlaced {
 }
 
 /// The payment provider has taken money for an order. Providers can report one payment several times.
-#[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "payments", type = "payment.captured.v1", key = order_id)]
 pub struct PaymentCaptured {
     pub order_id: String,
@@ -20,14 +20,14 @@ pub struct PaymentCaptured {
 }
 
 /// The warehouse has sent the parcel of a paid order.
-#[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "parcels", type = "parcel.shipped.v1", key = order_id)]
 pub struct ParcelShipped {
     pub order_id: String,
 }
 
 /// The warehouse cannot send the parcel of a paid order.
-#[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "parcels", type = "parcel.failed.v1", key = order_id)]
 pub struct ParcelFailed {
     pub order_id: String,
@@ -35,14 +35,14 @@ pub struct ParcelFailed {
 }
 
 /// An order is paid, so the warehouse may ship it.
-#[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "order-results", type = "order.paid.v1", key = order_id)]
 pub struct OrderPaid {
     pub order_id: String,
 }
 
 /// An order will not be shipped.
-#[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "order-results", type = "order.cancelled.v1", key = order_id)]
 pub struct OrderCancelled {
     pub order_id: String,
@@ -50,7 +50,7 @@ pub struct OrderCancelled {
 }
 
 /// A payment has to be given back. This is the compensation of the saga.
-#[derive(Event, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "refunds", type = "refund.due.v1", key = order_id)]
 pub struct RefundDue {
     pub order_id: String,

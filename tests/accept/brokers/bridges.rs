@@ -93,6 +93,29 @@ fn oversized_messages_and_a_missing_target_do_not_delay_other_messages() {
     assert_eq!(node.events("bridge.in.refused").len(), 3);
 }
 
+/// The messages are made by a bridge out of a topic without a schema.
+#[test]
+#[ignore = "broker"]
+fn a_message_that_does_not_match_its_schema_is_kept_among_the_refused_messages() {
+    let Some(broker) = Broker::any(Kind::chosen()) else { return };
+    let place = new_place();
+    broker.fill(&place, 0);
+    let out = bridge("out", &broker.url, "write", &place, "unchecked");
+    let node = Node::serving(&(out + &bridge("in", &broker.url, "read", &place, "orders")));
+    let schema = node.folder.write("schema.json", r#"{"properties":{"grams":{"type":"integer"}}}"#);
+    node.run(&format!("schema put orders a.v1 {}", schema.display()));
+    node.run("topic create unchecked");
+    let event = |grams| json!({"key": "k", "data": {"grams": grams}});
+    node.publish_fields("unchecked", [json!(1), json!("heavy"), json!(3)].map(event));
+
+    node.bridge_becomes("in", json!({"refused": 1}));
+    let grams = || node.events("orders").iter().map(|it| it["data"]["grams"].clone()).collect();
+    becomes(PATIENCE, json!([1, 3]), grams);
+    let refused = &node.events("bridge.in.refused")[0]["data"];
+    assert_contains(&refused["reason"].to_string(), "#/data/grams is not of type");
+    assert_contains(&refused.to_string(), "heavy");
+}
+
 mod alone {
     use super::*;
 

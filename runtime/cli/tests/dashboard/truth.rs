@@ -254,3 +254,19 @@ fn problems_of_unknown_kinds_are_shown_in_full() {
         passed!("problems of unknown kinds are shown in full");
     });
 }
+
+#[test]
+fn a_topic_shows_its_types_with_their_schemas_and_consumers() {
+    with_demo(|browser, demo| {
+        for (size, look) in [("wide", WIDE), ("narrow", NARROW)] {
+            browser.open(&demo.page("/topics/users"), look);
+            browser.wait_for_text("for analytics, notifications, users");
+            let summary = field(browser, ".types summary", "textContent");
+            assert!(summary.contains("checked by the schema of"), "{summary}");
+            browser.evaluate("document.querySelector('.types details').open = true");
+            browser.wait_for_text("\"x-key\": \"/user_id\"");
+            picture(browser, &format!("types-{size}"));
+        }
+        passed!("a topic shows its types, schemas and consumers");
+    });
+}

@@ -1,0 +1,136 @@
+//! Schemas as other tools see them, and the cost of checking events.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tidings::prelude::{Deserialize, Event, JsonSchema, Serialize, Uuid};
+
+use crate::harness::*;
+
+#[derive(Event, Serialize, Deserialize, JsonSchema)]
+#[event(topic = "parcels", type = "parcel.booked.v1", key = parcel_id)]
+struct ParcelBooked {
+    parcel_id: Uuid,
+    email: String,
+    grams: u32,
+    payment: Payment,
+}
+
+/// Its newtype variant is recursive, so schemars writes the tag beside a `$ref`.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "by", rename_all = "snake_case")]
+enum Payment {
+    Card { number: u64 },
+    Split(Split),
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct Split {
+    cents: (u32, u32),
+    rest: Option<Box<Payment>>,
+}
+
+fn booked(number: u64, payment: &Value) -> Value {
+    let (parcel_id, email) = (Uuid::from_u128(number.into()), format!("user-{number}@example.org"));
+    json!({"parcel_id": parcel_id, "email": email, "grams": number, "payment": payment})
+}
+
+fn register(node: &Node, (topic, event_type): (&str, &str), schema: String) {
+    let file = node.folder.write("schema.json", schema);
+    node.run(&format!("schema put {topic} {event_type} {}", file.display()));
+}
+
+/// The parser drops keywords beside `$ref`, and takes `#` for the whole document. Both would change these results.
+#[test]
+#[ignore = "acceptance"]
+fn the_asyncapi_parser_accepts_the_document_and_keeps_the_tags_of_enums() {
+    if !is_installed("npm") {
+        return;
+    }
+    let node = Node::started(demo());
+    node.sign_up("ada@example.org");
+    register(&node, ("parcels", "parcel.booked.v1"), ParcelBooked::schema().unwrap());
+    let tagged = json!({
+        "$ref": "#/$defs/Link",
+        "properties": {"is": {"const": "link"}, "next": {"$ref": "#"}},
+        "discriminator": {"propertyName": "is"},
+        "$defs": {"Link": {"type": "object", "required": ["is"]}},
+    });
+    register(&node, ("parcels", "chain:linked.v1"), tagged.to_string());
+
+    let split = |rest: Value| json!({"by": "split", "cents": [1, 2], "rest": rest});
+    let parcel = |payment: Value| json!(["parcels", "parcel.booked.v1", booked(1, &payment)]);
+    let chain = |tag| json!(["parcels", "chain:linked.v1", {"is": "link", "next": {"is": tag}}]);
+    let (payloads, expected): (Vec<_>, Vec<_>) = [
+        (parcel(split(split(json!({"by": "card", "number": 1})))), true),
+        (parcel(json!({"by": "cash", "number": 1})), false),
+        (parcel(split(json!({"by": "cash", "cents": [1, 2]}))), false),
+        (parcel(json!({"by": "split", "cents": [1, "2"]})), false),
+        (chain("link"), true),
+        (chain("other"), false),
+        (json!(["users", "user.signed_up.v1", {"user_id": "7", "email": "ada@example.org"}]), true),
+        (json!(["users", "user.signed_up.v1", {"user_id": "7"}]), false),
+    ]
+    .into_iter()
+    .unzip();
+
+    let folder = Folder::new();
+    let mut install = Command::new("npm");
+    install.args(["install", "--prefix", ".", "--ignore-scripts", "--no-audit", "--no-fund"]);
+    install.arg("@asyncapi/parser@3.6.6").current_dir(folder.path()).text();
+    let script = folder.write("check.mjs", include_str!("asyncapi.mjs"));
+    let document = folder.write("asyncapi.json", node.run("asyncapi").to_string());
+    let said =
+        Command::new("node").arg(script).arg(document).arg(json!(payloads).to_string()).text();
+    println!("@asyncapi/parser 3.6.6: {said}");
+    assert_eq!(serde_json::from_str::<Value>(&said).unwrap()["valid"], json!(expected));
+}
+
+mod manual {
+    use std::thread;
+    use std::time::Instant;
+
+    use super::*;
+
+    const N_CLIENTS: usize = 4;
+    const N_LINES: u64 = 2_000;
+
+    /// Events per second, from several clients that each send one request after the other.
+    fn rate(node: &Node, topic: &str, body: &str) -> f64 {
+        let (n_requests, port, began) = (by_profile(2, 50), node.port, Instant::now());
+        thread::scope(|scope| {
+            for _ in 0..N_CLIENTS {
+                scope.spawn(|| {
+                    (0..n_requests).for_each(|_| drop(post_events(port, topic, [body]).unwrap()))
+                });
+            }
+        });
+        (N_CLIENTS * n_requests) as f64 * N_LINES as f64 / began.elapsed().as_secs_f64()
+    }
+
+    /// The same requests go in turns to a topic with a schema and to a topic without one.
+    #[test]
+    #[ignore = "measurement"]
+    fn checked_ndjson_is_published_nearly_as_fast_as_unchecked_ndjson() {
+        let node = Node::started(tidings("serve"));
+        node.run("topic create unchecked");
+        register(&node, ("checked", ParcelBooked::TYPE), ParcelBooked::schema().unwrap());
+        let line = |data: Value| json!({"type": ParcelBooked::TYPE, "key": data["parcel_id"], "data": data});
+        assert!(node.post_events("checked", [line(booked(1, &json!({"by": "cash"})))]).is_err());
+        let lines =
+            (0..N_LINES).map(|n| line(booked(n, &json!({"by": "card", "number": n}))).to_string());
+        let body = lines.collect::<Vec<_>>().join("\n");
+
+        let round = |_| {
+            let [unchecked, checked] =
+                ["unchecked", "checked"].map(|topic| rate(&node, topic, &body));
+            println!("events/s: {unchecked:.0} without a schema, {checked:.0} with one");
+            checked / unchecked
+        };
+        let mut ratios: Vec<_> = (0..7).map(round).collect();
+        ratios.sort_by(f64::total_cmp);
+        let median = ratios[ratios.len() / 2];
+        println!("median ratio: {median:.2}");
+        assert!(by_profile(0.1, 0.7) <= median);
+    }
+}
