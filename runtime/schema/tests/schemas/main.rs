@@ -1,5 +1,5 @@
 //! Schemas are judged by the real decoders of the types that they come from.
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
+#![expect(clippy::unwrap_used, reason = "a test's helper may panic")]
 
 mod asyncapi;
 mod compatibility;
