@@ -37,6 +37,14 @@ fn five_nodes_keep_all_invariants() {
     assert!(stats.acked > 1_500 && stats.powercuts > 5 && stats.cuts > 2, "{stats:?}");
 }
 
+/// A new leader validates the outcomes of a stateful group before all members have resumed. A key that passes the
+/// limit of its tenant then must wait again if the last member brings a running event of that tenant.
+#[test]
+fn tenant_limit_holds_when_a_member_resumes_late() {
+    let stats = run_all(3, 410_072_006..410_072_007);
+    assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 50, "{stats:?}");
+}
+
 /// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
 /// reproduced. Another seed must give another run.
 #[test]

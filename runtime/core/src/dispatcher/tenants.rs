@@ -73,6 +73,12 @@ impl Tenants {
         has_token && has_place
     }
 
+    /// Whether the running keys and the permits of a tenant together exceed its concurrency.
+    pub(super) fn is_over_limit(&self, tenant: TenantId) -> bool {
+        let usage = self.usage.get(&tenant).copied().unwrap_or_default();
+        self.limit().concurrency.is_some_and(|max| max.get() < usage.n_running + usage.n_permits)
+    }
+
     /// A key has used its permit, or does not need it any more.
     pub(super) fn return_permit(&mut self, tenant: TenantId) {
         self.change(tenant).n_permits -= 1;

@@ -129,6 +129,11 @@ impl Scheduler {
     }
 
     fn tenant_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
+        // A member that has resumed since the key got its permit may have brought running events of the tenant.
+        let is_void = |tenant| 0 < self.n_unread_in_flight || self.tenants.is_over_limit(tenant);
+        if self.table.key(key).tenant.is_some_and(is_void) {
+            self.return_permit(key);
+        }
         let found = self.table.key(key);
         let tenant = found.tenant.filter(|_| !found.has_permit && self.is_limited(id))?;
         let has_permit = self.n_unread_in_flight == 0
