@@ -45,6 +45,13 @@ fn tenant_limit_holds_when_a_member_resumes_late() {
     assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 50, "{stats:?}");
 }
 
+/// The first member that resumes is draining, so the new leader reads its running events before it knows the limit.
+#[test]
+fn tenant_limit_counts_the_events_of_a_draining_member() {
+    let stats = run_all(3, 410_192_291..410_192_292);
+    assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 50, "{stats:?}");
+}
+
 /// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
 /// reproduced. Another seed must give another run.
 #[test]

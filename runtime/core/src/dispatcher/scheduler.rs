@@ -153,8 +153,14 @@ impl Scheduler {
         if self.tenants.set_limit(tenant_limit) {
             changed = self.table.all_keys();
             for &key in &changed {
-                let key = self.table.key_mut(key);
-                (key.tenant, key.has_permit) = (None, false);
+                let found = self.table.key_mut(key);
+                (found.tenant, found.has_permit) = (None, false);
+                // A key in flight passes no gate, but it counts against the new limit.
+                if let Some(id) = found.first()
+                    && let Some(event) = self.payload(id).cloned()
+                {
+                    self.learn_from(id, &event);
+                }
             }
         }
         changed.into_iter().for_each(|key| self.place(key));
