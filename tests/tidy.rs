@@ -9,10 +9,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 22] = [
+const LAYERS: [(&str, &str); 23] = [
     ("runtime/types", "tidings-types"),
     ("runtime/api", "tidings-api"),
     ("cluster-config", "tidings-config"),
+    ("runtime/cloudevents", "tidings-cloudevents"),
     ("runtime/resources", "tidings-resources"),
     ("runtime/log", "tidings-log"),
     ("runtime/store", "tidings-store"),

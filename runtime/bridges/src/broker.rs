@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use thiserror::Error;
 use tidings_api::BridgeInfo;
+use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
 use tidings_node::bridge_status::{BridgeStatus, bridge_group};
 use tidings_types::backoff;
@@ -15,7 +16,7 @@ use tidings_types::offset::EventPosition;
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 
-use crate::message::{HeaderStyle, Message};
+use crate::message::Message;
 use crate::properties::BrokerProperties;
 
 /// No more messages of a batch are sent after this time. With the last confirmation, this is less than the
@@ -175,7 +176,7 @@ impl BrokerError {
 /// Reads messages in order, beginning with the first message that is not acknowledged. Only one
 /// reader of a bridge at a time gets messages.
 pub(crate) trait Reader: Sized + Send {
-    const HEADERS: HeaderStyle;
+    const BINDING: Binding;
     /// How long no other reader gets the messages of this reader, if this reader neither reads nor
     /// acknowledges.
     const HOLD_TIME: Duration;
@@ -213,7 +214,7 @@ pub(crate) struct Stored {
 
 /// Sends messages and waits until they are stored.
 pub(crate) trait Writer: Sized + Send + Sync + 'static {
-    const HEADERS: HeaderStyle;
+    const BINDING: Binding;
     /// Each sends up to 64 events at a time.
     const WORKERS: usize = 4;
     /// Whether all workers use one client.

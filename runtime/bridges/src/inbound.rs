@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::json;
 use thiserror::Error;
+use tidings_cloudevents::{Binding, Fields};
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
 use tidings_node::error::CommandError;
@@ -25,7 +26,7 @@ use tidings_types::name::TopicName;
 use tracing::{info, warn};
 
 use crate::broker::{Backoff, Bridge, BrokerError, Reader, wall_ms};
-use crate::message::{HeaderStyle, Message, Received};
+use crate::message::{Message, Received};
 
 /// Event type in the topic for refused messages.
 const REFUSED_KIND: &str = "tidings.message_refused.v1";
@@ -104,7 +105,7 @@ async fn copy<R: Reader>(
             read = reader.read() => read?,
         };
         let (messages, receipts): (Vec<_>, Vec<_>) = read.into_iter().unzip();
-        let mut batch = Batch::new(messages, &R::HEADERS, (&kind, source.as_str()));
+        let mut batch = Batch::new(messages, &R::BINDING, (&kind, source.as_str()));
         let began = Instant::now();
         // A new connection would not help, and some brokers count how often they deliver a message.
         while let Err(failure) = batch.store(bridge, publisher, topic).await {
@@ -137,7 +138,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn new(messages: Vec<Message>, style: &HeaderStyle, defaults: (&str, &str)) -> Self {
+    fn new(messages: Vec<Message>, binding: &Binding, defaults: (&str, &str)) -> Self {
         let mut batch = Self {
             events: Vec::with_capacity(messages.len()),
             refused: Vec::new(),
@@ -147,8 +148,8 @@ impl Batch {
             n_duplicates: 0,
             position: messages.last().map(|message| message.position.clone()),
         };
-        for message in messages.into_iter().filter(|message| !message.is_instruction) {
-            let received = Received::new(message, style, defaults);
+        let messages = messages.into_iter().filter(|message| !message.is_instruction);
+        for received in messages.flat_map(|message| Received::all(&message, binding, defaults)) {
             match received.check() {
                 Ok(()) => batch.events.push(received),
                 Err(reason) => batch.refused.push((reason, received)),
@@ -224,15 +225,16 @@ pub(crate) async fn refuse(
     received: &Received,
 ) -> Result<(), Failure> {
     let topic = publisher.topic(topic).await?;
-    let (position, n_bytes) = (&received.position, received.payload.len());
-    let start = received.payload.get(..REFUSED_BYTES_MAX).unwrap_or(&received.payload);
-    let is_text = str::from_utf8(&received.payload).is_ok();
-    let headers = headers::parse(&received.headers).unwrap_or_default().into_iter();
+    let Fields { key, headers, payload, .. } = &received.fields;
+    let (position, n_bytes) = (&received.position, payload.len());
+    let start = payload.get(..REFUSED_BYTES_MAX).unwrap_or(payload);
+    let is_text = str::from_utf8(payload).is_ok();
+    let headers = headers::parse(headers).unwrap_or_default().into_iter();
     let headers = headers.map(|(name, value)| (cut_message(name), cut_message(value)));
     let payload = json!({
         "position": position,
         "reason": cut_message(reason),
-        "key": cut_message(&received.key),
+        "key": cut_message(key),
         "headers": headers.take(REFUSED_HEADERS_MAX).collect::<Vec<_>>(),
         "bytes": n_bytes,
         "start": is_text.then(|| String::from_utf8_lossy(start)),

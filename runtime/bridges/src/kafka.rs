@@ -12,10 +12,11 @@ use tidings_config::config::BridgeConfig;
 use tokio::task::spawn_blocking;
 
 use crate::broker::{Bridge, BrokerError};
-use crate::message::HeaderStyle;
 
 // In reading order.
 mod reports;
+
+mod record;
 
 mod member;
 
@@ -34,13 +35,6 @@ pub(crate) use partitions::KafkaPartitions;
 use reports::Reports;
 pub(crate) use writer::KafkaWriter;
 
-const HEADERS: HeaderStyle =
-    HeaderStyle { prefix: "ce_", content_type: "content-type", is_ascii: false };
-/// Says how the text of a key that is not text was made: `hex`.
-const KEY_ENCODING: &str = "ce_keyencoding";
-const HEX: &str = "hex";
-/// The message has no payload: in a compacted topic, it deletes its key.
-const TOMBSTONE: &str = "ce_tombstone";
 const BATCH_MESSAGES: usize = 2_000;
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,52 +1,17 @@
-//! Events as messages of other brokers: CloudEvents 1.0 in binary mode, which other tools understand.
+//! Messages of other brokers, and the events that they become.
 //!
-//! The payload stays as it is. Id, type, key and time are headers whose names depend on the broker,
-//! such as `ce-id`. Other headers of an event are sent as attributes if their names allow it.
+//! `tidings_cloudevents` maps headers and payloads. This file adds the facts that only a broker has,
+//! such as the position of a message. The client of each broker presents the parts of its messages that
+//! are not text headers as headers with its name in front, such as `amqp-reply-to`. Other brokers carry
+//! those headers like any header.
 
 use bytes::Bytes;
-use tidings_config::quantity::parse_time_ms;
+use tidings_cloudevents::attribute::{ID, KEY, SOURCE, TYPE};
+use tidings_cloudevents::{Binding, CloudEvent, Fields, Header, check_batch};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::Event;
-
-/// How the attributes of CloudEvents are written as headers of a broker.
-#[derive(Debug)]
-pub(crate) struct HeaderStyle {
-    /// The prefix of header names: `ce-` in `ce-id`.
-    pub(crate) prefix: &'static str,
-    /// The whole name of `datacontenttype`.
-    pub(crate) content_type: &'static str,
-    /// Whether values can only have visible ASCII. The rest is then escaped.
-    pub(crate) is_ascii: bool,
-}
-
-impl HeaderStyle {
-    fn name(&self, attribute: &str) -> String {
-        match attribute {
-            CONTENT_TYPE => self.content_type.to_owned(),
-            _ => format!("{}{attribute}", self.prefix),
-        }
-    }
-
-    /// The attribute of a header, in lower case.
-    fn attribute(&self, name: &str) -> Option<String> {
-        if name.eq_ignore_ascii_case(self.content_type) {
-            return Some(CONTENT_TYPE.to_owned());
-        }
-        let (start, rest) = name.split_at_checked(self.prefix.len())?;
-        start.eq_ignore_ascii_case(self.prefix).then(|| rest.to_ascii_lowercase())
-    }
-
-    /// Escapes the characters that a header cannot contain, as CloudEvents does over HTTP.
-    fn encode(&self, text: &str) -> String {
-        if self.is_ascii { escape(text, |byte| byte != b'"') } else { text.to_owned() }
-    }
-
-    fn decode(&self, text: &str) -> String {
-        if self.is_ascii { decode(text) } else { text.to_owned() }
-    }
-}
 
 /// A message as a broker stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,13 +21,19 @@ pub(crate) struct Message {
     pub(crate) position: String,
     /// The id by which the broker recognizes duplicates.
     pub(crate) id: Option<String>,
+    /// The attribute `id` does not identify this message, as in the firings of a repeating schedule.
+    pub(crate) is_id_shared: bool,
+    /// In a message that is sent: the source within which its id is unique.
+    pub(crate) source: String,
+    /// The type that the broker's own property names.
+    pub(crate) kind: Option<String>,
     /// Subject, key or routing key.
     pub(crate) key: String,
     /// When the broker stored it, in milliseconds since 1970.
     pub(crate) time_ms: u64,
     /// The broker does not say that time, so `time_ms` is the time of reading.
     pub(crate) is_time_unknown: bool,
-    pub(crate) headers: Vec<(String, String)>,
+    pub(crate) headers: Vec<Header>,
     pub(crate) payload: Bytes,
     /// The broker has delivered the message before, so it may have been copied before.
     pub(crate) is_repeated: bool,
@@ -75,17 +46,12 @@ pub(crate) struct Message {
 
 impl Message {
     /// The message with which an event of this topic is sent.
-    pub(crate) fn of(event: &Event, topic: &str, style: &HeaderStyle) -> Self {
-        let mut own = headers::parse(event.headers()).unwrap_or_default();
-        let id = restore(event.id(), ID_ENCODING, &mut own);
-        let kind = restore(event.kind(), TYPE_ENCODING, &mut own);
-        Self {
-            id: Some(id.clone()),
-            key: String::from_utf8_lossy(event.key()).into_owned(),
-            headers: headers_of(event, (id, kind), &own, topic, style),
-            payload: event.payload_bytes(),
-            ..Self::default()
-        }
+    pub(crate) fn of(event: &Event, topic: &str, binding: &Binding) -> Self {
+        let event = CloudEvent::of(&event.as_new(), topic);
+        let [id, source, key] =
+            [ID, SOURCE, KEY].map(|name| event.attribute(name).unwrap_or_default().to_owned());
+        let (headers, payload) = binding.write(event);
+        Self { id: Some(id), source, key, headers, payload, ..Self::default() }
     }
 
     /// The value of the first header with this name.
@@ -94,81 +60,82 @@ impl Message {
     }
 }
 
-/// The fields that an event gets from a message. [`NewEvent`] borrows all of them.
+/// The type and the source for a message that names none. The id of such a message is only unique among
+/// the messages that come from the same place.
+pub(crate) type Defaults<'a> = (&'a str, &'a str);
+
+/// An event that a message has brought. [`NewEvent`] borrows from it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Received {
     /// As in [`Message::position`].
     pub(crate) position: String,
     error: Option<String>,
-    id: String,
-    kind: String,
-    pub(crate) key: String,
+    pub(crate) fields: Fields,
+    /// As in [`Message::time_ms`].
     time_ms: u64,
     is_time_unknown: bool,
-    pub(crate) headers: Vec<u8>,
-    pub(crate) payload: Bytes,
 }
 
 impl Received {
-    /// A message without a type gets `kind`, and a message without a source gets `source`: its id
-    /// is only unique among the messages that come from the same place. An empty id, type or source
-    /// counts as missing.
-    pub(crate) fn new(message: Message, style: &HeaderStyle, (kind, source): (&str, &str)) -> Self {
-        let Message {
-            position, id, key, time_ms, is_time_unknown, headers, payload, error, ..
-        } = message;
-        let mut event = Self {
-            id: id.filter(|id| !id.is_empty()).unwrap_or_else(|| position.clone()),
-            position,
-            error,
-            kind: kind.to_owned(),
-            key,
-            time_ms,
-            is_time_unknown,
-            headers: Vec::new(),
-            payload,
+    /// The events of a message, which are several if it is a batch.
+    pub(crate) fn all(message: &Message, binding: &Binding, defaults: Defaults<'_>) -> Vec<Self> {
+        let events = match binding.read(&message.headers, &message.payload) {
+            Ok(events) => events,
+            Err(error) => return vec![Self::refused(message, error.to_string())],
         };
-        let mut has_source = false;
-        for (name, value) in headers {
-            let Some(attribute) = style.attribute(&name) else {
-                has_source |= name == headers::SOURCE;
-                event.put(&name, &value);
-                continue;
-            };
-            let value = style.decode(&value);
-            match attribute.as_str() {
-                "id" | "type" | headers::SOURCE if value.is_empty() => {}
-                headers::SOURCE => {
-                    has_source = true;
-                    event.put(&attribute, &value);
-                }
-                "id" => event.id = value,
-                "type" => event.kind = value,
-                "partitionkey" => event.key = value,
-                "time" => {
-                    let own_ms = parse_time(&value);
-                    event.time_ms = own_ms.unwrap_or(time_ms);
-                    event.is_time_unknown = is_time_unknown && own_ms.is_none();
-                }
-                "specversion" => {}
-                _ => event.put(&attribute, &value),
+        let id = message.id.as_deref().filter(|id| !id.is_empty()).unwrap_or(&message.position);
+        let is_batch = 1 < events.len();
+        if is_batch && let Err(error) = check_batch(events.len(), id.len() + message.key.len()) {
+            return vec![Self::refused(message, error.to_string())];
+        }
+        let receive = |(mut event, number): (CloudEvent, usize)| {
+            if message.is_id_shared {
+                event.attributes.remove(ID);
             }
-        }
-        if !has_source {
-            event.put(headers::SOURCE, source);
-        }
-        for (text, encoding) in [(&mut event.id, ID_ENCODING), (&mut event.kind, TYPE_ENCODING)] {
-            // Otherwise `a b` and `a%20b` would become one id.
-            if !text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'%') {
-                *text = escape(text, |_| true);
-                headers::put(&mut event.headers, encoding, PERCENT);
-            }
-        }
-        event
+            event.set_default(ID, &if is_batch { format!("{id}:{number}") } else { id.to_owned() });
+            complete(&mut event, message, binding, defaults);
+            Self::new(message, event.into_fields())
+        };
+        events.into_iter().zip(1..).map(receive).collect()
     }
 
-    fn put(&mut self, name: &str, value: &str) {
-        headers::put(&mut self.headers, name, value);
+    /// The event of a message in a topic at the broker, where each position has one event.
+    #[cfg_attr(
+        not(any(feature = "nats", feature = "kafka")),
+        allow(dead_code, reason = "RabbitMQ stores no topics")
+    )]
+    pub(crate) fn one(message: &Message, binding: &Binding, defaults: Defaults<'_>) -> Self {
+        match <[Self; 1]>::try_from(Self::all(message, binding, defaults)) {
+            Ok([received]) => received,
+            Err(batch) => {
+                let reason = format!(
+                    "the message is a batch of {} events, but a topic at a broker takes one event in \
+                     each message",
+                    batch.len()
+                );
+                Self::refused(message, reason)
+            }
+        }
+    }
+
+    fn new(message: &Message, fields: Fields) -> Self {
+        Self {
+            position: message.position.clone(),
+            error: message.error.clone(),
+            is_time_unknown: message.is_time_unknown && fields.time_ms.is_none(),
+            time_ms: message.time_ms,
+            fields,
+        }
+    }
+
+    /// A message that cannot become an event, with its key, headers and payload for the report.
+    fn refused(message: &Message, reason: String) -> Self {
+        let (key, payload) = (message.key.clone(), message.payload.clone());
+        let mut fields = Fields { key, payload, ..Fields::default() };
+        for (name, value) in &message.headers {
+            headers::put(&mut fields.headers, name, value);
+        }
+        Self { error: Some(reason), ..Self::new(message, fields) }
     }
 
     /// Fails with the reason if the message cannot become an event.
@@ -186,130 +153,52 @@ impl Received {
     }
 
     pub(crate) fn event(&self) -> NewEvent<'_> {
-        NewEvent {
-            id: &self.id,
-            kind: &self.kind,
-            key: self.key.as_bytes(),
-            time_ms: self.time_ms,
-            headers: &self.headers,
-            payload: &self.payload,
-        }
+        self.fields.as_new(self.time_ms)
     }
 }
 
-/// An id or a type as it arrived. Removes the header that says how it was encoded.
-fn restore(text: &str, encoding: &str, headers: &mut Vec<(&str, &str)>) -> String {
-    let n_marks = headers.extract_if(.., |header| *header == (encoding, PERCENT)).count();
-    if n_marks == 0 { text.to_owned() } else { decode(text) }
-}
-
-/// The attributes of an event, and its `own` headers.
-fn headers_of(
-    event: &Event,
-    (id, kind): (String, String),
-    own: &[(&str, &str)],
-    topic: &str,
-    style: &HeaderStyle,
-) -> Vec<(String, String)> {
-    let find = |name: &str| own.iter().find(|(own, _)| *own == name).map(|(_, value)| *value);
-    let mut attributes = vec![
-        ("specversion", "1.0".to_owned()),
-        ("id", id),
-        ("type", kind),
-        ("source", find(headers::SOURCE).unwrap_or(topic).to_owned()),
-        ("time", tidings_api::time_text(event.time_ms)),
-    ];
-    let key = String::from_utf8_lossy(event.key());
-    if !key.is_empty() {
-        attributes.push(("partitionkey", key.into_owned()));
-    }
-    if find(CONTENT_TYPE).is_none()
-        && serde_json::from_slice::<&serde_json::value::RawValue>(event.payload()).is_ok()
+/// Gives an event the attributes that it lacks. Where an attribute overrules the broker's own key or id,
+/// a header keeps that value for the way out.
+fn complete(event: &mut CloudEvent, message: &Message, binding: &Binding, defaults: Defaults<'_>) {
+    let (kind, source) = defaults;
+    event.set_default(TYPE, message.kind.as_deref().unwrap_or(kind));
+    event.set_default(SOURCE, source);
+    // An empty `partitionkey` says that the event has no key.
+    event.attributes.entry(KEY.to_owned()).or_insert_with(|| message.key.clone());
+    let own_id = message.id.as_ref().filter(|id| !id.is_empty());
+    for (attribute, own, header) in
+        [(KEY, Some(&message.key), binding.key_header), (ID, own_id, binding.id_header)]
     {
-        attributes.push((CONTENT_TYPE, "application/json".to_owned()));
-    }
-    let attributes = attributes.into_iter();
-    let mut headers: Vec<_> =
-        attributes.map(|(name, value)| (style.name(name), style.encode(&value))).collect();
-    // An event can have a header with the name that an attribute gets here.
-    let is_taken = |name: &str| style.attribute(name).is_some_and(|it| !is_attribute(&it));
-    let own = own.iter().filter(|(name, _)| *name != headers::SOURCE && !is_taken(name));
-    for (name, value) in own {
-        let name = if is_attribute(name) { style.name(name) } else { style.encode(name) };
-        headers.push((name, style.encode(value)));
-    }
-    headers
-}
-
-const CONTENT_TYPE: &str = "datacontenttype";
-/// Ids and types of CloudEvents can be any text, but an event only takes visible ASCII. These headers say that
-/// the other characters were escaped.
-const ID_ENCODING: &str = "idencoding";
-const TYPE_ENCODING: &str = "typeencoding";
-const PERCENT: &str = "percent";
-
-/// Whether a header of an event can be an attribute. The attributes that every event has keep their
-/// meaning.
-fn is_attribute(name: &str) -> bool {
-    let is_own = ["specversion", "id", "type", "time", "partitionkey"].contains(&name);
-    !is_own
-        && !name.is_empty()
-        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
-}
-
-pub(crate) fn parse_time(text: &str) -> Option<u64> {
-    parse_time_ms(text).ok()
-}
-
-/// Replaces each byte that is not visible ASCII or not allowed by `%` and its value.
-pub(crate) fn escape(text: &str, is_allowed: impl Fn(u8) -> bool) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_graphic() && byte != b'%' && is_allowed(byte) {
-            escaped.push(byte.into());
-        } else {
-            escaped.push_str(&format!("%{byte:02X}"));
+        if let Some((own, header)) = own.zip(header)
+            && event.attributes.get(attribute) != Some(own)
+        {
+            event.headers.push((header.to_owned(), own.clone()));
         }
     }
-    escaped
 }
 
-/// Text that is not escaped correctly stays as it is.
-fn decode(text: &str) -> String {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        let digits = after.get(..2).filter(|_| byte == b'%').and_then(|it| str::from_utf8(it).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(escaped) => {
-                decoded.push(escaped);
-                rest = after.get(2..).unwrap_or_default();
-            }
-            None => {
-                decoded.push(byte);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8(decoded).unwrap_or_else(|_| text.to_owned())
+/// The message that a bridge writes for the only event of this message.
+#[cfg(test)]
+pub(crate) fn pass(message: &Message, binding: &Binding) -> Message {
+    let received = Received::one(message, binding, ("orders.v1", "bridge.in"));
+    assert_eq!(received.check(), Ok(()));
+    Message::of(&tests::stored(&received.event()), "orders", binding)
 }
 
 #[cfg(test)]
 mod tests {
+    use tidings_cloudevents::json;
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Records, RecordsBuilder};
     use tidings_types::offset::EventPosition;
 
     use super::*;
 
-    const NATS: HeaderStyle =
-        HeaderStyle { prefix: "ce-", content_type: "ce-datacontenttype", is_ascii: true };
-    const KAFKA: HeaderStyle =
-        HeaderStyle { prefix: "ce_", content_type: "content-type", is_ascii: false };
-
+    const NATS: Binding = Binding::NATS;
+    const KAFKA: Binding = Binding::KAFKA;
     const DEFAULTS: (&str, &str) = ("orders.v1", "bridge.in");
 
-    fn stored(event: &NewEvent<'_>) -> Event {
+    pub(super) fn stored(event: &NewEvent<'_>) -> Event {
         let mut builder = RecordsBuilder::with_capacity(0);
         builder.push(event);
         let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
@@ -336,22 +225,24 @@ mod tests {
             headers: &own,
             payload: b"{\"n\":1}",
         });
-        for style in [&NATS, &KAFKA] {
-            let headers = Message::of(&event, "users", style).headers;
+        for (binding, prefix, content_type) in
+            [(&NATS, "ce-", "ce-datacontenttype"), (&KAFKA, "ce_", "content-type")]
+        {
+            let headers = Message::of(&event, "users", binding).headers;
             let is_ascii = headers.iter().all(|(name, value)| {
                 (name.to_owned() + value).bytes().all(|byte| byte.is_ascii_graphic())
             });
-            assert_eq!(is_ascii, style.is_ascii);
+            assert_eq!(is_ascii, prefix == "ce-");
             for (name, value) in [
-                (format!("{}time", style.prefix), "2023-11-14T22:13:20.123Z"),
-                (style.content_type.to_owned(), "application/json"),
+                (format!("{prefix}time"), "2023-11-14T22:13:20.123Z"),
+                (content_type.to_owned(), "application/json"),
             ] {
                 assert!(headers.contains(&(name, value.to_owned())), "{headers:?}");
             }
             let payload = Bytes::copy_from_slice(event.payload());
             let message =
                 Message { key: "mail.x".to_owned(), headers, payload, ..Message::default() };
-            let received = Received::new(message, style, ("other.v1", "other"));
+            let received = Received::one(&message, binding, ("other.v1", "other"));
             let back = stored(&received.event());
             assert_eq!(
                 (back.id(), back.kind(), back.key()),
@@ -364,6 +255,7 @@ mod tests {
             };
             assert_eq!(find("source").as_deref(), Some("notifications"));
             assert_eq!(find("causationid").as_deref(), Some("e0"));
+            assert_eq!(find("X-Trace id").as_deref(), Some("50 % \"ü\"\n"));
         }
     }
 
@@ -392,13 +284,13 @@ mod tests {
             payload: Bytes::from_static(b"x"),
             ..Message::default()
         };
-        let received = Received::new(message.clone(), &NATS, DEFAULTS);
+        let received = Received::one(&message, &NATS, DEFAULTS);
         let NewEvent { id, kind, key, time_ms, headers, .. } = received.event();
         assert_eq!((id, kind, key, time_ms), ("nats:ORDERS:7", "orders.v1", &b"orders.eu"[..], 5));
         assert_eq!(headers::parse(headers).unwrap(), [("source", "bridge.in")]);
         assert_eq!(received.check(), Ok(()));
         let known = Message { id: Some("m1".to_owned()), ..message };
-        assert_eq!(Received::new(known, &NATS, DEFAULTS).event().id, "m1");
+        assert_eq!(Received::one(&known, &NATS, DEFAULTS).event().id, "m1");
     }
 
     /// The time of reading differs each time, so it must not be compared. Every other time must be.
@@ -407,7 +299,7 @@ mod tests {
         let check = |is_time_unknown, time: &str| {
             let headers = vec![("ce_time".to_owned(), time.to_owned())];
             let message = Message { is_time_unknown, headers, ..Message::default() };
-            Received::new(message, &KAFKA, DEFAULTS).duplicate_check()
+            Received::one(&message, &KAFKA, DEFAULTS).duplicate_check()
         };
         assert_eq!(check(false, "no time"), DuplicateCheck::ContentAndTime);
         assert_eq!(check(true, "2026-01-02T03:04:05Z"), DuplicateCheck::ContentAndTime);
@@ -421,11 +313,9 @@ mod tests {
             let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
             let (position, id) = ("kafka:a:0:7".to_owned(), Some(String::new()));
             let message = Message { position, id, headers, ..Message::default() };
-            let received = Received::new(message, &KAFKA, DEFAULTS);
-            assert_eq!(received.check(), Ok(()));
-            let sent = Message::of(&stored(&received.event()), "orders", &KAFKA);
+            let sent = pass(&message, &KAFKA);
             assert_eq!(
-                (sent.header("ce_idencoding"), sent.header("ce_id")),
+                (sent.header("tidings-form"), sent.header("ce_id")),
                 (None, sent.id.as_deref())
             );
             ["ce_id", "ce_type", "ce_source"].map(|name| sent.header(name).unwrap().to_owned())
@@ -434,5 +324,36 @@ mod tests {
         for text in ["order 7", "50 %41", "50%41", "größe"] {
             assert_eq!(sent_again(text, text), [text, text, "bridge.in"]);
         }
+    }
+
+    fn envelope(content_type: &str, payload: &'static str) -> Message {
+        let headers = vec![("content-type".to_owned(), content_type.to_owned())];
+        Message { position: "p".to_owned(), headers, payload: payload.into(), ..Message::default() }
+    }
+
+    #[test]
+    fn a_batch_becomes_its_events_except_in_a_topic_at_the_broker() {
+        let batch = envelope(json::BATCH, r#"[{"id":"a","type":"b","data":[1]}, {"data":2}]"#);
+        let received = Received::all(&batch, &KAFKA, DEFAULTS);
+        let events: Vec<_> =
+            received.iter().map(Received::event).map(|it| (it.id, it.kind, it.payload)).collect();
+        assert_eq!(events, [("a", "b", &b"[1]"[..]), ("p:2", "orders.v1", b"2")]);
+        let reason = Received::one(&batch, &KAFKA, DEFAULTS).check().unwrap_err();
+        assert!(reason.contains("one event in each message"), "{reason}");
+        // Each event would get a copy of the key.
+        let received =
+            Received::all(&Message { key: "k".repeat(600_000), ..batch }, &KAFKA, DEFAULTS);
+        assert!(
+            matches!(&*received, [only] if only.check().unwrap_err().contains("exceeds 1048576"))
+        );
+    }
+
+    #[test]
+    fn a_broken_envelope_is_refused_with_its_bytes() {
+        let broken = envelope(json::BATCH, r#"[{"id":"a"}, {"data_base64":"?"}]"#);
+        let received = Received::one(&broken, &KAFKA, DEFAULTS);
+        let reason = received.check().unwrap_err();
+        assert!(reason.starts_with("event 2 of the batch: data_base64 is not base64"), "{reason}");
+        assert_eq!(received.fields.payload, broken.payload);
     }
 }

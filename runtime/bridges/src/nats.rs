@@ -18,13 +18,14 @@ use async_nats::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::ReadyChunks;
+use tidings_cloudevents::Binding;
 use tidings_node::bridge_status::BridgeStatus;
 use tokio::task::unconstrained;
 use tokio::time::timeout;
 use tracing::debug;
 
 use crate::broker::{Bridge, BrokerError, Reader};
-use crate::message::{HeaderStyle, Message};
+use crate::message::Message;
 
 mod connection;
 
@@ -45,9 +46,6 @@ use consumer::{Source, find_consumer};
 pub(crate) use partitions::NatsPartitions;
 pub(crate) use writer::NatsWriter;
 
-const HEADERS: HeaderStyle =
-    HeaderStyle { prefix: "ce-", content_type: "ce-datacontenttype", is_ascii: true };
-const EVENT_ID: &str = "ce-id";
 /// By this header, the server recognizes duplicates.
 const ID: &str = "Nats-Msg-Id";
 /// Identifies the pinned reader. It changes when another reader is pinned.
@@ -131,7 +129,7 @@ pub(crate) struct NatsReader {
 }
 
 impl Reader for NatsReader {
-    const HEADERS: HeaderStyle = HEADERS;
+    const BINDING: Binding = Binding::NATS;
     const HOLD_TIME: Duration = PIN_TIMEOUT;
     type Receipt = Receipt;
 
@@ -481,15 +479,14 @@ fn new_message(
     let id = find(ID).map(str::to_owned);
     let is_instruction = find(SCHEDULE).is_some_and(|when| !when.is_empty());
     // Each firing of a repeating schedule has the same headers, but is an event of its own.
-    let repeats = find(SCHEDULE_NEXT).is_some_and(|next| next != "purge");
-    headers.retain(|(name, _)| match name.starts_with("Nats-") {
-        true => name == MARKER,
-        false => !(repeats && name.eq_ignore_ascii_case(EVENT_ID)),
-    });
-    headers.sort();
+    let is_id_shared = find(SCHEDULE_NEXT).is_some_and(|next| next != "purge");
+    headers.retain(|(name, _)| !name.starts_with("Nats-") || name == MARKER);
+    // The client has the names in any order. The values of one name keep their order.
+    headers.sort_by(|(left, _), (right, _)| left.cmp(right));
     Message {
         position: format!("nats:{stream}:{sequence}"),
         id,
+        is_id_shared,
         key: subject.to_owned(),
         time_ms,
         headers,

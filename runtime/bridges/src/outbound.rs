@@ -224,7 +224,7 @@ impl<W: Writer> Sender<W> {
 
     /// Returns a result for each event.
     pub(crate) async fn send(&mut self, batch: &[Event]) -> Vec<Result<Stored, BrokerError>> {
-        let message = |event| Message::of(event, &self.bridge.config.topic, &W::HEADERS);
+        let message = |event| Message::of(event, &self.bridge.config.topic, &W::BINDING);
         let messages: Vec<_> = batch.iter().map(message).collect();
         let began = Instant::now();
         let in_flight = std::mem::replace(&mut self.in_flight, InFlight::OnePerKey);
@@ -309,6 +309,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use futures_util::future::join_all;
+    use tidings_cloudevents::Binding;
     use tidings_config::config::BridgeConfig;
     use tidings_types::event::NewEvent;
     use tidings_types::id::{ProducerId, Sequence, TopicId};
@@ -316,7 +317,6 @@ mod tests {
 
     use super::*;
     use crate::broker::send_by_key;
-    use crate::message::HeaderStyle;
 
     /// A broker that refuses the events `large` and `retry`, and closes the connection because of the event `bad`.
     /// All that are in flight fail with it, and the client notices that only when its request times out.
@@ -325,8 +325,7 @@ mod tests {
     }
 
     impl Writer for Strict {
-        const HEADERS: HeaderStyle =
-            HeaderStyle { prefix: "ce-", content_type: "ce-type", is_ascii: true };
+        const BINDING: Binding = Binding::NATS;
 
         async fn connect(_: &Bridge) -> Result<Self, BrokerError> {
             Ok(Self { is_closed: AtomicBool::new(false) })

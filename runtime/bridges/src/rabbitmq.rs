@@ -23,21 +23,27 @@ use lapin::runtime::default_runtime;
 use lapin::tcp::OwnedTLSConfig;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::uri::{AMQPUri, AMQPUserInfo};
-use lapin::{Channel, Connection, ConnectionProperties, Consumer, Error, ErrorKind, ExchangeKind};
+use lapin::{
+    BasicProperties, Channel, Connection, ConnectionProperties, Consumer, Error, ErrorKind,
+    ExchangeKind,
+};
+use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
 use tidings_node::bridge_status::BridgeStatus;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::broker::{Bridge, BrokerError, InFlight, Reader, Stored, Writer, send_by_key, wall_ms};
-use crate::message::{HeaderStyle, Message};
+use crate::message::Message;
 
-mod confirms;
+mod values;
 
 mod properties;
 
-use confirms::Confirm;
-use properties::{HEADERS, ID, SOURCE, properties_of, routing_key_of, text_header, to_message};
+mod confirms;
+
+use confirms::{Confirm, Identity};
+use properties::{properties_of, routing_key_of, text_header, to_message};
 
 /// A reader that misses two or three heartbeats loses the queue to the next reader.
 const HEARTBEAT_SECS: u16 = 5;
@@ -225,7 +231,7 @@ pub(crate) struct RabbitReader {
 }
 
 impl Reader for RabbitReader {
-    const HEADERS: HeaderStyle = HEADERS;
+    const BINDING: Binding = Binding::RABBITMQ;
     /// The broker waits for 30 minutes.
     const HOLD_TIME: Duration = Duration::from_secs(20 * 60);
     type Receipt = u64;
@@ -355,7 +361,7 @@ pub(crate) struct RabbitWriter {
 }
 
 impl Writer for RabbitWriter {
-    const HEADERS: HeaderStyle = HEADERS;
+    const BINDING: Binding = Binding::RABBITMQ;
 
     async fn connect(bridge: &Bridge) -> Result<Self, BrokerError> {
         let (connection, channel) = connect(bridge).await?;
@@ -385,8 +391,7 @@ impl Writer for RabbitWriter {
 
 impl RabbitWriter {
     async fn send_round(&self, messages: Vec<&Message>) -> Vec<Result<Stored, BrokerError>> {
-        let confirms = join_all(messages.iter().map(|message| self.publish(message))).await;
-        confirms::results(&messages, confirms)
+        confirms::results(join_all(messages.iter().map(|message| self.publish(message))).await)
     }
 
     async fn publish(&self, message: &Message) -> Result<Confirm, BrokerError> {
@@ -394,7 +399,8 @@ impl RabbitWriter {
         let properties = properties_of(message, frame_max).map_err(BrokerError::Permanent)?;
         // Without this, messages that no queue takes would be confirmed, too.
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-        let (exchange, key) = (self.exchange.clone(), routing_key_of(&message.key));
+        let (exchange, key) = (self.exchange.clone(), routing_key_of(message));
+        let sent = identity(&key, &properties);
         let confirmation = async {
             let payload = &message.payload;
             let sent = self.channel.basic_publish(exchange, key, options, payload, properties);
@@ -402,10 +408,11 @@ impl RabbitWriter {
         };
         match timeout(REQUEST_TIMEOUT, confirmation).await {
             Ok(Ok(confirmation)) => Ok(Confirm {
+                sent,
                 is_ack: confirmation.is_ack(),
                 returned: confirmation.take_message().map(|returned| {
-                    let header = |name| text_header(&returned.delivery.properties, name);
-                    ([SOURCE, ID].map(header), returned.reply_text.to_string())
+                    let Delivery { routing_key, properties, .. } = &returned.delivery;
+                    (identity(routing_key, properties), returned.reply_text.to_string())
                 }),
             }),
             Ok(Err(failure)) => Err(publish_error(&failure)),
@@ -416,4 +423,11 @@ impl RabbitWriter {
             Err(_) => Err(BrokerError::Unreachable("no confirmation".to_owned())),
         }
     }
+}
+
+/// The source and the id are headers, unless they are in an envelope.
+fn identity(routing_key: &ShortString, properties: &BasicProperties) -> Identity {
+    let [source, id] = ["ce-source", "ce-id"].map(|name| text_header(properties, name));
+    let message_id = properties.message_id().as_ref().map(ToString::to_string);
+    [Some(routing_key.to_string()), message_id, source, id]
 }

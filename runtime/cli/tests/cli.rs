@@ -276,6 +276,14 @@ fn printed_events_can_be_published_again() {
     };
     publish("third", &printed.lines().map(dead_letter).collect::<String>());
     assert_eq!(tail("third"), printed);
+
+    let cloud_events =
+        |topic| node.ask(&["tail", topic, "--from", "start", "--no-follow", "--cloudevents"]);
+    let printed = cloud_events("first");
+    assert!(printed.contains(numbers) && printed.contains(r#""source":"first""#), "{printed}");
+    node.ask(&["topic", "create", "fourth"]);
+    publish("fourth", &printed);
+    assert_eq!(cloud_events("fourth"), printed);
 }
 
 /// A log file on a full disk must not stop the node, nor keep events from being handled.

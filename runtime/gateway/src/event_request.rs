@@ -1,4 +1,4 @@
-//! Parses published events: one JSON object, or one per line.
+//! Parses published events: one JSON object, one per line, or CloudEvents.
 //!
 //! Text borrows from the body, and an event's data is stored as the bytes that were sent: checked
 //! to be JSON that consumers can decode, and never encoded again.
@@ -6,17 +6,22 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use axum::http::HeaderMap;
+use bytes::Bytes;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::error::Category;
 use serde_json::value::RawValue;
+use tidings_cloudevents::attribute::TRACE_CONTEXT;
+use tidings_cloudevents::{BadCloudEvent, Binding, CloudEvent, Fields};
 use tidings_config::quantity::{TIME_MS_MAX, parse_time_ms};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 
 use crate::error_codes;
+use crate::limits::{REQUEST_ENCODED_BYTES_MAX, TRACE_HEADER_BYTES_MAX};
 use crate::payload::{payload, present};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
@@ -24,7 +29,7 @@ use crate::time_spec::TimeSpec;
 /// A parsed event that still borrows from the body.
 #[derive(Debug)]
 pub(crate) struct EventRequest<'a> {
-    /// Line in the body, from 1; 0 if the body is one object.
+    /// Line in the body or place in a batch of CloudEvents, from 1; 0 if the body is one event.
     pub(crate) line: usize,
     /// Absent if the client sent none.
     pub(crate) id: Option<Text<'a>>,
@@ -38,6 +43,13 @@ pub(crate) struct EventRequest<'a> {
 }
 
 impl EventRequest<'_> {
+    fn of_cloud_event(event: CloudEvent, line: usize) -> Self {
+        let Fields { id, kind, key, time_ms, headers, payload } = event.into_fields();
+        let [id, kind, key] = [id, kind, key].map(|text| Text(text.into()));
+        let payload = Vec::from(payload).into();
+        Self { line, id: Some(id), kind, key, time_ms, deliver_at: None, headers, payload }
+    }
+
     /// Converts to the log's form; `id` and `now_ms` are the defaults for the fields that the
     /// client left out.
     pub(crate) fn as_new<'b>(&'b self, id: &'b str, now_ms: u64) -> NewEvent<'b> {
@@ -99,6 +111,74 @@ pub(crate) fn read_lines(body: &[u8]) -> Result<Vec<EventRequest<'_>>, Problem> 
     Ok(events)
 }
 
+/// Parses a request in the binary, structured or batched mode of CloudEvents.
+pub(crate) fn read_cloud_events(
+    headers: &HeaderMap,
+    body: &Bytes,
+    is_batch: bool,
+) -> Result<Vec<EventRequest<'static>>, Problem> {
+    let mut pairs = Vec::new();
+    for (name, value) in headers {
+        match str::from_utf8(value.as_bytes()) {
+            Ok(value) => pairs.push((name.to_string(), value.to_owned())),
+            Err(_) if Binding::HTTP.attribute(name.as_str()).is_none() => {}
+            Err(_) => return Err(cloud_event_problem(BadCloudEvent::Encoding(name.to_string()))),
+        }
+    }
+    let events = Binding::HTTP.read(&pairs, body).map_err(cloud_event_problem)?;
+    let numbered = events.into_iter().zip(usize::from(is_batch)..);
+    Ok(numbered.map(|(event, line)| EventRequest::of_cloud_event(event, line)).collect())
+}
+
+fn cloud_event_problem(error: BadCloudEvent) -> Problem {
+    match error {
+        BadCloudEvent::InBatch { number, cause } => cloud_event_problem(*cause).at_line(number),
+        BadCloudEvent::Envelope(error) => json_problem(&error),
+        BadCloudEvent::Format(_) => Problem::new(error_codes::CONTENT_TYPE, error.to_string()),
+        BadCloudEvent::BatchTooLarge { .. } => {
+            Problem::new(error_codes::BATCH_TOO_LARGE, error.to_string())
+        }
+        _ => Problem::new(error_codes::BAD_EVENT, error.to_string()),
+    }
+}
+
+/// Gives the W3C Trace Context of a request to each of its events that has none of its own.
+///
+/// # Errors
+/// If these headers alone would make the batch too large.
+pub(crate) fn inherit_trace_context(
+    events: &mut [EventRequest<'_>],
+    request: &HeaderMap,
+) -> Result<(), Problem> {
+    let [parent_name, state_name] = TRACE_CONTEXT;
+    let values = |name| request.get_all(name).iter().filter_map(|value| value.to_str().ok());
+    let is_usable = |value: &str| (1..=TRACE_HEADER_BYTES_MAX).contains(&value.len());
+    let Some(parent) = values(parent_name).find(|parent| is_usable(parent)) else { return Ok(()) };
+    let mut context = Vec::new();
+    headers::put(&mut context, parent_name, parent);
+    let state = values(state_name).collect::<Vec<_>>().join(",");
+    if is_usable(&state) {
+        headers::put(&mut context, state_name, &state);
+    }
+    let mut n_bytes = 0;
+    for event in events {
+        let own = headers::parse(&event.headers).unwrap_or_default();
+        if own.iter().any(|(name, _)| name.eq_ignore_ascii_case(parent_name)) {
+            continue;
+        }
+        n_bytes += context.len();
+        if REQUEST_ENCODED_BYTES_MAX < n_bytes {
+            let detail = format!(
+                "with the trace context in each event, the encoded batch exceeds \
+                 {REQUEST_ENCODED_BYTES_MAX} bytes"
+            );
+            return Err(Problem::new(error_codes::BATCH_TOO_LARGE, detail));
+        }
+        event.headers.extend(&context);
+    }
+    Ok(())
+}
+
 fn utf8(body: &[u8], has_lines: bool) -> Result<&str, Problem> {
     str::from_utf8(body).map_err(|error| {
         let n_valid = error.valid_up_to();
@@ -139,6 +219,13 @@ struct EventBody<'a> {
     _partition: IgnoredAny,
 }
 
+/// The member by which a CloudEvent is recognized.
+#[derive(Deserialize)]
+struct Envelope {
+    #[serde(rename = "specversion")]
+    _version: IgnoredAny,
+}
+
 /// Names and values. A list, because a name can repeat and the order is kept.
 #[derive(Default)]
 struct HeaderPairs<'a>(Vec<(Text<'a>, Text<'a>)>);
@@ -163,8 +250,16 @@ impl<'de: 'a, 'a> Visitor<'de> for HeaderPairs<'a> {
 
 fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
     let at_line = |problem: Problem| if line == 0 { problem } else { problem.at_line(line) };
-    let body: EventBody<'_> =
-        serde_json::from_str(json).map_err(|error| at_line(json_problem(&error)))?;
+    let body: EventBody<'_> = match serde_json::from_str(json) {
+        Ok(body) => body,
+        // `specversion` is no field of an event, so only CloudEvents are parsed twice.
+        Err(_) if serde_json::from_str::<Envelope>(json).is_ok() => {
+            let event = tidings_cloudevents::json::from_str(json);
+            let event = event.map_err(|error| at_line(cloud_event_problem(error)))?;
+            return Ok(EventRequest::of_cloud_event(event, line));
+        }
+        Err(error) => return Err(at_line(json_problem(&error))),
+    };
     let time_ms = body.time.as_ref().map(|time| time_ms(&time.0)).transpose().map_err(at_line)?;
     let deliver_at = body.deliver_at.map(|text| TimeSpec::try_from(text.0.into_owned()));
     let deliver_at = deliver_at.transpose().map_err(|why| {

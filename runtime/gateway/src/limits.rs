@@ -19,6 +19,8 @@ pub const FORWARDED_BYTES_MAX: usize = 16 * MIB;
 pub const BODIES_BYTES_MAX: usize = 64 * MIB;
 /// Largest encoded size of one publish: one section of records.
 pub const REQUEST_ENCODED_BYTES_MAX: usize = EVENT_BYTES_MAX;
+/// A longer `traceparent` or `tracestate` of a request is ignored, as W3C Trace Context allows.
+pub const TRACE_HEADER_BYTES_MAX: usize = 512;
 
 const _: () = assert!(
     REQUEST_ENCODED_BYTES_MAX < BODY_BYTES_MAX,

@@ -1,8 +1,10 @@
-//! Writes a page of events: one JSON object, or one event per line.
+//! Writes a page of events: one JSON object, one event per line, or a batch of CloudEvents.
 
 use bytes::Bytes;
 use serde::Serialize;
 use tidings_api::EventInfo;
+use tidings_cloudevents::{CloudEvent, json as envelope};
+use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
@@ -14,6 +16,8 @@ pub(crate) enum Format {
     Json,
     /// One event per line and nothing else.
     Lines,
+    /// A JSON list of CloudEvents.
+    CloudEvents,
 }
 
 impl Format {
@@ -21,6 +25,7 @@ impl Format {
         match self {
             Self::Json => "application/json",
             Self::Lines => "application/x-ndjson",
+            Self::CloudEvents => envelope::BATCH,
         }
     }
 }
@@ -29,6 +34,7 @@ impl Format {
 #[derive(Debug)]
 pub(crate) struct Page {
     format: Format,
+    topic: TopicName,
     bytes: Vec<u8>,
     n_events: usize,
     events_max: usize,
@@ -38,12 +44,13 @@ pub(crate) struct Page {
 impl Page {
     /// An empty page that starts at this offset.
     pub(crate) fn new(format: Format, topic: &TopicName, from: Offset, events_max: usize) -> Self {
-        let mut page = Self { format, bytes: Vec::new(), n_events: 0, events_max, next: from };
-        if format == Format::Json {
+        let bytes = match format {
             // Topic names have no characters that need escaping in JSON.
-            page.bytes.extend(format!("{{\"topic\":\"{topic}\",\"events\":[").bytes());
-        }
-        page
+            Format::Json => format!("{{\"topic\":\"{topic}\",\"events\":[").into(),
+            Format::Lines => Vec::new(),
+            Format::CloudEvents => b"[".into(),
+        };
+        Self { format, topic: topic.clone(), bytes, n_events: 0, events_max, next: from }
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -62,23 +69,30 @@ impl Page {
 
     /// # Panics
     /// If the page is full, or the event precedes the last event.
-    pub(crate) fn push(&mut self, event: &EventInfo) {
+    pub(crate) fn push(&mut self, offset: Offset, event: &Event) {
         assert!(!self.is_full(), "a full page takes no event");
-        assert!(self.next.get() <= event.offset, "events come in order");
-        if self.format == Format::Json && self.n_events > 0 {
+        assert!(self.next <= offset, "events come in order");
+        if self.format != Format::Lines && self.n_events > 0 {
             self.bytes.push(b',');
         }
-        append(&mut self.bytes, event);
+        if self.format == Format::CloudEvents {
+            let event = CloudEvent::of(&event.as_new(), self.topic.as_str());
+            self.bytes.extend(envelope::to_string(event).as_bytes());
+        } else {
+            append(&mut self.bytes, &EventInfo::new(offset, event));
+        }
         if self.format == Format::Lines {
             self.bytes.push(b'\n');
         }
         self.n_events += 1;
-        self.next = Offset::new(event.offset).next();
+        self.next = offset.next();
     }
 
     pub(crate) fn finish(mut self) -> Bytes {
-        if self.format == Format::Json {
-            self.bytes.extend(format!("],\"next\":{}}}", self.next).bytes());
+        match self.format {
+            Format::Json => self.bytes.extend(format!("],\"next\":{}}}", self.next).bytes()),
+            Format::Lines => {}
+            Format::CloudEvents => self.bytes.push(b']'),
         }
         self.bytes.into()
     }
@@ -100,22 +114,16 @@ pub(crate) fn append(target: &mut Vec<u8>, value: &impl Serialize) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::value::RawValue;
+    use tidings_types::event::NewEvent;
+    use tidings_types::id::TopicId;
+    use tidings_types::layout::records::{only_event, single_event};
 
     use super::*;
 
-    fn event(offset: u64, data: &str) -> EventInfo {
-        EventInfo {
-            partition: 0,
-            offset,
-            id: format!("e-{offset}"),
-            kind: "a.v1".to_owned(),
-            key: None,
-            time: "2026-01-02T03:04:05.678Z".to_owned(),
-            data: Some(RawValue::from_string(data.to_owned()).unwrap()),
-            data_base64: None,
-            headers: Vec::new(),
-        }
+    fn push(page: &mut Page, offset: u64, data: &str) {
+        let payload = data.as_bytes();
+        let event = NewEvent { id: "e", kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload };
+        page.push(Offset::new(offset), &only_event(single_event(TopicId::new(1), &event)).unwrap());
     }
 
     fn page(format: Format) -> Page {
@@ -129,8 +137,8 @@ mod tests {
 
         for format in [Format::Json, Format::Lines] {
             let mut page = page(format);
-            page.push(&event(4, "{\n \"text\":\r\n\"a\\nb\"}"));
-            page.push(&event(7, "null"));
+            push(&mut page, 4, "{\n \"text\":\r\n\"a\\nb\"}");
+            push(&mut page, 7, "null");
             assert_eq!((page.next(), page.n_left()), (Offset::new(8), 1));
             let bytes = page.finish();
             let text = str::from_utf8(&bytes).unwrap();
@@ -153,14 +161,14 @@ mod tests {
     #[test]
     fn pages_end() {
         let mut page = page(Format::Lines);
-        (4..7).for_each(|offset| page.push(&event(offset, "1")));
+        (4..7).for_each(|offset| push(&mut page, offset, "1"));
         assert!(page.is_full());
 
         let mut page = Page::new(Format::Json, &TopicName::new("t").unwrap(), Offset::ZERO, 10_000);
         let large = format!("\"{}\"", "x".repeat(PAGE_BYTES_MAX / 3));
         for offset in 0..3 {
             assert!(!page.is_full());
-            page.push(&event(offset, &large));
+            push(&mut page, offset, &large);
         }
         assert!(page.is_full());
         assert_eq!(page.next(), Offset::new(3));

@@ -6,6 +6,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
+use tidings_cloudevents::json as envelope;
 use tidings_types::name::{BadName, CredentialName, GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
@@ -83,18 +84,30 @@ pub(crate) enum PublishFormat {
     One,
     /// One event per line.
     Lines,
+    /// In binary or structured mode.
+    CloudEvent,
+    CloudEventBatch,
 }
 
-/// Determines the format of a publish from its content type.
+/// Determines the format of a publish from its headers.
 pub(crate) fn publish_content(headers: &HeaderMap) -> Result<PublishFormat, Problem> {
     let found = media_type(headers)?;
+    if found.eq_ignore_ascii_case(envelope::BATCH) {
+        return Ok(PublishFormat::CloudEventBatch);
+    }
+    // Binary mode can have any content type, or none. Browsers let other sites send neither this
+    // header nor the content type of an envelope (CSRF).
+    if headers.contains_key("ce-specversion") || envelope::is_envelope(found) {
+        return Ok(PublishFormat::CloudEvent);
+    }
     if found.eq_ignore_ascii_case("application/json") {
         return Ok(PublishFormat::One);
     }
     if found.eq_ignore_ascii_case("application/x-ndjson") {
         return Ok(PublishFormat::Lines);
     }
-    Err(content_problem(found, "application/json for one event or application/x-ndjson for many"))
+    let wanted = "application/json for one event, application/x-ndjson for many, or CloudEvents";
+    Err(content_problem(found, wanted))
 }
 
 /// Requires a JSON content type. Browsers do not let other sites send one (CSRF), so such pages
@@ -127,12 +140,11 @@ fn content_problem(found: &str, wanted: &str) -> Problem {
 /// The format that the client accepts for a page.
 pub(crate) fn page_format(headers: &HeaderMap) -> Format {
     let accepted = text(headers, header::ACCEPT).unwrap_or_default();
-    let mut ranges = accepted.split(',').map(|range| range.split(';').next().unwrap_or_default());
-    if ranges.any(|range| range.trim().eq_ignore_ascii_case("application/x-ndjson")) {
-        Format::Lines
-    } else {
-        Format::Json
-    }
+    let ranges = accepted.split(',').map(|range| range.split(';').next().unwrap_or_default());
+    let is_accepted = |format: &Format| {
+        ranges.clone().any(|range| range.trim().eq_ignore_ascii_case(format.media_type()))
+    };
+    [Format::Lines, Format::CloudEvents].into_iter().find(is_accepted).unwrap_or(Format::Json)
 }
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
@@ -162,6 +174,8 @@ mod tests {
             ("application/json", Some(PublishFormat::One)),
             ("Application/JSON; charset=utf-8", Some(PublishFormat::One)),
             ("application/x-ndjson", Some(PublishFormat::Lines)),
+            ("Application/CloudEvents+JSON; charset=utf-8", Some(PublishFormat::CloudEvent)),
+            ("application/cloudevents-batch+json", Some(PublishFormat::CloudEventBatch)),
             ("application/x-www-form-urlencoded", None),
             ("text/plain", None),
             ("", None),

@@ -255,7 +255,7 @@ fn a_writer_reports_the_limits_of_its_target() {
     node.bridge_becomes("plain", json!({ "copied": 1, "warnings": [] }));
     let stored = request(&nats.0, "$JS.API.STREAM.MSG.GET.plain", &[], r#"{"seq":1}"#);
     let headers = BASE64_STANDARD.decode(stored["message"]["hdrs"].as_str().unwrap()).unwrap();
-    assert_contains(&String::from_utf8_lossy(&headers), "a%3Ab: c");
+    assert_contains(&String::from_utf8_lossy(&headers), "ce-tidingsheaders: [[%22a:b%22,%22c%22]]");
     node.bridge_becomes("silent", json!({ "state": "failing", "last_error": "no_ack" }));
     for stream in ["small", "full"] {
         node.bridge_becomes(stream, json!({ "copied": 2, "refused": 1, "lag": 0 }));

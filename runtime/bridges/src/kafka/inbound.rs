@@ -9,13 +9,15 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::{CommitMode, Consumer};
+use tidings_cloudevents::Binding;
 use tidings_types::offset::EventPosition;
 use tokio::sync::mpsc as async_mpsc;
 
 use super::member::{Member, log_refused};
-use super::{BATCH_MESSAGES, HEADERS, POLL_TIMEOUT, Reports, create_topic};
+use super::record::with_timestamp;
+use super::{BATCH_MESSAGES, POLL_TIMEOUT, Reports, create_topic};
 use crate::broker::{Bridge, BrokerError, Reader};
-use crate::message::{HeaderStyle, Message};
+use crate::message::Message;
 
 /// Less than `session.timeout.ms`: if this process was suspended for longer, another process has
 /// its messages.
@@ -35,7 +37,7 @@ pub(crate) struct KafkaReader {
 }
 
 impl Reader for KafkaReader {
-    const HEADERS: HeaderStyle = HEADERS;
+    const BINDING: Binding = Binding::KAFKA;
     /// Less than `max.poll.interval.ms`.
     const HOLD_TIME: Duration = Duration::from_secs(20);
     type Receipt = EventPosition;
@@ -109,7 +111,7 @@ fn poll_batch(member: &Member<Reports>) -> Result<Option<Batch>, BrokerError> {
     member.poll(POLL_TIMEOUT, |position, message| {
         member.reports().n_open.fetch_add(1, Ordering::Relaxed);
         n_bytes += message.payload.len();
-        batch.push((message, position));
+        batch.push((with_timestamp(message), position));
         batch.len() < BATCH_MESSAGES && n_bytes < BATCH_BYTES
     })?;
     if !batch.is_empty() {

@@ -15,7 +15,8 @@ use rdkafka::{Offset, TopicPartitionList};
 use tidings_types::offset::EventPosition;
 use tracing::debug;
 
-use super::{CONSUMER, HEX, KEY_ENCODING, Reports, TOMBSTONE, client_config, unreachable};
+use super::record::Record;
+use super::{CONSUMER, Reports, client_config, unreachable};
 use crate::broker::{Bridge, BrokerError};
 use crate::message::Message;
 
@@ -98,44 +99,19 @@ pub(super) fn log_refused(result: KafkaResult<()>) {
     }
 }
 
-/// A message that a bridge has written may have the header already.
-fn put_if_new(headers: &mut Vec<(String, String)>, name: &str, value: &str) {
-    if !headers.iter().any(|(known, _)| known == name) {
-        headers.push((name.to_owned(), value.to_owned()));
-    }
-}
-
 fn to_message(message: &BorrowedMessage<'_>) -> Message {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let own = || message.headers().into_iter().flat_map(|headers| headers.iter());
-    let read = || own().map(|it| (it.key.to_owned(), text(it.value.unwrap_or_default()))).collect();
+    let read = || own().map(|it| (it.key.to_owned(), it.value.map(<[u8]>::to_vec))).collect();
     // The client panics if a name is not UTF-8.
-    let read = panic::catch_unwind(AssertUnwindSafe(read));
-    let error = read.is_err().then(|| "the name of a header is not UTF-8".to_owned());
-    let mut headers: Vec<(String, String)> = read.unwrap_or_default();
-    let key = message.key().unwrap_or_default();
-    // Numbers can be valid text by chance, but with characters that keys cannot have.
-    let as_text =
-        str::from_utf8(key).ok().filter(|key| !key.contains(|it: char| it.is_ascii_control()));
-    let key = as_text.map(ToOwned::to_owned).unwrap_or_else(|| {
-        put_if_new(&mut headers, KEY_ENCODING, HEX);
-        key.iter().map(|byte| format!("{byte:02x}")).collect()
-    });
-    if message.payload().is_none() {
-        put_if_new(&mut headers, TOMBSTONE, "true");
-    }
+    let headers = panic::catch_unwind(AssertUnwindSafe(read));
+    let error = headers.is_err().then(|| "the name of a header is not UTF-8".to_owned());
+    let record = Record {
+        key: message.key().map(<[u8]>::to_vec),
+        payload: message.payload().map(|payload| payload.to_vec().into()),
+        time_ms: message.timestamp().to_millis(),
+        headers: headers.unwrap_or_default(),
+    };
     let (topic, partition, offset) = (message.topic(), message.partition(), message.offset());
-    Message {
-        position: format!("kafka:{topic}:{partition}:{offset}"),
-        id: None,
-        key,
-        time_ms: message.timestamp().to_millis().and_then(|ms| ms.try_into().ok()).unwrap_or(0),
-        is_time_unknown: false,
-        headers,
-        payload: message.payload().unwrap_or_default().to_vec().into(),
-        // The broker does not know whether the message was delivered before.
-        is_repeated: false,
-        error,
-        is_instruction: false,
-    }
+    let position = format!("kafka:{topic}:{partition}:{offset}");
+    Message { position, error, ..record.into_message() }
 }

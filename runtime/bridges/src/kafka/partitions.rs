@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::{Offset, TopicPartitionList};
+use tidings_cloudevents::Binding;
 use tidings_types::offset::EventPosition;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, info};
@@ -18,9 +19,8 @@ use tracing::{debug, info};
 use super::buffer::{Batch, Buffer};
 use super::changes::{Change, Changes};
 use super::member::{Member, log_refused};
-use super::{HEADERS, REQUEST_TIMEOUT, Reports, create_topic, unreachable};
+use super::{REQUEST_TIMEOUT, Reports, create_topic, unreachable};
 use crate::broker::{BrokerError, wall_ms};
-use crate::message::HeaderStyle;
 use crate::topics::feed::{Copier, Feed, PartitionReader};
 use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::OPEN_EVENTS_MAX;
@@ -42,7 +42,7 @@ const JOIN_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct KafkaPartitions;
 
 impl PartitionReader for KafkaPartitions {
-    const HEADERS: HeaderStyle = HEADERS;
+    const BINDING: Binding = Binding::KAFKA;
     const SEPARATOR: char = '.';
     /// A position acknowledges all events before it.
     type Receipt = ();

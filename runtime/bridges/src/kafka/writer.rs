@@ -13,41 +13,24 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::future_producer::{Delivery, DeliveryFuture};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer, PurgeConfig};
+use tidings_cloudevents::Binding;
 use tidings_types::offset::{EventPosition, Offset};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{
-    HEADERS, HEX, KEY_ENCODING, PRODUCER, REQUEST_TIMEOUT, Reports, TOMBSTONE, client_config,
-    create_topic, unreachable,
-};
+use super::record::Record;
+use super::{PRODUCER, REQUEST_TIMEOUT, Reports, client_config, create_topic, unreachable};
 use crate::broker::{
     Bridge, BrokerError, InFlight, Stored, Writer, by_key, in_batch_order, send_by_key,
 };
-use crate::message::{HeaderStyle, Message};
+use crate::message::Message;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Settings for a producer that sends one message at a time. It needs no sequence numbers, and so
 /// it outlives a refusal.
 const ALONE: [(&str, &str); 3] =
     [("enable.idempotence", "false"), ("enable.gapless.guarantee", "false"), ("linger.ms", "0")];
-
-/// The key as bytes. If the event arrived with a key that is not text, these are the original
-/// bytes.
-fn key_of(message: &Message) -> Vec<u8> {
-    let is_hex = message.headers.iter().any(|(name, value)| name == KEY_ENCODING && value == HEX);
-    let digits = message.key.as_bytes().chunks(2).map(|pair| {
-        let pair = str::from_utf8(pair).ok().filter(|pair| pair.len() == 2)?;
-        u8::from_str_radix(pair, 16).ok()
-    });
-    let bytes = is_hex.then(|| digits.collect::<Option<Vec<u8>>>()).flatten();
-    bytes.unwrap_or_else(|| message.key.clone().into_bytes())
-}
-
-fn is_tombstone(message: &Message) -> bool {
-    message.payload.is_empty() && message.headers.iter().any(|(name, _)| name == TOMBSTONE)
-}
 
 pub(crate) struct KafkaWriter {
     /// `None` only while it is dropped.
@@ -61,7 +44,7 @@ pub(crate) struct KafkaWriter {
 }
 
 impl Writer for KafkaWriter {
-    const HEADERS: HeaderStyle = HEADERS;
+    const BINDING: Binding = Binding::KAFKA;
     /// A request takes long, but can have thousands of events.
     const WORKERS: usize = 32;
     const IS_SHARED: bool = true;
@@ -163,18 +146,18 @@ impl KafkaWriter {
         if self.has_failed.load(Ordering::Relaxed) {
             return Err(BrokerError::NotSent);
         }
-        let headers = message.headers.iter().fold(OwnedHeaders::new(), |headers, (name, value)| {
-            headers.insert(Header { key: name, value: Some(value) })
+        let Record { key, payload, time_ms, headers } = Record::of(message);
+        let headers = headers.iter().fold(OwnedHeaders::new(), |headers, (name, value)| {
+            headers.insert(Header { key: name, value: value.as_deref() })
         });
-        let key = key_of(message);
-        let payload: &[u8] = &message.payload;
-        let mut record = FutureRecord::to(&self.topic).headers(headers);
-        if !is_tombstone(message) {
-            record = record.payload(payload);
-        }
-        if !key.is_empty() {
-            record = record.key(&key);
-        }
+        let record = FutureRecord {
+            topic: &self.topic,
+            partition: None,
+            payload: payload.as_deref(),
+            key: key.as_deref(),
+            timestamp: time_ms,
+            headers: Some(headers),
+        };
         self.producer().send_result(record).map_err(|(error, _)| self.end(self.classify(&error)))
     }
 
@@ -215,7 +198,10 @@ impl KafkaWriter {
         let reason = error.to_string();
         match error.rdkafka_error_code() {
             Some(
-                Code::MessageSizeTooLarge | Code::InvalidMessageSize | Code::MessageBatchTooLarge,
+                Code::MessageSizeTooLarge
+                | Code::InvalidMessageSize
+                | Code::MessageBatchTooLarge
+                | Code::InvalidTimestamp,
             ) => BrokerError::Permanent(reason),
             // Older brokers call it a corrupt message.
             Some(Code::InvalidRecord | Code::InvalidDifferentRecord | Code::InvalidMessage) => {
@@ -270,33 +256,5 @@ impl Drop for KafkaWriter {
         let producer = self.producer.take();
         // Without a new thread, the producer is dropped here.
         let _ = thread::Builder::new().name("bridge end".to_owned()).spawn(move || drop(producer));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Keys of Kafka can be any bytes, and keys of events are text.
-    #[test]
-    fn keys_that_are_not_text_come_back_as_they_were() {
-        let headers = vec![(KEY_ENCODING.to_owned(), HEX.to_owned())];
-        let message = Message { key: "ff00".to_owned(), headers, ..Message::default() };
-        assert_eq!(key_of(&message), [0xff, 0]);
-        for key in ["ff0", "fü", "mail"] {
-            assert_eq!(key_of(&Message { key: key.to_owned(), ..message.clone() }), key.as_bytes());
-        }
-        let text = Message { key: "ff00".to_owned(), ..Message::default() };
-        assert_eq!(key_of(&text), b"ff00");
-    }
-
-    /// Only a message without a payload deletes its key from a compacted topic.
-    #[test]
-    fn a_deletion_is_not_an_empty_payload() {
-        let headers = vec![(TOMBSTONE.to_owned(), "true".to_owned())];
-        assert!(!is_tombstone(&Message::default()));
-        let deletion = Message { headers, ..Message::default() };
-        assert!(is_tombstone(&deletion));
-        assert!(!is_tombstone(&Message { payload: vec![1].into(), ..deletion }));
     }
 }

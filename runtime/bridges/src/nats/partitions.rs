@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::Context;
 use futures_util::future::join_all;
+use tidings_cloudevents::Binding;
 use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use super::connection::{Connection, connect, create_stream, stream_of, subjects_of, unreachable};
-use super::{HEADERS, NatsReader, PRIORITY_GROUP, Receipt, Source};
+use super::{NatsReader, PRIORITY_GROUP, Receipt, Source};
 use crate::broker::{Backoff, BrokerError, Reader, wall_ms};
-use crate::message::HeaderStyle;
 use crate::topics::feed::{Copier, PartitionReader};
 use crate::topics::partitions::OPEN_EVENTS_MAX;
 
@@ -51,7 +51,7 @@ pub(super) async fn find_partitions(context: &Context, topic: &str) -> Result<u1
 pub(crate) struct NatsPartitions;
 
 impl PartitionReader for NatsPartitions {
-    const HEADERS: HeaderStyle = HEADERS;
+    const BINDING: Binding = Binding::NATS;
     /// A stream can have all subjects that begin with `TOPIC.`, and a subject belongs to one stream.
     const SEPARATOR: char = '-';
     type Receipt = Receipt;

@@ -10,11 +10,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
+use tidings_config::quantity::parse_time_ms;
 
 use super::connection::unreachable;
 use super::{PULL_BYTES, PULL_MESSAGES, Source, new_message};
 use crate::broker::BrokerError;
-use crate::message::{Message, parse_time};
+use crate::message::Message;
 
 const REQUESTS_MAX: usize = 100;
 
@@ -74,7 +75,7 @@ async fn get(
         ),
         Err(error) => (Vec::new(), Some(error)),
     };
-    let time_ms = parse_time(text("time")).unwrap_or_default();
+    let time_ms = parse_time_ms(text("time")).unwrap_or_default();
     let payload = bytes("data")?.into();
     let message = new_message((stream, sequence), text("subject"), time_ms, headers, payload);
     Ok(Some((Message { error, ..message }, sequence)))

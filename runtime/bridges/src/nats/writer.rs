@@ -13,6 +13,7 @@ use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{HeaderMap, HeaderName, HeaderValue, RequestErrorKind};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use tidings_cloudevents::{Binding, percent};
 use tidings_config::config::BridgeConfig;
 use tidings_types::key::key_hash;
 use tidings_types::offset::{EventPosition, Offset};
@@ -22,14 +23,14 @@ use tracing::debug;
 use super::connection::{Connection, Incidents, connect, create_stream, is_forbidden, unreachable};
 use super::partitions::find_partitions;
 use super::target::Target;
-use super::{EVENT_ID, HEADERS, ID};
+use super::{ID, MARKER};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
-use crate::message::{HeaderStyle, Message, escape};
+use crate::message::Message;
 
 /// The server stores the messages with one batch id once the last message says that it is complete.
 const BATCH_ID: &str = "Nats-Batch-Id";
 const BATCH_SEQUENCE: &str = "Nats-Batch-Sequence";
-const SOURCE: &str = "ce-source";
+const EVENT_ID: &str = "ce-id";
 const KEY: &str = "ce-partitionkey";
 const BATCH_COMMIT: &str = "Nats-Batch-Commit";
 /// A stream can have lower limits than its server.
@@ -55,7 +56,7 @@ pub(crate) struct NatsWriter {
 }
 
 impl Writer for NatsWriter {
-    const HEADERS: HeaderStyle = HEADERS;
+    const BINDING: Binding = Binding::NATS;
     /// Each worker has only few messages waiting at the same time: one message for each key.
     const WORKERS: usize = 8;
 
@@ -195,7 +196,8 @@ impl NatsWriter {
     /// The server drops a message whose id it knows. The id of an event is only unique together with its source,
     /// and several bridges can write the same event to one stream. None of the three parts has a space.
     fn unique_id(&self, message: &Message) -> String {
-        let [source, id] = [SOURCE, EVENT_ID].map(|name| message.header(name).unwrap_or_default());
+        let id = message.id.as_deref().unwrap_or_default();
+        let [source, id] = [&message.source, id].map(|part| Self::BINDING.encode(part));
         format!("{source} {id} {}", self.subject)
     }
 
@@ -216,15 +218,16 @@ impl NatsWriter {
         let (mut headers, mut n_bytes) = (HeaderMap::new(), MESSAGE_FIXED_BYTES);
         let id = self.unique_id(message);
         // Otherwise, readers would take the subject for the key.
-        let no_key = message.key.is_empty().then_some((KEY, ""));
-        // Headers of NATS are instructions, such as to delete all earlier messages.
-        let is_instruction =
-            |name: &str| name.get(..5).is_some_and(|it| it.eq_ignore_ascii_case("nats-"));
+        let is_binary = || message.header(EVENT_ID).is_some();
+        let no_key = (message.key.is_empty() && is_binary()).then_some((KEY, ""));
+        // Headers of NATS are instructions, such as to delete all earlier messages. A marker only
+        // tells readers of a deletion.
+        let is_instruction = |name: &str| {
+            name.get(..5).is_some_and(|it| it.eq_ignore_ascii_case("nats-")) && name != MARKER
+        };
         let others = message.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let others = others.filter(|(name, _)| !is_instruction(name));
         for (name, value) in others.chain([(ID, id.as_str())]).chain(no_key) {
-            // The other characters that a name cannot have are escaped already.
-            let name = if name.contains(':') { &name.replace(':', "%3A") } else { name };
             let (Ok(valid_name), Ok(valid_value)) =
                 (name.parse::<HeaderName>(), value.parse::<HeaderValue>())
             else {
@@ -285,7 +288,7 @@ fn subject_of(key: &str) -> String {
     }
     let has_empty_token = key.split('.').any(str::is_empty);
     let is_special = |byte: u8| b"*>".contains(&byte) || byte == b'.' && has_empty_token;
-    escape(key, |byte| !is_special(byte))
+    percent::encode(key, |byte| !is_special(byte))
 }
 
 #[cfg(test)]

@@ -6,20 +6,22 @@
 
 use std::collections::BTreeMap;
 
-use super::properties::{ID, SOURCE};
 use crate::broker::{BrokerError, Stored};
-use crate::message::Message;
+
+/// The parts by which a returned message is recognized. If several messages in flight have the same
+/// parts, all of them count as returned.
+pub(super) type Identity = [Option<String>; 4];
 
 /// The broker's ack or nack for one message.
 pub(super) struct Confirm {
+    pub(super) sent: Identity,
     pub(super) is_ack: bool,
-    /// The source and the id of a returned message, and the reason.
-    pub(super) returned: Option<([Option<String>; 2], String)>,
+    /// A returned message, and the reason.
+    pub(super) returned: Option<(Identity, String)>,
 }
 
 /// A result for each of the messages that were in flight together.
 pub(super) fn results(
-    messages: &[&Message],
     confirms: Vec<Result<Confirm, BrokerError>>,
 ) -> Vec<Result<Stored, BrokerError>> {
     let returned: BTreeMap<_, _> =
@@ -29,44 +31,39 @@ pub(super) fn results(
         .filter_map(|confirm| confirm.as_ref().err())
         .find(|error| error.ends_connection())
         .cloned();
-    let result = |(message, confirm): (&&Message, Result<Confirm, BrokerError>)| {
-        if !confirm?.is_ack {
+    let result = |confirm: Result<Confirm, BrokerError>| {
+        let Confirm { sent, is_ack, .. } = confirm?;
+        if !is_ack {
             return Err(BrokerError::Retryable("the queue does not take it now".to_owned()));
         }
-        let identity = || [SOURCE, ID].map(|name| message.header(name).map(str::to_owned));
-        if !returned.is_empty()
-            && let Some(reason) = returned.get(&identity())
-        {
+        if let Some(reason) = returned.get(&sent) {
             return Err(BrokerError::Retryable(format!("no queue takes it: {reason}")));
         }
         // The broker does not say where it has stored a message.
         interruption.clone().map_or(Ok(Stored::default()), Err)
     };
-    messages.iter().zip(confirms).map(result).collect()
+    confirms.into_iter().map(result).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const ACK: Confirm = Confirm { is_ack: true, returned: None };
+    /// The ack for a message from this source. All messages have the same id.
+    fn ack(source: &str) -> Confirm {
+        let sent = ["", "1", source, "1"].map(|part| Some(part.to_owned()));
+        Confirm { sent, is_ack: true, returned: None }
+    }
 
-    /// Which of the messages from the sources `a`, `b` and `c` count as stored. They have the same id.
     fn stored(confirms: [Result<Confirm, BrokerError>; 3]) -> Vec<bool> {
-        let message = |source: &str| {
-            let headers = [(SOURCE, source), (ID, "1")];
-            let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            Message { headers, ..Message::default() }
-        };
-        let messages = ["a", "b", "c"].map(message);
-        results(&messages.each_ref(), confirms.into()).iter().map(Result::is_ok).collect()
+        results(confirms.into()).iter().map(Result::is_ok).collect()
     }
 
     #[test]
     fn a_return_can_come_with_the_ack_or_nack_of_another_message() {
         for is_ack in [true, false] {
-            let returned = Some((["b", "1"].map(|it| Some(it.to_owned())), "NO_ROUTE".to_owned()));
-            let confirms = [Confirm { is_ack, returned }, ACK, ACK];
+            let returned = Some((ack("b").sent, "NO_ROUTE".to_owned()));
+            let confirms = [Confirm { is_ack, returned, ..ack("a") }, ack("b"), ack("c")];
             assert_eq!(stored(confirms.map(Ok)), [is_ack, false, true]);
         }
     }
@@ -74,6 +71,6 @@ mod tests {
     #[test]
     fn a_missing_confirm_can_hide_the_return_of_any_message() {
         let missing = BrokerError::Unreachable("no confirmation".to_owned());
-        assert_eq!(stored([Ok(ACK), Err(missing), Ok(ACK)]), [false; 3]);
+        assert_eq!(stored([Ok(ack("a")), Err(missing), Ok(ack("c"))]), [false; 3]);
     }
 }

@@ -1,59 +1,83 @@
 //! How RabbitMQ's messages become events, and how events are written as messages.
+//!
+//! Each property becomes a header whose name begins with `amqp-`, and such a header becomes the property.
 
 use lapin::BasicProperties;
 use lapin::message::Delivery;
+use lapin::types::generation::gen_field_table;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
+use serde_json::{Map, Value};
+use tidings_api::time_text;
+use tidings_cloudevents::attribute::TIME;
+use tidings_cloudevents::{Binding, Header};
+use tidings_config::quantity::TIME_MS_MAX;
 
+use super::values;
 use crate::broker::wall_ms;
-use crate::message::{HeaderStyle, Message};
+use crate::message::Message;
 
-/// The names that CloudEvents has for AMQP.
-pub(super) const HEADERS: HeaderStyle =
-    HeaderStyle { prefix: "cloudEvents_", content_type: "content-type", is_ascii: false };
-/// Every message that a bridge writes has these two.
-pub(super) const ID: &str = "cloudEvents_id";
-pub(super) const SOURCE: &str = "cloudEvents_source";
+const BINDING: Binding = Binding::RABBITMQ;
+
+/// The header of a property, and the functions that read and set the property.
+type TextProperty = (
+    &'static str,
+    fn(&BasicProperties) -> &Option<ShortString>,
+    fn(BasicProperties, ShortString) -> BasicProperties,
+);
+
+const TEXT_PROPERTIES: [TextProperty; 8] = [
+    (BINDING.content_type, BasicProperties::content_type, BasicProperties::with_content_type),
+    (
+        "amqp-content-encoding",
+        BasicProperties::content_encoding,
+        BasicProperties::with_content_encoding,
+    ),
+    ("amqp-correlation-id", BasicProperties::correlation_id, BasicProperties::with_correlation_id),
+    ("amqp-reply-to", BasicProperties::reply_to, BasicProperties::with_reply_to),
+    ("amqp-expiration", BasicProperties::expiration, BasicProperties::with_expiration),
+    ("amqp-type", BasicProperties::kind, BasicProperties::with_type),
+    ("amqp-app-id", BasicProperties::app_id, BasicProperties::with_app_id),
+    ("amqp-cluster-id", BasicProperties::cluster_id, BasicProperties::with_cluster_id),
+];
+const PRIORITY: &str = "amqp-priority";
+const TIMESTAMP: &str = "amqp-timestamp";
+/// It stays a header on the way out, because the broker refuses any user but the bridge's own.
+const USER_ID: &str = "amqp-user-id";
+/// The type of each header that is not text, as a JSON object.
+const HEADER_TYPES: &str = "amqp-header-types";
+/// With this `type`, the broker says that the body is encoded as in AMQP 1.0. It is no event type.
+const AMQP_1_BODY: &str = "amqp-1.0";
+/// The broker adds these headers to one delivery. They are no part of the message.
+const OF_DELIVERY: [&str; 3] = ["x-delivery-count", "x-acquired-count", "x-stream-offset"];
 /// For the broker, these headers list more routing keys, and it refuses text in them. So they travel under
 /// other names.
 const RENAMED: [(&str, &str); 2] = [("CC", "tidings-CC"), ("BCC", "tidings-BCC")];
-/// A frame with properties, without the texts in it.
-const FRAME_FIXED_BYTES: usize = 29;
-/// The type of a header and the lengths of its name and value.
-const HEADER_FIXED_BYTES: usize = 6;
-/// The prefix that older programs write. Some clients do not support its colon.
-const OLD_PREFIX: &str = "cloudEvents:";
+/// A frame with properties, without their texts and their table of headers.
+const FRAME_FIXED_BYTES: usize = 41;
 /// Messages survive a restart of the broker.
 const PERSISTENT: u8 = 2;
 
 pub(super) fn to_message(delivery: Delivery, position: String) -> Message {
     let properties = &delivery.properties;
     let text = |value: &Option<ShortString>| value.as_ref().map(ToString::to_string);
-    let mut headers = Vec::new();
-    for (name, value) in properties.headers().iter().flat_map(|table| table.inner()) {
-        let name = match name.as_str().strip_prefix(OLD_PREFIX) {
-            Some(attribute) => format!("{}{attribute}", HEADERS.prefix),
-            None => {
-                let renamed = RENAMED.iter().find(|(_, sent)| *sent == name.as_str());
-                renamed.map_or(name.as_str(), |(own, _)| own).to_owned()
-            }
-        };
-        if let Some(value) = text_of(value) {
-            headers.push((name, value));
-        }
-    }
-    if let Some(content_type) = text(properties.content_type()) {
-        headers.push((HEADERS.content_type.to_owned(), content_type));
-    }
+    let mut headers = properties.headers().as_ref().map(text_headers).unwrap_or_default();
+    let texts = TEXT_PROPERTIES.map(|(name, get, _)| (name, text(get(properties))));
+    let others = [
+        (PRIORITY, properties.priority().map(|priority| priority.to_string())),
+        (TIMESTAMP, properties.timestamp().map(|timestamp| timestamp.to_string())),
+        (USER_ID, text(properties.user_id())),
+    ];
+    let own = texts.into_iter().chain(others);
+    headers.extend(own.filter_map(|(name, value)| Some((name.to_owned(), value?))));
+    let time_ms = properties.timestamp().and_then(timestamp_ms);
     Message {
         position,
         id: text(properties.message_id()),
+        kind: text(properties.kind()).filter(|kind| !kind.is_empty() && kind != AMQP_1_BODY),
         key: delivery.routing_key.to_string(),
         // The broker does not say when it stored a message.
-        time_ms: match properties.timestamp() {
-            Some(secs) => secs.saturating_mul(1_000),
-            None => wall_ms(),
-        },
-        is_time_unknown: properties.timestamp().is_none(),
+        time_ms: time_ms.unwrap_or_else(wall_ms),
+        is_time_unknown: time_ms.is_none(),
         headers,
         payload: delivery.data.into(),
         is_repeated: delivery.redelivered,
@@ -61,73 +85,115 @@ pub(super) fn to_message(delivery: Delivery, position: String) -> Message {
     }
 }
 
-/// Tables and lists, such as the history of a message, stay at the broker.
-fn text_of(value: &AMQPValue) -> Option<String> {
-    match value {
-        AMQPValue::LongString(text) => Some(String::from_utf8_lossy(text.as_bytes()).into_owned()),
-        AMQPValue::ShortString(text) => Some(text.to_string()),
-        AMQPValue::Boolean(value) => Some(value.to_string()),
-        AMQPValue::ShortShortInt(value) => Some(value.to_string()),
-        AMQPValue::ShortShortUInt(value) => Some(value.to_string()),
-        AMQPValue::ShortInt(value) => Some(value.to_string()),
-        AMQPValue::ShortUInt(value) => Some(value.to_string()),
-        AMQPValue::LongInt(value) => Some(value.to_string()),
-        AMQPValue::LongUInt(value) => Some(value.to_string()),
-        AMQPValue::LongLongInt(value) => Some(value.to_string()),
-        AMQPValue::Float(value) => Some(value.to_string()),
-        AMQPValue::Double(value) => Some(value.to_string()),
-        AMQPValue::Timestamp(value) => Some(value.to_string()),
-        _ => None,
+/// A timestamp counts seconds, but some senders write milliseconds.
+fn timestamp_ms(timestamp: u64) -> Option<u64> {
+    [timestamp.saturating_mul(1_000), timestamp].into_iter().find(|ms| *ms <= TIME_MS_MAX)
+}
+
+fn text_headers(table: &FieldTable) -> Vec<Header> {
+    let (mut headers, mut types) = (Vec::new(), Map::new());
+    for (name, value) in table.inner().iter().filter(|it| !OF_DELIVERY.contains(&it.0.as_str())) {
+        let renamed = RENAMED.iter().find(|(_, sent)| *sent == name.as_str());
+        let name = renamed.map_or(name.as_str(), |(own, _)| own).to_owned();
+        let time_ms = match value {
+            AMQPValue::Timestamp(timestamp) => timestamp_ms(*timestamp),
+            AMQPValue::LongLongInt(ms) => u64::try_from(*ms).ok().filter(|ms| *ms <= TIME_MS_MAX),
+            _ => None,
+        };
+        let (text, kind) = match time_ms {
+            Some(ms) if BINDING.attribute(&name).is_some_and(|it| it == TIME) => {
+                (time_text(ms), values::TEXT.into())
+            }
+            _ => values::to_text(value),
+        };
+        if kind != values::TEXT {
+            types.insert(name.clone(), kind);
+        }
+        headers.push((name, text));
     }
+    if !types.is_empty() {
+        headers.push((HEADER_TYPES.to_owned(), Value::Object(types).to_string()));
+    }
+    headers
 }
 
 pub(super) fn text_header(properties: &BasicProperties, name: &str) -> Option<String> {
-    let headers = properties.headers().as_ref()?;
-    headers.inner().iter().find(|(found, _)| found.as_str() == name).and_then(|(_, it)| text_of(it))
+    Some(values::to_text(properties.headers().as_ref()?.inner().get(name)?).0)
 }
 
-/// The start of the key. The whole key is in a header.
-pub(super) fn routing_key_of(key: &str) -> ShortString {
+/// The routing key with which the message came, or else the start of the key. The whole key is an
+/// attribute.
+pub(super) fn routing_key_of(message: &Message) -> ShortString {
+    let key = BINDING.key_header.and_then(|name| message.header(name)).unwrap_or(&message.key);
     ShortString::truncated(key.replace('\0', "%00"))
 }
 
 /// Fails with the reason if the broker cannot take them. They must fit into one frame of `frame_max` bytes; 0 means
-/// that there is no limit.
+/// that there is no limit. A header whose value does not suit its property or its type stays text.
 pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicProperties, String> {
     let mut properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
     let mut n_bytes = FRAME_FIXED_BYTES;
     let short = |text: &str| ShortString::try_new(text).ok().filter(|_| !text.contains('\0'));
-    if let Some(id) = message.id.as_deref().and_then(short) {
+    let id = BINDING.id_header.and_then(|name| message.header(name)).or(message.id.as_deref());
+    if let Some(id) = id.and_then(short) {
         n_bytes += id.len();
         properties = properties.with_message_id(id);
     }
-    let mut headers = FieldTable::default();
-    for (name, value) in &message.headers {
-        if name == HEADERS.content_type
-            && let Some(value) = short(value)
-        {
+    let types = message.header(HEADER_TYPES).and_then(|json| serde_json::from_str(json).ok());
+    let types: Map<String, Value> = types.unwrap_or_default();
+    let marks = [Some(HEADER_TYPES), BINDING.key_header, BINDING.id_header];
+    let mut table = FieldTable::default();
+    for (name, value) in message.headers.iter().filter(|it| !marks.contains(&Some(&it.0))) {
+        let text_property = TEXT_PROPERTIES.iter().find(|(header, ..)| header == name);
+        if let Some(((.., set), value)) = text_property.and_then(|it| Some((it, short(value)?))) {
             n_bytes += value.len();
-            properties = properties.with_content_type(value);
-            continue;
+            properties = set(properties, value);
+        } else if let (PRIORITY, Ok(priority)) = (name.as_str(), value.parse()) {
+            properties = properties.with_priority(priority);
+        } else if let (TIMESTAMP, Ok(timestamp)) = (name.as_str(), value.parse()) {
+            properties = properties.with_timestamp(timestamp);
+        } else {
+            let typed = types.get(name).and_then(|kind| values::from_text(value, kind));
+            let name = RENAMED.iter().find(|(own, _)| own == name).map_or(&**name, |it| it.1);
+            let name = short(name).ok_or_else(|| {
+                format!(
+                    "the name of the header {name:.40}… exceeds 255 bytes or has a null character"
+                )
+            })?;
+            table.insert(
+                name,
+                typed.unwrap_or_else(|| AMQPValue::LongString(value.as_str().into())),
+            );
         }
-        let name = RENAMED.iter().find(|(own, _)| own == name).map_or(&**name, |(_, sent)| sent);
-        n_bytes += HEADER_FIXED_BYTES + name.len() + value.len();
-        let name = short(name).ok_or_else(|| {
-            format!("the name of the header {name:.40}… exceeds 255 bytes or has a null character")
-        })?;
-        headers.insert(name, AMQPValue::LongString(value.as_str().into()));
     }
+    let encoded = gen_field_table(&table)(Vec::<u8>::new().into());
+    n_bytes += encoded.map_err(|error| format!("headers cannot be encoded: {error}"))?.write.len();
     if 0 < frame_max && (frame_max as usize) < n_bytes {
         return Err(format!(
             "headers of {n_bytes} bytes exceed the broker's frame_max of {frame_max} bytes"
         ));
     }
-    Ok(properties.with_headers(headers))
+    Ok(properties.with_headers(table))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use lapin::types::DecimalValue;
+    use proptest::collection::{btree_map, vec};
+    use proptest::prelude::{Just, Strategy, any, prop_assert_eq, prop_oneof, proptest};
+    use proptest::sample::select;
+    use proptest::{num, option};
+
     use super::*;
+    use crate::message::{Received, pass};
+
+    fn delivered(key: &str, properties: BasicProperties) -> Message {
+        let mut delivery = Delivery::mock(1, "mail".into(), key.into(), false, vec![1, 2]);
+        delivery.properties = properties;
+        to_message(delivery, "p".to_owned())
+    }
 
     /// A message that is sent can be read again, whatever key and headers contain.
     #[test]
@@ -135,8 +201,8 @@ mod tests {
         let headers = [
             ("CC", "boss"),
             ("X-Trace", "a\0b"),
+            ("amqp-content-type", "text/plain"),
             ("cloudEvents_id", "ü"),
-            ("content-type", "text/plain"),
         ];
         let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let message = Message {
@@ -147,13 +213,114 @@ mod tests {
             payload: vec![1, 2].into(),
             ..Message::default()
         };
-        let key = routing_key_of(&message.key);
+        let key = routing_key_of(&message);
         assert!(key.len() <= 255 && !key.as_str().contains('\0'));
-        let mut delivery = Delivery::mock(1, "mail".into(), key, false, message.payload.to_vec());
-        delivery.properties = properties_of(&message, 0).unwrap();
-        let mut read = to_message(delivery, "p".to_owned());
+        let mut read = delivered(key.as_str(), properties_of(&message, 0).unwrap());
         read.headers.sort_unstable();
         assert_eq!((read.id, read.headers), (message.id, message.headers));
         assert_eq!(read.payload, message.payload);
+    }
+
+    #[test]
+    fn each_form_of_a_time_is_understood() {
+        let (seconds, ms) = (1_767_323_045, 1_767_323_045_000);
+        let with_time = |name: &str, value| {
+            BasicProperties::default().with_headers(BTreeMap::from([(name.into(), value)]).into())
+        };
+        for properties in [
+            with_time("cloudEvents_time", AMQPValue::Timestamp(seconds)),
+            with_time("cloudEvents:time", AMQPValue::LongLongInt(1_767_323_045_000)),
+            with_time("ce-time", AMQPValue::LongString("2026-01-02T03:04:05Z".into())),
+            BasicProperties::default().with_timestamp(seconds),
+            BasicProperties::default().with_timestamp(ms),
+        ] {
+            let received = Received::one(&delivered("k", properties), &BINDING, ("a", "b"));
+            assert_eq!(received.event().time_ms, ms, "{received:?}");
+        }
+    }
+
+    #[test]
+    fn the_property_type_is_the_type_of_the_event() {
+        for (property, expected) in
+            [("order.placed", "order.placed"), (AMQP_1_BODY, "a"), ("", "a")]
+        {
+            let message = delivered("k", BasicProperties::default().with_type(property.into()));
+            assert_eq!(Received::one(&message, &BINDING, ("a", "b")).event().kind, expected);
+        }
+    }
+
+    fn table(
+        names: impl Strategy<Value = String>,
+        values: impl Strategy<Value = AMQPValue>,
+    ) -> impl Strategy<Value = FieldTable> {
+        btree_map(names.prop_map(ShortString::from), values, 0..5).prop_map(FieldTable::from)
+    }
+
+    fn value() -> impl Strategy<Value = AMQPValue> {
+        let numbers = prop_oneof![
+            any::<i8>().prop_map(AMQPValue::ShortShortInt),
+            any::<u8>().prop_map(AMQPValue::ShortShortUInt),
+            any::<i16>().prop_map(AMQPValue::ShortInt),
+            any::<u16>().prop_map(AMQPValue::ShortUInt),
+            any::<i32>().prop_map(AMQPValue::LongInt),
+            any::<u32>().prop_map(AMQPValue::LongUInt),
+            any::<i64>().prop_map(AMQPValue::LongLongInt),
+            any::<u64>().prop_map(AMQPValue::Timestamp),
+            any::<f32>().prop_map(AMQPValue::Float),
+            (num::f64::NORMAL | num::f64::INFINITE).prop_map(AMQPValue::Double),
+        ];
+        let scalars = prop_oneof![
+            numbers,
+            Just(AMQPValue::Void),
+            any::<bool>().prop_map(AMQPValue::Boolean),
+            any::<(u8, u32)>()
+                .prop_map(|(scale, value)| AMQPValue::DecimalValue(DecimalValue { scale, value })),
+            "\\PC{0,4}|null|1".prop_map(|text| AMQPValue::LongString(text.into())),
+            vec(any::<u8>(), 0..4).prop_map(|bytes| AMQPValue::LongString(bytes.into())),
+            vec(any::<u8>(), 0..4).prop_map(|bytes| AMQPValue::ByteArray(bytes.into())),
+        ];
+        scalars.prop_recursive(3, 12, 3, |inner| {
+            prop_oneof![
+                vec(inner.clone(), 0..3).prop_map(|items| AMQPValue::FieldArray(items.into())),
+                table("\\PC{0,3}", inner).prop_map(AMQPValue::FieldTable),
+            ]
+        })
+    }
+
+    proptest! {
+        /// A message that goes in and out through bridges only gains attributes.
+        #[test]
+        fn a_message_leaves_as_it_came(
+            key in "[a-z.]{0,4}",
+            plain in table("id|task|source|subject|data|content-type|X Y|cloudEvents_n", value()),
+            attributes in select(vec![vec![], vec![("ce-id", "a b"), ("ce-partitionkey", "k")]]),
+            id in "[a-z]{1,3}",
+            texts in vec(option::of("\\PC{1,4}"), TEXT_PROPERTIES.len()),
+            (priority, timestamp) in any::<(u8, u64)>(),
+        ) {
+            let mut table = plain;
+            for (name, value) in attributes {
+                table.insert(name.into(), AMQPValue::LongString(value.into()));
+            }
+            let mut came = BasicProperties::default().with_delivery_mode(PERSISTENT);
+            came = came.with_message_id(id.into()).with_priority(priority).with_timestamp(timestamp);
+            // The content type is one of the attributes that a message can gain.
+            came = came.with_content_type("image/png".into());
+            for ((.., set), text) in TEXT_PROPERTIES.into_iter().zip(texts) {
+                if let Some(text) = text {
+                    came = set(came, text.into());
+                }
+            }
+            let came = came.with_headers(table.clone());
+
+            let message = pass(&delivered(&key, came.clone()), &BINDING);
+            let left = properties_of(&message, 0).unwrap();
+            let mut headers = left.headers().clone().unwrap().inner().clone();
+            headers.retain(|name, _| {
+                table.contains_key(name.as_str()) || BINDING.attribute(name.as_str()).is_none()
+            });
+            prop_assert_eq!(left.with_headers(headers.into()), came);
+            prop_assert_eq!(routing_key_of(&message).to_string(), key);
+        }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use tidings_cloudevents::Binding;
 use tidings_core::supervision::Restart;
 use tidings_node::progress::Progress;
 use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};
@@ -24,7 +25,7 @@ use tracing::warn;
 
 use crate::broker::{Backoff, Bridge, BrokerError, wall_ms};
 use crate::inbound::{Failure, first_request, interrupted, refuse};
-use crate::message::{HeaderStyle, Message, Received};
+use crate::message::{Message, Received};
 use crate::topics::copies::Copies;
 use crate::topics::dead_letter;
 use crate::topics::hand_over::HandOver;
@@ -45,7 +46,7 @@ const WINDOW_WARNING_AFTER: Duration = Duration::from_secs(5);
 
 /// Reads the partitions of a topic.
 pub(crate) trait PartitionReader: Send + 'static {
-    const HEADERS: HeaderStyle;
+    const BINDING: Binding;
     /// Separates topic, group and `dead` in the name for dead letters.
     const SEPARATOR: char;
     /// Acknowledges an event.
@@ -402,8 +403,8 @@ impl<P: PartitionReader> Copier<P> {
                 feed.partitions().refuse(origin);
                 continue;
             }
-            let mut received = Received::new(message, &P::HEADERS, (&kind, feed.copy.shown()));
-            received.headers = origin.before(&received.headers);
+            let mut received = Received::one(&message, &P::BINDING, (&kind, feed.copy.shown()));
+            received.fields.headers = origin.before(&received.fields.headers);
             match received.check() {
                 Ok(()) => {
                     copies.push(received);

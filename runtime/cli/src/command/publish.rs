@@ -40,8 +40,8 @@ pub(crate) struct Args {
     /// Publish it later: at this time (2026-01-02T03:04:05Z), or after this delay (10m)
     #[arg(long, value_name = "WHEN")]
     deliver_at: Option<String>,
-    /// File with one {"type","key"?,"id"?,"time"?,"data"} per line, or - for standard input. The
-    /// output of `tail -o jsonl` and of `dead export` is such a file
+    /// File with one {"type","key"?,"id"?,"time"?,"data"} or one CloudEvent per line, or - for
+    /// standard input. The output of `tail -o jsonl` and of `dead export` is such a file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["data", "kind", "key", "id", "deliver_at"])]
     file: Option<PathBuf>,
 }

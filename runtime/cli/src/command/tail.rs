@@ -3,12 +3,18 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tidings::api::{EventInfo, TopicInfo};
 use tidings_client::{NodeClient, segment};
+use tidings_cloudevents::{CloudEvent, json as envelope};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
+use tidings_config::quantity::parse_time_ms;
+use tidings_types::event::NewEvent;
+use tidings_types::layout::headers;
 
 use crate::command::event_text;
 
@@ -37,6 +43,9 @@ pub(crate) struct Args {
     /// Exit at the end of the topics instead of waiting
     #[arg(long)]
     no_follow: bool,
+    /// Print each event as a CloudEvent in JSON, on one line
+    #[arg(long)]
+    cloudevents: bool,
 }
 
 /// Where to start reading.
@@ -119,9 +128,14 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
                     return Ok(());
                 }
                 n_left -= 1;
-                context.output.one(&tailed(&reader.topic, event), |_| {
-                    event_text::event(&reader.topic, event)
-                })?;
+                let topic = &reader.topic;
+                if args.cloudevents {
+                    context.output.json_line(&cloud_event(topic, event))?;
+                } else {
+                    context
+                        .output
+                        .one(&tailed(topic, event), |_| event_text::event(topic, event))?;
+                }
             }
         }
         if n_left == 0 || (is_at_end && args.no_follow) {
@@ -163,6 +177,25 @@ fn tailed<'a>(topic: &'a str, event: &'a EventInfo) -> Tailed<'a> {
         data_base64: event.data_base64.as_deref(),
         headers: &event.headers,
     }
+}
+
+fn cloud_event(topic: &str, event: &EventInfo) -> Box<RawValue> {
+    let payload = match &event.data_base64 {
+        Some(encoded) => BASE64_STANDARD.decode(encoded).unwrap_or_default(),
+        None => event.data.as_deref().map_or("null", RawValue::get).into(),
+    };
+    let mut encoded = Vec::new();
+    event.headers.iter().for_each(|(name, value)| headers::put(&mut encoded, name, value));
+    let event = NewEvent {
+        id: &event.id,
+        kind: &event.kind,
+        key: event.key.as_deref().unwrap_or_default().as_bytes(),
+        time_ms: parse_time_ms(&event.time).unwrap_or_default(),
+        headers: &encoded,
+        payload: &payload,
+    };
+    let json = envelope::to_string(CloudEvent::of(&event, topic));
+    RawValue::from_string(json).expect("an envelope is JSON")
 }
 
 #[cfg(test)]

@@ -110,7 +110,7 @@ async fn fill(api: &Api, name: &TopicName, mut page: Page) -> Result<Page, Probl
             if page.is_full() {
                 break;
             }
-            page.push(&EventInfo::new(*offset, event));
+            page.push(*offset, event);
         }
     }
     Ok(page)

@@ -27,7 +27,9 @@ use tokio::time::timeout;
 
 use crate::api::{Api, ApiResult, json};
 use crate::error_codes;
-use crate::event_request::{EventRequest, read_lines, read_one};
+use crate::event_request::{
+    EventRequest, inherit_trace_context, read_cloud_events, read_lines, read_one,
+};
 use crate::limits::{ADMISSION_TIMEOUT, BODY_BYTES_MAX, REQUEST_ENCODED_BYTES_MAX};
 use crate::params::{PathParams, PublishFormat, publish_content, topic};
 use crate::problem::Problem;
@@ -43,7 +45,7 @@ struct PublishedOne<'a> {
     result: EventResult,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct PublishedAll<'a> {
     topic: &'a str,
     #[serde(skip_serializing_if = "is_zero")]
@@ -90,10 +92,26 @@ pub(crate) async fn publish(
     let format = publish_content(request.headers())?;
     let id = find_topic(&api, &name).await?;
     api.publisher().add_publisher(id, "http");
-    let body = api.budget().read(request.into_body(), BODY_BYTES_MAX).await?;
+    let (head, body) = request.into_parts();
+    let body = api.budget().read(body, BODY_BYTES_MAX).await?;
+    let mut events = match format {
+        PublishFormat::One => vec![read_one(&body.bytes)?],
+        PublishFormat::Lines => read_lines(&body.bytes)?,
+        PublishFormat::CloudEvent => read_cloud_events(&head.headers, &body.bytes, false)?,
+        PublishFormat::CloudEventBatch => read_cloud_events(&head.headers, &body.bytes, true)?,
+    };
+    inherit_trace_context(&mut events, &head.headers)?;
     match format {
-        PublishFormat::One => publish_one(&api, &name, id, &body.bytes).await,
-        PublishFormat::Lines => publish_all(&api, &name, id, &body.bytes).await,
+        PublishFormat::One | PublishFormat::CloudEvent => {
+            let event = events.pop().expect("only a batch can be empty");
+            publish_one(&api, &name, id, event).await
+        }
+        // CloudEvents allows an empty batch.
+        _ if events.is_empty() => {
+            let nothing = PublishedAll { topic: name.as_str(), ..PublishedAll::default() };
+            Ok(json(StatusCode::CREATED, &nothing))
+        }
+        _ => publish_all(&api, &name, id, events).await,
     }
 }
 
@@ -112,9 +130,13 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
     }
 }
 
-async fn publish_one(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -> ApiResult {
+async fn publish_one(
+    api: &Api,
+    name: &TopicName,
+    topic: TopicId,
+    request: EventRequest<'_>,
+) -> ApiResult {
     let publisher = api.publisher();
-    let request = read_one(body)?;
     let now_ms = now_ms(api, std::slice::from_ref(&request)).await?;
     let mut id = [0; ID_BYTES];
     let id = new_id(publisher, &request, now_ms, &mut id)?;
@@ -132,9 +154,13 @@ async fn publish_one(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -
     Ok(json(StatusCode::CREATED, &PublishedOne { id: event.id, topic: name.as_str(), result }))
 }
 
-async fn publish_all(api: &Api, name: &TopicName, topic: TopicId, body: &[u8]) -> ApiResult {
+async fn publish_all(
+    api: &Api,
+    name: &TopicName,
+    topic: TopicId,
+    request: Vec<EventRequest<'_>>,
+) -> ApiResult {
     let publisher = api.publisher();
-    let request = read_lines(body)?;
     let mut buffers = vec![[0; ID_BYTES]; request.len()];
     let now_ms = now_ms(api, &request).await?;
     let ids = buffers.iter_mut().zip(&request);
