@@ -10,4 +10,5 @@ mod server;
 mod bridges;
 mod nats;
 mod rabbitmq;
+mod round_trip;
 mod topics;

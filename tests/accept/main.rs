@@ -24,6 +24,7 @@ mod harness;
 
 mod backup;
 mod brokers;
+mod clients;
 mod cluster;
 mod consumers;
 mod deployment;

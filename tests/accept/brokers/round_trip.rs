@@ -1,0 +1,57 @@
+//! A message that goes in and out again through bridges is the same message to its real reader.
+
+use std::process::Command;
+
+use crate::brokers::route::*;
+use crate::brokers::server::{Broker, Kind};
+use crate::clients::{check_with, has_clients};
+use crate::harness::*;
+
+/// The bridges from `source` to the topic `orders`, and from there to `target`.
+fn bridges(url: &str, further_lines: &str) -> String {
+    let inbound = bridge("in", url, "read", "source", "orders") + further_lines;
+    inbound + &bridge("out", url, "write", "target", "orders") + further_lines
+}
+
+#[test]
+#[ignore = "broker"]
+fn through_nats() {
+    let Some(Some(broker)) = has_clients("nats").then(|| Broker::own(Kind::Nats, "")) else {
+        return;
+    };
+    let node = Node::serving(&bridges(&broker.url, "create = true\n"));
+    node.bridge_becomes("in", serde_json::json!({ "state": "running" }));
+    check_with("over_nats.py", &broker.url);
+}
+
+#[test]
+#[ignore = "broker"]
+fn through_rabbitmq() {
+    let Some(Some(broker)) = has_clients("pika, celery").then(|| Broker::own(Kind::RabbitMq, ""))
+    else {
+        return;
+    };
+    let _node = Node::serving(&bridges(&broker.url, ""));
+    check_with("over_rabbitmq.py", &broker.url);
+}
+
+/// The broker is the mock cluster of librdkafka, whichever broker `ACCEPT_BROKER` names.
+#[test]
+#[ignore = "broker"]
+fn through_kafka() {
+    const MOCK_CLUSTER: &str = "import confluent_kafka, signal
+client = confluent_kafka.Producer({'test.mock.num.brokers': 1})
+for topic in ('source', 'target'): (broker,) = client.list_topics(topic, 20).brokers.values()
+print(f'listening at {broker.host}:{broker.port}', flush=True)
+signal.pause()";
+    if !has_clients("confluent_kafka") {
+        return;
+    }
+    let (folder, mut python) = (Folder::new(), Command::new("python3"));
+    python.args(["-c", MOCK_CLUSTER]);
+    let cluster = Process::start(python, folder.join("kafka.log"));
+    wait_until(PATIENCE, || cluster.log().contains("listening at "));
+    let address = line_after(&cluster.log(), "listening at ").to_owned();
+    let _node = Node::serving(&bridges(&format!("kafka://{address}"), ""));
+    check_with("over_kafka.py", &address);
+}
