@@ -14,6 +14,7 @@ const LAYERS: [(&str, &str); 23] = [
     ("runtime/api", "tidings-api"),
     ("runtime/schema", "tidings-schema"),
     ("cluster-config", "tidings-config"),
+    ("runtime/cloudevents", "tidings-cloudevents"),
     ("runtime/resources", "tidings-resources"),
     ("runtime/log", "tidings-log"),
     ("runtime/store", "tidings-store"),
