@@ -14,6 +14,7 @@ use tidings_types::offset::Offset;
 use crate::admin::Admin;
 use crate::error::FindError;
 
+pub(crate) mod chain;
 mod delivery_history;
 pub(crate) mod search;
 

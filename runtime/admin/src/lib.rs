@@ -37,6 +37,7 @@ pub use admin::{Admin, NodeInternals};
 pub use dead_letters::bulk::{BulkAction, BulkCursor, BulkStep};
 pub use dead_letters::list::DeadLetterPage;
 pub use dead_letters::selection::{DeadLetterFilter, DeadLetterSelection};
+pub use events::chain::ChainOf;
 pub use events::search::{EventFilter, SearchPage};
 pub use groups::GroupRemoval;
 pub use groups::retrying::RetrySelection;

@@ -5,6 +5,7 @@
 
 mod backlog;
 mod bridges;
+mod chain;
 mod cluster;
 mod credentials;
 mod events;
@@ -21,6 +22,7 @@ pub use backlog::{
     WaitingTenantInfo,
 };
 pub use bridges::BridgeInfo;
+pub use chain::{CauseInfo, ChainEventInfo, ChainInfo};
 pub use cluster::{
     CheckInfo, HistoryInfo, HistoryTotals, IncidentInfo, NodeInfo, OverviewInfo, ProblemInfo,
     StatusInfo,

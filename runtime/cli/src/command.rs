@@ -4,6 +4,7 @@
 mod event_ref;
 
 mod event_text;
+mod event_tree;
 
 mod cluster_flags;
 
@@ -118,7 +119,7 @@ pub(crate) enum Command {
     /// Print events of one or more topics, by default only new ones
     Tail(tail::Args),
     Consume(consume::Args),
-    /// Show where an event is stored and how each group handled it
+    /// Show how each group handled an event, and the chain of an event or a key
     Event(event::Args),
     /// Topics: list, show, create, set retention
     #[command(subcommand, visible_alias = "t")]

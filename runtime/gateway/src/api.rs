@@ -22,6 +22,7 @@ pub(crate) mod backup;
 
 pub(crate) mod bridges;
 
+pub(crate) mod chain;
 pub(crate) mod cluster;
 
 pub(crate) mod credentials;

@@ -5,8 +5,8 @@ use axum::http::Uri;
 use axum::routing::{MethodRouter, delete, get, post, put};
 
 use crate::api::{
-    Api, backup, bridges, cluster, credentials, dead_letters, events, groups, leases, openapi,
-    probes, publish, scheduled, services, state, topics,
+    Api, backup, bridges, chain, cluster, credentials, dead_letters, events, groups, leases,
+    openapi, probes, publish, scheduled, services, state, topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
@@ -63,6 +63,7 @@ fn general_routes() -> Vec<Route> {
         ("/v1/services", AnyNode, get(services::list)),
         ("/v1/services/{group}", AnyNode, get(services::show)),
         ("/v1/events/{id}", Leader, get(events::history)),
+        ("/v1/chain", Leader, get(chain::show)),
         ("/v1/services/{group}/restart", AnyNode, post(services::restart)),
         ("/v1/live", AnyNode, get(cluster::live)),
         ("/v1/nodes", AnyNode, get(cluster::nodes)),

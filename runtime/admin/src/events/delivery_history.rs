@@ -68,21 +68,28 @@ impl Admin {
         offset: Offset,
         with_related: bool,
     ) -> Result<DeliveryHistoryInfo, FindError> {
+        self.history_of(self.find_event_at(topic, offset).await?, with_related).await
+    }
+
+    pub(super) async fn find_event_at(
+        &self,
+        topic: &TopicName,
+        offset: Offset,
+    ) -> Result<StoredEvent, FindError> {
         let view = self.reader.topic(topic).await?;
         if offset < view.start {
             let (name, from, start) = (topic.to_string(), offset.get(), view.start.get());
             return Err(ReadError::BelowStart { name, from, start }.into());
         }
         let missing = || FindError::NotFound { what: format!("event {topic}@{}", offset.get()) };
-        let found = self.reader.stored_event_at(view.id, offset).await?.ok_or_else(missing)?;
-        self.history_of(found, with_related).await
+        self.reader.stored_event_at(view.id, offset).await?.ok_or_else(missing)
     }
 
-    async fn history_of(
+    /// The event at the position that operators need, and its state in each group.
+    pub(super) async fn deliveries_of(
         &self,
         mut found: StoredEvent,
-        with_related: bool,
-    ) -> Result<DeliveryHistoryInfo, FindError> {
+    ) -> Result<(StoredEvent, Vec<GroupDeliveryInfo>), FindError> {
         let mut groups: Vec<GroupDeliveryInfo> = Vec::new();
         for delivered in self.delivered_as(&found).await? {
             let has_dead_letter = groups.iter().any(|group| group.state == "dead");
@@ -92,7 +99,17 @@ impl Admin {
                 found = delivered;
             }
         }
-        self.mark_probably_ignored(found.event.kind(), &mut groups).await?;
+        Ok((found, groups))
+    }
+
+    async fn history_of(
+        &self,
+        found: StoredEvent,
+        with_related: bool,
+    ) -> Result<DeliveryHistoryInfo, FindError> {
+        let (found, mut groups) = self.deliveries_of(found).await?;
+        let kind = found.event.kind();
+        self.mark_probably_ignored(groups.iter_mut().map(|group| (kind, group)).collect()).await?;
         let (mut caused_by, mut is_complete) = (None, true);
         if with_related {
             is_complete = self.add_consequences(&found, &mut groups).await?;
@@ -112,20 +129,20 @@ impl Admin {
     }
 
     /// Where no attempt is remembered, the handlers that a group has now are the best evidence.
-    async fn mark_probably_ignored(
+    /// Each delivery comes with the type of its event.
+    pub(super) async fn mark_probably_ignored(
         &self,
-        kind: &str,
-        groups: &mut [GroupDeliveryInfo],
+        mut deliveries: Vec<(&str, &mut GroupDeliveryInfo)>,
     ) -> Result<(), CallError> {
-        let is_forgotten = |group: &GroupDeliveryInfo| {
+        deliveries.retain(|(_, group)| {
             group.settled_as == Some(SettledAs::Unknown) && group.attempt_history.is_empty()
-        };
-        if groups.iter().any(is_forgotten) {
+        });
+        if !deliveries.is_empty() {
             let view = self.cluster_view().await?;
-            for group in
-                groups.iter_mut().filter(|it| is_forgotten(it) && view.ignores(&it.group, kind))
-            {
-                group.settled_as = Some(SettledAs::ProbablyIgnored);
+            for (kind, group) in deliveries {
+                if view.ignores(&group.group, kind) {
+                    group.settled_as = Some(SettledAs::ProbablyIgnored);
+                }
             }
         }
         Ok(())
@@ -358,7 +375,7 @@ fn attempt_info(attempt: &AttemptRecord) -> AttemptInfo {
 }
 
 /// The id of the event that caused this event, and the group that emitted it.
-fn cause_and_group(event: &Event) -> Option<(&str, &str)> {
+pub(super) fn cause_and_group(event: &Event) -> Option<(&str, &str)> {
     if event.headers().is_empty() {
         return None;
     }

@@ -1,65 +1,92 @@
-//! `tidings event`: the delivery history of one event.
+//! `tidings event`: the delivery history of one event, and the chain of an event or a key.
 
-use tidings::api::{
-    AttemptInfo, DeliveryHistoryInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs, printable,
-};
+use serde::Serialize;
+use tidings::api::{AttemptInfo, ChainInfo, DeliveryHistoryInfo, GroupDeliveryInfo, printable};
 use tidings_client::ClientError;
 use tidings_client::{NodeClient, segment};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::{count, count_noun};
+use tidings_command::output::{Output, count, shell_quote};
 use tidings_types::name::TopicName;
-use tidings_types::offset::EventPosition;
 
 use crate::command::event_ref::EventRef;
-use crate::command::event_text;
+use crate::command::event_text::{self, status_line};
+use crate::command::event_tree;
 
 #[derive(Debug, clap::Args)]
+#[group(required = true, multiple = false)]
 pub(crate) struct Args {
     /// Id of the event, or TOPIC@OFFSET unless a broker stores the topic
-    id: String,
+    id: Option<String>,
+    /// Show the chains of the newest events with this key, in all topics
+    #[arg(long)]
+    key: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Found {
+    #[serde(flatten)]
+    history: DeliveryHistoryInfo,
+    chain: ChainInfo,
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let (server, output) = (context.client()?, &context.output);
-    let history = find(&server, &args.id).await?;
-    output.one(&history, show)?;
+    if let Some(key) = args.key {
+        let chain: ChainInfo = server.get(&format!("/v1/chain?key={}", segment(&key))).await?;
+        output.one(&chain, |chain| match chain.events.is_empty() && chain.gaps.is_empty() {
+            true => format!("no retained event has the key {}", printable(&key)),
+            false => event_tree::chain(chain, None),
+        })?;
+        suggest(output, &chain, None);
+        return Ok(());
+    }
+    let found = find(&server, &args.id.unwrap_or_default()).await?;
+    output.one(&found, show)?;
+    let Found { history, chain } = &found;
     let place = format!("{}@{}", history.topic, history.event.position());
-    let emitted = history.groups.iter().flat_map(|group| &group.emitted).next();
-    let dead = history.groups.iter().find(|group| group.state == "dead");
-    match dead {
+    match history.groups.iter().find(|group| group.state == "dead") {
         Some(GroupDeliveryInfo { group, .. }) => output.next(&[
             &format!("tidings dead show {group} {place}"),
             &format!("tidings dead redrive {group} {place}"),
         ]),
-        None => match emitted.or(history.caused_by.as_ref()) {
-            Some(related) => output.next(&[&format!("tidings event {}", related.id)]),
-            None => output.next(&["tidings group ls"]),
-        },
+        None => suggest(output, chain, Some(&history.event.id)),
     }
     Ok(())
 }
 
+/// Suggests the first event of the chain that a group has not settled, or else its last event.
+fn suggest(output: &Output, chain: &ChainInfo, shown_id: Option<&str>) {
+    let mut others = chain.events.iter().filter(|event| Some(event.id.as_str()) != shown_id);
+    let open = others.clone().find(|event| event.groups.iter().any(|it| it.state != "settled"));
+    match open.or_else(|| others.next_back()) {
+        Some(event) => output.next(&[&format!("tidings event {}", shell_quote(&event.id))]),
+        None => output.next(&["tidings group ls"]),
+    }
+}
+
 /// Asks for a position first, because that needs no search. An id can look like a position, too.
-async fn find(server: &NodeClient, id: &str) -> Result<DeliveryHistoryInfo, CliError> {
+async fn find(server: &NodeClient, id: &str) -> Result<Found, CliError> {
     if let Ok(EventRef { topic, partition: 0, offset }) = id.parse()
         && TopicName::new(&topic).is_ok()
     {
         match server.get(&format!("/v1/topics/{topic}/events/{offset}")).await {
             Err(ClientError::Refused(problem)) if problem.status == 404 => {}
-            history => return Ok(history?),
+            history => {
+                let (history, path) =
+                    (history?, format!("/v1/chain?topic={topic}&offset={offset}"));
+                return Ok(Found { history, chain: server.get(&path).await? });
+            }
         }
     }
-    Ok(server.get(&format!("/v1/events/{}", segment(id))).await?)
+    let history = server.get(&format!("/v1/events/{}", segment(id))).await?;
+    Ok(Found { history, chain: server.get(&format!("/v1/chain?id={}", segment(id))).await? })
 }
 
-fn show(history: &DeliveryHistoryInfo) -> String {
+fn show(Found { history, chain }: &Found) -> String {
     let mut text = event_text::event(&history.topic, &history.event);
     for (name, value) in &history.event.headers {
         text.push_str(&format!("\n  {name}: {value}"));
-    }
-    if let Some(cause) = &history.caused_by {
-        text.push_str(&format!("\nemitted by {} for {}", cause.service, related(cause)));
     }
     if history.groups.is_empty() {
         text.push_str("\nno group subscribes to this topic");
@@ -73,49 +100,15 @@ fn show(history: &DeliveryHistoryInfo) -> String {
         for attempt in &group.attempt_history {
             text.push_str(&format!("\n  {}", tell(attempt)));
         }
-        for emitted in &group.emitted {
-            text.push_str(&format!("\n  emitted {}", related(emitted)));
-        }
     }
     if !history.note.is_empty() {
         text.push_str(&format!("\n({})", history.note));
     }
-    text
-}
-
-fn related(event: &RelatedEventInfo) -> String {
-    let RelatedEventInfo { topic, id, kind, .. } = event;
-    let position = EventPosition::new(event.partition, event.offset);
-    format!("{topic} @{position} {kind} {id}")
-}
-
-fn status_line(history: &GroupDeliveryInfo) -> String {
-    let failed = match history.failed_attempts {
-        0 => String::new(),
-        n_failed => format!(", {}", count_noun(n_failed.into(), "failed attempt")),
-    };
-    let next = history.next_attempt_at.as_ref();
-    let next = next.map(|at| format!(", next attempt at {at}")).unwrap_or_default();
-    let uncounted = match history.uncounted_attempts {
-        0 => String::new(),
-        n_uncounted => format!(" ({n_uncounted} not counted)"),
-    };
-    let waits = history.waits_for.as_ref().map(|wait| format!("; waits for {}", wait.text));
-    let waits = waits.unwrap_or_default();
-    format!("{}: {}{failed}{uncounted}{next}{waits}", history.group, word_for(history))
-}
-
-fn word_for(history: &GroupDeliveryInfo) -> &str {
-    match history.settled_as {
-        None => &history.state,
-        Some(SettledAs::Handled) => "handled",
-        Some(SettledAs::Skipped) => "skipped",
-        Some(SettledAs::Ignored) => "ignored (no handler for this type)",
-        Some(SettledAs::ProbablyIgnored) => {
-            "probably ignored (no attempt is remembered, and it has no handler for this type now)"
-        }
-        Some(SettledAs::Unknown) => "settled (it is not known whether a handler finished it)",
+    if 1 < chain.events.len() || !chain.gaps.is_empty() {
+        let shown = (history.topic.as_str(), history.event.id.as_str());
+        text.push_str(&format!("\n\n{}", event_tree::chain(chain, Some(shown))));
     }
+    text
 }
 
 pub(crate) fn tell(attempt: &AttemptInfo) -> String {
@@ -127,38 +120,4 @@ pub(crate) fn tell(attempt: &AttemptInfo) -> String {
         _ => format!(" in {} µs", count(*duration_us)),
     };
     format!("{at}  attempt {number}  {node} worker {worker}  {outcome}{duration}{message}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn line(state: &str, settled_as: Option<SettledAs>, failed_attempts: u32) -> String {
-        status_line(&GroupDeliveryInfo {
-            group: "mail".to_owned(),
-            service: "mail".to_owned(),
-            state: state.to_owned(),
-            settled_as,
-            failed_attempts,
-            uncounted_attempts: 0,
-            error: None,
-            waits_for: None,
-            next_attempt_at: None,
-            attempt_history: Vec::new(),
-            emitted: Vec::new(),
-        })
-    }
-
-    /// An event that no handler finished must not look as if it had been handled.
-    #[test]
-    fn only_a_handled_event_is_called_handled() {
-        let settled = |how| line("settled", Some(how), 0);
-        assert_eq!(settled(SettledAs::Handled), "mail: handled");
-        assert_eq!(settled(SettledAs::Skipped), "mail: skipped");
-        assert_eq!(settled(SettledAs::Ignored), "mail: ignored (no handler for this type)");
-        for forgotten in [SettledAs::ProbablyIgnored, SettledAs::Unknown] {
-            assert!(!settled(forgotten).contains("handled"), "{}", settled(forgotten));
-        }
-        assert_eq!(line("retrying", None, 1), "mail: retrying, 1 failed attempt");
-    }
 }

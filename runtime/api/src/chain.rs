@@ -1,0 +1,48 @@
+//! Chains: events, with the events that have led to them and the events that they have led to.
+
+use serde::{Deserialize, Serialize};
+
+use crate::events::{GroupDeliveryInfo, is_zero};
+
+/// The chain of an event, or the chains of the events with one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChainInfo {
+    /// At most 100 events. Each event is followed by its consequences, and is otherwise in the order of the log.
+    pub events: Vec<ChainEventInfo>,
+    /// One sentence for each reason why events may be missing. Empty if the chain is complete.
+    pub gaps: Vec<String>,
+}
+
+/// One event of a chain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChainEventInfo {
+    pub topic: String,
+    /// 0 unless another broker stores the topic.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub partition: u32,
+    pub offset: u64,
+    pub id: String,
+    /// The event's type.
+    #[serde(rename = "type")]
+    pub kind: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// When the log stored the event, RFC 3339.
+    pub stored_at: String,
+    /// Set if the chain has the event whose handler emitted this event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<CauseInfo>,
+    /// One for each group that subscribes to the topic. Their `emitted` is empty.
+    pub groups: Vec<GroupDeliveryInfo>,
+}
+
+/// The cause of an event in a chain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CauseInfo {
+    /// The index of the cause in the events of the chain. It is smaller than the index of the event.
+    pub index: usize,
+    /// The group whose handler emitted the event.
+    pub group: String,
+    /// How long after its cause the event was stored, in milliseconds.
+    pub after_ms: u64,
+}

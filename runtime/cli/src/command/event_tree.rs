@@ -1,0 +1,122 @@
+//! Draws a chain as a tree: below each event its groups, and below each group the events that it has emitted.
+
+use std::time::Duration;
+
+use tidings::api::{ChainEventInfo, ChainInfo, GroupDeliveryInfo, printable};
+use tidings_types::offset::EventPosition;
+
+use crate::command::event_text::status_line;
+
+/// The tree of a chain, and its gaps. The event with the topic and the id in `marked` gets an arrow.
+pub(crate) fn chain(chain: &ChainInfo, marked: Option<(&str, &str)>) -> String {
+    let roots = chain.events.iter().enumerate().filter(|(_, event)| event.cause.is_none());
+    let trees = roots.flat_map(|root| event_lines(chain, root, marked));
+    let gaps = chain.gaps.iter().map(|gap| format!("incomplete: {gap}"));
+    trees.chain(gaps).collect::<Vec<_>>().join("\n")
+}
+
+fn event_lines(
+    chain: &ChainInfo,
+    (idx, event): (usize, &ChainEventInfo),
+    marked: Option<(&str, &str)>,
+) -> Vec<String> {
+    let emitted = || {
+        let later = chain.events.iter().enumerate().skip(idx + 1);
+        later.filter_map(|it| Some((it.1.cause.as_ref().filter(|cause| cause.index == idx)?, it)))
+    };
+    let mut groups: Vec<_> = event.groups.iter().map(|it| (&it.group, group_line(it))).collect();
+    for (cause, _) in emitted() {
+        if groups.iter().all(|(name, _)| **name != cause.group) {
+            groups.push((&cause.group, format!("{}: not subscribed now", printable(&cause.group))));
+        }
+    }
+    let branches = groups.into_iter().map(|(name, line)| {
+        let of_group = emitted().filter(|(cause, _)| cause.group == *name);
+        tree(line, of_group.map(|(_, event)| event_lines(chain, event, marked)).collect())
+    });
+    let arrow = if marked == Some((&event.topic, &event.id)) { "  ◀" } else { "" };
+    tree(event_line(event) + arrow, branches.collect())
+}
+
+fn event_line(event: &ChainEventInfo) -> String {
+    let ChainEventInfo { topic, id, kind, stored_at, .. } = event;
+    let position = EventPosition::new(event.partition, event.offset);
+    let key = event.key.as_ref().map(|key| format!("  key={}", printable(key))).unwrap_or_default();
+    let time = match &event.cause {
+        Some(cause) if cause.after_ms < 1_000 => format!("+{}ms", cause.after_ms),
+        Some(cause) => format!("+{:.1?}", Duration::from_millis(cause.after_ms)),
+        None => stored_at.clone(),
+    };
+    format!("{topic} @{position}{key}  {kind}  {time}  id {id}")
+}
+
+fn group_line(group: &GroupDeliveryInfo) -> String {
+    let last = group.attempt_history.last().filter(|attempt| attempt.outcome != "ignored");
+    let detail = match (group.error.as_ref().or(last.and_then(|it| it.message.as_ref())), last) {
+        (Some(error), _) => format!(": {}", printable(error)),
+        (None, Some(last)) => {
+            let duration = Duration::from_micros(last.duration_us);
+            let attempt = (1 < last.attempt).then(|| format!(" at attempt {}", last.attempt));
+            format!(" by {} in {duration:.1?}{}", last.node, attempt.unwrap_or_default())
+        }
+        (None, None) => String::new(),
+    };
+    status_line(group) + &detail
+}
+
+/// A line, and below it these branches.
+fn tree(line: String, branches: Vec<Vec<String>>) -> Vec<String> {
+    let (mut lines, n_branches) = (vec![line], branches.len());
+    for (number, branch) in (1..).zip(branches) {
+        let (first, further) =
+            if number < n_branches { ("├─ ", "│  ") } else { ("└─ ", "   ") };
+        let indents = std::iter::once(first).chain(std::iter::repeat(further));
+        lines.extend(indents.zip(branch).map(|(indent, line)| format!("{indent}{line}")));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn event(topic: &str, cause: Value, groups: Value) -> Value {
+        json!({"topic": topic, "offset": 0, "id": "e", "type": "a.v1", "stored_at": "noon", "cause": cause, "groups": groups})
+    }
+
+    fn group(name: &str, state: &str, attempts: Value) -> Value {
+        let settled_as = (state == "settled").then_some("handled");
+        json!({"group": name, "service": name, "state": state, "settled_as": settled_as, "failed_attempts": 0, "attempt_history": attempts})
+    }
+
+    /// The group `old` has emitted an event and was removed since. That event must still be shown.
+    #[test]
+    fn emitted_events_stand_below_their_group() {
+        let attempt = |outcome, message: Value| json!([{"at": "", "attempt": 2, "node": "i7", "worker": 0, "duration_us": 1_500, "outcome": outcome, "message": message}]);
+        let (done, dead) = (attempt("done", json!(null)), attempt("dead", json!("no\nluck")));
+        let cause = |group| json!({"index": 0, "group": group, "after_ms": 10});
+        let events = [
+            event(
+                "users",
+                json!(null),
+                json!([group("mailer", "settled", done), group("crm", "dead", dead)]),
+            ),
+            event("mail", cause("mailer"), json!([group("counts", "pending", json!([]))])),
+            event("audit", cause("old"), json!([])),
+        ];
+        let info = serde_json::from_value(json!({"events": events, "gaps": ["a reason"]})).unwrap();
+        let expected = [
+            "users @0  a.v1  noon  id e",
+            "├─ mailer: handled by i7 in 1.5ms at attempt 2",
+            "│  └─ mail @0  a.v1  +10ms  id e  ◀",
+            "│     └─ counts: pending",
+            "├─ crm: dead: no\\nluck",
+            "└─ old: not subscribed now",
+            "   └─ audit @0  a.v1  +10ms  id e",
+            "incomplete: a reason",
+        ];
+        assert_eq!(chain(&info, Some(("mail", "e"))), expected.join("\n"));
+    }
+}
