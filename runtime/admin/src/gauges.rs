@@ -6,7 +6,8 @@ use std::time::Duration;
 use tidings_api::{BridgeInfo, OverviewInfo};
 use tidings_node::bridge_status::bridge_name;
 use tidings_node::reports::NodeReport;
-use tidings_types::name::GroupName;
+use tidings_state::StateMachine;
+use tidings_types::name::{GroupName, TopicSource};
 use tokio::time::timeout;
 
 use crate::admin::Admin;
@@ -22,8 +23,8 @@ impl Admin {
     }
 
     /// Counts a finished HTTP request; `route` is its pattern, never its path.
-    pub fn count_request(&self, route: &'static str, code: u16) {
-        self.metrics.count_request(route, code);
+    pub fn count_request(&self, route: &'static str, code: u16, duration: Duration) {
+        self.metrics.count_request(route, code, duration);
     }
 
     /// Updates lag and age of each group, and the state of this node, its links and its bridges.
@@ -52,7 +53,9 @@ impl Admin {
             }
         }
         self.refresh_bridges(&bridges);
-        let queries = async { tokio::join!(self.refresh_node(), self.refresh_groups(&bridges)) };
+        let queries = async {
+            tokio::join!(self.refresh_topics(), self.refresh_node(), self.refresh_groups(&bridges))
+        };
         // On a timeout the gauges keep their old values.
         let _ = timeout(wait, queries).await;
     }
@@ -79,9 +82,19 @@ impl Admin {
         }
     }
 
+    async fn refresh_topics(&self) {
+        let ends = |state: &StateMachine| {
+            let originals = state.topics().filter(|it| it.name.source() == TopicSource::Publishers);
+            originals.map(|topic| (topic.name.to_string(), topic.end.get())).collect()
+        };
+        if let Ok(ends) = self.node.read_state(ends).await {
+            self.metrics.of_topics.set(ends);
+        }
+    }
+
     async fn refresh_node(&self) {
         let Ok(OverviewInfo { nodes, groups, .. }) = self.overview().await else { return };
-        self.metrics.backlogs.set(groups);
+        self.metrics.of_groups.set(groups);
         let name = self.node.id().to_string();
         let Some(node) = nodes.iter().find(|node| node.name == name) else {
             return;

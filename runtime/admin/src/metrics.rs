@@ -6,13 +6,14 @@
 use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use std::{fmt, mem};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
 use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -63,6 +64,27 @@ struct RequestLabel {
     code: u16,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RouteLabel {
+    route: &'static str,
+}
+
+/// The metrics that the gateway updates for each request.
+#[derive(Debug)]
+struct RequestMetrics {
+    answered: Family<RequestLabel, Counter>,
+    seconds: Family<RouteLabel, Histogram>,
+}
+
+impl Default for RequestMetrics {
+    fn default() -> Self {
+        Self {
+            answered: Family::default(),
+            seconds: Family::new_with_constructor(duration_histogram),
+        }
+    }
+}
+
 /// The metrics that the recorder updates for each report of a worker.
 #[derive(Debug)]
 pub(crate) struct AttemptMetrics {
@@ -89,7 +111,8 @@ pub(crate) struct Metrics {
     pub(crate) state_timers: Family<GroupLabel, Gauge>,
     /// The labels that these gauges may have.
     groups: Mutex<HashSet<GroupLabel>>,
-    pub(crate) backlogs: Arc<BacklogMetrics>,
+    pub(crate) of_groups: Arc<GroupMetrics>,
+    pub(crate) of_topics: Arc<TopicMetrics>,
     pub(crate) bridge_copied: Family<BridgeLabel, Counter>,
     pub(crate) bridge_repeated: Family<BridgeLabel, Counter>,
     pub(crate) bridge_refused: Family<BridgeLabel, Counter>,
@@ -105,14 +128,15 @@ pub(crate) struct Metrics {
     pub(crate) safe_to_stop: Gauge,
     pub(crate) problem_severity: Family<ProblemLabel, Gauge>,
     pub(crate) certificate_expiry: Family<CertificateLabel, Gauge>,
-    http_requests: Family<RequestLabel, Counter>,
+    requests: RequestMetrics,
 }
 
 impl Metrics {
     pub(crate) fn new(attempts: &AttemptMetrics) -> Self {
         let mut metrics = Self { registry: Registry::with_prefix("tidings"), ..Self::default() };
         metrics.register(attempts);
-        metrics.registry.register_collector(Box::new(Arc::clone(&metrics.backlogs)));
+        metrics.registry.register_collector(Box::new(Arc::clone(&metrics.of_groups)));
+        metrics.registry.register_collector(Box::new(Arc::clone(&metrics.of_topics)));
         metrics
     }
 
@@ -157,7 +181,9 @@ impl Metrics {
         r.register("problem_severity", text, self.problem_severity.clone());
         let text = "When the certificate in use expires, in seconds since 1970";
         r.register("certificate_expiry_timestamp_seconds", text, self.certificate_expiry.clone());
-        r.register("http_requests", "HTTP requests answered", self.http_requests.clone());
+        r.register("http_requests", "HTTP requests answered", self.requests.answered.clone());
+        let text = "From the head of a request to the head of its response";
+        r.register("http_request_duration_seconds", text, self.requests.seconds.clone());
     }
 
     /// The metrics as OpenMetrics text, with the line that ends it.
@@ -180,17 +206,26 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn count_request(&self, route: &'static str, code: u16) {
-        self.http_requests.get_or_create(&RequestLabel { route, code }).inc();
+    pub(crate) fn count_request(&self, route: &'static str, code: u16, duration: Duration) {
+        self.requests.answered.get_or_create(&RequestLabel { route, code }).inc();
+        self.requests.seconds.get_or_create(&RouteLabel { route }).observe(duration.as_secs_f64());
     }
 }
 
-/// The labels of a backlog gauge beside the group, and the value.
+/// The labels of a gauge beside the group, and the value.
 type Sample = (Vec<(&'static str, String)>, u64);
 /// Name, help text, and the samples of one group.
-type BacklogGauge = (&'static str, &'static str, fn(&BacklogInfo) -> Vec<Sample>);
+type GaugeOf<T> = (&'static str, &'static str, fn(&T) -> Vec<Sample>);
 
-const BACKLOG_GAUGES: [BacklogGauge; 13] = [
+const GROUP_GAUGES: [GaugeOf<GroupInfo>; 3] = [
+    ("group_state", "1 for the state that the group has now", |group| {
+        vec![(vec![("state", group.state.clone())], 1)]
+    }),
+    ("dead_letters_held", "Dead letters that wait for an operator", |it| plain(it.dead_letters)),
+    ("retrying_events", "Failed events with another attempt to come", |it| plain(it.retrying)),
+];
+
+const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [
     ("group_waiting_events", "Events that wait, by the reason why their key waits", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.events)).collect()
     }),
@@ -222,30 +257,61 @@ const BACKLOG_GAUGES: [BacklogGauge; 13] = [
     ("group_busy_workers", "Workers that have an event", |it| plain(it.busy_workers.into())),
 ];
 
-/// The backlog of each group, as this node last got it from the leader. The labels of these
-/// gauges come and go with the backlogs.
+/// Each group, with the backlog that this node last got from the leader. The labels of these
+/// gauges come and go with the groups.
 #[derive(Debug, Default)]
-pub(crate) struct BacklogMetrics(Mutex<Vec<(String, BacklogInfo)>>);
+pub(crate) struct GroupMetrics(Mutex<Vec<GroupInfo>>);
 
-impl BacklogMetrics {
+impl GroupMetrics {
     pub(crate) fn set(&self, groups: Vec<GroupInfo>) {
-        let backlogs = groups.into_iter().filter_map(|group| Some((group.name, group.backlog?)));
-        *lock(&self.0) = backlogs.collect();
+        *lock(&self.0) = groups;
     }
 }
 
-impl Collector for BacklogMetrics {
+impl Collector for GroupMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let backlogs = lock(&self.0);
-        for (name, help, samples) in BACKLOG_GAUGES {
-            let mut gauge = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for (group, backlog) in backlogs.iter() {
-                for (mut labels, value) in samples(backlog) {
-                    labels.insert(0, ("group", group.clone()));
-                    let value = i64::try_from(value).unwrap_or(i64::MAX);
-                    gauge.encode_family(&labels)?.encode_gauge(&value)?;
-                }
+        let groups = lock(&self.0);
+        encode_gauges(&mut encoder, &GROUP_GAUGES, &groups, |group| Some(group))?;
+        encode_gauges(&mut encoder, &BACKLOG_GAUGES, &groups, |group| group.backlog.as_ref())
+    }
+}
+
+fn encode_gauges<T>(
+    encoder: &mut DescriptorEncoder<'_>,
+    gauges: &[GaugeOf<T>],
+    groups: &[GroupInfo],
+    part: fn(&GroupInfo) -> Option<&T>,
+) -> fmt::Result {
+    for (name, help, samples) in gauges {
+        let mut gauge = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for group in groups {
+            for (mut labels, value) in part(group).map(samples).unwrap_or_default() {
+                labels.insert(0, ("group", group.name.clone()));
+                let value = i64::try_from(value).unwrap_or(i64::MAX);
+                gauge.encode_family(&labels)?.encode_gauge(&value)?;
             }
+        }
+    }
+    Ok(())
+}
+
+/// The name and the end of each topic. The end counts all its events, wherever they were published or emitted.
+#[derive(Debug, Default)]
+pub(crate) struct TopicMetrics(Mutex<Vec<(String, u64)>>);
+
+impl TopicMetrics {
+    pub(crate) fn set(&self, ends: Vec<(String, u64)>) {
+        *lock(&self.0) = ends;
+    }
+}
+
+impl Collector for TopicMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "Events that were appended to the topic; every node counts all of them";
+        let mut counter =
+            encoder.encode_descriptor("events_published", help, None, MetricType::Counter)?;
+        for (topic, end) in lock(&self.0).iter() {
+            ConstCounter::new(*end).encode(counter.encode_family(&[("topic", topic.as_str())])?)?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Instant;
 
 use axum::Router;
 use axum::body::Body;
@@ -116,7 +117,7 @@ impl RequestHandler {
         audience: Audience,
         has_permit: bool,
     ) -> Response {
-        let (mut head, body) = request.into_parts();
+        let (began, (mut head, body)) = (Instant::now(), request.into_parts());
         let api = self.api.as_ref().filter(|_| audience == Audience::Operators);
         let access = match api {
             Some(api) => api.admit(&mut head).await,
@@ -143,7 +144,9 @@ impl RequestHandler {
         if is_start_page && (is_refused || response.status() == StatusCode::NOT_FOUND) {
             response = ui::redirect().await;
         }
-        self.api.iter().for_each(|api| api.admin.count_request(label, response.status().as_u16()));
+        if let Some(api) = &self.api {
+            api.admin.count_request(label, response.status().as_u16(), began.elapsed());
+        }
         response
     }
 }

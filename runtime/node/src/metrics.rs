@@ -48,6 +48,7 @@ struct ShardLabel {
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
+    /// Only in an instance. A node reads the ends of its topics instead.
     pub(crate) published: Family<TopicLabel, Counter>,
     pub(crate) publish_seconds: Histogram,
     pub(crate) commit_seconds: Histogram,
@@ -126,7 +127,6 @@ impl Metrics {
         let r = &mut self.registry;
         r.register("build", "Version of tidings", Info::new(build));
         r.register("node", "Name of the node", Info::new(vec![("name", node.to_string())]));
-        r.register("events_published", "Events stored durably", self.published.clone());
         let text = "From sending a batch to its result";
         r.register("publish_duration_seconds", text, self.publish_seconds.clone());
         let text =
@@ -170,6 +170,8 @@ impl Metrics {
 
     fn register_for_instance(&mut self) {
         let r = &mut self.registry;
+        let text = "Events that this instance has published, without emitted events";
+        r.register("instance_events_published", text, self.published.clone());
         r.register("instance_links", "Nodes to which this instance has a link", self.links.clone());
         r.register(
             "instance_has_leader",
