@@ -34,6 +34,7 @@ mod history;
 mod instances;
 mod lone_node;
 mod membership;
+mod monitoring;
 mod project;
 mod release;
 mod startup;

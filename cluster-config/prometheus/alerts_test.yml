@@ -1,0 +1,69 @@
+# promtool test rules alerts_test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: A node that is away for a minute alerts, and other jobs do not.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tidings",instance="n1"}', values: '1 0 0 0 1'}
+      - {series: 'up{job="other",instance="x"}', values: '0 0 0 0 0'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TidingsNodeDown, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TidingsNodeDown
+        exp_alerts:
+          - exp_labels: {severity: critical, job: tidings, instance: n1}
+            exp_annotations:
+              summary: "The node at n1 does not answer."
+              description: "Run `tidings status` to see whether the other nodes continue."
+      - {eval_time: 4m, alertname: TidingsNodeDown, exp_alerts: []}
+
+  - name: A stopped group alerts once for all nodes after two minutes, and recovers.
+    interval: 1m
+    input_series:
+      - {series: 'tidings_problem_severity{kind="stopped",subject="mail",instance="n1"}', values: '_ 4 4 4 4 stale'}
+      - {series: 'tidings_problem_severity{kind="stopped",subject="mail",instance="n2"}', values: '_ 4 4 4 4 stale'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: TidingsOutage, exp_alerts: []}
+      - eval_time: 3m
+        alertname: TidingsOutage
+        exp_alerts:
+          - exp_labels: {severity: critical, kind: stopped, subject: mail}
+            exp_annotations:
+              summary: "mail has the problem stopped."
+              description: "Run `tidings status`, which names the command that solves it."
+      - {eval_time: 3m, alertname: TidingsProblem, exp_alerts: []}
+      - {eval_time: 5m, alertname: TidingsOutage, exp_alerts: []}
+
+  - name: A paused group is a warning, and retries are no alert.
+    interval: 1m
+    input_series:
+      - {series: 'tidings_problem_severity{kind="paused",subject="mail",instance="n1"}', values: '2 2 2 2'}
+      - {series: 'tidings_problem_severity{kind="retrying",subject="crm",instance="n1"}', values: '1 1 1 1'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TidingsProblem, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TidingsProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, kind: paused, subject: mail}
+            exp_annotations:
+              summary: "mail has the problem paused."
+              description: "Run `tidings status`, which names the command that solves it."
+      - {eval_time: 2m, alertname: TidingsOutage, exp_alerts: []}
+
+  - name: New dead letters alert for ten minutes. Old ones do not, also after a restart.
+    interval: 1m
+    input_series:
+      - {series: 'tidings_dead_letters_held{group="mail",instance="n1"}', values: '0 0 1x15'}
+      - {series: 'tidings_dead_letters_held{group="mail",instance="n2"}', values: '0 0 1x15'}
+      - {series: 'tidings_dead_letters_held{group="crm",instance="n1"}', values: '7 stale 7x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TidingsNewDeadLetters, exp_alerts: []}
+      - eval_time: 3m
+        alertname: TidingsNewDeadLetters
+        exp_alerts:
+          - exp_labels: {severity: warning, group: mail}
+            exp_annotations:
+              summary: "mail has given up events in the last ten minutes."
+              description: "Run `tidings dead ls mail`."
+      - {eval_time: 13m, alertname: TidingsNewDeadLetters, exp_alerts: []}
