@@ -33,4 +33,6 @@ mod validate;
 
 pub mod load;
 
+pub mod otel;
+
 pub use load::load;

@@ -2,6 +2,7 @@
 
 mod cli;
 mod cluster;
+mod collector;
 mod disk;
 mod node;
 mod process;
@@ -15,6 +16,7 @@ use std::{fs, thread};
 
 pub(crate) use cli::{Cli, Run, Servers, binary, number, program_beside_binary, tidings};
 pub(crate) use cluster::{Cluster, NODES, RELAXED};
+pub(crate) use collector::Collector;
 pub(crate) use disk::{SmallDisk, Strace};
 pub(crate) use node::{Node, RUNTIME, demo, free_port, post_events, test_node};
 pub(crate) use process::{Folder, Process, signal};

@@ -38,4 +38,5 @@ mod monitoring;
 mod project;
 mod release;
 mod startup;
+mod traces;
 mod verify;

@@ -11,10 +11,10 @@ use crate::harness::{
     secs, text_of,
 };
 
-const FILE: &str = "tidings.project.toml";
+pub(crate) const FILE: &str = "tidings.project.toml";
 
 /// The repository's project file, with the programs of this build and with free ports.
-fn example_project() -> String {
+pub(crate) fn example_project() -> String {
     let text = include_str!("../../services/tidings.project.toml");
     let text = text.lines().filter(|line| !line.starts_with("port ="));
     let text = text.collect::<Vec<_>>().join("\n");
@@ -43,7 +43,7 @@ fn connect(cluster: &Cluster, instance: &str) -> Connection {
 }
 
 /// Returns the path at which `users` shows the new user.
-fn sign_up(cluster: &Cluster, instance: &str) -> String {
+pub(crate) fn sign_up(cluster: &Cluster, instance: &str) -> String {
     let (mut users, user) = (connect(cluster, instance), r#"{"email":"ada@example.org"}"#);
     let response = RUNTIME.block_on(users.post("/users", JSON, user)).unwrap();
     let created: Value = response.success().unwrap().json().unwrap();

@@ -116,6 +116,7 @@ pub fn not_started(error: Error) -> CliError {
             "T0113",
             "docs/bridges.md explains the settings, and how to build the clients of brokers",
         ),
+        Error::Tracing(_) => (ConfigError::EXIT, "T0110", "docs/tracing.md explains the variables"),
         Error::Http(error) if error.is_configuration() => {
             (ConfigError::EXIT, error.code(), "run `tidings config show` to see where it was set")
         }

@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 use tidings_core::worker_batches::Delivery;
 use tidings_node::headers::of_emitted;
 use tidings_node::publish::RawPublisher;
+use tidings_node::spans::PublishSpans;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::headers;
@@ -50,6 +51,8 @@ impl Emitted {
             .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
         let event = NewEvent { headers: &headers, ..event };
         event.check()?;
+        let spans = PublishSpans::start(|| Some(topic.to_string()), &[event]);
+        let event = spans.traced(&[event]).and_then(|mut it| it.pop()).unwrap_or(event);
 
         let is_scheduled = request.deliver_at.is_some();
         let section = self.sections.entry((topic, is_scheduled));

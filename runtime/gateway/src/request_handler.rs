@@ -20,6 +20,7 @@ use hyper_util::service::TowerToHyperService;
 use tidings_admin::Admin;
 use tidings_node::handle::NodeHandle;
 use tidings_node::leases::Leases;
+use tidings_node::spans::Parent;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
@@ -153,7 +154,8 @@ impl RequestHandler {
 
 async fn answer_ours(ours: &TowerToHyperService<Router>, request: Request) -> Response {
     let may_have_stored = request.method() == Method::POST;
-    match unless_panic(ours.call(request)).await {
+    let parent = Parent::of_request(|name| request.headers().get(name)?.to_str().ok());
+    match unless_panic(parent.around(pin!(ours.call(request)))).await {
         Some(Ok(response)) => response,
         None if may_have_stored => {
             let detail = "node panicked on this request; it may have been carried out";

@@ -4,7 +4,7 @@
 //! client disconnects: a handler cancelled between two steps would lose the second step. Its errors
 //! are returned as problems.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -20,6 +20,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::{Frame, SizeHint};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use tidings_node::spans::Parent;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Sleep, sleep, timeout};
@@ -92,7 +93,8 @@ async fn run(
     request: Request,
     permit: OwnedSemaphorePermit,
 ) -> Response {
-    let Ok(response) = routes.call(request).await;
+    let parent = Parent::of_request(|name| request.headers().get(name)?.to_str().ok());
+    let Ok(response) = parent.around(pin!(routes.call(request))).await;
     let response = as_problem(response).await;
     let (parts, body) = response.into_parts();
     let body = if is_short(&body, USER_ANSWER_BYTES_MAX) {

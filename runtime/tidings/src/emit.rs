@@ -18,6 +18,7 @@ use crate::event::{Event, EventId};
 use crate::failure::Failure;
 use crate::publish::{EncodedEvent, Publisher};
 use tidings_node::headers;
+use tidings_node::spans::PublishSpans;
 
 /// The id of an event together with its source. Programs choose their ids independently of each other, so an id
 /// alone does not identify an event. Ids have no spaces.
@@ -109,6 +110,8 @@ impl Emitted {
         let encoded = EncodedEvent::of(event).map_err(|error| error.to_string())?;
         let new = NewEvent { headers, ..encoded.event::<E>(&id, time_ms) };
         new.check().map_err(|error| error.to_string())?;
+        let spans = PublishSpans::start(|| Some(E::TOPIC.to_owned()), &[new]);
+        let new = spans.traced(&[new]).and_then(|mut it| it.pop()).unwrap_or(new);
         let n_bytes = self.n_bytes() + new.encoded_bytes();
         if n_bytes > TRANSACTION_BYTES_MAX {
             return Err(format!(

@@ -41,6 +41,9 @@ pub enum Error {
     /// The setting `log.level` is invalid.
     #[error("log.level: {0}")]
     LogLevel(String),
+    /// The `OTEL_*` variables ask for spans that cannot be exported. The text has the reason.
+    #[error("cannot export spans as the OTEL_* variables say: {0}")]
+    Tracing(String),
     /// The socket of the setting `log.handlers` cannot be used.
     #[error("cannot connect to log.handlers {}: {source}", socket.display())]
     Handlers {
@@ -77,6 +80,7 @@ impl Error {
             | Self::Plan(_)
             | Self::Credential(_)
             | Self::LogLevel(_)
+            | Self::Tracing(_)
             | Self::Bridge { .. }
             | Self::Broker { .. } => RetryClass::Never,
             _ => RetryClass::AfterRefresh,

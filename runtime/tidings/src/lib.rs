@@ -147,6 +147,9 @@ pub mod query;
 
 pub mod error;
 
+#[cfg(feature = "otel")]
+pub mod otel;
+
 pub mod logging;
 
 pub mod signals;

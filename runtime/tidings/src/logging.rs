@@ -20,6 +20,8 @@ const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 /// A text that names the invalid directive.
 pub fn start(directives: &str, format: LogFormat) -> Result<(), String> {
     let subscriber = tracing_subscriber::registry().with(filter(directives)?);
+    #[cfg(feature = "otel")]
+    let subscriber = subscriber.with(crate::otel::layer());
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)
         // Otherwise each line that cannot be written, for example on a full disk, is a panic.

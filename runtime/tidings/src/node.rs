@@ -265,11 +265,14 @@ impl Node {
     /// - [`Error::Start`] if the data directory or the settings of the cluster cannot be used. For an instance,
     ///   also if its credential is refused, or if no node admits it within 30 s.
     /// - [`Error::Credential`] if the credential of an instance is malformed.
+    /// - [`Error::Tracing`] if the variables of OpenTelemetry are invalid.
     /// - `Error::Http` if the HTTP address cannot be used.
     /// - [`Error::Bridge`] or [`Error::Broker`] if the configuration names a broker that this program
     ///   cannot use.
     pub async fn start(self) -> Result<Running> {
         self.probes?;
+        #[cfg(feature = "otel")]
+        crate::otel::start().map_err(Error::Tracing)?;
         if let Some(name) = self.config.bridges.keys().next().cloned() {
             let reason = "this program runs no bridges; add `.bridges()?` to its node".to_owned();
             return Err(Error::Bridge { name, reason });
@@ -420,6 +423,8 @@ impl Running {
         #[cfg(not(feature = "http"))]
         self.node.finish_handlers().await;
         self.node.stop().await;
+        #[cfg(feature = "otel")]
+        crate::otel::flush().await;
     }
 }
 

@@ -3,10 +3,12 @@
 //! Per event it spawns no task and copies no content.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{BoxFuture, WorkerEvents};
+use tidings_node::spans::Parent;
 use tracing::Instrument;
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};
@@ -89,9 +91,13 @@ pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
                 Ok(event) => event,
                 Err(error) => return worker_context.undecodable(&delivery, &error),
             };
-            let span = worker_context.span(&delivery, 1);
+            let (span, parent) =
+                (worker_context.span(&delivery, 1), Parent::of_delivery(&delivery));
             let mut cx = new_cx(worker_context, events, delivery, Emitted::for_dead_letter());
-            let reacted = reaction.call(service, event, &error, &mut cx).instrument(span).await;
+            let reacted = {
+                let call = pin!(reaction.call(service, event, &error, &mut cx));
+                parent.around(call).instrument(span).await
+            };
             let reacted = reacted.and_then(|()| cx.check_stateless());
             worker_context.reaction(&cx.delivery, cx.emitted, reacted).await
         })

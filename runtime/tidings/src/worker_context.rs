@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
+use tidings_node::spans::Parent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
@@ -43,7 +44,7 @@ impl WorkerContext {
         self.context.count_attempts(n_events);
         let call = || Call { context: Arc::clone(&self.context), first: first.clone(), n_events };
         let hook = self.hook.as_ref().map(|hook| (hook, call()));
-        PreparedCall { span: self.span(first, n_events), hook }
+        PreparedCall { span: self.span(first, n_events), parent: Parent::of_delivery(first), hook }
     }
 
     /// The span of one call. It has the highest level, so that every log line of a handler is within it.
@@ -211,9 +212,12 @@ impl WorkerContext {
     }
 }
 
-/// The span and the hook of one call of a handler.
+/// The spans and the hook of one call of a handler.
 pub(crate) struct PreparedCall<'a> {
+    /// For log lines.
     span: Span,
+    /// For OpenTelemetry.
+    parent: Parent,
     hook: Option<(&'a HookFn, Call)>,
 }
 
@@ -221,8 +225,10 @@ impl PreparedCall<'_> {
     pub(crate) async fn run(self, handler: impl Future<Output = Handled> + Send) -> Handled {
         let handler = pin!(handler);
         match self.hook {
-            Some((hook, call)) => hook(call, Next(handler)).instrument(self.span).await,
-            None => handler.instrument(self.span).await,
+            Some((hook, call)) => {
+                self.parent.around(hook(call, Next(handler))).instrument(self.span).await
+            }
+            None => self.parent.around(handler).instrument(self.span).await,
         }
     }
 }

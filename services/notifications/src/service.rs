@@ -1,6 +1,7 @@
 //! The service: handles sign-ups and sends their mails.
 
 use tidings::prelude::{Cx, DeadLetter, FailureExt, Handled, Plan, Retry, Service, Units};
+use tracing::{Instrument, info_span};
 
 use crate::event::{MailSent, UserSignedUp};
 use crate::mailer::{Address, Mail, Mailer};
@@ -36,8 +37,9 @@ impl<M: Mailer> Notifications<M> {
     pub async fn user_signed_up(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
         // An invalid address stays invalid: dead letter.
         let to = user.email.parse::<Address>().fatal()?;
-        // Any other error: retry later.
-        self.mailer.send(&welcome(to, &user.name, cx.event_id())).await?;
+        let mail = welcome(to, &user.name, cx.event_id());
+        // Any other error: retry later. In a trace, this span is a child of the attempt.
+        self.mailer.send(&mail).instrument(info_span!("send mail")).await?;
         let about = cx.event_id().to_owned();
         cx.emit(MailSent { user_id: user.user_id, about });
         Ok(())

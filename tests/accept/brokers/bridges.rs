@@ -47,6 +47,32 @@ fn nothing_is_lost_when_the_node_is_killed() {
     assert!(n_read(&node) == route.n_messages || !has_positions, "a message was stored twice");
 }
 
+/// An event goes out to the broker, and comes back into another topic.
+#[test]
+#[ignore = "broker"]
+fn a_trace_continues_through_bridges() {
+    let Some((broker, collector)) = Broker::any(Kind::chosen()).zip(Collector::start("http"))
+    else {
+        return;
+    };
+    let (mut node, place) = (Node::new(), new_place());
+    let settings = bridge("out", &broker.url, "write", &place, "orders")
+        + "create = true\n"
+        + &bridge("in", &broker.url, "read", &place, "returned");
+    let mut command = node.with_settings(tidings("serve --quiet"), &settings);
+    command.envs(collector.variables.clone());
+    node.start(command);
+    let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    node.publish_fields("orders", [json!({"headers": [["traceparent", traceparent]]})]);
+
+    let expected = [
+        "tidings: publish orders",
+        "  tidings: process orders 1 done",
+        "    tidings: publish returned",
+    ];
+    collector.assert_tree(&traceparent[3..35], &traceparent[36..52], &expected);
+}
+
 #[test]
 #[ignore = "broker"]
 fn nothing_is_lost_when_the_broker_is_killed() {

@@ -22,6 +22,7 @@ use crate::report_sender::ReportSender;
 use crate::running_file::{self, RunningSlot};
 use crate::service::event_source::EventSource;
 use crate::service::policy::{OnMaxAttempts, PolicyLookup};
+use crate::spans::{self, ProcessSpans};
 use crate::worker_inbox::WorkerInbox;
 use crate::worker_lease::WorkerLease;
 
@@ -154,11 +155,12 @@ pub struct WorkerEvents {
     note: Vec<u8>,
     /// The batch has ended. The next batch comes with its own message, and gets its own deadline.
     has_ended: bool,
+    spans: ProcessSpans,
 }
 
 impl WorkerEvents {
     pub(crate) const fn new(parts: WorkerParts) -> Self {
-        Self { parts, note: Vec::new(), has_ended: false }
+        Self { parts, note: Vec::new(), has_ended: false, spans: ProcessSpans::new() }
     }
 
     pub(crate) const fn begin_batch(&mut self) {
@@ -178,6 +180,7 @@ impl WorkerEvents {
     /// Finishes the running event, and starts the next event as [`WorkerEvents::next`] does.
     #[must_use = "the next event has started"]
     pub fn finish(&mut self, result: DeliveryResult) -> Option<Delivery> {
+        self.spans.end(&result);
         self.start_next(Some(result))
     }
 
@@ -205,7 +208,7 @@ impl WorkerEvents {
             if has_started {
                 slot.write(&self.note);
             }
-            let next = next?;
+            let mut next = next?;
             // An event that runs alone asks here whether it may start. An event that runs together
             // with other events has already got this permission.
             if is_alone && !self.parts.try_start(&next) {
@@ -217,12 +220,21 @@ impl WorkerEvents {
                 };
                 inbox.with_batches(|batches| batches.finish(settled, now));
             } else if self.is_taken(&next) {
+                if spans::is_enabled() {
+                    self.start_span(&mut next);
+                }
                 return Some(next);
             } else {
                 last = Some(DeliveryResult::Reacted(Vec::new()));
             }
         }
         None
+    }
+
+    #[cold]
+    fn start_span(&mut self, delivery: &mut Delivery) {
+        let group = self.parts.publisher.group_name(self.parts.slot.group);
+        self.spans.start(group, &self.topic_name(delivery.topic).unwrap_or_default(), delivery);
     }
 
     /// Whether the handler gets the event. An event that was given up only goes to a service that
@@ -248,6 +260,7 @@ impl WorkerEvents {
     /// # Panics
     /// If the number of results differs from the number of started events.
     pub fn finish_all(&mut self, results: Vec<DeliveryResult>) {
+        results.iter().for_each(|result| self.spans.end(result));
         let now = self.parts.clock.now();
         self.has_ended = self.parts.inbox.with_batches(|batches| {
             results.into_iter().for_each(|result| self.parts.finish(batches, result, now));

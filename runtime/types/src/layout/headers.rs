@@ -99,6 +99,23 @@ pub fn put(target: &mut Vec<u8>, name: &str, value: &str) {
     target.extend(value.as_bytes());
 }
 
+/// Returns encoded headers in which these headers have new values, whatever the case of their names. An empty
+/// value removes its header. Malformed headers stay as they are.
+pub fn replace(encoded: &[u8], new: &[(String, String)]) -> Vec<u8> {
+    let Ok(old) = parse(encoded) else { return encoded.to_vec() };
+    let mut replaced =
+        Origin::split(encoded).map(|(origin, _)| origin.before(&[])).unwrap_or_default();
+    for (name, value) in old {
+        if !new.iter().any(|(other, _)| other.eq_ignore_ascii_case(name)) {
+            put(&mut replaced, name, value);
+        }
+    }
+    for (name, value) in new.iter().filter(|(_, value)| !value.is_empty()) {
+        put(&mut replaced, name, value);
+    }
+    replaced
+}
+
 fn start_of(text: &str) -> &str {
     let ends = (0..=text.len().min(usize::from(u16::MAX) - 1)).rev();
     ends.filter_map(|end| text.get(..end)).next().unwrap_or_default()
@@ -145,6 +162,15 @@ mod tests {
         assert_eq!(bytes, [b"\xff\xff\x03\0\0\0", numbers.as_flattened(), headers].concat());
         assert_eq!(Origin::split(&bytes), Some((origin, headers)));
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
+    }
+
+    #[test]
+    fn replacing_keeps_the_origin_and_the_other_headers() {
+        let origin = Origin { session: 5, position: EventPosition::new(3, 17), fence: 9 };
+        let encoded = |pairs: &[_]| origin.before(&encode(pairs.iter().copied()).unwrap());
+        let new = [("a", "4"), ("c", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let old = encoded(&[("A", "1"), ("b", ""), ("a", "2"), ("c", "3")]);
+        assert_eq!(replace(&old, &new), encoded(&[("b", ""), ("a", "4")]));
     }
 
     /// With a forged origin, an event would have a wrong position and a wrong fencing token.

@@ -358,6 +358,13 @@ impl Event {
         Self { body: Bytes::copy_from_slice(&self.body), ..*self }
     }
 
+    /// A copy with other encoded headers. `None` if it would break a limit.
+    pub fn with_headers(&self, headers: &[u8]) -> Option<Self> {
+        NewEvent { headers, ..self.as_new() }.check().ok()?;
+        let body = [self.part(0, self.key_end), headers, self.payload()].concat().into();
+        Some(Self { headers_end: self.key_end + u32::try_from(headers.len()).ok()?, body, ..*self })
+    }
+
     /// A copy in the free space of an empty buffer. It keeps the whole buffer in memory.
     #[must_use]
     pub fn copied_into(&self, buffer: &mut BytesMut) -> Self {
