@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 23] = [
+const LAYERS: [(&str, &str); 24] = [
     ("runtime/types", "tidings-types"),
     ("runtime/api", "tidings-api"),
     ("runtime/schema", "tidings-schema"),

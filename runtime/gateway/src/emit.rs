@@ -9,6 +9,7 @@ use tidings_core::worker_batches::Delivery;
 use tidings_node::handle::NodeHandle;
 use tidings_node::headers::of_emitted;
 use tidings_node::publish::RawPublisher;
+use tidings_node::spans::PublishSpans;
 use tidings_schema::CheckedEvents;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
@@ -66,6 +67,8 @@ impl Emitted {
         };
         checked.set_keys(std::slice::from_mut(&mut event));
         self.warnings.extend(warnings(&checked));
+        let spans = PublishSpans::start(|| Some(topic.to_string()), &[event]);
+        let event = spans.traced(&[event]).and_then(|mut it| it.pop()).unwrap_or(event);
 
         let is_scheduled = request.deliver_at.is_some();
         let section = self.sections.entry((topic, is_scheduled));

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Instant;
 
 use axum::Router;
 use axum::body::Body;
@@ -19,6 +20,7 @@ use hyper_util::service::TowerToHyperService;
 use tidings_admin::Admin;
 use tidings_node::handle::NodeHandle;
 use tidings_node::leases::Leases;
+use tidings_node::spans::Parent;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
@@ -116,7 +118,7 @@ impl RequestHandler {
         audience: Audience,
         has_permit: bool,
     ) -> Response {
-        let (mut head, body) = request.into_parts();
+        let (began, (mut head, body)) = (Instant::now(), request.into_parts());
         let api = self.api.as_ref().filter(|_| audience == Audience::Operators);
         let access = match api {
             Some(api) => api.admit(&mut head).await,
@@ -143,14 +145,17 @@ impl RequestHandler {
         if is_start_page && (is_refused || response.status() == StatusCode::NOT_FOUND) {
             response = ui::redirect().await;
         }
-        self.api.iter().for_each(|api| api.admin.count_request(label, response.status().as_u16()));
+        if let Some(api) = &self.api {
+            api.admin.count_request(label, response.status().as_u16(), began.elapsed());
+        }
         response
     }
 }
 
 async fn answer_ours(ours: &TowerToHyperService<Router>, request: Request) -> Response {
     let may_have_stored = request.method() == Method::POST;
-    match unless_panic(ours.call(request)).await {
+    let parent = Parent::of_request(|name| request.headers().get(name)?.to_str().ok());
+    match unless_panic(parent.around(pin!(ours.call(request)))).await {
         Some(Ok(response)) => response,
         None if may_have_stored => {
             let detail = "node panicked on this request; it may have been carried out";

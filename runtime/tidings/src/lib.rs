@@ -150,6 +150,9 @@ pub mod query;
 
 pub mod error;
 
+#[cfg(feature = "otel")]
+pub mod otel;
+
 pub mod logging;
 
 pub mod signals;
