@@ -169,13 +169,23 @@ impl Batch {
         node: &NodeHandle,
         topic: TopicId,
     ) -> Result<(), PublishError> {
-        let events: Vec<_> = self.events.iter().map(Received::event).collect();
+        let events: Vec<_> = self.events.iter().map(Received::event_to_check).collect();
         let checked = node.check_events(topic, &events, usize::MAX).await?;
         for (idx, key) in checked.keys {
-            self.events.get_mut(idx).expect("it was checked").key = key;
+            let received = self.events.get_mut(idx).expect("it was checked");
+            if !received.has_key_of_broker {
+                received.fields.key = key;
+            }
         }
-        for (idx, refusal) in checked.refused.into_iter().rev() {
-            self.refused.push((refusal.to_string(), self.events.remove(idx)));
+        let mut refusals = checked.refused.into_iter().peekable();
+        for (idx, received) in std::mem::take(&mut self.events).into_iter().enumerate() {
+            match refusals.next_if(|(refused, _)| *refused == idx) {
+                // An empty payload may mark a deletion, which must reach the other side.
+                Some((_, refusal)) if !received.fields.payload.is_empty() => {
+                    self.refused.push((refusal.to_string(), received));
+                }
+                _ => self.events.push(received),
+            }
         }
         Ok(())
     }

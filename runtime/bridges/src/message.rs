@@ -71,6 +71,8 @@ pub(crate) struct Received {
     pub(crate) position: String,
     error: Option<String>,
     pub(crate) fields: Fields,
+    /// The key is the subject, key or routing key of the message. It need not agree with the payload.
+    pub(crate) has_key_of_broker: bool,
     /// As in [`Message::time_ms`].
     time_ms: u64,
     is_time_unknown: bool,
@@ -124,6 +126,7 @@ impl Received {
             error: message.error.clone(),
             is_time_unknown: message.is_time_unknown && fields.time_ms.is_none(),
             time_ms: message.time_ms,
+            has_key_of_broker: !message.key.is_empty() && fields.key == message.key,
             fields,
         }
     }
@@ -154,6 +157,12 @@ impl Received {
 
     pub(crate) fn event(&self) -> NewEvent<'_> {
         self.fields.as_new(self.time_ms)
+    }
+
+    /// The event without a key of the broker, which no schema may refuse.
+    pub(crate) fn event_to_check(&self) -> NewEvent<'_> {
+        let event = self.event();
+        if self.has_key_of_broker { NewEvent { key: b"", ..event } } else { event }
     }
 }
 
@@ -203,6 +212,18 @@ mod tests {
         builder.push(event);
         let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
         Records::parse(records).unwrap().events().next().unwrap().unwrap()
+    }
+
+    #[test]
+    fn schemas_see_only_a_key_that_an_attribute_names() {
+        let checked_key = |headers| {
+            let message =
+                Message { key: "orders.created".to_owned(), headers, ..Message::default() };
+            Received::one(&message, &NATS, DEFAULTS).event_to_check().key.to_vec()
+        };
+        let named = [("ce-specversion", "1.0"), ("ce-partitionkey", "7")];
+        let named = named.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
+        assert_eq!([checked_key(Vec::new()), checked_key(named)], [&b""[..], b"7"]);
     }
 
     /// An event that goes to a broker and comes back is the same, whatever its key and headers contain.

@@ -17,7 +17,7 @@ use tidings_cloudevents::attribute::TRACE_CONTEXT;
 use tidings_cloudevents::{BadCloudEvent, Binding, CloudEvent, Fields};
 use tidings_config::quantity::{TIME_MS_MAX, parse_time_ms};
 use tidings_types::duplicate::DuplicateCheck;
-use tidings_types::event::NewEvent;
+use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::layout::headers;
 
 use crate::error_codes;
@@ -142,25 +142,21 @@ fn cloud_event_problem(error: BadCloudEvent) -> Problem {
     }
 }
 
-/// Gives the W3C Trace Context of a request to each of its events that has none of its own.
-///
-/// # Errors
-/// If these headers alone would make the batch too large.
-pub(crate) fn inherit_trace_context(
-    events: &mut [EventRequest<'_>],
-    request: &HeaderMap,
-) -> Result<(), Problem> {
+/// Gives the W3C Trace Context of a request to each of its events that has none of its own, as far as the
+/// event and the batch have room for it.
+pub(crate) fn inherit_trace_context(events: &mut [EventRequest<'_>], request: &HeaderMap) {
     let [parent_name, state_name] = TRACE_CONTEXT;
     let values = |name| request.get_all(name).iter().filter_map(|value| value.to_str().ok());
     let is_usable = |value: &str| (1..=TRACE_HEADER_BYTES_MAX).contains(&value.len());
-    let Some(parent) = values(parent_name).find(|parent| is_usable(parent)) else { return Ok(()) };
+    let Some(parent) = values(parent_name).find(|parent| is_usable(parent)) else { return };
     let mut context = Vec::new();
     headers::put(&mut context, parent_name, parent);
     let state = values(state_name).collect::<Vec<_>>().join(",");
     if is_usable(&state) {
         headers::put(&mut context, state_name, &state);
     }
-    let mut n_bytes = 0;
+    let new_id = "0".repeat(ID_BYTES);
+    let mut n_bytes: usize = events.iter().map(|it| it.as_new(&new_id, 0).encoded_bytes()).sum();
     for event in events {
         let own = headers::parse(&event.headers).unwrap_or_default();
         if own.iter().any(|(name, _)| name.eq_ignore_ascii_case(parent_name)) {
@@ -168,15 +164,13 @@ pub(crate) fn inherit_trace_context(
         }
         n_bytes += context.len();
         if REQUEST_ENCODED_BYTES_MAX < n_bytes {
-            let detail = format!(
-                "with the trace context in each event, the encoded batch exceeds \
-                 {REQUEST_ENCODED_BYTES_MAX} bytes"
-            );
-            return Err(Problem::new(error_codes::BATCH_TOO_LARGE, detail));
+            return;
         }
         event.headers.extend(&context);
+        if event.as_new(&new_id, 0).check().is_err() {
+            event.headers.truncate(event.headers.len() - context.len());
+        }
     }
-    Ok(())
 }
 
 fn utf8(body: &[u8], has_lines: bool) -> Result<&str, Problem> {

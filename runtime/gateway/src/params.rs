@@ -127,6 +127,12 @@ fn media_type(headers: &HeaderMap) -> Result<&str, Problem> {
         let detail = "content-encoding is not supported; send the body as it is";
         return Err(Problem::new(error_codes::CONTENT_TYPE, detail));
     }
+    if 1 < headers.get_all(header::CONTENT_TYPE).iter().count() {
+        return Err(Problem::new(
+            error_codes::CONTENT_TYPE,
+            "content-type was sent twice; send it once",
+        ));
+    }
     let found = text(headers, header::CONTENT_TYPE).unwrap_or_default();
     Ok(found.split(';').next().unwrap_or_default().trim())
 }

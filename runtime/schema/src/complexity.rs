@@ -11,8 +11,12 @@ const SUBSCHEMAS_MAX: usize = 10_000;
 const DEPTH_MAX: usize = 64;
 /// Regular expressions, each of which takes memory.
 const PATTERNS_MAX: usize = 64;
-/// Subschemas times bytes of a payload, up to which each wrong field is looked for.
-const EXPLANATION_STEPS_MAX: usize = 1 << 24;
+/// Subschemas that a recursion passes for each level of a payload. Each of them takes stack.
+const RECURSION_STEPS_MAX: usize = 8;
+/// Errors that a payload may be able to cause, if they are to be listed. The validator keeps all of them in memory.
+const EXPLAINED_ERRORS_MAX: usize = 1 << 18;
+/// Levels of a payload whose errors against a recursive schema are listed.
+const EXPLAINED_LEVELS_MAX: usize = 32;
 
 /// A schema needs too much work, or refers to something that it does not contain.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -27,6 +31,10 @@ pub enum TooComplex {
     Reference(String),
     #[error("a $ref leads back to itself without entering a property or an item")]
     Cycle,
+    #[error(
+        "a $ref leads back to itself through more than {RECURSION_STEPS_MAX} subschemas for each property or item"
+    )]
+    LongCycle,
     #[error("the keyword {0} is not supported in this place")]
     Keyword(&'static str),
 }
@@ -35,6 +43,8 @@ pub enum TooComplex {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Complexity {
     n_subschemas: usize,
+    /// Names in `required` and similar keywords. Each can cause an error.
+    n_required: usize,
     n_patterns: usize,
     /// References to a schema that contains them.
     n_recursions: usize,
@@ -51,10 +61,13 @@ impl Complexity {
     /// Whether it is cheap to list the errors of a payload. That tries every branch of a recursive schema at
     /// each level of the payload.
     pub(crate) fn can_explain(self, payload: &[u8]) -> bool {
+        let count = |signs: &[u8]| payload.iter().filter(|byte| signs.contains(byte)).count();
         // No payload has more levels than opening brackets.
-        let n_levels_max = payload.iter().filter(|byte| b"{[".contains(byte)).count();
+        let (n_levels_max, n_values_max) = (count(b"{["), 1 + count(b"{[,"));
         let n_paths = self.n_recursions.max(1).saturating_pow(n_levels_max as u32);
-        n_paths.saturating_mul(self.n_subschemas * payload.len()) <= EXPLANATION_STEPS_MAX
+        let n_errors = n_paths.saturating_mul((self.n_subschemas + self.n_required) * n_values_max);
+        n_errors <= EXPLAINED_ERRORS_MAX
+            && (self.n_recursions == 0 || n_levels_max <= EXPLAINED_LEVELS_MAX)
     }
 
     fn check_keywords(&mut self, schema: &Value, root: &Value) -> Result<(), TooComplex> {
@@ -93,12 +106,19 @@ impl Complexity {
         path: &mut Vec<(&'a Value, usize)>,
         level: usize,
     ) -> Result<(), TooComplex> {
-        if let Some(&(_, outer_level)) = path.iter().find(|(outer, _)| std::ptr::eq(*outer, schema))
+        let mut outwards = (1..).zip(path.iter().rev());
+        if let Some((n_steps, &(_, outer_level))) =
+            outwards.find(|(_, (outer, _))| std::ptr::eq(*outer, schema))
         {
             self.n_recursions += 1;
-            return if outer_level == level { Err(TooComplex::Cycle) } else { Ok(()) };
+            return match level - outer_level {
+                0 => Err(TooComplex::Cycle),
+                n_levels if n_levels * RECURSION_STEPS_MAX < n_steps => Err(TooComplex::LongCycle),
+                _ => Ok(()),
+            };
         }
         self.n_subschemas += 1;
+        self.n_required += n_required(schema);
         if SUBSCHEMAS_MAX < self.n_subschemas || DEPTH_MAX <= path.len() {
             return Err(TooComplex::Size);
         }
@@ -113,5 +133,39 @@ impl Complexity {
         }
         path.pop();
         Ok(())
+    }
+}
+
+fn n_required(schema: &Value) -> usize {
+    let maps =
+        ["dependentRequired", "dependencies"].map(|it| schema.get(it).and_then(Value::as_object));
+    let lists =
+        maps.into_iter().flatten().flat_map(|map| map.values()).chain(schema.get("required"));
+    lists.filter_map(Value::as_array).map(Vec::len).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn required_names_count_towards_the_errors_that_are_listed() {
+        let payload = serde_json::to_vec(&vec![json!({}); 1_000]).unwrap();
+        let can_explain = |n_names: usize| {
+            let names: Vec<_> = (0..n_names).map(|number| number.to_string()).collect();
+            Complexity::of(&json!({"items": {"required": names}})).unwrap().can_explain(&payload)
+        };
+        assert_eq!([can_explain(10), can_explain(200)], [true, false]);
+    }
+
+    #[test]
+    fn recursion_passes_few_subschemas_for_each_level() {
+        let refusal = |n_wrappers| {
+            let list = json!({"items": {"$ref": "#"}});
+            Complexity::of(&(0..n_wrappers).fold(list, |inner, _| json!({"anyOf": [inner]}))).err()
+        };
+        assert_eq!([refusal(6), refusal(7)], [None, Some(TooComplex::LongCycle)]);
     }
 }

@@ -105,7 +105,7 @@ pub(crate) async fn publish(
         PublishFormat::CloudEvent => read_cloud_events(&head.headers, &body.bytes, false)?,
         PublishFormat::CloudEventBatch => read_cloud_events(&head.headers, &body.bytes, true)?,
     };
-    inherit_trace_context(&mut events, &head.headers)?;
+    inherit_trace_context(&mut events, &head.headers);
     match format {
         PublishFormat::One | PublishFormat::CloudEvent => {
             let event = events.pop().expect("only a batch can be empty");

@@ -94,7 +94,17 @@ fn invalid_cloud_events_are_refused_with_the_reason() {
     refuses(STRUCTURED, "", "T0201", "EOF");
     refuses(STRUCTURED, "[]", "T0203", "expected a map");
     refuses("content-type: application/cloudevents+avro\r\n", "", "T0204", "cloudevents+avro");
+    refuses(&format!("{STRUCTURED}content-type: text/plain\r\n"), "{}", "T0204", "twice");
     assert_eq!(end_of(&served, "users"), 0);
+}
+
+#[test]
+fn batch_without_room_for_the_trace_context_is_stored() {
+    let served = served();
+    let head =
+        format!("traceparent: {}\r\ncontent-type: application/x-ndjson\r\n", "0".repeat(500));
+    served.ask("POST", EVENTS, &head, &"{\"type\":\"a\",\"data\":1}\n".repeat(3_000));
+    assert_eq!(end_of(&served, "users"), 3_000);
 }
 
 #[test]
