@@ -160,13 +160,17 @@ impl Simulation {
             AdminRequest::Remove(nodes, successor) => {
                 let replica = self.node(at).replica();
                 let Some(change) = replica.map(|it| it.removal(&nodes, successor)) else { return };
+                let is_gone = |&node: &NodeId| {
+                    let refused = replica.and_then(|it| it.removal(&[node], None).err());
+                    refused == Some(RemovalRefused::NotMember(node))
+                };
                 match change {
                     Ok(change) => self.send_input(at, Input::ChangeReplicas { change, reply }),
                     // The reply to an earlier attempt was lost.
-                    Err(RemovalRefused::NotMember(node)) if nodes.contains(&node) => {
+                    Err(RemovalRefused::NotMember(_)) if nodes.iter().all(is_gone) => {
                         return self.operator_reply(request, Ok(CommandReply::Done));
                     }
-                    // Tried again: a successor may not have caught up.
+                    // Tried again: a new node may not have joined, or a successor not have caught up.
                     Err(refused) => {
                         self.admin.in_flight = None;
                         if matches!(refused, RemovalRefused::EvenVoters { .. }) {
