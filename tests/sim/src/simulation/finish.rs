@@ -55,7 +55,8 @@ impl Simulation {
         let leaders: Vec<usize> =
             stores.iter().copied().filter(|at| self.node(*at).leads()).collect();
         let [leader] = *leaders.as_slice() else {
-            return Some(format!("{} replicas lead", leaders.len()));
+            let replicas: String = stores.iter().map(|at| self.describe_replica(*at)).collect();
+            return Some(format!("{} replicas lead{replicas}", leaders.len()));
         };
         if !self.admin.is_idle() {
             return Some("a command has no reply".to_owned());
@@ -97,6 +98,14 @@ impl Simulation {
         }
         let waiting = self.unpublished().or_else(|| self.unfired());
         waiting.or_else(|| self.undelivered(leader)).or_else(|| self.unclosed(leader))
+    }
+
+    /// A line with the facts that decide an election.
+    fn describe_replica(&self, at: usize) -> String {
+        let id = self.id(at);
+        let Some(replica) = self.node(at).replica() else { return format!("\n{id} does not run") };
+        let (status, members, awaited) = (replica.status(), replica.members(), replica.awaited());
+        format!("\n{id}: {status:?}, members {members:?}, awaits {awaited:?}")
     }
 
     /// Publishes to each topic at each node. All of these events must be stored.
