@@ -25,6 +25,7 @@ pub(crate) type LogEnd = (u64, u64);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicaReport {
     pub(crate) term: u64,
+    /// The end of its log, or zero if it does not know that it is a voter.
     pub(crate) end: LogEnd,
     /// Whether it leads, and no other replica can.
     pub(crate) has_lease: bool,

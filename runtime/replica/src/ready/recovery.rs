@@ -187,19 +187,30 @@ impl Consensus {
     }
 
     fn report(&self) -> ReplicaReport {
+        // A learner that does not know of its promotion cannot campaign, so a replica that waited for its
+        // entries could wait for ever. They were sent before the promotion ended, when a commit
+        // still needed a majority of the old voters.
+        let raft = &self.raft.raft;
+        let can_lead =
+            self.is_leader() || self.voters_until(raft.raft_log.committed).contains(&raft.id);
         ReplicaReport {
-            term: self.raft.raft.term,
-            end: self.log_end(),
+            term: raft.term,
+            end: if can_lead { self.log_end() } else { LogEnd::default() },
             has_lease: self.has_leader_lease(self.now),
             voters: self.possible_voters(),
-            applied: self.raft.raft.raft_log.applied,
+            applied: raft.raft_log.applied,
         }
     }
 
     /// The voters, and the nodes that an unapplied change makes voters: it may be committed already.
     fn possible_voters(&self) -> BTreeSet<u64> {
-        let (log, conf) = (&self.raft.raft.raft_log, self.conf());
-        let unapplied = (log.applied + 1..=log.last_index()).map(LogIndex::new);
+        self.voters_until(self.raft.raft.raft_log.last_index())
+    }
+
+    /// The voters, and the nodes that the unapplied changes up to this entry make voters.
+    fn voters_until(&self, last: u64) -> BTreeSet<u64> {
+        let conf = self.conf();
+        let unapplied = (self.raft.raft.raft_log.applied + 1..=last).map(LogIndex::new);
         let changes = unapplied
             .filter_map(|index| self.log().entry(index))
             .filter(|entry| entry.kind != wire::kind_number(EntryType::EntryNormal))
