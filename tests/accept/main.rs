@@ -3,7 +3,8 @@
 //! Plain `cargo test` runs three short tests. All others are ignored, because they take long or
 //! need tools; `docs/proof.md` says how to run them. Their paths tell `.ci/run` how to run them:
 //!
-//! - A test in a module `alone` measures time or uses all cores, so no other test may run beside it.
+//! - A test in a module `alone` measures time or uses all cores, so no other test may run beside it. Only
+//!   builds with the lowest priority do.
 //! - A test in a module `manual`, or in `release`, is not run by CI.
 //! - A test in `brokers` needs a binary with the feature of its broker.
 //!
