@@ -174,5 +174,6 @@ fn wrong_variables_and_a_missing_collector_are_reported() {
     node.run("topic create t");
     node.publish(1).unwrap();
     wait_until(secs(30), || node.process().log().contains("collector cannot be reached"));
+    wait_until(secs(30), || node.status()["problems"][0]["kind"] == "spans_not_exported");
     node.stop();
 }

@@ -13,7 +13,8 @@ const FINDINGS_MAX: usize = 32;
 /// For how long a mistaken type is reported after its last event.
 const MISTAKE_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
-/// A cache of the replicated schemas in their parsed form. It has the limits of that state.
+/// A cache of the replicated schemas in their parsed form. That state limits their number and their texts, but a
+/// compiled pattern can be far larger than its text; see `SECURITY.md`.
 #[derive(Debug, Default)]
 pub(crate) struct SchemaTable {
     inner: Mutex<Inner>,

@@ -11,7 +11,7 @@ use std::collections::{HashMap, VecDeque};
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use opentelemetry::global::BoxedTracer;
 use opentelemetry::propagation::TextMapPropagator;
@@ -27,6 +27,7 @@ use tidings_types::sync::section_bytes;
 
 /// Global, as the context of OpenTelemetry and the subscriber of `tracing` are.
 static TRACING: OnceLock<Tracing> = OnceLock::new();
+static EXPORT_ERROR: Mutex<Option<String>> = Mutex::new(None);
 
 struct Tracing {
     tracer: BoxedTracer,
@@ -42,6 +43,16 @@ pub fn enable(tracer: BoxedTracer, propagator: Box<dyn TextMapPropagator + Send 
 #[inline]
 pub fn is_enabled() -> bool {
     TRACING.get().is_some()
+}
+
+/// Records why the last export has failed, or `None` after a success. The nodes of this process report it as a problem.
+/// Returns the previous error.
+pub fn replace_export_error(error: Option<String>) -> Option<String> {
+    std::mem::replace(&mut EXPORT_ERROR.lock().unwrap_or_else(PoisonError::into_inner), error)
+}
+
+pub(crate) fn export_error() -> Option<String> {
+    EXPORT_ERROR.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
 impl Tracing {

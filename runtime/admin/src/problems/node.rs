@@ -62,6 +62,7 @@ pub(crate) fn node_problems(
     problems.extend(archive_failed(name, &node.log));
     problems.extend(store_failed(name, &node.log));
     problems.extend(schema_problems(&node.schemas));
+    problems.extend(spans_not_exported(name, node));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
     problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));
     // A peer that has halted has a problem of its own.
@@ -216,6 +217,17 @@ fn store_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
         error: Some(log.store_error.clone()?),
         command: "tidings node ls".to_owned(),
         ..problem(3, "store_failed", format!("{name} cannot use the file of its store"))
+    })
+}
+
+fn spans_not_exported(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
+    Some(ProblemInfo {
+        detail: "Its spans are dropped, and its events are not affected. Check the OpenTelemetry collector, and \
+                 OTEL_EXPORTER_OTLP_ENDPOINT on this node."
+            .to_owned(),
+        error: Some(node.span_export_error.clone()?),
+        command: "tidings status".to_owned(),
+        ..problem(1, "spans_not_exported", format!("{name} cannot export spans"))
     })
 }
 

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,6 +9,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::HOST;
 use hyper_util::rt::TokioIo;
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
+use tidings_node::spans;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Handle};
@@ -26,7 +26,6 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Opens one connection for each batch of spans.
 pub(super) struct CollectorClient {
     tls: Option<TlsConnector>,
-    is_failing: AtomicBool,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -37,7 +36,7 @@ impl CollectorClient {
     /// With TLS, it trusts the authorities of the system, or the authorities in the file `SSL_CERT_FILE`.
     pub(super) fn new(has_tls: bool) -> Result<Self, String> {
         let tls = has_tls.then(connector).transpose().map_err(|error| error.to_string())?;
-        Ok(Self { tls, is_failing: AtomicBool::new(false) })
+        Ok(Self { tls })
     }
 
     async fn post(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
@@ -72,10 +71,14 @@ impl HttpClient for CollectorClient {
         let result = runtime.block_on(async { timeout(TIMEOUT, self.post(request)).await? });
         // A lookup of the host may still run.
         runtime.shutdown_background();
+        let error = match &result {
+            Ok(response) if response.status().is_success() => None,
+            Ok(response) => Some(format!("the collector answers {}", response.status())),
+            Err(error) => Some(format!("the collector cannot be reached: {error}")),
+        };
         // The SDK logs only that there was a network error.
-        let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
-        if let (Err(error), false) = (&result, was_failing) {
-            warn!(%error, "the OpenTelemetry collector cannot be reached");
+        if let (None, Some(error)) = (spans::replace_export_error(error.clone()), error) {
+            warn!(error, "spans cannot be exported");
         }
         result
     }
