@@ -339,3 +339,34 @@ fn schema_check_tries_stored_events_and_names_the_affected_groups() {
     assert!(error.contains("3 breaking, 0 unknown; affected groups: billing\n"), "{table}{error}");
     assert_eq!(output.status.code(), Some(1));
 }
+
+/// Each of these schemas has the same fields as the registered schema.
+#[test]
+fn schema_check_finds_another_version_key_or_topic() {
+    let dir = tempfile::tempdir().expect("the system has a folder for tests");
+    let node = Node::serve(&dir.path().join("data"), Stdio::null());
+    let file = |[topic, event_type, key]: [&str; 3]| {
+        let schema = serde_json::json!({"x-topic": topic, "x-type": event_type, "x-key": key, "type": "object"});
+        let path = dir.path().join("schema.json");
+        std::fs::write(&path, schema.to_string()).expect("the folder is ours");
+        path.to_string_lossy().into_owned()
+    };
+    node.ask(&["schema", "put", "parcels", "booked.v1", &file(["parcels", "booked.v1", "/a"])]);
+    node.ask(&["publish", "parcels", r#"{"a":1}"#, "--type", "booked.v1"]);
+    let consume = ["consume", "billing", "--topic", "parcels", "--type", "booked.v1", "-n", "1"];
+    let output = tidings(&[&consume[..], &["--server", &node.url, "--", "true"]].concat());
+    assert!(output.status.success(), "{}", stderr(&output));
+    for (names, expected) in [
+        (["parcels", "booked.v2", "/a"], "it handles only other versions"),
+        (["parcels", "booked.v1", "/b"], "its field is no longer /a"),
+        (["parcel", "booked.v1", "/a"], "the type is known on parcels"),
+    ] {
+        let output = tidings(&["schema", "check", &file(names), "--server", &node.url]);
+        assert!(stdout(&output).contains(expected), "{}", stdout(&output));
+        assert!(stderr(&output).contains("affected groups: billing"), "{}", stderr(&output));
+    }
+    let misspelled = file(["parcel", "booked.v1", "/a"]);
+    let output =
+        tidings(&["schema", "put", "parcels", "booked.v1", &misspelled, "--server", &node.url]);
+    assert!(stderr(&output).contains("its x-topic is \"parcel\""), "{}", stderr(&output));
+}

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use tidings_api::{TopicTypeInfo, TopicTypesInfo};
 
 use crate::schema::Schema;
-use crate::subschemas::{DEFINITIONS, MAP_KEYS, edit_all, names_in, push};
+use crate::subschemas::{DEFINITIONS, SAMPLES, edit_all, names_in, push};
 
 /// The AsyncAPI document of a cluster with these topics.
 pub fn asyncapi(topics: &[TopicTypesInfo]) -> Value {
@@ -133,7 +133,7 @@ impl Document {
 fn to_draft_7(keywords: &mut Map<String, Value>, moved: &dyn Fn(&str) -> Option<Value>) {
     // AsyncAPI has a `discriminator` of its own, which differs from the one that pydantic writes.
     keywords
-        .retain(|keyword, _| !["$schema", "discriminator", MAP_KEYS].contains(&keyword.as_str()));
+        .retain(|keyword, _| !["$schema", "discriminator", SAMPLES].contains(&keyword.as_str()));
     if let Some(first_items) = keywords.remove("prefixItems")
         && let Some(further_items) = keywords.insert("items".to_owned(), first_items)
     {

@@ -10,19 +10,18 @@ use jsonschema::PatternOptions;
 use jsonschema::canonical::{CanonicalSchema, Containment, Satisfiability};
 use serde_json::{Map, Value, json};
 
-use crate::example::example;
+use crate::example::{example, text_in};
 use crate::formats;
 use crate::schema::Schema;
 use crate::subschemas::{
-    ALIAS_OF, DEFINITIONS, MAP_KEYS, Subject, UNCHECKED, branches, edit_all, edit_with_subjects,
-    list, pointer_to, properties, target, text, types,
+    ALIAS_OF, ANNOTATIONS, DEFINITIONS, SAMPLES, Subject, UNCHECKED, branches, edit_all,
+    edit_with_subjects, list, pointer_to, properties, target, text, types,
 };
 
 /// The name under which the root of a schema is defined.
 const ROOT: &str = "tidings.root";
 /// Ends the name of the closed twin of a definition.
 const CLOSED: &str = ".tidings.closed";
-const ANNOTATIONS: [&str; 5] = ["title", "description", "examples", "default", "deprecated"];
 
 /// Whether a reader can decode all events of a writer. The variants ascend by severity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,21 +51,45 @@ pub fn can_read(reader: &Schema, writer: &Schema) -> Compatibility {
         return Compatibility::Compatible;
     }
     let written = writer.written.as_ref().unwrap_or(&writer.accepted);
-    match covers(reader, written) {
-        Ok(Compatibility::Compatible) => {
-            let doubt = renamed_field(&reader.accepted, written)
-                .or_else(|| narrowed_keys(&reader.accepted, &writer.accepted))
-                .or_else(|| reordered_variants(reader.written.as_ref()?, written));
-            doubt.map_or(Compatibility::Compatible, Compatibility::Unknown)
+    covers(reader, (writer, written)).unless_in_doubt(|| {
+        renamed_field(&reader.accepted, written)
+            .or_else(|| narrowed_texts(&reader.accepted, &writer.accepted))
+            .or_else(|| reordered_variants(reader.written.as_ref()?, written))
+    })
+}
+
+/// Whether a new version of a type decodes every event that its old version writes or certainly decodes.
+///
+/// Those include the events of other publishers, and of still earlier versions.
+pub fn can_replace(new: &Schema, old: &Schema) -> Compatibility {
+    match can_read(new, old) {
+        Compatibility::Compatible if new.accepted != old.accepted => {
+            covers(new, (old, &certain(old.accepted.clone())))
+                .unless_in_doubt(|| renamed_variant(&new.accepted, &old.accepted))
         }
-        Ok(other) => other,
-        Err(error) => Compatibility::Unknown(format!("the schemas cannot be compared: {error}")),
+        answer => answer,
     }
 }
 
-fn covers(
+impl Compatibility {
+    fn unless_in_doubt(self, doubt: impl FnOnce() -> Option<String>) -> Self {
+        match self {
+            Self::Compatible => doubt().map_or(self, Self::Unknown),
+            _ => self,
+        }
+    }
+}
+
+/// Whether a reader decodes these payloads of a writer.
+fn covers(reader: &Schema, payloads: (&Schema, &Value)) -> Compatibility {
+    try_covers(reader, payloads).unwrap_or_else(|error| {
+        Compatibility::Unknown(format!("the schemas cannot be compared: {error}"))
+    })
+}
+
+fn try_covers(
     reader: &Schema,
-    written: &Value,
+    (writer, written): (&Schema, &Value),
 ) -> Result<Compatibility, jsonschema::CanonicalizationError> {
     let unknown = |reason: &str| Ok(Compatibility::Unknown(reason.to_owned()));
     let written = canonical(closed(with_defined_root(written.clone())))?;
@@ -80,7 +103,9 @@ fn covers(
     }
     let accepted = canonical(accepted)?;
     match accepted.covers(&written)? {
-        Containment::No => Ok(Compatibility::Breaking(first_error(reader, &accepted, &written))),
+        Containment::No => {
+            Ok(Compatibility::Breaking(first_error((reader, &accepted), (writer, &written))))
+        }
         Containment::Yes => {
             unknown("it depends on aliases or on a custom decoder that no schema shows")
         }
@@ -90,8 +115,8 @@ fn covers(
 
 fn canonical(mut schema: Value) -> Result<CanonicalSchema, jsonschema::CanonicalizationError> {
     edit_all(&mut schema, &mut |keywords| {
-        formats::remove_unchecked(keywords);
         formats::replace_with_range(keywords);
+        formats::remove_unchecked(keywords);
     });
     let options = jsonschema::canonical::options().offline().should_validate_formats(true);
     options.with_pattern_options(PatternOptions::regex()).canonicalize(&schema)
@@ -183,7 +208,10 @@ fn names_all_properties(schema: &Value, root: &Value) -> Option<bool> {
 }
 
 /// The error of an event that the writer can write and the reader refuses.
-fn first_error(reader: &Schema, accepted: &CanonicalSchema, written: &CanonicalSchema) -> String {
+fn first_error(
+    (reader, accepted): (&Schema, &CanonicalSchema),
+    (writer, written): (&Schema, &CanonicalSchema),
+) -> String {
     let difference =
         written.subtract(accepted).unwrap_or_else(|_| written.clone()).to_json_schema();
     let payload = example(&difference, &difference);
@@ -192,8 +220,11 @@ fn first_error(reader: &Schema, accepted: &CanonicalSchema, written: &CanonicalS
         .with_pattern_options(PatternOptions::regex())
         .canonicalize(&json!({ "const": payload }))
         .is_ok_and(|it| written.covers(&it).is_ok_and(|it| it == Containment::Yes));
-    match reader.errors(payload.to_string().as_bytes()).first().filter(|_| is_written) {
-        Some(error) => format!("{error}, but an event can be {payload}"),
+    // An example does not match patterns, so the writer may refuse other fields of it.
+    let [errors, of_writer] = [reader, writer].map(|it| it.errors(payload.to_string().as_bytes()));
+    match errors.iter().find(|error| of_writer.iter().all(|it| it.pointer != error.pointer)) {
+        Some(error) if is_written => format!("{error}, but an event can be {payload}"),
+        Some(error) => format!("{error}, which some events do not obey"),
         None => "some events do not match the schema of the reader".to_owned(),
     }
 }
@@ -213,15 +244,27 @@ fn renamed_field(accepted: &Value, written: &Value) -> Option<String> {
     })
 }
 
-/// The schema of a map says neither how large its integer keys can be, nor which texts they are.
-fn narrowed_keys(read: &Value, written: &Value) -> Option<String> {
+/// After a renaming of a variant, `#[serde(other)]` takes its events.
+fn renamed_variant(new: &Value, old: &Value) -> Option<String> {
+    let (new, old) = (Outline::of(new), Outline::of(old));
+    old.variants.iter().find_map(|(pointer, old)| {
+        let new = new.variants.get(pointer)?;
+        let (lost, added) = (old.difference(new).next()?, new.difference(old).next()?);
+        Some(format!(
+            "#/data{pointer} has the variant {added} instead of {lost}; if it was renamed, its value is lost"
+        ))
+    })
+}
+
+/// A schema says neither which texts a decoder parses, nor how large the integer keys of a map can be.
+fn narrowed_texts(read: &Value, written: &Value) -> Option<String> {
     let (read, written) = (Outline::of(read), Outline::of(written));
     let (pointer, _) =
-        read.map_keys.iter().find(|&(pointer, read)| match written.map_keys.get(pointer) {
-            Some(written) => written.iter().any(|key| !read.contains(key)),
+        read.samples.iter().find(|&(pointer, read)| match written.samples.get(pointer) {
+            Some(written) => written.iter().any(|text| !read.contains(text)),
             None => written.pointers.contains(pointer),
         })?;
-    Some(format!("the map #/data{pointer} may have keys that the reader cannot decode"))
+    Some(format!("#/data{pointer} may have texts or keys that the reader cannot decode"))
 }
 
 /// An untagged enum takes the first variant that fits, so a variant that moves forward can take the values of another.
@@ -245,7 +288,7 @@ fn reordered_variants(read: &Value, written: &Value) -> Option<String> {
     ))
 }
 
-/// The fields, untagged variants and map keys of a schema, by the pointer to their value. `*` stands for any item.
+/// The fields, variants and samples of a schema, by the pointer to their value. `*` stands for any item.
 #[derive(Default)]
 struct Outline {
     pointers: BTreeSet<String>,
@@ -253,8 +296,10 @@ struct Outline {
     fields: BTreeMap<String, BTreeMap<String, bool>>,
     /// The variants in their order, without `null` and without annotations.
     untagged: BTreeMap<String, Vec<Value>>,
-    /// The sample keys of each map whose keys are not any text.
-    map_keys: BTreeMap<String, Vec<Value>>,
+    /// The names of the unit variants, or the values of a tag.
+    variants: BTreeMap<String, BTreeSet<String>>,
+    /// The samples that are taken, for each string or map that does not take every text.
+    samples: BTreeMap<String, Vec<Value>>,
     followed: BTreeSet<String>,
 }
 
@@ -275,8 +320,13 @@ impl Outline {
         if 1 < variants.clone().count() {
             self.untagged.entry(pointer.to_owned()).or_default().extend(variants.cloned());
         }
-        if schema.get(MAP_KEYS).is_some() {
-            self.map_keys.insert(pointer.to_owned(), list(schema, MAP_KEYS).to_vec());
+        let formatted = text_in(text(schema, "format")).map(Value::from);
+        if schema.get(SAMPLES).is_some() || formatted.is_some() {
+            let samples = list(schema, SAMPLES).iter().cloned().chain(formatted);
+            self.samples.entry(pointer.to_owned()).or_default().extend(samples);
+        }
+        for name in list(schema, "enum").iter().chain(schema.get("const")) {
+            self.variants.entry(pointer.to_owned()).or_default().insert(name.to_string());
         }
         for (name, field) in properties(schema) {
             let is_alias = field.get(ALIAS_OF).is_some();

@@ -4,12 +4,30 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::subschemas::{list, target, text, types};
+use crate::subschemas::{SAMPLES, UNCHECKED, list, target, text, types};
 
 /// References that are followed within each other. Deeper values are `null`.
 const REFERENCES_MAX: u32 = 3;
 /// Items of an array, times the items of the arrays around it.
 const ITEMS_MAX: u64 = 1_024;
+
+/// A digit is also a character and a decimal number.
+const PLAIN_TEXT: &str = "1";
+const FORMATTED_TEXTS: [(&str, &str); 13] = [
+    ("uuid", "7d444840-9dc0-11d1-b245-5ffdce74fad2"),
+    ("date-time", "2026-01-02T03:04:05Z"),
+    ("zoned-date-time", "2026-01-02T03:04:05+00:00[UTC]"),
+    ("partial-date-time", "2026-01-02T03:04:05"),
+    ("date", "2026-01-02"),
+    ("time", "03:04:05"),
+    ("partial-time", "03:04:05"),
+    ("duration", "PT1S"),
+    ("ip", "192.0.2.1"),
+    ("ipv4", "192.0.2.1"),
+    ("ipv6", "2001:db8::1"),
+    ("uri", "https://example.org/"),
+    ("email", "ada@example.org"),
+];
 
 /// A value for a subschema of `root`.
 pub(crate) fn example(schema: &Value, root: &Value) -> Value {
@@ -62,7 +80,10 @@ impl Examples<'_> {
                     .map(|idx| item(idx).map_or(Value::Null, |it| inner.of(it)))
                     .collect()
             }
-            Some("string") => text_in(text(schema, "format")).into(),
+            Some("string") => match list(schema, SAMPLES).first() {
+                Some(sample) => sample.clone(),
+                None => text_in(text(schema, "format")).unwrap_or(PLAIN_TEXT).into(),
+            },
             Some("integer" | "number") => {
                 let number = |keyword| schema.get(keyword).and_then(Value::as_f64);
                 let beyond_one = match (number("minimum"), number("maximum")) {
@@ -73,6 +94,9 @@ impl Examples<'_> {
                 beyond_one.cloned().unwrap_or(json!(1))
             }
             Some("boolean") => false.into(),
+            _ if schema.get(UNCHECKED).is_some() => {
+                list(schema, "examples").first().cloned().unwrap_or_default()
+            }
             _ => Value::Null,
         }
     }
@@ -84,19 +108,12 @@ impl Examples<'_> {
     }
 }
 
-fn text_in(format: Option<&str>) -> &'static str {
-    match format.unwrap_or_default() {
-        "uuid" => "7d444840-9dc0-11d1-b245-5ffdce74fad2",
-        "date-time" => "2026-01-02T03:04:05Z",
-        "partial-date-time" => "2026-01-02T03:04:05",
-        "date" => "2026-01-02",
-        "time" | "partial-time" => "03:04:05",
-        "duration" => "PT1S",
-        "ip" | "ipv4" => "192.0.2.1",
-        "ipv6" => "2001:db8::1",
-        "uri" => "https://example.org/",
-        "email" => "ada@example.org",
-        // A digit is also a character and a decimal number.
-        _ => "1",
-    }
+/// A text in this format, if the format is known.
+pub(crate) fn text_in(format: Option<&str>) -> Option<&'static str> {
+    Some(FORMATTED_TEXTS.iter().find(|(name, _)| Some(*name) == format)?.1)
+}
+
+/// The plain text, and a text in each format.
+pub(crate) fn sample_texts() -> impl Iterator<Item = &'static str> {
+    [PLAIN_TEXT].into_iter().chain(FORMATTED_TEXTS.map(|(_, text)| text))
 }

@@ -51,9 +51,15 @@ pub(crate) fn remove_unchecked(keywords: &mut Map<String, Value>) {
     }
 }
 
-/// Replaces the format of an integer type with its range, which a comparison understands.
+/// Replaces the format of a numeric type with its range, which a comparison understands.
 pub(crate) fn replace_with_range(keywords: &mut Map<String, Value>) {
     let format = keywords.get("format").and_then(Value::as_str);
+    // An `f32` takes all integers, but not every `f64`.
+    if format == Some("float") {
+        keywords.entry("minimum").or_insert(i64::MIN.into());
+        keywords.entry("maximum").or_insert(i64::MAX.into());
+        return;
+    }
     let Some(&(_, min, max)) = INTEGER_FORMATS.iter().find(|it| Some(it.0) == format) else {
         return;
     };

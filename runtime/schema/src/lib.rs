@@ -10,7 +10,7 @@
 //! | `x-written` | root | the schema of the payloads that a Rust type writes |
 //! | `x-unchecked` | anywhere | the decoder may accept these values, but that is not certain |
 //! | `x-alias-of` | a property | the property is another name for that property |
-//! | `x-map-keys` | a map | its keys are not any text; of some sample keys, the decoder takes these |
+//! | `x-samples` | a string or a map | the decoder does not take every text as this string, or as a key; of some samples, it takes these |
 //!
 //! The crate has no clock and no I/O.
 
@@ -36,7 +36,7 @@ mod rust_type;
 mod asyncapi;
 
 pub use asyncapi::asyncapi;
-pub use compatibility::{Compatibility, can_read};
+pub use compatibility::{Compatibility, can_read, can_replace};
 pub use rules::{CheckedEvents, Refusal, TopicRules, UnhandledType};
 pub use rust_type::schema_of;
 pub use schema::{InvalidSchema, Schema};

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::OnceLock;
 
-use jsonschema::json::JsonText;
+use jsonschema::json::{JsonText, JsonTextNode};
 use tidings_api::FieldError;
 use tidings_types::event::{NewEvent, kind_without_version};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner, TopicTypes};
 
-use crate::schema::{InvalidSchema, Mismatch, Schema};
+use crate::schema::{InvalidSchema, Schema};
 
 /// Types without a handler that are reported for one request.
 const UNHANDLED_MAX: usize = 8;
@@ -19,6 +19,10 @@ const COMPARED_MAX: usize = 1_000;
 const TYPO_DISTANCE_MAX: usize = 2;
 /// Errors that the text of a refusal names.
 const ERRORS_SHOWN: usize = 3;
+const KEY_POINTER: &str = "#/key";
+
+/// A parsed schema and its owner.
+type Owned<'a> = (&'a SchemaOwner, &'a Schema);
 
 /// The schemas and the groups of a topic, at one moment of the replicated state.
 #[derive(Debug)]
@@ -107,7 +111,7 @@ impl TopicRules {
     }
 
     /// `None` if every event of this type is accepted. An invalid schema might have accepted any event.
-    fn usable(&self, event_type: &str) -> Option<Vec<(&SchemaOwner, &Schema)>> {
+    fn usable(&self, event_type: &str) -> Option<Vec<Owned<'_>>> {
         self.enforced.get(event_type)?.iter().map(LazySchema::get).collect()
     }
 
@@ -138,39 +142,87 @@ impl TopicRules {
 }
 
 impl LazySchema {
-    fn get(&self) -> Option<(&SchemaOwner, &Schema)> {
+    fn get(&self) -> Option<Owned<'_>> {
         let parsed = self.parsed.get_or_init(|| Schema::parse(&self.registered.json));
         Some((&self.registered.owner, parsed.as_ref().ok()?))
     }
 }
 
 /// Returns the key that the event gets instead of its own key.
-fn check_event(
-    schemas: &[(&SchemaOwner, &Schema)],
-    event: &NewEvent<'_>,
-) -> Result<Option<String>, Refusal> {
+fn check_event(schemas: &[Owned<'_>], event: &NewEvent<'_>) -> Result<Option<String>, Refusal> {
+    let refusal = |owner: &SchemaOwner, errors| Refusal {
+        event_type: event.kind.to_owned(),
+        owner: owner.clone(),
+        errors,
+    };
     let mut wrong_key = None;
-    if let Ok(payload) = JsonText::parse(event.payload) {
-        for &(owner, schema) in schemas {
-            let (pointer, detail) = match schema.check(payload.root(), event.key) {
-                Ok(None) => return Ok(None),
-                Ok(Some(key)) => match (NewEvent { key: key.as_bytes(), ..*event }).check() {
-                    Ok(()) => return Ok(Some(key)),
-                    Err(error) => ("#/key", format!("cannot be taken from the data: {error}")),
-                },
-                Err(Mismatch::Key { pointer }) => {
-                    ("#/key", format!("differs from #/data{pointer}; send that value, or no key"))
-                }
-                Err(Mismatch::Payload) => continue,
+    if let Ok(document) = JsonText::parse(event.payload) {
+        let payload = document.root();
+        for &(owner, schema) in schemas.iter().filter(|(_, schema)| schema.accepts(payload)) {
+            let key = match event.key {
+                [] => missing_key(schemas, payload, event),
+                key => given_key(schema, payload, key),
             };
-            wrong_key
-                .get_or_insert((owner, vec![FieldError { pointer: pointer.to_owned(), detail }]));
+            match key {
+                Ok(key) => return Ok(key),
+                Err(detail) => drop(wrong_key.get_or_insert((owner, detail))),
+            }
         }
     }
-    let of_newest =
-        || schemas.first().map(|&(owner, schema)| (owner, schema.errors(event.payload)));
-    let Some((owner, errors)) = wrong_key.or_else(of_newest) else { return Ok(None) };
-    Err(Refusal { event_type: event.kind.to_owned(), owner: owner.clone(), errors })
+    match (wrong_key, schemas.first()) {
+        (Some((owner, detail)), _) => {
+            Err(refusal(owner, vec![FieldError { pointer: KEY_POINTER.to_owned(), detail }]))
+        }
+        (None, Some((owner, newest))) => Err(refusal(owner, newest.errors(event.payload))),
+        (None, None) => Ok(None),
+    }
+}
+
+/// Compares the key of an event with its field. Returns the usual spelling of a UUID that has another one.
+fn given_key(
+    schema: &Schema,
+    payload: JsonTextNode<'_>,
+    key: &[u8],
+) -> Result<Option<String>, String> {
+    match schema.key_in(payload).zip(schema.key_pointer()) {
+        Some((in_field, _)) if in_field.as_bytes() == key => Ok(None),
+        Some((in_field, _)) if schema.is_same_uuid(key, &in_field) => Ok(Some(in_field.into())),
+        Some((_, pointer)) => {
+            Err(format!("differs from #/data{pointer}; send that value, or no key"))
+        }
+        None => Ok(None),
+    }
+}
+
+/// The key for an event without one. Each owner's newest version that finds its field counts, and they must agree:
+/// otherwise the order of their deploys would decide.
+fn missing_key(
+    schemas: &[Owned<'_>],
+    payload: JsonTextNode<'_>,
+    event: &NewEvent<'_>,
+) -> Result<Option<String>, String> {
+    let mut owners = BTreeSet::new();
+    let mut keys = schemas
+        .iter()
+        .filter_map(|&(owner, schema)| Some((owner, schema.key_in(payload)?)))
+        .filter(|(owner, _)| owners.insert(*owner));
+    let Some((owner, key)) = keys.next() else { return Ok(None) };
+    if let Some((other, _)) = keys.find(|(_, other)| *other != key) {
+        return Err(format!(
+            "is required, because the {owner} and the {other} take it from different fields"
+        ));
+    }
+    match (NewEvent { key: key.as_bytes(), ..*event }).check() {
+        Ok(()) => Ok(Some(key.into())),
+        Err(error) => Err(format!("cannot be taken from the data: {error}")),
+    }
+}
+
+impl Refusal {
+    /// Whether a schema accepts the payload, and only the key is wrong.
+    pub fn is_about_key(&self) -> bool {
+        self.errors.iter().any(|error| error.pointer == KEY_POINTER)
+    }
 }
 
 impl CheckedEvents {

@@ -49,8 +49,8 @@ fn document(
         });
     }
     edit_all(&mut written, &mut |keywords| drop(keywords.remove("description")));
-    let key = key_field(&read, (&example(&read, &read), ""), key_of);
     let mut document = widen(&read, decoder);
+    let key = key_field(&read, (&example(&document, &document), ""), key_of);
     if let Value::Object(keywords) = &mut document {
         keywords.insert(WRITTEN.to_owned(), written);
         keywords.extend(key.map(|pointer| (KEY.to_owned(), pointer.into())));

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use jsonschema::json::{JsonText, JsonTextNode, Node, Object};
-use jsonschema::{PatternOptions, Validator};
-use serde_json::Value;
+use jsonschema::{Draft, PatternOptions, Validator};
+use serde_json::{Map, Value};
 use thiserror::Error;
 use tidings_api::FieldError;
 use tidings_types::limits::SCHEMA_BYTES_MAX;
@@ -14,7 +14,8 @@ use crate::complexity::{Complexity, TooComplex};
 use crate::field_errors::{field_errors, in_payload};
 use crate::formats::{self, INTEGER_FORMATS, TEXT_FORMATS, is_integer_within};
 use crate::subschemas::{
-    KEY, WRITTEN, edit_all, names_in, remove_unused_definitions, target, text,
+    ALIAS_OF, ANNOTATIONS, KEY, WRITTEN, branches, edit_all, names_in, properties,
+    remove_unused_definitions, target, text,
 };
 
 /// The memory of one compiled regular expression.
@@ -33,6 +34,12 @@ pub enum InvalidSchema {
     OldDraft,
     #[error("x-key must be a JSON Pointer to a field, such as \"/user_id\"")]
     Key,
+    #[error("x-key is {0:.80}, but the schema has no such property")]
+    KeyWithoutField(String),
+    #[error(
+        "the document has no keyword of JSON Schema, so it would accept every event; is it an event itself?"
+    )]
+    NoKeyword,
     #[error("schema cannot be used: {0}")]
     TooComplex(#[from] TooComplex),
 }
@@ -53,7 +60,8 @@ pub struct Schema {
 #[derive(Debug)]
 struct KeyField {
     pointer: String,
-    names: Vec<String>,
+    /// For each step of the pointer, its name and the aliases of that name.
+    spellings: Vec<Vec<String>>,
     /// A UUID has several spellings, but must be one key.
     is_uuid: bool,
 }
@@ -74,14 +82,15 @@ impl Schema {
         if text(&accepted, "$schema").is_some_and(|draft| draft.contains("draft-04")) {
             return Err(InvalidSchema::OldDraft);
         }
+        if has_only_unknown_keywords(&accepted) {
+            return Err(InvalidSchema::NoKeyword);
+        }
         // The limits count only the definitions that are used.
         written.iter_mut().chain([&mut accepted]).for_each(remove_unused_definitions);
         written.as_ref().map(Complexity::of).transpose()?;
         Ok(Self {
             complexity: Complexity::of(&accepted)?,
-            key: key
-                .map(|key| KeyField::new(&key, &accepted).ok_or(InvalidSchema::Key))
-                .transpose()?,
+            key: key.map(|key| KeyField::new(&key, &accepted)).transpose()?,
             validator: validator(accepted.clone())?,
             accepted,
             written,
@@ -106,68 +115,70 @@ impl Schema {
         if errors.is_empty() { vec![in_payload("", "does not match")] } else { errors }
     }
 
-    /// Checks an event with this payload and key. Returns the key from the payload if `key` is empty.
-    pub(crate) fn check(
-        &self,
-        payload: JsonTextNode<'_>,
-        key: &[u8],
-    ) -> Result<Option<String>, Mismatch<'_>> {
-        if !self.validator.is_valid(payload) {
-            return Err(Mismatch::Payload);
-        }
-        let Some(field) = &self.key else { return Ok(None) };
-        let Some(expected) = field.read(payload) else { return Ok(None) };
-        let is_same_uuid = || {
-            field.is_uuid && Uuid::try_parse_ascii(key).is_ok_and(|it| it.to_string() == *expected)
-        };
-        if key == expected.as_bytes() {
-            Ok(None)
-        } else if key.is_empty() || is_same_uuid() {
-            Ok(Some(expected.into_owned()))
-        } else {
-            Err(Mismatch::Key { pointer: &field.pointer })
-        }
+    /// The JSON Pointer to the field with the key.
+    pub fn key_pointer(&self) -> Option<&str> {
+        self.key.as_ref().map(|field| field.pointer.as_str())
     }
-}
 
-/// The part of an event that a schema refuses.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Mismatch<'a> {
-    Payload,
-    /// The key differs from the field at this pointer.
-    Key {
-        pointer: &'a str,
-    },
+    pub(crate) fn accepts(&self, payload: JsonTextNode<'_>) -> bool {
+        self.validator.is_valid(payload)
+    }
+
+    /// The key that a payload has in its field. `None` unless that is a string or an integer of up to 64 bits.
+    pub(crate) fn key_in<'a>(&self, payload: JsonTextNode<'a>) -> Option<Cow<'a, str>> {
+        self.key.as_ref()?.read(payload)
+    }
+
+    /// Whether a publisher's key is another spelling of the UUID in the field.
+    pub(crate) fn is_same_uuid(&self, key: &[u8], in_field: &str) -> bool {
+        self.key.as_ref().is_some_and(|field| field.is_uuid)
+            && Uuid::try_parse_ascii(key).is_ok_and(|it| it.to_string() == in_field)
+    }
 }
 
 impl KeyField {
-    fn new(pointer: &Value, root: &Value) -> Option<Self> {
-        let pointer = pointer.as_str().filter(|it| it.starts_with('/'))?.to_owned();
-        let names: Vec<_> = names_in(&pointer).collect();
-        let field = names.iter().try_fold(target(root, root).unwrap_or(root), |object, name| {
-            let field = object.get("properties")?.get(name)?;
-            Some(target(field, root).unwrap_or(field))
-        });
-        let is_uuid = field.and_then(|field| text(field, "format")) == Some("uuid");
-        Some(Self { pointer, names, is_uuid })
+    fn new(pointer: &Value, root: &Value) -> Result<Self, InvalidSchema> {
+        let pointer =
+            pointer.as_str().filter(|it| it.starts_with('/')).ok_or(InvalidSchema::Key)?;
+        let resolved = |schema| target(schema, root).unwrap_or(schema);
+        let (mut spellings, mut place) = (Vec::new(), resolved(root));
+        for name in names_in(pointer) {
+            let field = properties(place).find(|(found, _)| **found == name);
+            let names_all = properties(place).next().is_some()
+                && branches(place).next().is_none()
+                && place.get("additionalProperties").is_none_or(|others| others == false);
+            if field.is_none() && names_all {
+                return Err(InvalidSchema::KeyWithoutField(pointer.to_owned()));
+            }
+            let aliases = properties(place).filter(|(_, it)| text(it, ALIAS_OF) == Some(&name));
+            spellings.push(aliases.map(|(alias, _)| alias).chain([&name]).cloned().collect());
+            place = field.map_or(&Value::Null, |(_, field)| resolved(field));
+        }
+        let is_uuid = text(place, "format") == Some("uuid");
+        Ok(Self { pointer: pointer.to_owned(), spellings, is_uuid })
     }
 
-    /// `None` unless the field is a string or an integer of up to 64 bits.
     fn read<'a>(&self, payload: JsonTextNode<'a>) -> Option<Cow<'a, str>> {
-        let member = |object: JsonTextNode<'a>, name: &String| {
-            object
-                .as_object()?
-                .members()
-                .find(|(found, _)| AsRef::<str>::as_ref(found) == name)
-                .map(|it| it.1)
+        let member = |object: JsonTextNode<'a>, names: &Vec<String>| {
+            let is_named = |found: &str| names.iter().any(|name| name == found);
+            object.as_object()?.members().find(|(found, _)| is_named(found.as_ref())).map(|it| it.1)
         };
-        let field = self.names.iter().try_fold(payload, member)?;
+        let field = self.spellings.iter().try_fold(payload, member)?;
         match field.as_string() {
             Some(text) if self.is_uuid => Some(Uuid::try_parse(&text).ok()?.to_string().into()),
             Some(text) => Some(text),
             None => field.as_number().filter(|it| !it.is_f64()).map(|it| it.to_string().into()),
         }
     }
+}
+
+/// JSON Schema ignores unknown keywords, so nearly any JSON object is a schema that accepts everything.
+fn has_only_unknown_keywords(schema: &Value) -> bool {
+    let names = || schema.as_object().into_iter().flat_map(Map::keys);
+    let is_note =
+        |name: &str| name.starts_with('$') || name.starts_with("x-") || ANNOTATIONS.contains(&name);
+    names().any(|name| !is_note(name))
+        && !names().any(|name| Draft::Draft202012.is_known_keyword(name))
 }
 
 fn validator(mut schema: Value) -> Result<Validator<JsonText>, InvalidSchema> {

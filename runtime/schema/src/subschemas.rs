@@ -7,9 +7,12 @@ use serde_json::{Map, Value};
 pub(crate) const KEY: &str = "x-key";
 pub(crate) const WRITTEN: &str = "x-written";
 pub(crate) const UNCHECKED: &str = "x-unchecked";
-pub(crate) const MAP_KEYS: &str = "x-map-keys";
+pub(crate) const SAMPLES: &str = "x-samples";
 pub(crate) const ALIAS_OF: &str = "x-alias-of";
 
+/// The keywords that only describe a value.
+pub(crate) const ANNOTATIONS: [&str; 5] =
+    ["title", "description", "examples", "default", "deprecated"];
 /// The keywords whose lists of subschemas describe the same value as their parent.
 pub(crate) const BRANCHES: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 /// The keywords that hold the targets of references, in the drafts 2020-12 and 7.

@@ -1,6 +1,6 @@
 //! `tidings schema` and `tidings asyncapi`: the event types of topics, and their schemas.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -91,19 +91,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&["tidings schema check"]);
         }
         Command::Put { of, file, group } => {
-            let query =
-                group.map(|group| format!("?group={}", segment(&group))).unwrap_or_default();
-            let body = read_json(&file)?.to_string();
-            let registered: Value = server.put(&(of.path() + &query), JSON, body).await?;
-            output
-                .one(&registered, |_| format!("the schema of {} is registered", of.event_type))?;
-            let old = format!(
-                "tidings schema rm {} {} --keep-newest",
-                of.topic,
-                shell_quote(&of.event_type)
-            );
-            output.hint("earlier versions still accept events, until they are removed");
-            output.next(&["tidings schema check", &old]);
+            put(context, &server, &of, &file, group.as_deref()).await?
         }
         Command::Rm { of, owner, keep_newest } => {
             let owner =
@@ -113,10 +101,59 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.one(&removed, |it| {
                 format!("removed {} of {}", count_noun(it.removed.into(), "schema"), of.event_type)
             })?;
-            output.hint("a Rust service registers its schemas again when it restarts");
+            output.hint(match removed.removed {
+                0 => "no schema matched; check the type and the owner",
+                _ => "a Rust service registers its schemas again when it restarts",
+            });
             output.next(&[&format!("tidings schema ls {}", of.topic)]);
         }
         Command::Check(args) => schema_check::run(context, &server, args).await?,
+    }
+    Ok(())
+}
+
+async fn put(
+    context: &Context,
+    server: &NodeClient,
+    of: &TypeOnTopic,
+    file: &Path,
+    group: Option<&str>,
+) -> Result<(), CliError> {
+    let (schema, output) = (read_json(file)?, &context.output);
+    for (keyword, given) in [("x-topic", &of.topic), ("x-type", &of.event_type)] {
+        if let Some(own) = schema.get(keyword).filter(|own| *own != given) {
+            let reason = format!("its {keyword} is {own}, but the command says {given}");
+            return Err(CliError::File { path: file.to_owned(), reason });
+        }
+    }
+    let query = group.map(|group| format!("?group={}", segment(group))).unwrap_or_default();
+    let registered: Value = server.put(&(of.path() + &query), JSON, schema.to_string()).await?;
+    output.one(&registered, |_| {
+        format!("the schema of {} is registered on {}", of.event_type, of.topic)
+    })?;
+
+    let topic = of_topic(server, &of.topic).await?;
+    match group {
+        Some(group) if !topic.consumers.iter().any(|it| it == group) => {
+            output.hint(&format!("no group {group} reads {}; check both names", of.topic));
+        }
+        None if topic.consumers.is_empty() => {
+            output.hint(&format!(
+                "no group reads {} yet; a misspelled topic is removed with `tidings topic rm`",
+                of.topic
+            ));
+        }
+        _ => {}
+    }
+    let mut schemas =
+        topic.types.iter().filter(|it| it.event_type == of.event_type).flat_map(|it| &it.schemas);
+    if schemas.any(|it| it.is_enforced && !it.is_newest) {
+        let remove =
+            format!("tidings schema rm {} {} --keep-newest", of.topic, shell_quote(&of.event_type));
+        output.hint("earlier versions still accept events, until they are removed");
+        output.next(&["tidings schema check", &remove]);
+    } else {
+        output.next(&["tidings schema check"]);
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 //!
 //! The command compares the schemas itself, so that the nodes spend no time on it.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -15,6 +16,7 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 use tidings_schema::{Compatibility, Schema, can_read};
+use tidings_types::event::kind_without_version;
 
 /// Each request searches a topic for up to a second.
 const SEARCHES_MAX: usize = 30;
@@ -79,14 +81,22 @@ pub(crate) async fn run(
             None => Some(Vec::new()),
         };
         let unknown = TopicTypeInfo { event_type, consumers: Vec::new(), schemas: Vec::new() };
-        let info =
-            known.and_then(|it| it.types.iter().find(|it| it.event_type == unknown.event_type));
+        let types = known.map_or(&[][..], |it| &it.types);
+        let info = types.iter().find(|it| it.event_type == unknown.event_type);
         let mut subject =
             Subject { topic: &topic, info: info.unwrap_or(&unknown), findings: &mut findings };
         subject.check_reader(("new code", &Ok(&new)), &[]);
         subject.try_events(&new, stored.as_deref());
+        if info.is_none() {
+            subject.check_topic(&topics);
+            context
+                .output
+                .hint(&format!("{topic} has no schema or consumer of {}", unknown.event_type));
+        }
         if !args.consumer {
             subject.check_writer(&new);
+            subject.check_version(types);
+            subject.check_key(&new);
         }
     }
     for topic in topics.iter().filter(|_| args.paths.is_empty()) {
@@ -121,6 +131,49 @@ impl Subject<'_> {
                 check,
                 answer.unwrap_or_else(Compatibility::Unknown),
                 std::slice::from_ref(group),
+            );
+        }
+    }
+
+    /// Whether a type that is new on its topic is at home on another topic.
+    fn check_topic(&mut self, topics: &[TopicTypesInfo]) {
+        let has_type =
+            |it: &&TopicTypesInfo| it.types.iter().any(|it| it.event_type == self.info.event_type);
+        if let Some(other) = topics.iter().find(has_type) {
+            let reason =
+                format!("the file says {}, but the type is known on {}", self.topic, other.topic);
+            self.add(
+                "the topic stays the same".to_owned(),
+                Compatibility::Unknown(reason),
+                &other.consumers,
+            );
+        }
+    }
+
+    /// Whether the groups that handle another version of the type also handle this version.
+    fn check_version(&mut self, types: &[TopicTypeInfo]) {
+        let name = kind_without_version(&self.info.event_type);
+        let versions = types.iter().filter(|it| kind_without_version(&it.event_type) == name);
+        let groups: BTreeSet<_> = versions.flat_map(|it| &it.consumers).collect();
+        for group in groups.into_iter().filter(|it| !self.info.consumers.contains(it)) {
+            let reason =
+                "it handles only other versions; deploy it first, with `upgrades`".to_owned();
+            let check = format!("{group} reads the events of new code");
+            self.add(check, Compatibility::Breaking(reason), std::slice::from_ref(group));
+        }
+    }
+
+    /// Whether new events get their key from the same field as old events.
+    fn check_key(&mut self, writer: &Schema) {
+        let current = self.info.schemas.iter().filter(|it| it.is_enforced && it.is_newest);
+        let mut keys = current.filter_map(|it| it.key.as_deref());
+        if let Some(before) = keys.find(|before| Some(*before) != writer.key_pointer()) {
+            let reason =
+                format!("its field is no longer {before}, so new events may overtake old events");
+            self.add(
+                "the key stays the same".to_owned(),
+                Compatibility::Unknown(reason),
+                &self.info.consumers,
             );
         }
     }
@@ -162,7 +215,12 @@ impl Subject<'_> {
 
     fn schema_of(&self, group: &str) -> Result<Schema, String> {
         let is_its = |it: &&SchemaInfo| it.role == SchemaRole::Consumer && it.owner == group;
-        parse(self.info.schemas.iter().find(is_its).ok_or("the group has registered no schema")?)
+        let missing = || {
+            format!(
+                "the group has no schema; register one with `tidings schema put --group {group}`"
+            )
+        };
+        parse(self.info.schemas.iter().find(is_its).ok_or_else(missing)?)
     }
 
     fn add(&mut self, check: String, answer: Compatibility, affected: &[String]) {
@@ -206,8 +264,11 @@ fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
         exit: 1,
         code: "T0630",
         what: format!("not compatible: {n_breaking} breaking, {n_unknown} unknown{affected}"),
-        help: "publish a breaking change as a new version of the type; docs/events.md shows how"
-            .to_owned(),
+        help: match n_breaking {
+            0 => "an unknown result may be safe: check its reason yourself",
+            _ => "publish a breaking change as a new version of the type; docs/events.md shows how",
+        }
+        .to_owned(),
     })
 }
 

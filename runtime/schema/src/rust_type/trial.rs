@@ -24,15 +24,18 @@ pub(super) struct Trial {
     pub(super) error: Option<String>,
     /// `None` if the place has no struct, or serde has buffered it, as it does inside tagged and untagged enums.
     pub(super) fields: Option<FieldNames>,
+    /// Whether the decoder went on to a neighbour of the place.
+    has_passed_place: bool,
 }
 
 pub(super) fn try_to_decode<T: DeserializeOwned>(payload: &Value, path: &[String]) -> Trial {
-    let fields = Cell::new(None);
-    let guide = Guide { value: payload, path: Some(path), fields: &fields };
+    let seen = Seen::default();
+    let guide = Guide { value: payload, path: Some(path), seen: &seen };
     let error = unless_panic(|| T::deserialize(guide).err().map(|error| error.to_string()));
     Trial {
         error: error.unwrap_or_else(|| Some("the decoder panicked".to_owned())),
-        fields: fields.get(),
+        fields: seen.fields.get(),
+        has_passed_place: seen.has_passed_place.get(),
     }
 }
 
@@ -42,6 +45,13 @@ pub(super) fn unless_panic<T>(decode: impl FnOnce() -> T) -> Option<T> {
 }
 
 impl Trial {
+    /// Whether the decoder took a plain value at the place, even if it refused a neighbour. A value that serde has
+    /// buffered counts as taken.
+    pub(super) fn took_place(&self) -> bool {
+        self.has_passed_place
+            || self.error.as_ref().is_none_or(|it| it.starts_with("missing field"))
+    }
+
     /// The names that serde lists in its error for an `unknown variant` or an `unknown field`.
     pub(super) fn expected_instead_of(&self, kind: &str, name: &str) -> Option<Vec<String>> {
         let rest = self.error.as_ref()?.strip_prefix(&format!("unknown {kind} `{name}`"))?;
@@ -55,7 +65,14 @@ struct Guide<'de> {
     value: &'de Value,
     /// The rest of the path; `None` beside it.
     path: Option<&'de [String]>,
-    fields: &'de Cell<Option<FieldNames>>,
+    seen: &'de Seen,
+}
+
+/// The parts of a [`Trial`] that the deserializer notices.
+#[derive(Default)]
+struct Seen {
+    fields: Cell<Option<FieldNames>>,
+    has_passed_place: Cell<bool>,
 }
 
 impl<'de> Guide<'de> {
@@ -117,7 +134,7 @@ impl<'de> Deserializer<'de> for Guide<'de> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         if self.path == Some(&[]) {
-            self.fields.set(Some(fields));
+            self.seen.fields.set(Some(fields));
         }
         self.deserialize_any(visitor)
     }
@@ -153,7 +170,11 @@ impl<'de> Deserializer<'de> for Guide<'de> {
 impl<'de> IntoDeserializer<'de, Error> for Guide<'de> {
     type Deserializer = Self;
 
+    /// A map or a sequence calls this when the decoder asks for the member.
     fn into_deserializer(self) -> Self {
+        if self.path.is_none() {
+            self.seen.has_passed_place.set(true);
+        }
         self
     }
 }

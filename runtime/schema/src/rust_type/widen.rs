@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use crate::example::{example, required_properties};
+use crate::example::{example, required_properties, sample_texts};
 use crate::rust_type::trial::{Decoder, Trial};
 use crate::subschemas::{
-    ALIAS_OF, BRANCHES, MAP_KEYS, UNCHECKED, branches, list, pointer_to, properties, push, target,
+    ALIAS_OF, BRANCHES, SAMPLES, UNCHECKED, branches, list, pointer_to, properties, push, target,
     text, types,
 };
 
@@ -40,6 +40,8 @@ pub(super) fn widen(root: &Value, decoder: Decoder) -> Value {
 struct Place {
     payload: Value,
     path: Vec<String>,
+    /// It is inside an untagged enum, whose decoder hides the errors of its variants.
+    is_untagged: bool,
 }
 
 impl Place {
@@ -54,7 +56,7 @@ impl Place {
     /// The place of a member, if this place has `container`.
     fn member(&self, container: Value, name: &str) -> Self {
         let path = self.path.iter().cloned().chain([name.to_owned()]).collect();
-        Self { payload: self.payload_with(container), path }
+        Self { payload: self.payload_with(container), path, ..*self }
     }
 }
 
@@ -89,8 +91,11 @@ impl Widener<'_> {
             for keyword in ["$schema", "$defs", "title", "description"] {
                 widened.extend(own.as_object_mut().and_then(|it| it.remove_entry(keyword)));
             }
-            let branches =
-                is_decoded.then_some(own).into_iter().chain([json!({ UNCHECKED: true })]);
+            let mut samples =
+                [json!(1), json!(true)].into_iter().chain(sample_texts().map(Value::from));
+            let taken = samples.find(|sample| self.attempt(place, sample.clone()).took_place());
+            let others = unchecked(taken.map_or(json!({}), |taken| json!({ "examples": [taken] })));
+            let branches = is_decoded.then_some(own).into_iter().chain([others]);
             widened.insert("anyOf".to_owned(), branches.collect());
             return widened.into();
         }
@@ -114,13 +119,17 @@ impl Widener<'_> {
             ("null", json!(null), ["null", "unit value"]),
             ("boolean", json!(true), ["boolean `true`"; 2]),
             ("integer", json!(79), ["`79`"; 2]),
+            ("number", json!(79.5), ["`79.5`"; 2]),
             ("string", json!("79"), ["\"79\"", "`79`"]),
         ];
         probes.into_iter().filter(|(kind, ..)| !allows(schema, kind)).any(|(_, value, quotes)| {
             let error = self.attempt(place, value).error.unwrap_or_default();
             let cause = error.split(", expected").next().unwrap_or_default();
+            // An invalid value has a type that the decoder takes.
             let is_quoted = quotes.iter().any(|quote| cause.ends_with(quote));
-            !is_quoted && !cause.contains("did not match any variant")
+            let is_refused = is_quoted && !cause.starts_with("invalid value");
+            let is_untagged = place.is_untagged || schema.get("anyOf").is_some();
+            !(is_refused || is_untagged && cause.contains("did not match any variant"))
         })
     }
 
@@ -135,8 +144,10 @@ impl Widener<'_> {
 
         self.definition(schema, place, &own);
         self.members(schema, (place, &object), &mut widened);
-        widened
-            .extend(self.map_keys(schema, place, &object).map(|keys| (MAP_KEYS.to_owned(), keys)));
+        let samples = self.map_keys(schema, place, &object).or_else(|| self.texts(schema, place));
+        widened.extend(samples.map(|samples| (SAMPLES.to_owned(), samples)));
+        let is_untagged = place.is_untagged || schema.get("anyOf").is_some();
+        let place = &Place { is_untagged, ..place.clone() };
         for keyword in BRANCHES.into_iter().filter(|keyword| schema.get(keyword).is_some()) {
             widened.remove(keyword);
         }
@@ -232,6 +243,17 @@ impl Widener<'_> {
         };
         let taken: Vec<_> = SAMPLE_KEYS.split(' ').filter(is_taken).collect();
         (taken.len() < SAMPLE_KEYS.split(' ').count()).then(|| taken.into())
+    }
+
+    /// The sample texts that a string without a format takes, unless it takes all of them.
+    fn texts(&self, schema: &Value, place: &Place) -> Option<Value> {
+        let is_described = ["format", "enum", "const"].iter().any(|it| schema.get(it).is_some());
+        if is_described || types(schema).all(|name| name != "string") {
+            return None;
+        }
+        let is_taken = |text: &&str| self.attempt(place, (*text).into()).took_place();
+        let taken: Vec<_> = sample_texts().filter(is_taken).collect();
+        (taken.len() < sample_texts().count()).then(|| taken.into())
     }
 
     /// A branch for the further names that an externally tagged enum takes.

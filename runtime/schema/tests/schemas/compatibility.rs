@@ -6,11 +6,11 @@ use std::fmt::Debug;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tidings_schema::{Compatibility, Schema, can_read};
+use tidings_schema::{Compatibility, Schema, can_read, can_replace};
 use uuid::Uuid;
 
 use self::Answer::{No, Unknown, Yes};
-use crate::{schema, types};
+use crate::{Host, schema, types};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
@@ -194,6 +194,72 @@ fn integer_narrowed() {
 fn string_becomes_uuid() {
     types! { struct Old { id: String } struct New { id: Uuid } }
     assert_eq!(answers(&[Old { id: "bad-1".to_owned() }], &[New { id: Uuid::nil() }]), [No, Yes]);
+}
+
+#[test]
+fn string_becomes_a_type_that_parses_it() {
+    types! { struct Old { at: String } struct New { at: Host } struct Newer { at: Host, n: Option<u8> } }
+    let new = || [New { at: Host([192, 0, 2, 7].into()) }];
+    assert_eq!(answers(&[Old { at: "here".to_owned() }], &new()), [Unknown, Yes]);
+    assert_eq!(answer::<Newer, _>(&new()), Yes);
+    let of_python = r#"{"type":"object","required":["at"],"properties":{"at":{"type":"string","format":"ipv4"}}}"#;
+    assert_eq!(
+        can_read(&schema::<New>(), &Schema::parse(of_python).unwrap()),
+        Compatibility::Compatible
+    );
+}
+
+#[test]
+fn float_narrowed() {
+    types! { struct Number<T> { n: T } }
+    let answers = answers(&[Number { n: 1e300_f64 }], &[Number { n: f32::MAX }]);
+    assert!(matches!(answers, [No | Unknown, Yes]), "{answers:?}");
+    assert_eq!(answer::<Number<f32>, _>(&[Number { n: u64::MAX }]), Yes);
+}
+
+/// The old version writes none of these events, but other publishers and earlier versions may.
+#[test]
+fn a_new_version_must_decode_the_events_that_the_old_version_decoded() {
+    types! {
+        struct Plain { n: u8 }
+        struct Defaulted { #[serde(default)] n: u8 }
+        struct Aliased { #[serde(alias = "m")] n: u8 }
+        struct MoreAliased { #[serde(alias = "m")] n: u8, more: Option<Tagged> }
+        struct MostAliased { #[serde(alias = "m")] n: u8, more: Option<Tagged>, most: Option<Open> }
+        #[serde(tag = "t")] enum Tagged { A { n: u8 }, #[serde(other)] Other }
+        enum Open { A, B, #[serde(other)] Other }
+        enum Wider { A, B, C, #[serde(other)] Other }
+        enum Renamed { A, Bee, #[serde(other)] Other }
+        enum Closed { A, B, Other }
+    }
+    let (plain, aliased, open) = (schema::<Plain>(), schema::<Aliased>(), schema::<Open>());
+    for (new, old, expected) in [
+        (&schema::<Defaulted>(), &plain, "compatible"),
+        (&aliased, &plain, "compatible"),
+        (&schema::<MoreAliased>(), &aliased, "compatible"),
+        (&schema::<MostAliased>(), &schema::<MoreAliased>(), "compatible"),
+        (&schema::<Wider>(), &open, "compatible"),
+        (&plain, &schema::<Defaulted>(), "BREAKING: #/data/n is required"),
+        (&plain, &aliased, "BREAKING: "),
+        (&schema::<Closed>(), &open, "BREAKING: "),
+        (&schema::<Renamed>(), &open, "unknown: #/data has the variant \"Bee\" instead of \"B\""),
+    ] {
+        let answer = can_replace(new, old).to_string();
+        assert!(answer.starts_with(expected), "{answer} instead of {expected}");
+    }
+}
+
+#[test]
+fn the_wrong_field_is_named_beside_a_pattern() {
+    let [reader, writer] = [r#"["zip","currency"]"#, r#"["zip"]"#].map(|required| {
+        let properties = r#"{"zip":{"type":"string","pattern":"^[0-9]{5}$"}}"#;
+        Schema::parse(&format!(
+            r#"{{"type":"object","required":{required},"properties":{properties}}}"#
+        ))
+        .unwrap()
+    });
+    let said = can_read(&reader, &writer).to_string();
+    assert!(said.starts_with("BREAKING: #/data/currency is required"), "{said}");
 }
 
 #[test]

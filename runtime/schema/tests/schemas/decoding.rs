@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use schemars::JsonSchema;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _, Unexpected};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use tidings_schema::schema_of;
 use uuid::Uuid;
 
-use crate::{schema, text_of, types};
+use crate::{Host, schema, text_of, types};
 
 /// Each case is a payload, and the start of its errors. The decoder must agree that only these cases are wrong.
 #[track_caller]
@@ -153,6 +153,38 @@ fn a_field_with_a_custom_decoder_is_not_checked() {
     ]);
 }
 
+#[test]
+fn a_custom_decoder_is_found_whatever_its_errors_say() {
+    fn zero_or_one<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+        match u8::deserialize(deserializer)? {
+            bit @ (0 | 1) => Ok(bit == 1),
+            other => Err(D::Error::invalid_value(Unexpected::Unsigned(other.into()), &"0 or 1")),
+        }
+    }
+    fn id_or_object<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+        types! { #[serde(untagged)] enum Either { Id(String), Object { id: String } } }
+        Either::deserialize(deserializer).map(|(Either::Id(id) | Either::Object { id })| id)
+    }
+    fn rounded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+        f64::deserialize(deserializer).map(|number| number as u64)
+    }
+    types! {
+        struct Invoice {
+            #[serde(deserialize_with = "zero_or_one")] paid: bool,
+            #[serde(deserialize_with = "id_or_object")] customer: String,
+            #[serde(deserialize_with = "rounded")] cents: u64,
+            number: u8,
+        }
+    }
+    assert_judges_like_decoder::<Invoice>(&[
+        (r#"{"paid":1,"customer":{"id":"c"},"cents":2.0,"number":1}"#, ""),
+        (r#"{"paid":1,"customer":"c","cents":2,"number":1.5}"#, "#/data/number is not"),
+    ]);
+    let keyed: Value =
+        serde_json::from_str(&schema_of::<Invoice>(|it| it.number.to_string())).unwrap();
+    assert_eq!(keyed["x-key"], "/number");
+}
+
 /// Otherwise each start would register a new version.
 #[test]
 fn a_fresh_default_does_not_change_the_schema() {
@@ -164,7 +196,7 @@ fn a_fresh_default_does_not_change_the_schema() {
 fn the_key_field_is_named_only_if_its_text_is_the_key() {
     types! {
         #[serde(rename_all = "camelCase")]
-        struct Order { order_id: Uuid, email: String, shop: Shop }
+        struct Order { order_id: Uuid, email: String, shop: Shop, from: Host, to: Host }
         struct Shop { number: u8 }
     }
     let key = |key_of| {

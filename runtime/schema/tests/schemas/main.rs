@@ -19,6 +19,10 @@ macro_rules! types {
 }
 use types;
 
+/// A text that its decoder parses, although its schema says only that it is a string.
+#[derive(serde::Serialize, serde::Deserialize, JsonSchema, Debug, PartialEq)]
+struct Host(#[schemars(with = "String")] std::net::Ipv4Addr);
+
 fn text_of<T: JsonSchema + DeserializeOwned>() -> String {
     schema_of::<T>(|_| String::new())
 }

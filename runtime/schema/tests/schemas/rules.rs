@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use tidings_schema::{CheckedEvents, InvalidSchema, Schema, TopicRules};
+use tidings_schema::{CheckedEvents, InvalidSchema, Schema, TopicRules, schema_of};
 use tidings_types::event::NewEvent;
 use tidings_types::name::GroupName;
 use tidings_types::schema::{RegisteredSchema, SchemaOwner, TopicReader, TopicTypes};
+
+use crate::types;
 
 const BOOKED: &str = "parcel.booked.v1";
 
@@ -97,6 +99,30 @@ fn a_missing_key_is_taken_from_its_field_and_a_contradicting_key_is_refused() {
 }
 
 #[test]
+fn a_missing_key_does_not_depend_on_the_order_of_deploys() {
+    let groups: [(_, &[_]); 2] = [("billing", &[BOOKED]), ("crm", &[BOOKED])];
+    let key = |schemas: &[_]| {
+        let mut checked = check(&rules(schemas, &groups), (BOOKED, ""), r#"{"a":"1","b":"2"}"#);
+        let refused = checked.refused.pop().map(|(_, refusal)| refusal.is_about_key());
+        refused.map_or(Ok(checked.keys.pop().map(|(_, key)| key)), Err)
+    };
+    let by = |pointer| json!({"x-key": pointer});
+    let taken = Ok(Some("1".to_owned()));
+    assert_eq!(key(&[("crm", json!(true)), ("billing", by("/a"))]), taken);
+    assert_eq!(key(&[("crm", by("/a")), ("billing", by("/a")), ("crm", by("/b"))]), taken);
+    assert_eq!(key(&[("crm", by("/b")), ("billing", by("/a"))]), Err(true));
+}
+
+#[test]
+fn a_key_is_found_under_an_alias() {
+    types! { struct Order { #[serde(alias = "order_id")] id: String } }
+    let schema = serde_json::from_str(&schema_of::<Order>(|order| order.id.clone())).unwrap();
+    let (rules, payload) = (rules(&[("shop", schema)], &[]), r#"{"order_id":"a"}"#);
+    assert_eq!(check(&rules, (BOOKED, ""), payload).keys, [(0, "a".to_owned())]);
+    assert!(check(&rules, (BOOKED, "b"), payload).refused[0].1.is_about_key());
+}
+
+#[test]
 fn a_type_without_a_handler_names_the_nearest_known_type() {
     let billing: (_, &[_]) = ("billing", &[BOOKED, "parcel.lost.v1"]);
     let warning = |groups: &[_], kind| check(&rules(&[], groups), (kind, ""), "1").unhandled.pop();
@@ -121,6 +147,8 @@ fn schemas_beyond_the_limits_are_refused() {
         (json!({"pattern": "(?=a)"}), "not a valid JSON Schema"),
         (json!({"type": "text"}), "not a valid JSON Schema"),
         (json!({"x-key": "id"}), "x-key must be"),
+        (json!({"x-key": "/idd", "properties": {"id": true}}), "has no such property"),
+        (json!({"parcel_id": "p-1", "title": "Books"}), "is it an event itself?"),
     ] {
         let error = Schema::parse(&schema.to_string()).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use tidings_api::EventInfo;
-use tidings_schema::{Compatibility, Schema, can_read};
+use tidings_schema::{Compatibility, Schema, can_read, can_replace};
 
 use crate::event::{Event, EventType, decode_as};
 
@@ -15,8 +15,8 @@ use crate::event::{Event, EventType, decode_as};
 /// The schema is the file `TYPE.json` in `dir`, which belongs in version control. A first call creates the file,
 /// and a compatible change rewrites it. `tidings schema check DIR` compares these files with a running cluster.
 ///
-/// If `dir` has a file `TYPE.jsonl` with events from `tidings tail -o jsonl`, then `E` must also decode each of
-/// them that has its type or a type that it upgrades.
+/// If `dir` has a file `TYPE.jsonl` with events from `tidings tail -o jsonl`, then `E` must also decode them. The
+/// same holds for the files of the types that it upgrades; their schemas need calls of their own.
 ///
 /// ```no_run
 /// # use tidings::prelude::*;
@@ -50,14 +50,16 @@ pub fn check_consumer_schema<E: Event>(dir: impl AsRef<Path>) {
 }
 
 fn check<E: Event>(dir: &Path, is_published: bool) -> Result<(), String> {
-    let file = |extension| dir.join(format!("{}.{extension}", E::TYPE.replace(['/', '\\'], "_")));
-    let (path, new) = (file("json"), document(EventType::of::<E>())?);
-    let mut problems = Vec::from_iter(first_undecodable::<E>(&file("jsonl"))?);
+    let file =
+        |name: &str, extension| dir.join(format!("{}.{extension}", name.replace(['/', '\\'], "_")));
+    let (path, new) = (file(E::TYPE, "json"), document(EventType::of::<E>())?);
+    let versions: Vec<_> = EventType::of::<E>().versions().take(100).map(|it| it.name).collect();
+    for version in &versions {
+        decode_all::<E>(&file(version, "jsonl"), &versions)?;
+    }
     let old = read(&path)?.map(|text| serde_json::from_str::<Value>(&text)).transpose();
     let old = old.map_err(|error| format!("{}: {error}", path.display()))?;
-    if let Some(old) = &old {
-        problems.extend(compare(old, &new, is_published)?);
-    }
+    let problems = old.as_ref().map_or(Ok(Vec::new()), |old| compare(old, &new, is_published))?;
     if !problems.is_empty() {
         return Err(format!(
             "the change of {} is not safe:\n  {}\nPublish it as a new version with `#[event(upgrades = …)]`. If \
@@ -98,7 +100,7 @@ fn compare(old: &Value, new: &Value, is_published: bool) -> Result<Vec<String>, 
     }
     let parse = |json: &Value| Schema::parse(&json.to_string()).map_err(|error| error.to_string());
     let (old, new) = (parse(old)?, parse(new)?);
-    let backward = ("new code reads old events", can_read(&new, &old));
+    let backward = ("new code reads old events", can_replace(&new, &old));
     let forward = is_published.then(|| ("old code reads new events", can_read(&old, &new)));
     let unsafe_ways =
         [backward].into_iter().chain(forward).filter(|it| it.1 != Compatibility::Compatible);
@@ -106,9 +108,9 @@ fn compare(old: &Value, new: &Value, is_published: bool) -> Result<Vec<String>, 
     Ok(problems)
 }
 
-fn first_undecodable<E: Event>(path: &Path) -> Result<Option<String>, String> {
+/// Decodes the events in a file that have one of these types.
+fn decode_all<E: Event>(path: &Path, versions: &[&str]) -> Result<(), String> {
     let lines = read(path)?.unwrap_or_default();
-    let versions: Vec<_> = EventType::of::<E>().versions().take(100).map(|it| it.name).collect();
     for (number, line) in (1..).zip(lines.lines()).filter(|(_, line)| !line.trim().is_empty()) {
         let place = || format!("{}:{number}", path.display());
         let event: EventInfo =
@@ -117,10 +119,10 @@ fn first_undecodable<E: Event>(path: &Path) -> Result<Option<String>, String> {
         if versions.contains(&event.kind.as_str())
             && let Err(error) = decode_as::<E>(&event.kind, payload.as_bytes())
         {
-            return Ok(Some(format!("new code reads the stored event {}: {error}", place())));
+            return Err(format!("{} cannot read the stored event {}: {error}", E::TYPE, place()));
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// `None` if the file does not exist.
