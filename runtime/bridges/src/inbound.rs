@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::json;
 use thiserror::Error;
+use tidings_api::time_text;
 use tidings_cloudevents::{Binding, Fields};
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
@@ -31,7 +32,9 @@ use crate::message::{Message, Received};
 
 /// Event type in the topic for refused messages.
 const REFUSED_KIND: &str = "tidings.message_refused.v1";
-/// How much of a refused message is kept.
+/// Event type for the whole payload of a refused message, if its report has only the start.
+const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
+/// How much of a payload a report has.
 const REFUSED_BYTES_MAX: usize = 64 << 10;
 const REFUSED_HEADERS_MAX: usize = 64;
 
@@ -180,6 +183,9 @@ impl Batch {
         let mut refusals = checked.refused.into_iter().peekable();
         for (idx, received) in std::mem::take(&mut self.events).into_iter().enumerate() {
             match refusals.next_if(|(refused, _)| *refused == idx) {
+                Some((_, refusal)) if refusal.is_about_key() && received.has_key_of_broker => {
+                    self.events.push(received);
+                }
                 // An empty payload may mark a deletion, which must reach the other side.
                 Some((_, refusal)) if !received.fields.payload.is_empty() => {
                     self.refused.push((refusal.to_string(), received));
@@ -220,6 +226,7 @@ impl Batch {
         }
         while let Some((reason, received)) = self.refused.last() {
             refuse(bridge, publisher, &bridge.refused_topic(), reason, received).await?;
+            keep_payload(publisher, &bridge.refused_topic(), received).await?;
             self.refused.pop();
         }
         Ok(())
@@ -257,7 +264,7 @@ pub(crate) async fn refuse(
     received: &Received,
 ) -> Result<(), Failure> {
     let topic = publisher.topic(topic).await?;
-    let Fields { key, headers, payload, .. } = &received.fields;
+    let Fields { id, kind, key, time_ms, headers, payload } = &received.fields;
     let (position, n_bytes) = (&received.position, payload.len());
     let start = payload.get(..REFUSED_BYTES_MAX).unwrap_or(payload);
     let is_text = str::from_utf8(payload).is_ok();
@@ -266,7 +273,10 @@ pub(crate) async fn refuse(
     let payload = json!({
         "position": position,
         "reason": cut_message(reason),
+        "id": cut_message(id),
+        "type": cut_message(kind),
         "key": cut_message(key),
+        "time": time_ms.map(time_text),
         "headers": headers.take(REFUSED_HEADERS_MAX).collect::<Vec<_>>(),
         "bytes": n_bytes,
         "start": is_text.then(|| String::from_utf8_lossy(start)),
@@ -286,4 +296,28 @@ pub(crate) async fn refuse(
     bridge.status.refused();
     warn!(bridge = bridge.name, position, reason, "message cannot become an event");
     Ok(())
+}
+
+/// Stores a payload that is too long for its report, if it fits into an event. The broker may have no other copy.
+async fn keep_payload(
+    publisher: &RawPublisher,
+    topic: &TopicName,
+    received: &Received,
+) -> Result<(), Failure> {
+    let (time_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
+    let event = NewEvent {
+        id: publisher.new_id(time_ms, &mut id),
+        kind: REFUSED_PAYLOAD_KIND,
+        key: received.position.as_bytes(),
+        time_ms,
+        headers: b"",
+        payload: &received.fields.payload,
+    };
+    if event.payload.len() <= REFUSED_BYTES_MAX || event.check().is_err() {
+        return Ok(());
+    }
+    match publisher.publish_all(publisher.topic(topic).await?, &[event], &[]).await {
+        Ok(_) | Err(PublishError::RefusedByBroker { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }

@@ -132,14 +132,18 @@ fn a_message_that_does_not_match_its_schema_is_kept_among_the_refused_messages()
     node.run(&format!("schema put orders a.v1 {}", schema.display()));
     node.run("topic create unchecked");
     let event = |grams| json!({"key": "k", "data": {"grams": grams}});
-    node.publish_fields("unchecked", [json!(1), json!("heavy"), json!(3)].map(event));
+    let heavy = json!("heavy".repeat(20_000));
+    node.publish_fields("unchecked", [json!(1), heavy.clone(), json!(3)].map(event));
 
     node.bridge_becomes("in", json!({"refused": 1}));
     let grams = || node.events("orders").iter().map(|it| it["data"]["grams"].clone()).collect();
     becomes(PATIENCE, json!([1, 3]), grams);
-    let refused = &node.events("bridge.in.refused")[0]["data"];
-    assert_contains(&refused["reason"].to_string(), "#/data/grams is not of type");
-    assert_contains(&refused.to_string(), "heavy");
+    wait_until(PATIENCE, || node.events("bridge.in.refused").len() == 2);
+    let refused = node.events("bridge.in.refused");
+    let (report, whole) = (&refused[0]["data"], &refused[1]);
+    assert_contains(&report["reason"].to_string(), "#/data/grams is not of type");
+    assert_eq!([&report["type"], &report["position"]], [&json!("a.v1"), &whole["key"]]);
+    assert!(whole["data"]["grams"] == heavy);
 }
 
 mod alone {
