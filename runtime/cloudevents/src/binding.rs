@@ -118,7 +118,12 @@ impl Binding {
             if name == self.content_type && !self.is_content_type_prefixed {
                 event.attributes.insert(CONTENT_TYPE.to_owned(), value.clone());
             } else if let Some(attribute) = self.attribute(name) {
-                event.attributes.insert(attribute, self.decode(name, value)?);
+                // `ce-datacontenttype` may repeat the header `content-type`.
+                let is_single = attribute != CONTENT_TYPE;
+                let earlier = event.attributes.insert(attribute, self.decode(name, value)?);
+                if earlier.is_some() && is_single && self.is_strict {
+                    return Err(BadCloudEvent::Repeated(cut_short(name)));
+                }
             } else if !self.is_strict {
                 event.headers.push((name.clone(), value.clone()));
             } else if let Some(invalid) = self.strip_prefix(name) {

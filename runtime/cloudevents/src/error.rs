@@ -22,6 +22,8 @@ pub enum BadCloudEvent {
     Name(String),
     #[error("the header {0:?} is not percent-encoded UTF-8")]
     Encoding(String),
+    #[error("the header {0:?} was sent twice, but an attribute has one value")]
+    Repeated(String),
     #[error("time: {0}")]
     Time(String),
     #[error("data cannot be decoded: {0}")]

@@ -92,6 +92,7 @@ fn invalid_cloud_events_are_refused_with_the_reason() {
     refuses(&format!("{BINARY}ce-id: %C0%A0\r\n"), "", "T0120", "\"ce-id\" is not percent-encoded");
     refuses(&format!("{BINARY}ce-id: 1\r\nce-my-name: a\r\n"), "", "T0120", "\"my-name\"");
     refuses(STRUCTURED, "", "T0201", "EOF");
+    refuses(&format!("{BINARY}ce-id: 1\r\nce-id: 2\r\n"), "", "T0120", "\"ce-id\" was sent twice");
     refuses(STRUCTURED, "[]", "T0203", "expected a map");
     refuses("content-type: application/cloudevents+avro\r\n", "", "T0204", "cloudevents+avro");
     refuses(&format!("{STRUCTURED}content-type: text/plain\r\n"), "{}", "T0204", "twice");
