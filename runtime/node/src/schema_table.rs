@@ -61,7 +61,11 @@ impl SchemaTable {
         let mut inner = self.lock();
         inner.generation += 1;
         inner.rules.clear();
-        inner.mistakes.clear();
+    }
+
+    /// A group handles these types, so they are no mistakes.
+    pub(crate) fn note_handled(&self, types: &BTreeSet<String>) {
+        self.lock().mistakes.retain(|(_, mistake), _| !types.contains(&mistake.event_type));
     }
 
     pub(crate) fn note_mistake(&self, topic: TopicId, mistake: UnhandledType, now: Duration) {

@@ -73,20 +73,26 @@ impl NodeHandle {
         });
     }
 
-    /// A refusal is only reported: a service that does not run is worse than an event that is not checked.
+    /// A refusal is only reported: a service that does not run is worse than an event that is not checked. A schema
+    /// that accepts everything then takes its place, because earlier versions may refuse the events of the new code.
     pub(crate) async fn register_schema(
         &self,
         topic: TopicName,
         schema: RegisteredSchema,
     ) -> Result<(), CommandError> {
         let subject = format!("{} of the {}", schema.event_type, schema.owner);
-        match self.commands.run(Command::RegisterSchema { topic, schema }).await {
+        let register =
+            |schema| self.commands.run(Command::RegisterSchema { topic: topic.clone(), schema });
+        match register(schema.clone()).await {
             Err(CommandError::Refused(refused)) => {
                 warn!(schema = subject, %refused, "schema was not registered");
                 let message = format!("{subject} was not registered: {refused}");
                 self.shared.schemas.note_refusal(message.clone());
                 self.shared.note_error(message);
-                Ok(())
+                match register(RegisteredSchema { json: "true".into(), ..schema }).await {
+                    Err(CommandError::Refused(_)) => Ok(()),
+                    result => result.map(drop),
+                }
             }
             result => result.map(drop),
         }

@@ -144,6 +144,28 @@ async fn an_instance_registers_the_types_that_it_handles_publishes_and_emits() {
     assert_eq!(found, expected);
 }
 
+/// The earlier schema must not refuse the events of code whose own schema is beyond the limits.
+#[tokio::test]
+async fn a_schema_that_is_too_large_switches_checking_off() {
+    #[derive(Event, Serialize, Deserialize, JsonSchema)]
+    #[event(topic = "orders", type = "order.paid.v1", key = id)]
+    #[schemars(extend("description" = "long ".repeat(30_000)))]
+    struct Wordy {
+        id: String,
+    }
+
+    let node = TestNode::builder().start().await;
+    node.publish(Wordy { id: "7".to_owned() }).await;
+    let (deadline, mut found) = (Instant::now() + 60.secs(), Vec::new());
+    while found.is_empty() && Instant::now() < deadline {
+        sleep(100.millis()).await;
+        let topics = node.admin().topic_types(None).await.expect("the node runs");
+        let schemas = topics.into_iter().flat_map(|it| it.types).flat_map(|it| it.schemas);
+        found = schemas.map(|it| it.schema.to_string()).collect();
+    }
+    assert_eq!(found, ["true"]);
+}
+
 #[test]
 fn only_a_safe_change_rewrites_the_committed_schema() {
     macro_rules! version {
