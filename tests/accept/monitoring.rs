@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tidings_client::{Connection, segment};
 
 use crate::harness::*;
@@ -73,7 +73,8 @@ fn every_graph_has_data_and_real_problems_alert() {
     eventually(secs(60), || {
         prometheus.query(r#"tidings_dead_letters_held{group="notifications"}"#)
     });
-    node.run(r#"publish users {"user_id":1} --type user.signed_up.v1 --key wrong"#);
+    let no_address = json!({"user_id": "7d444840-9dc0-11d1-b245-5ffdce74fad2", "email": "nobody"});
+    node.run(&format!("publish users {no_address} --type user.signed_up.v1"));
     becomes(secs(60), true, || {
         prometheus
             .labels(r#"ALERTS{alertname="TidingsNewDeadLetters"}"#, "group")
