@@ -19,6 +19,10 @@ fmt-dashboard mode="--write":
 loom:
     CARGO_TARGET_DIR=target/loom RUSTFLAGS="--cfg tidings_loom" cargo test -p tidings-types --release --lib --locked sync -- --nocapture
 
+# The messages for wrong signatures of handlers. Run it after a change of the public traits; it needs the compiler in runtime/tidings/tests/ui/rustc-version.
+compiler-errors:
+    cargo test --test authoring -- --ignored
+
 accept_tests := "cargo test --release --test accept -- --include-ignored --test-threads 1 --nocapture"
 
 # The acceptance tests without brokers on a release build, or only the tests whose paths contain one of the filters.
@@ -39,7 +43,7 @@ brokers broker filter="brokers::":
     ACCEPT_BROKER={{broker}} {{accept_tests}} {{filter}}
 
 # The checks that a release must pass: 45 minutes on a machine that does nothing else.
-release-checks filter="":
+release-checks filter="": compiler-errors
     cargo build --release --bin tidings --bin welcome
     {{accept_tests}} release::{{filter}}
 

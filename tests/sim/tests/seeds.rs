@@ -15,6 +15,7 @@ fn run_all(n_nodes: usize, seeds: std::ops::Range<u64>) -> Stats {
 /// Random faults must not violate any invariant, and must leave enough acknowledged events to
 /// check.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow; `.ci/run` runs it in a release build")]
 fn one_node_keeps_all_invariants() {
     let stats = run_all(1, 1_000..1_050);
     assert!(stats.acked > 5_000 && stats.powercuts > 20 && stats.kills > 20, "{stats:?}");
@@ -22,6 +23,7 @@ fn one_node_keeps_all_invariants() {
 
 /// As above, with three nodes.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow; `.ci/run` runs it in a release build")]
 fn three_nodes_keep_all_invariants() {
     let stats = run_all(3, 2_025..2_050);
     assert!(stats.acked > 4_000 && stats.powercuts > 20 && stats.cuts > 10, "{stats:?}");
@@ -62,6 +64,7 @@ fn cluster_elects_a_leader_after_a_tail_cut_during_its_growth() {
 /// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
 /// reproduced. Another seed must give another run.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow; `.ci/run` runs it in a release build")]
 fn seed_repeats_a_run() {
     for n_nodes in [1, 3, 5] {
         let mut hashes = Vec::new();
@@ -84,6 +87,7 @@ fn seed_repeats_a_run() {
 /// Each situation of scheduling, of keyed state and of instances must occur, and each of its checks must have
 /// something to judge. Otherwise the seeds would pass for lack of it.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow; `.ci/run` runs it in a release build")]
 fn every_situation_occurs() {
     let stats = run_all(1, 4_060..4_120);
     let counts = [
