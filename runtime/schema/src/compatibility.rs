@@ -64,7 +64,7 @@ pub fn can_read(reader: &Schema, writer: &Schema) -> Compatibility {
 pub fn can_replace(new: &Schema, old: &Schema) -> Compatibility {
     match can_read(new, old) {
         Compatibility::Compatible if new.accepted != old.accepted => {
-            covers(new, (old, &certain(old.accepted.clone())))
+            covers(new, (old, &certain(without_variants_of(&new.accepted, old.accepted.clone()))))
                 .unless_in_doubt(|| renamed_variant(&new.accepted, &old.accepted))
         }
         answer => answer,
@@ -130,6 +130,27 @@ fn certain(mut accepted: Value) -> Value {
         }
     });
     accepted
+}
+
+/// Keeps `#[serde(other)]` of an old version from taking the variants that a new version knows. The old version has
+/// never read their content.
+fn without_variants_of(new: &Value, mut old: Value) -> Value {
+    let mut names = Vec::new();
+    edit_all(&mut new.clone(), &mut |keywords| {
+        // The name of a variant is the value of a tag, or the only property of an object.
+        names.extend(keywords.get("const").cloned());
+        let with_content = keywords.get("required").and_then(Value::as_array);
+        names.extend(with_content.filter(|names| names.len() == 1).into_iter().flatten().cloned());
+    });
+    edit_all(&mut old, &mut |keywords| {
+        if let Some(Value::Array(known)) = keywords.get_mut("not").and_then(|it| it.get_mut("enum"))
+        {
+            let further: Vec<_> =
+                names.iter().filter(|name| !known.contains(name)).cloned().collect();
+            known.extend(further);
+        }
+    });
+    old
 }
 
 /// Moves the root into the definitions. A recursion is proven only if both schemas have the same form.
@@ -259,11 +280,12 @@ fn renamed_variant(new: &Value, old: &Value) -> Option<String> {
 /// A schema says neither which texts a decoder parses, nor how large the integer keys of a map can be.
 fn narrowed_texts(read: &Value, written: &Value) -> Option<String> {
     let (read, written) = (Outline::of(read), Outline::of(written));
-    let (pointer, _) =
-        read.samples.iter().find(|&(pointer, read)| match written.samples.get(pointer) {
+    let (pointer, _) = read.samples.iter().find(|&(pointer, read)| {
+        match written.samples.get(pointer).or(written.formatted.get(pointer)) {
             Some(written) => written.iter().any(|text| !read.contains(text)),
             None => written.pointers.contains(pointer),
-        })?;
+        }
+    })?;
     Some(format!("#/data{pointer} may have texts or keys that the reader cannot decode"))
 }
 
@@ -300,6 +322,8 @@ struct Outline {
     variants: BTreeMap<String, BTreeSet<String>>,
     /// The samples that are taken, for each string or map that does not take every text.
     samples: BTreeMap<String, Vec<Value>>,
+    /// The sample for the format of each string that has one.
+    formatted: BTreeMap<String, Vec<Value>>,
     followed: BTreeSet<String>,
 }
 
@@ -320,10 +344,14 @@ impl Outline {
         if 1 < variants.clone().count() {
             self.untagged.entry(pointer.to_owned()).or_default().extend(variants.cloned());
         }
-        let formatted = text_in(text(schema, "format")).map(Value::from);
-        if schema.get(SAMPLES).is_some() || formatted.is_some() {
-            let samples = list(schema, SAMPLES).iter().cloned().chain(formatted);
-            self.samples.entry(pointer.to_owned()).or_default().extend(samples);
+        if schema.get(SAMPLES).is_some() {
+            self.samples
+                .entry(pointer.to_owned())
+                .or_default()
+                .extend_from_slice(list(schema, SAMPLES));
+        }
+        if let Some(sample) = text_in(text(schema, "format")) {
+            self.formatted.entry(pointer.to_owned()).or_default().push(sample.into());
         }
         for name in list(schema, "enum").iter().chain(schema.get("const")) {
             self.variants.entry(pointer.to_owned()).or_default().insert(name.to_string());

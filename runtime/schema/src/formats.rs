@@ -41,12 +41,14 @@ pub(crate) fn is_integer_within(number: &Number, min: i64, max: u64) -> bool {
     number.as_u64().map_or_else(|| number.as_i64().is_some_and(|it| min <= it), |it| it <= max)
 }
 
+/// Whether events are checked against this format.
+pub(crate) fn is_checked(format: &str) -> bool {
+    TEXT_FORMATS.iter().any(|it| it.0 == format) || INTEGER_FORMATS.iter().any(|it| it.0 == format)
+}
+
 /// Removes the format of a schema, unless it is checked.
 pub(crate) fn remove_unchecked(keywords: &mut Map<String, Value>) {
-    let format = keywords.get("format").and_then(Value::as_str);
-    let mut checked =
-        TEXT_FORMATS.iter().map(|it| it.0).chain(INTEGER_FORMATS.iter().map(|it| it.0));
-    if !checked.any(|name| Some(name) == format) {
+    if !keywords.get("format").and_then(Value::as_str).is_some_and(is_checked) {
         keywords.remove("format");
     }
 }

@@ -204,13 +204,18 @@ fn missing_key(
     let mut owners = BTreeSet::new();
     let mut keys = schemas
         .iter()
-        .filter_map(|&(owner, schema)| Some((owner, schema.key_in(payload)?)))
-        .filter(|(owner, _)| owners.insert(*owner));
-    let Some((owner, key)) = keys.next() else { return Ok(None) };
-    if let Some((other, _)) = keys.find(|(_, other)| *other != key) {
-        return Err(format!(
-            "is required, because the {owner} and the {other} take it from different fields"
-        ));
+        .filter_map(|&(owner, schema)| Some((owner, schema, schema.key_in(payload)?)))
+        .filter(|(owner, ..)| owners.insert(*owner));
+    let Some((owner, mut schema, mut key)) = keys.next() else { return Ok(None) };
+    for (other, other_schema, other_key) in keys {
+        // An owner that reads the field as a UUID has its usual spelling.
+        if other_schema.is_same_uuid(key.as_bytes(), &other_key) {
+            (schema, key) = (other_schema, other_key);
+        } else if other_key != key && !schema.is_same_uuid(other_key.as_bytes(), &key) {
+            return Err(format!(
+                "is required, because the {owner} and the {other} take it from different fields"
+            ));
+        }
     }
     match (NewEvent { key: key.as_bytes(), ..*event }).check() {
         Ok(()) => Ok(Some(key.into())),

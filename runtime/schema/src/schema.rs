@@ -140,21 +140,23 @@ impl KeyField {
     fn new(pointer: &Value, root: &Value) -> Result<Self, InvalidSchema> {
         let pointer =
             pointer.as_str().filter(|it| it.starts_with('/')).ok_or(InvalidSchema::Key)?;
-        let resolved = |schema| target(schema, root).unwrap_or(schema);
-        let (mut spellings, mut place) = (Vec::new(), resolved(root));
+        // A reference may have further keywords beside it.
+        let with_target = |schema| [schema].into_iter().chain(target(schema, root));
+        let (mut spellings, mut place) = (Vec::new(), root);
         for name in names_in(pointer) {
-            let field = properties(place).find(|(found, _)| **found == name);
-            let names_all = properties(place).next().is_some()
-                && branches(place).next().is_none()
-                && place.get("additionalProperties").is_none_or(|others| others == false);
-            if field.is_none() && names_all {
+            let fields = || with_target(place).flat_map(properties);
+            let field = fields().find(|(found, _)| **found == name);
+            if field.is_none()
+                && fields().next().is_some()
+                && !with_target(place).any(has_further_properties)
+            {
                 return Err(InvalidSchema::KeyWithoutField(pointer.to_owned()));
             }
-            let aliases = properties(place).filter(|(_, it)| text(it, ALIAS_OF) == Some(&name));
+            let aliases = fields().filter(|(_, it)| text(it, ALIAS_OF) == Some(&name));
             spellings.push(aliases.map(|(alias, _)| alias).chain([&name]).cloned().collect());
-            place = field.map_or(&Value::Null, |(_, field)| resolved(field));
+            place = field.map_or(&Value::Null, |(_, field)| field);
         }
-        let is_uuid = text(place, "format") == Some("uuid");
+        let is_uuid = with_target(place).any(|it| text(it, "format") == Some("uuid"));
         Ok(Self { pointer: pointer.to_owned(), spellings, is_uuid })
     }
 
@@ -170,6 +172,13 @@ impl KeyField {
             None => field.as_number().filter(|it| !it.is_f64()).map(|it| it.to_string().into()),
         }
     }
+}
+
+/// Whether a schema describes properties that its keyword `properties` does not name.
+fn has_further_properties(schema: &Value) -> bool {
+    branches(schema).next().is_some()
+        || schema.get("patternProperties").is_some()
+        || schema.get("additionalProperties").is_some_and(|others| others != false)
 }
 
 /// JSON Schema ignores unknown keywords, so nearly any JSON object is a schema that accepts everything.

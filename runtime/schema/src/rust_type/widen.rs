@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value, json};
 
 use crate::example::{example, required_properties, sample_texts};
+use crate::formats;
 use crate::rust_type::trial::{Decoder, Trial};
 use crate::subschemas::{
     ALIAS_OF, BRANCHES, SAMPLES, UNCHECKED, branches, list, pointer_to, properties, push, target,
@@ -245,9 +246,10 @@ impl Widener<'_> {
         (taken.len() < SAMPLE_KEYS.split(' ').count()).then(|| taken.into())
     }
 
-    /// The sample texts that a string without a format takes, unless it takes all of them.
+    /// The sample texts that a string without a checked format takes, unless it takes all of them.
     fn texts(&self, schema: &Value, place: &Place) -> Option<Value> {
-        let is_described = ["format", "enum", "const"].iter().any(|it| schema.get(it).is_some());
+        let is_described = unit_variants(schema).next().is_some()
+            || text(schema, "format").is_some_and(formats::is_checked);
         if is_described || types(schema).all(|name| name != "string") {
             return None;
         }

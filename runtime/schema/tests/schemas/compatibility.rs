@@ -210,6 +210,12 @@ fn string_becomes_a_type_that_parses_it() {
 }
 
 #[test]
+fn string_gets_a_format_that_is_not_checked() {
+    types! { struct Old { at: String } struct New { #[schemars(extend("format" = "hostname"))] at: Host } }
+    assert_eq!(answer::<New, _>(&[Old { at: "here".to_owned() }]), Unknown);
+}
+
+#[test]
 fn float_narrowed() {
     types! { struct Number<T> { n: T } }
     let answers = answers(&[Number { n: 1e300_f64 }], &[Number { n: f32::MAX }]);
@@ -227,6 +233,8 @@ fn a_new_version_must_decode_the_events_that_the_old_version_decoded() {
         struct MoreAliased { #[serde(alias = "m")] n: u8, more: Option<Tagged> }
         struct MostAliased { #[serde(alias = "m")] n: u8, more: Option<Tagged>, most: Option<Open> }
         #[serde(tag = "t")] enum Tagged { A { n: u8 }, #[serde(other)] Other }
+        #[serde(tag = "t")] enum MoreTagged { A { n: u8 }, B { n: Uuid }, #[serde(other)] Other }
+        enum WithContent { A, B, C(u8), #[serde(other)] Other }
         enum Open { A, B, #[serde(other)] Other }
         enum Wider { A, B, C, #[serde(other)] Other }
         enum Renamed { A, Bee, #[serde(other)] Other }
@@ -239,6 +247,8 @@ fn a_new_version_must_decode_the_events_that_the_old_version_decoded() {
         (&schema::<MoreAliased>(), &aliased, "compatible"),
         (&schema::<MostAliased>(), &schema::<MoreAliased>(), "compatible"),
         (&schema::<Wider>(), &open, "compatible"),
+        (&schema::<WithContent>(), &open, "compatible"),
+        (&schema::<MoreTagged>(), &schema::<Tagged>(), "compatible"),
         (&plain, &schema::<Defaulted>(), "BREAKING: #/data/n is required"),
         (&plain, &aliased, "BREAKING: "),
         (&schema::<Closed>(), &open, "BREAKING: "),

@@ -114,6 +114,22 @@ fn a_missing_key_does_not_depend_on_the_order_of_deploys() {
 }
 
 #[test]
+fn owners_agree_on_a_uuid_that_one_of_them_reads_as_text() {
+    let groups: [(_, &[_]); 2] = [("a", &[BOOKED]), ("b", &[BOOKED])];
+    let usual = "7d444840-9dc0-11d1-b245-5ffdce74fad2";
+    let as_text = json!({"x-key": "/id"});
+    let as_uuid = json!({
+        "x-key": "/id", "properties": {"id": {"format": "uuid"}},
+        "$ref": "#/$defs/Base", "$defs": {"Base": {"properties": {"n": true}}},
+    });
+    for [a, b] in [[&as_text, &as_uuid], [&as_uuid, &as_text]] {
+        let rules = rules(&[("a", a.clone()), ("b", b.clone())], &groups);
+        let payload = json!({"id": usual.to_uppercase()}).to_string();
+        assert_eq!(check(&rules, (BOOKED, ""), &payload).keys, [(0, usual.to_owned())]);
+    }
+}
+
+#[test]
 fn a_key_is_found_under_an_alias() {
     types! { struct Order { #[serde(alias = "order_id")] id: String } }
     let schema = serde_json::from_str(&schema_of::<Order>(|order| order.id.clone())).unwrap();
