@@ -644,10 +644,10 @@ fn identity_is_checked() {
 
     let bytes = disk.bytes("IDENTITY").unwrap();
     let mut newer = bytes[8..].to_vec();
-    newer[0] = 9;
+    newer[0] = 200;
     disk.put("IDENTITY", 8, &newer);
     disk.put("IDENTITY", 4, &crc32c::crc32c(&newer).to_le_bytes());
-    assert!(matches!(refused(&disk), OpenError::OtherVersion { found: 9, .. }));
+    assert!(matches!(refused(&disk), OpenError::OtherVersion { found: 200, .. }));
 
     disk.put("IDENTITY", 0, &bytes);
     disk.put("IDENTITY", 30, &[0xEE]);
