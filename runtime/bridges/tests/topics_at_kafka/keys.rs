@@ -1,5 +1,6 @@
 //! Events of one partition wait only for their own key, until the window is reached.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::Barrier;
@@ -59,15 +60,22 @@ async fn a_waiting_key_holds_up_no_other_within_the_window() {
     let (done, mut received) = unbounded_channel();
     let crowd = Crowd { all_busy: Arc::new(Barrier::new(N_WORKERS)), done };
     let running = start(Node::with(config).service(move || crowd.clone())).await;
-    let waiting = |n_events| std::iter::repeat_n("waits".to_owned(), n_events);
+    // The mock cluster keeps only 5 MiB of a partition, so it would delete events before a slow reader has them.
+    let publish_waiting = async |numbers: Range<usize>| {
+        for n_before in numbers.step_by(5_000) {
+            let has_all = |bridge: &BridgeInfo| n_before as u64 <= bridge.copied;
+            wait_for_bridge(&running, "broker.orders.shop", has_all).await;
+            publish_ids(&running, std::iter::repeat_n("waits".to_owned(), 5_000)).await;
+        }
+    };
 
-    publish_ids(&running, waiting(15_000)).await;
+    publish_waiting(0..15_000).await;
     publish_ids(&running, (0..N_WORKERS).map(|number| format!("slow {number}"))).await;
     for _ in 0..N_WORKERS {
         timeout(LIMIT, received.recv()).await.expect("all workers get an event");
     }
 
-    publish_ids(&running, waiting(WINDOW - 15_000)).await;
+    publish_waiting(15_000..WINDOW).await;
     let is_window = |warning: &String| warning.contains("50000 unsettled events of partition 0");
     let has_warned = |bridge: &BridgeInfo| bridge.warnings.iter().any(is_window);
     wait_for_bridge(&running, "broker.orders.shop", has_warned).await;
