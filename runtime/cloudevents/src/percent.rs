@@ -1,6 +1,6 @@
 //! Percent-encoding, for text in places that take only visible ASCII.
 
-/// Replaces `%`, each byte that is not visible ASCII, and each byte that is not allowed by `%XX`.
+/// Writes `%XX` for `%`, for each byte that is not visible ASCII, and for each byte that `is_allowed` refuses.
 pub fn encode(text: &str, is_allowed: impl Fn(u8) -> bool) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {

@@ -4,7 +4,7 @@
 //! from these headers, and writes its own context into them. So a handler, its emitted events, a consumer over HTTP and a
 //! bridge continue the trace by passing the headers on.
 //!
-//! Until [`enable`] is called, each function here reads one atomic value and returns. All names of attributes are in
+//! Until [`enable`] is called, starting a span only reads one atomic value. All names of attributes are in
 //! this file, because the conventions for messaging are not stable yet.
 
 use std::collections::{HashMap, VecDeque};

@@ -60,7 +60,7 @@ pub fn can_read(reader: &Schema, writer: &Schema) -> Compatibility {
 
 /// Whether a new version of a type decodes every event that its old version writes or certainly decodes.
 ///
-/// Those include the events of other publishers, and of still earlier versions.
+/// The decoded events include the events of other publishers, and of still earlier versions.
 pub fn can_replace(new: &Schema, old: &Schema) -> Compatibility {
     match can_read(new, old) {
         Compatibility::Compatible if new.accepted != old.accepted => {

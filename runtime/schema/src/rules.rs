@@ -21,8 +21,7 @@ const TYPO_DISTANCE_MAX: usize = 2;
 const ERRORS_SHOWN: usize = 3;
 const KEY_POINTER: &str = "#/key";
 
-/// A parsed schema and its owner.
-type Owned<'a> = (&'a SchemaOwner, &'a Schema);
+type SchemaWithOwner<'a> = (&'a SchemaOwner, &'a Schema);
 
 /// The schemas and the groups of a topic, at one moment of the replicated state.
 #[derive(Debug)]
@@ -111,7 +110,7 @@ impl TopicRules {
     }
 
     /// `None` if every event of this type is accepted. An invalid schema might have accepted any event.
-    fn usable(&self, event_type: &str) -> Option<Vec<Owned<'_>>> {
+    fn usable(&self, event_type: &str) -> Option<Vec<SchemaWithOwner<'_>>> {
         self.enforced.get(event_type)?.iter().map(LazySchema::get).collect()
     }
 
@@ -142,14 +141,17 @@ impl TopicRules {
 }
 
 impl LazySchema {
-    fn get(&self) -> Option<Owned<'_>> {
+    fn get(&self) -> Option<SchemaWithOwner<'_>> {
         let parsed = self.parsed.get_or_init(|| Schema::parse(&self.registered.json));
         Some((&self.registered.owner, parsed.as_ref().ok()?))
     }
 }
 
 /// Returns the key that the event gets instead of its own key.
-fn check_event(schemas: &[Owned<'_>], event: &NewEvent<'_>) -> Result<Option<String>, Refusal> {
+fn check_event(
+    schemas: &[SchemaWithOwner<'_>],
+    event: &NewEvent<'_>,
+) -> Result<Option<String>, Refusal> {
     let refusal = |owner: &SchemaOwner, errors| Refusal {
         event_type: event.kind.to_owned(),
         owner: owner.clone(),
@@ -197,7 +199,7 @@ fn given_key(
 /// The key for an event without one. Each owner's newest version that finds its field counts, and they must agree:
 /// otherwise the order of their deploys would decide.
 fn missing_key(
-    schemas: &[Owned<'_>],
+    schemas: &[SchemaWithOwner<'_>],
     payload: JsonTextNode<'_>,
     event: &NewEvent<'_>,
 ) -> Result<Option<String>, String> {

@@ -102,7 +102,7 @@ impl Schema {
         let Ok(document) = JsonText::parse(payload) else {
             return vec![in_payload("", "is not JSON")];
         };
-        if self.validator.is_valid(document.root()) {
+        if self.accepts(document.root()) {
             return Vec::new();
         }
         if !self.complexity.can_explain(payload) {

@@ -15,7 +15,7 @@ use crate::state::Stateful;
 pub struct PlannedHandler<S> {
     pub(crate) topic: &'static str,
     pub(crate) kind: &'static str,
-    /// Its event type, and the types which that one upgrades. Empty for the handler of expiries.
+    /// The event type of the handler, and then its earlier versions. Empty for the handler of expiries.
     pub(crate) versions: Vec<EventType>,
     pub(crate) policy: HandlerPolicy,
     pub(crate) runner: Runner<S>,

@@ -135,7 +135,7 @@ impl Subject<'_> {
         }
     }
 
-    /// Whether a type that is new on its topic is at home on another topic.
+    /// Whether a type that is new on its topic is already known on another topic.
     fn check_topic(&mut self, topics: &[TopicTypesInfo]) {
         let has_type =
             |it: &&TopicTypesInfo| it.types.iter().any(|it| it.event_type == self.info.event_type);
