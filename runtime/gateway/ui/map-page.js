@@ -12,6 +12,8 @@ import { byAttention, durationOrResult, resultOf } from './results.js';
 import { colour, get, isDown, request, services, state, updateSoon } from './store.js';
 
 const EVENTS_SHOWN = 10;
+/** A person can follow so many new rows of a topic in a second. */
+const NEW_EVENTS_MAX = 5;
 
 export function mapPage() {
   const { problems, topics } = state.tick;
@@ -131,22 +133,26 @@ function numbers() {
 
 const latest = { events: [], at: 0, isPaused: false };
 
-/** Adds one new event of each topic, at most once a second. */
+/** The number of events of a topic that are newer than its events in the list. */
+function countNew(topic) {
+  const shown = latest.events.filter((event) => event.topic === topic.name);
+  const ends = shown.map((event) => event.offset + 1).filter((end) => end <= topic.end);
+  return topic.end - Math.max(topic.start, ...ends);
+}
+
+/** Adds all new events of a quiet topic and the newest event of a busy topic, at most once a second. */
 function readLatest() {
   const { tick } = state;
   if (latest.isPaused || latest.at === tick.time_ms) return;
   const isFirst = !latest.at;
   latest.at = tick.time_ms;
-  const topics = tick.topics.filter(
-    (topic) =>
-      topic.end > topic.start &&
-      !latest.events.some((event) => event.topic === topic.name && event.offset === topic.end - 1),
-  );
-  const chosen = topics
+  const chosen = tick.topics
+    .filter(countNew)
     .toSorted((a, b) => b.published_per_second - a.published_per_second)
     .slice(0, 3);
   for (const topic of chosen) {
-    const limit = isFirst ? Math.ceil(EVENTS_SHOWN / chosen.length) : 1;
+    const nAdded = countNew(topic) <= NEW_EVENTS_MAX ? countNew(topic) : 1;
+    const limit = isFirst ? Math.ceil(EVENTS_SHOWN / chosen.length) : nAdded;
     request('GET', `/v1/topics/${topic.name}/events?before=${topic.end}&limit=${limit}`).then(
       (page) => {
         const events = page.events.map((event) => ({ ...event, topic: topic.name }));

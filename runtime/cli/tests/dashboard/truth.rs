@@ -149,6 +149,14 @@ fn an_ignored_event_is_never_called_handled() {
         browser.open(&demo.page("/"), WIDE);
         browser.wait_for("document.querySelectorAll('.latest .result.ignored').length === 9");
         assert!(!field(browser, ".band", "innerText").contains("each"), "a handler time is shown");
+
+        // These events arrive between two updates of the page, and the list must not leave one out.
+        let line = json!({ "type": "user.misspelled.v1", "key": USER, "data": {} });
+        std::fs::write(demo.dir.path().join("three.jsonl"), format!("{line}\n").repeat(3))
+            .expect("the folder is ours");
+        demo.run(&["publish", "users", "--file", "three.jsonl"]);
+        browser.wait_for("document.querySelectorAll('.latest .result.ignored').length === 18");
+        picture(browser, "latest-events");
         passed!("an ignored event is shown as ignored, without a handler time");
     });
 }
