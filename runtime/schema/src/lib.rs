@@ -29,6 +29,8 @@ mod schema;
 
 mod rules;
 
+mod doubts;
+
 mod compatibility;
 
 mod rust_type;
