@@ -14,6 +14,7 @@ use crate::event::{Event, EventType, decode_as};
 ///
 /// The schema is the file `TYPE.json` in `dir`, which belongs in version control. A first call creates the file,
 /// and a compatible change rewrites it. `tidings schema check DIR` compares these files with a running cluster.
+/// The replaced schemas are kept in `earlier/TYPE.jsonl` and are checked too, because their events may still be stored.
 ///
 /// If `dir` has a file `TYPE.jsonl` with events from `tidings tail -o jsonl`, then `E` must also decode them. The
 /// same holds for the files of the types that it upgrades; their schemas need calls of their own.
@@ -50,30 +51,45 @@ pub fn check_consumer_schema<E: Event>(dir: impl AsRef<Path>) {
 }
 
 fn check<E: Event>(dir: &Path, is_published: bool) -> Result<(), String> {
-    let file =
-        |name: &str, extension| dir.join(format!("{}.{extension}", name.replace(['/', '\\'], "_")));
-    let (path, new) = (file(E::TYPE, "json"), document(EventType::of::<E>())?);
+    let (path, new) = (dir.join(file_name(E::TYPE, "json")), document(EventType::of::<E>())?);
     let versions: Vec<_> = EventType::of::<E>().versions().take(100).map(|it| it.name).collect();
     for version in &versions {
-        decode_all::<E>(&file(version, "jsonl"), &versions)?;
+        decode_all::<E>(&dir.join(file_name(version, "jsonl")), &versions)?;
     }
-    let old = read(&path)?.map(|text| serde_json::from_str::<Value>(&text)).transpose();
-    let old = old.map_err(|error| format!("{}: {error}", path.display()))?;
-    let problems = old.as_ref().map_or(Ok(Vec::new()), |old| compare(old, &new, is_published))?;
-    if !problems.is_empty() {
-        return Err(format!(
+    let earlier_path = dir.join("earlier").join(file_name(E::TYPE, "jsonl"));
+    let Some(old) = read(&path)? else {
+        remove(&earlier_path)?;
+        return write(&path, &format!("{new:#}\n"));
+    };
+    let check_against = |text: &str, place: String| -> Result<Value, String> {
+        let old = serde_json::from_str(text).map_err(|error| format!("{place}: {error}"))?;
+        let problems = compare(&old, &new, is_published)?;
+        if problems.is_empty() {
+            return Ok(old);
+        }
+        Err(format!(
             "the change of {} is not safe:\n  {}\nPublish it as a new version with `#[event(upgrades = …)]`. If \
-             you know that it is safe, delete {}.",
+             you know that it is safe, delete {place}.",
             E::TYPE,
             problems.join("\n  "),
-            path.display(),
-        ));
+        ))
+    };
+    let old = check_against(&old, path.display().to_string())?;
+    let earlier = read(&earlier_path)?.unwrap_or_default();
+    for (number, line) in numbered_lines(&earlier) {
+        check_against(line, format!("line {number} of {}", earlier_path.display()))?;
     }
-    if old.as_ref() == Some(&new) {
+    if old == new {
         return Ok(());
     }
-    let written = fs::create_dir_all(dir).and_then(|()| fs::write(&path, format!("{new:#}\n")));
-    written.map_err(|error| format!("{}: {error}", path.display()))
+    let old = old.to_string();
+    let lines: Vec<_> = earlier.lines().filter(|line| *line != old).chain([&*old]).collect();
+    write(&earlier_path, &(lines.join("\n") + "\n"))?;
+    write(&path, &format!("{new:#}\n"))
+}
+
+fn file_name(event_type: &str, extension: &str) -> String {
+    format!("{}.{extension}", event_type.replace(['/', '\\'], "_"))
 }
 
 /// The schema of a type, with the names by which `tidings schema check` finds its events.
@@ -111,7 +127,7 @@ fn compare(old: &Value, new: &Value, is_published: bool) -> Result<Vec<String>, 
 /// Decodes the events in a file that have one of these types.
 fn decode_all<E: Event>(path: &Path, versions: &[&str]) -> Result<(), String> {
     let lines = read(path)?.unwrap_or_default();
-    for (number, line) in (1..).zip(lines.lines()).filter(|(_, line)| !line.trim().is_empty()) {
+    for (number, line) in numbered_lines(&lines) {
         let place = || format!("{}:{number}", path.display());
         let event: EventInfo =
             serde_json::from_str(line).map_err(|error| format!("{}: {error}", place()))?;
@@ -131,4 +147,23 @@ fn read(path: &Path) -> Result<Option<String>, String> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some).map_err(|error| format!("{}: {error}", path.display())),
     }
+}
+
+fn write(path: &Path, text: &str) -> Result<(), String> {
+    let created = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let written = created.and_then(|()| fs::write(path, text));
+    written.map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// A missing file is no error.
+fn remove(path: &Path) -> Result<(), String> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result.map_err(|error| format!("{}: {error}", path.display())),
+    }
+}
+
+/// The lines that are not blank, with their numbers from 1.
+fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty())
 }

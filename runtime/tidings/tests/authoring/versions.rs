@@ -1,6 +1,7 @@
 //! Types register their schemas, one handler takes several versions, and a test finds an unsafe change.
 
 use std::panic::catch_unwind;
+use std::path::{Path, PathBuf};
 
 use tidings::testkit::{check_consumer_schema, check_schema};
 
@@ -166,15 +167,22 @@ async fn a_schema_that_is_too_large_switches_checking_off() {
     assert_eq!(found, ["true"]);
 }
 
+macro_rules! version {
+    ($name:ident, { $($fields:tt)* }) => {
+        #[derive(Event, Serialize, Deserialize, JsonSchema)]
+        #[event(topic = "users", type = "user.v1", key = id)]
+        struct $name { $($fields)* }
+    };
+}
+
+/// The message with which a check fails.
+fn failure_of(check: fn(PathBuf), dir: &Path) -> String {
+    let panic = catch_unwind(|| check(dir.to_owned())).expect_err("the check must fail");
+    *panic.downcast::<String>().expect("it has a message")
+}
+
 #[test]
 fn only_a_safe_change_rewrites_the_committed_schema() {
-    macro_rules! version {
-        ($name:ident, { $($fields:tt)* }) => {
-            #[derive(Event, Serialize, Deserialize, JsonSchema)]
-            #[event(topic = "users", type = "user.v1", key = id)]
-            struct $name { $($fields)* }
-        };
-    }
     version!(First, { id: u64, email: String });
     version!(Optional, { id: u64, email: String, name: Option<String> });
     version!(Required, { id: u64, email: String, name: Option<String>, plan: String });
@@ -191,10 +199,7 @@ fn only_a_safe_change_rewrites_the_committed_schema() {
     let dir = tempfile::tempdir().expect("the system has a folder for tests");
     let committed =
         || std::fs::read_to_string(dir.path().join("user.v1.json")).expect("it was written");
-    let failure = |check: fn(std::path::PathBuf)| {
-        let panic = catch_unwind(|| check(dir.path().to_owned())).expect_err("the check must fail");
-        *panic.downcast::<String>().expect("it has a message")
-    };
+    let failure = |check| failure_of(check, dir.path());
     check_schema::<First>(&dir);
     check_schema::<Optional>(&dir);
     let before = committed();
@@ -223,4 +228,25 @@ fn only_a_safe_change_rewrites_the_committed_schema() {
     assert!(
         failure(check_schema::<Smaller>).contains("user.v1.jsonl:1: content cannot be decoded")
     );
+}
+
+/// Each change is safe by itself, but the last code cannot decode the events of the first.
+#[test]
+fn a_removed_field_cannot_come_back_with_another_type() {
+    version!(WithText, { id: u64, age: Option<String> });
+    version!(Without, { id: u64 });
+    version!(WithNumber, { id: u64, age: Option<u8> });
+
+    let dir = tempfile::tempdir().expect("the system has a folder for tests");
+    check_schema::<WithText>(&dir);
+    check_schema::<Without>(&dir);
+    let message = failure_of(check_schema::<WithNumber>, dir.path());
+    assert!(message.contains("new code reads old events: BREAKING: #/data/age"), "{message}");
+    assert!(message.contains("delete line 1 of "), "{message}");
+
+    check_schema::<WithText>(&dir);
+    // Deleting the schema gives up all its earlier versions.
+    std::fs::remove_file(dir.path().join("user.v1.json")).expect("it was written");
+    check_schema::<WithNumber>(&dir);
+    check_schema::<WithNumber>(&dir);
 }
