@@ -7,14 +7,14 @@
 //! Until [`enable`] is called, starting a span only reads one atomic value. All names of attributes are in
 //! this file, because the conventions for messaging are not stable yet.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use opentelemetry::global::BoxedTracer;
-use opentelemetry::propagation::TextMapPropagator;
+use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator};
 use opentelemetry::trace::{SpanBuilder, SpanKind, Status, TraceContextExt};
 use opentelemetry::{Context, KeyValue};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
@@ -55,29 +55,53 @@ pub(crate) fn export_error() -> Option<String> {
     EXPORT_ERROR.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
+/// Headers for the propagator to read. It finds the first header with a name, whatever its case.
+struct ReadHeaders<'a>(Vec<(&'a str, &'a str)>);
+
+impl Extractor for ReadHeaders<'_> {
+    fn get(&self, name: &str) -> Option<&str> {
+        Some(self.0.iter().find(|it| it.0.eq_ignore_ascii_case(name))?.1)
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.0.iter().map(|it| it.0).collect()
+    }
+}
+
+/// The headers that the propagator has written.
+struct WrittenHeaders(Vec<(String, String)>);
+
+impl Injector for WrittenHeaders {
+    fn set(&mut self, name: &str, value: String) {
+        self.0.push((name.to_owned(), value));
+    }
+}
+
 impl Tracing {
-    /// The context in these headers, or `base` if they have no valid context.
-    fn extract<'a>(&self, base: &Context, find: impl Fn(&str) -> Option<&'a str>) -> Context {
-        let field = |name: &str| Some((name.to_owned(), find(name)?.to_owned()));
-        let fields: HashMap<_, _> = self.propagator.fields().filter_map(field).collect();
-        self.propagator.extract_with_context(base, &fields)
+    /// The context in these encoded headers, or `base` if they have no valid context.
+    fn extract(&self, base: Context, encoded: &[u8]) -> Context {
+        if encoded.is_empty() {
+            return base;
+        }
+        let headers = ReadHeaders(headers::parse(encoded).unwrap_or_default());
+        self.propagator.extract_with_context(&base, &headers)
     }
 
-    fn extract_encoded(&self, base: &Context, encoded: &[u8]) -> Context {
-        let all = headers::parse(encoded).unwrap_or_default();
-        self.extract(base, |name| Some(all.iter().find(|it| it.0.eq_ignore_ascii_case(name))?.1))
+    /// Returns encoded headers that have this context instead of their own.
+    fn inject(&self, context: &Context, encoded: &[u8]) -> Vec<u8> {
+        let mut written = WrittenHeaders(Vec::new());
+        self.propagator.inject_context(context, &mut written);
+        headers::replace(encoded, &written.0)
     }
 
-    /// Starts the span of an event. Returns it with the new headers of the event.
-    fn start(&self, kind: SpanKind, topic: &str, event: &NewEvent<'_>) -> (Context, Vec<u8>) {
-        // A worker's task belongs to no trace, but the caller of a publisher may.
-        let (name, operation, base) = match kind {
-            SpanKind::Producer => ("publish", "send", Context::current()),
-            _ => ("process", "process", Context::new()),
+    /// Starts the span of an event.
+    fn start(&self, kind: SpanKind, topic: &str, event: &NewEvent<'_>, parent: &Context) -> Context {
+        let (name, operation) = match kind {
+            SpanKind::Producer => ("publish", "send"),
+            _ => ("process", "process"),
         };
-        let parent = self.extract_encoded(&base, event.headers);
-        let builder = SpanBuilder::from_name(format!("{name} {topic}")).with_kind(kind);
-        let context = parent.with_span(builder.start_with_context(&self.tracer, &parent));
+        let builder = SpanBuilder::from_name([name, " ", topic].concat()).with_kind(kind);
+        let context = parent.with_span(builder.start_with_context(&self.tracer, parent));
         if context.span().is_recording() {
             let key = String::from_utf8_lossy(event.key).into_owned();
             context.span().set_attributes([
@@ -90,10 +114,14 @@ impl Tracing {
                 KeyValue::new("messaging.tidings.message.key", key),
             ]);
         }
-        let mut fields = HashMap::new();
-        self.propagator.inject_context(&context, &mut fields);
-        (context, headers::replace(event.headers, &Vec::from_iter(fields)))
+        context
     }
+}
+
+/// Whether the context belongs to a trace that the sampler has left out.
+fn is_unsampled(context: &Context) -> bool {
+    let span = context.span();
+    span.span_context().is_valid() && !span.span_context().is_sampled()
 }
 
 fn fail(context: &Context, error_type: &'static str, message: &str) {
@@ -108,13 +136,17 @@ pub struct Parent(Option<Box<Context>>);
 impl Parent {
     /// The span in the headers of a request. `find` returns the value of a header.
     pub fn of_request<'a>(find: impl Fn(&str) -> Option<&'a str>) -> Self {
-        Self(TRACING.get().map(|tracing| Box::new(tracing.extract(&Context::new(), find))))
+        let extract = |Tracing { propagator, .. }: &Tracing| {
+            let found = propagator.fields().filter_map(|name| Some((name, find(name)?)));
+            propagator.extract_with_context(&Context::new(), &ReadHeaders(found.collect()))
+        };
+        Self(TRACING.get().map(extract).map(Box::new))
     }
 
     /// The span of the attempt for which this event was delivered.
     #[inline]
     pub fn of_delivery(delivery: &Delivery) -> Self {
-        let extract = |it: &Tracing| it.extract_encoded(&Context::new(), delivery.event.headers());
+        let extract = |it: &Tracing| it.extract(Context::new(), delivery.event.headers());
         Self(TRACING.get().map(extract).map(Box::new))
     }
 
@@ -148,7 +180,12 @@ impl PublishSpans {
     #[cold]
     fn start_with(tracing: &Tracing, topic: Option<String>, events: &[NewEvent<'_>]) -> Self {
         let Some(topic) = topic else { return Self(None) };
-        let start = |event| tracing.start(SpanKind::Producer, &topic, event);
+        let start = |event: &NewEvent<'_>| {
+            let parent = tracing.extract(Context::current(), event.headers);
+            let span = tracing.start(SpanKind::Producer, &topic, event, &parent);
+            let headers = tracing.inject(&span, event.headers);
+            (span, headers)
+        };
         let (spans, mut headers): (_, Vec<_>) = events.iter().map(start).unzip();
         let traced = with_headers(events, &headers);
         if traced.iter().any(|it| it.check().is_err()) || SECTION_BYTES_MAX < section_bytes(&traced)
@@ -163,6 +200,13 @@ impl PublishSpans {
     pub fn traced<'a>(&'a self, events: &[NewEvent<'a>]) -> Option<Vec<NewEvent<'a>>> {
         let publishing = self.0.as_ref().filter(|it| !it.headers.is_empty())?;
         Some(with_headers(events, &publishing.headers))
+    }
+
+    /// As [`PublishSpans::traced`], for the only event of a request.
+    #[inline]
+    pub fn traced_one<'a>(&'a self, event: &NewEvent<'a>) -> NewEvent<'a> {
+        let headers = self.0.as_ref().and_then(|it| it.headers.first());
+        NewEvent { headers: headers.map_or(event.headers, Vec::as_slice), ..*event }
     }
 
     /// Marks the spans as failed if the result is an error, and returns the result.
@@ -191,16 +235,24 @@ impl ProcessSpans {
     }
 
     /// Starts the span of an attempt, and writes its context into the headers of the delivered event.
-    pub(crate) fn start(&mut self, group: String, topic: &str, delivery: &mut Delivery) {
+    pub(crate) fn start(&mut self, group: impl FnOnce() -> String, topic: &str, delivery: &mut Delivery) {
         let Some(tracing) = TRACING.get() else { return };
-        let (context, headers) = tracing.start(SpanKind::Consumer, topic, &delivery.event.as_new());
-        context.span().set_attributes([
-            KeyValue::new("messaging.consumer.group.name", group),
-            KeyValue::new("messaging.tidings.position", delivery.position().to_string()),
-            KeyValue::new("messaging.tidings.attempt", i64::from(delivery.attempt)),
-        ]);
-        if let Some(event) = delivery.event.with_headers(&headers) {
-            delivery.event = event;
+        // A worker's task belongs to no trace.
+        let parent = tracing.extract(Context::new(), delivery.event.headers());
+        let context = tracing.start(SpanKind::Consumer, topic, &delivery.event.as_new(), &parent);
+        if context.span().is_recording() {
+            context.span().set_attributes([
+                KeyValue::new("messaging.consumer.group.name", group()),
+                KeyValue::new("messaging.tidings.position", delivery.position().to_string()),
+                KeyValue::new("messaging.tidings.attempt", i64::from(delivery.attempt)),
+            ]);
+        }
+        // In an unsampled trace, the headers already say all that a later span needs to know.
+        if !(is_unsampled(&parent) && is_unsampled(&context)) {
+            let headers = tracing.inject(&context, delivery.event.headers());
+            if let Some(event) = delivery.event.with_headers(&headers) {
+                delivery.event = event;
+            }
         }
         self.0.push_back(context);
     }

@@ -112,7 +112,7 @@ impl Emitted {
         let new = NewEvent { headers, ..encoded.event::<E>(&id, time_ms) };
         new.check().map_err(|error| error.to_string())?;
         let spans = PublishSpans::start(|| Some(E::TOPIC.to_owned()), &[new]);
-        let new = spans.traced(&[new]).and_then(|mut it| it.pop()).unwrap_or(new);
+        let new = spans.traced_one(&new);
         let n_bytes = self.n_bytes() + new.encoded_bytes();
         if n_bytes > TRANSACTION_BYTES_MAX {
             return Err(format!(

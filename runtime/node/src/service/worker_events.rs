@@ -233,8 +233,9 @@ impl WorkerEvents {
 
     #[cold]
     fn start_span(&mut self, delivery: &mut Delivery) {
-        let group = self.parts.publisher.group_name(self.parts.slot.group);
-        self.spans.start(group, &self.topic_name(delivery.topic).unwrap_or_default(), delivery);
+        let group = || self.parts.publisher.group_name(self.parts.slot.group);
+        let topic = self.parts.publisher.topic_name(delivery.topic);
+        self.spans.start(group, topic.as_ref().map_or("", TopicName::shown), delivery);
     }
 
     /// Whether the handler gets the event. An event that was given up only goes to a service that
