@@ -95,7 +95,13 @@ impl Tracing {
     }
 
     /// Starts the span of an event.
-    fn start(&self, kind: SpanKind, topic: &str, event: &NewEvent<'_>, parent: &Context) -> Context {
+    fn start(
+        &self,
+        kind: SpanKind,
+        topic: &str,
+        event: &NewEvent<'_>,
+        parent: &Context,
+    ) -> Context {
         let (name, operation) = match kind {
             SpanKind::Producer => ("publish", "send"),
             _ => ("process", "process"),
@@ -235,7 +241,12 @@ impl ProcessSpans {
     }
 
     /// Starts the span of an attempt, and writes its context into the headers of the delivered event.
-    pub(crate) fn start(&mut self, group: impl FnOnce() -> String, topic: &str, delivery: &mut Delivery) {
+    pub(crate) fn start(
+        &mut self,
+        group: impl FnOnce() -> String,
+        topic: &str,
+        delivery: &mut Delivery,
+    ) {
         let Some(tracing) = TRACING.get() else { return };
         // A worker's task belongs to no trace.
         let parent = tracing.extract(Context::new(), delivery.event.headers());
