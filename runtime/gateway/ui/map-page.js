@@ -131,16 +131,16 @@ function numbers() {
   );
 }
 
-const latest = { events: [], at: 0, isPaused: false };
+const latest = { events: [], ends: new Map(), at: 0, isPaused: false };
 
-/** The number of events of a topic that are newer than its events in the list. */
+/** The number of events that a topic has got since the list has read it. */
 function countNew(topic) {
-  const shown = latest.events.filter((event) => event.topic === topic.name);
-  const ends = shown.map((event) => event.offset + 1).filter((end) => end <= topic.end);
-  return topic.end - Math.max(topic.start, ...ends);
+  const read = latest.ends.get(topic.name) ?? 0;
+  // A topic that was removed and created again begins at its start.
+  return topic.end - (read <= topic.end ? Math.max(read, topic.start) : topic.start);
 }
 
-/** Adds all new events of a quiet topic and the newest event of a busy topic, at most once a second. */
+/** Reads the three busiest topics with new events, at most once a second: all of a few events, or else the newest. */
 function readLatest() {
   const { tick } = state;
   if (latest.isPaused || latest.at === tick.time_ms) return;
@@ -155,6 +155,7 @@ function readLatest() {
     const limit = isFirst ? Math.ceil(EVENTS_SHOWN / chosen.length) : nAdded;
     request('GET', `/v1/topics/${topic.name}/events?before=${topic.end}&limit=${limit}`).then(
       (page) => {
+        latest.ends.set(topic.name, topic.end);
         const events = page.events.map((event) => ({ ...event, topic: topic.name }));
         const known = latest.events.filter((event) => !events.some((it) => it.id === event.id));
         latest.events = [...events, ...known]
