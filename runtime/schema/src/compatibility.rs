@@ -46,13 +46,21 @@ impl fmt::Display for Compatibility {
 ///
 /// A writer is taken to write only the fields that its schema names.
 pub fn can_read(reader: &Schema, writer: &Schema) -> Compatibility {
+    let written = writer.written.as_ref().unwrap_or(&writer.accepted);
+    let is_same = reader.accepted == writer.accepted && reader.written == writer.written;
+    let renaming = || renamed_field(&reader.accepted, written).filter(|_| !is_same);
+    can_read_distant(reader, writer).unless_in_doubt(renaming)
+}
+
+/// As [`can_read`], for versions with other versions between them. One of these may have removed a field and another
+/// may have added a field, so that is not taken for a renaming.
+pub fn can_read_distant(reader: &Schema, writer: &Schema) -> Compatibility {
     if reader.accepted == writer.accepted && reader.written == writer.written {
         return Compatibility::Compatible;
     }
     let written = writer.written.as_ref().unwrap_or(&writer.accepted);
     covers(reader, (writer, written)).unless_in_doubt(|| {
-        renamed_field(&reader.accepted, written)
-            .or_else(|| narrowed_texts(&reader.accepted, &writer.accepted))
+        narrowed_texts(&reader.accepted, &writer.accepted)
             .or_else(|| reordered_variants(reader.written.as_ref()?, written))
     })
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use tidings_api::EventInfo;
-use tidings_schema::{Compatibility, Schema, can_read, can_replace};
+use tidings_schema::{Compatibility, Schema, can_read, can_read_distant, can_replace};
 
 use crate::event::{Event, EventType, decode_as};
 
@@ -14,7 +14,7 @@ use crate::event::{Event, EventType, decode_as};
 ///
 /// The schema is the file `TYPE.json` in `dir`, which belongs in version control. A first call creates the file,
 /// and a compatible change rewrites it. `tidings schema check DIR` compares these files with a running cluster.
-/// The replaced schemas are kept in `earlier/TYPE.jsonl` and are checked too, because their events may still be stored.
+/// The replaced schemas are kept in `earlier/TYPE.jsonl`, and `E` must read their events, which may still be stored.
 ///
 /// If `dir` has a file `TYPE.jsonl` with events from `tidings tail -o jsonl`, then `E` must also decode them. The
 /// same holds for the files of the types that it upgrades; their schemas need calls of their own.
@@ -56,36 +56,44 @@ fn check<E: Event>(dir: &Path, is_published: bool) -> Result<(), String> {
     for version in &versions {
         decode_all::<E>(&dir.join(file_name(version, "jsonl")), &versions)?;
     }
-    let earlier_path = dir.join("earlier").join(file_name(E::TYPE, "jsonl"));
-    let Some(old) = read(&path)? else {
-        remove(&earlier_path)?;
-        return write(&path, &format!("{new:#}\n"));
-    };
-    let check_against = |text: &str, place: String| -> Result<Value, String> {
-        let old = serde_json::from_str(text).map_err(|error| format!("{place}: {error}"))?;
-        let problems = compare(&old, &new, is_published)?;
-        if problems.is_empty() {
-            return Ok(old);
-        }
-        Err(format!(
-            "the change of {} is not safe:\n  {}\nPublish it as a new version with `#[event(upgrades = …)]`. If \
-             you know that it is safe, delete {place}.",
-            E::TYPE,
-            problems.join("\n  "),
-        ))
-    };
-    let old = check_against(&old, path.display().to_string())?;
-    let earlier = read(&earlier_path)?.unwrap_or_default();
-    for (number, line) in numbered_lines(&earlier) {
-        check_against(line, format!("line {number} of {}", earlier_path.display()))?;
+    let old = read(&path)?.map(|text| serde_json::from_str::<Value>(&text)).transpose();
+    let old = old.map_err(|error| format!("{}: {error}", path.display()))?;
+    let problems = old.as_ref().map_or(Ok(Vec::new()), |old| compare(old, &new, is_published))?;
+    if !problems.is_empty() {
+        return Err(unsafe_change(E::TYPE, &problems.join("\n  "), &path.display().to_string()));
     }
-    if old == new {
+    let earlier_path = dir.join("earlier").join(file_name(E::TYPE, "jsonl"));
+    let earlier = read(&earlier_path)?.unwrap_or_default();
+    let reader = parse(&new)?;
+    for (number, line) in numbered_lines(&earlier) {
+        let place = format!("line {number} of {}", earlier_path.display());
+        let writer = Schema::parse(line).map_err(|error| format!("{place}: {error}"))?;
+        let answer = can_read_distant(&reader, &writer);
+        if answer != Compatibility::Compatible {
+            let problem = format!("new code reads earlier events: {answer}");
+            return Err(unsafe_change(E::TYPE, &problem, &place));
+        }
+    }
+    if old.as_ref() == Some(&new) {
         return Ok(());
     }
-    let old = old.to_string();
-    let lines: Vec<_> = earlier.lines().filter(|line| *line != old).chain([&*old]).collect();
-    write(&earlier_path, &(lines.join("\n") + "\n"))?;
+    if let Some(old) = old.map(|old| old.to_string()) {
+        let lines: Vec<_> = earlier.lines().filter(|line| *line != old).chain([&*old]).collect();
+        write(&earlier_path, &(lines.join("\n") + "\n"))?;
+    }
     write(&path, &format!("{new:#}\n"))
+}
+
+/// The message for problems that a comparison with the schema at `place` has found.
+fn unsafe_change(event_type: &str, problems: &str, place: &str) -> String {
+    format!(
+        "the change of {event_type} is not safe:\n  {problems}\nPublish it as a new version with \
+         `#[event(upgrades = …)]`. If you know that it is safe, delete {place}."
+    )
+}
+
+fn parse(document: &Value) -> Result<Schema, String> {
+    Schema::parse(&document.to_string()).map_err(|error| error.to_string())
 }
 
 fn file_name(event_type: &str, extension: &str) -> String {
@@ -114,7 +122,6 @@ fn compare(old: &Value, new: &Value, is_published: bool) -> Result<Vec<String>, 
             ));
         }
     }
-    let parse = |json: &Value| Schema::parse(&json.to_string()).map_err(|error| error.to_string());
     let (old, new) = (parse(old)?, parse(new)?);
     let backward = ("new code reads old events", can_replace(&new, &old));
     let forward = is_published.then(|| ("old code reads new events", can_read(&old, &new)));
@@ -153,14 +160,6 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
     let created = path.parent().map_or(Ok(()), fs::create_dir_all);
     let written = created.and_then(|()| fs::write(path, text));
     written.map_err(|error| format!("{}: {error}", path.display()))
-}
-
-/// A missing file is no error.
-fn remove(path: &Path) -> Result<(), String> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result.map_err(|error| format!("{}: {error}", path.display())),
-    }
 }
 
 /// The lines that are not blank, with their numbers from 1.

@@ -241,12 +241,33 @@ fn a_removed_field_cannot_come_back_with_another_type() {
     check_schema::<WithText>(&dir);
     check_schema::<Without>(&dir);
     let message = failure_of(check_schema::<WithNumber>, dir.path());
-    assert!(message.contains("new code reads old events: BREAKING: #/data/age"), "{message}");
+    assert!(message.contains("new code reads earlier events: BREAKING: #/data/age"), "{message}");
     assert!(message.contains("delete line 1 of "), "{message}");
 
-    check_schema::<WithText>(&dir);
-    // Deleting the schema gives up all its earlier versions.
+    // Whoever overrides the check of one change keeps the earlier schemas.
     std::fs::remove_file(dir.path().join("user.v1.json")).expect("it was written");
-    check_schema::<WithNumber>(&dir);
-    check_schema::<WithNumber>(&dir);
+    assert_eq!(failure_of(check_schema::<WithNumber>, dir.path()), message);
+    check_schema::<WithText>(&dir);
+}
+
+/// In one step, the first sequence would look like a renaming, and the second would break old code.
+#[test]
+fn changes_in_safe_steps_pass() {
+    version!(WithAge, { id: u64, age: Option<u8> });
+    version!(Bare, { id: u64 });
+    version!(WithNick, { id: u64, nick: Option<String> });
+    version!(Required, { id: u64, plan: String });
+    version!(Defaulted, { id: u64, #[serde(default)] plan: String });
+
+    let [first, second] =
+        [(); 2].map(|()| tempfile::tempdir().expect("there is a folder for tests"));
+    check_schema::<WithAge>(&first);
+    check_schema::<Bare>(&first);
+    check_schema::<WithNick>(&first);
+
+    check_schema::<Required>(&second);
+    check_schema::<Defaulted>(&second);
+    check_schema::<Bare>(&second);
+    let earlier = std::fs::read_to_string(second.path().join("earlier/user.v1.jsonl"));
+    assert_eq!(earlier.expect("it was written").lines().count(), 2);
 }
