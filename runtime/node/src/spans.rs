@@ -124,10 +124,14 @@ impl Tracing {
     }
 }
 
-/// Whether the context belongs to a trace that the sampler has left out.
-fn is_unsampled(context: &Context) -> bool {
-    let span = context.span();
-    span.span_context().is_valid() && !span.span_context().is_sampled()
+/// Whether a span continues the unsampled trace of its parent, and adds nothing that a later span needs to know.
+fn is_left_out(context: &Context, parent: &Context) -> bool {
+    let (span, parent) = (context.span(), parent.span());
+    let (own, inherited) = (span.span_context(), parent.span_context());
+    !span.is_recording()
+        && inherited.is_valid()
+        && !inherited.is_sampled()
+        && own.trace_state() == inherited.trace_state()
 }
 
 fn fail(context: &Context, error_type: &'static str, message: &str) {
@@ -240,7 +244,8 @@ impl ProcessSpans {
         Self(VecDeque::new())
     }
 
-    /// Starts the span of an attempt, and writes its context into the headers of the delivered event.
+    /// Starts the span of an attempt, and writes its context into the headers of the delivered event. In an
+    /// unsampled trace, the event keeps the context of its publisher.
     pub(crate) fn start(
         &mut self,
         group: impl FnOnce() -> String,
@@ -258,8 +263,7 @@ impl ProcessSpans {
                 KeyValue::new("messaging.tidings.attempt", i64::from(delivery.attempt)),
             ]);
         }
-        // In an unsampled trace, the headers already say all that a later span needs to know.
-        if !(is_unsampled(&parent) && is_unsampled(&context)) {
+        if !is_left_out(&context, &parent) {
             let headers = tracing.inject(&context, delivery.event.headers());
             if let Some(event) = delivery.event.with_headers(&headers) {
                 delivery.event = event;
