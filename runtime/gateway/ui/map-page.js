@@ -12,7 +12,7 @@ import { byAttention, durationOrResult, resultOf } from './results.js';
 import { colour, get, isDown, request, services, state, updateSoon } from './store.js';
 
 const EVENTS_SHOWN = 10;
-/** A person can follow so many new rows of a topic in a second. */
+/** The most rows that one topic adds in a second. A faster list could not be read. */
 const NEW_EVENTS_MAX = 5;
 
 export function mapPage() {
@@ -133,14 +133,17 @@ function numbers() {
 
 const latest = { events: [], ends: new Map(), at: 0, isPaused: false };
 
-/** The number of events that a topic has got since the list has read it. */
+/** The number of events that were published to a topic after its last read. */
 function countNew(topic) {
   const read = latest.ends.get(topic.name) ?? 0;
   // A topic that was removed and created again begins at its start.
   return topic.end - (read <= topic.end ? Math.max(read, topic.start) : topic.start);
 }
 
-/** Reads the three busiest topics with new events, at most once a second: all of a few events, or else the newest. */
+/**
+ * Adds the new events of the three busiest topics that have any, at most once a second. A topic with more than
+ * `NEW_EVENTS_MAX` new events adds only its newest event.
+ */
 function readLatest() {
   const { tick } = state;
   if (latest.isPaused || latest.at === tick.time_ms) return;
@@ -151,7 +154,8 @@ function readLatest() {
     .toSorted((a, b) => b.published_per_second - a.published_per_second)
     .slice(0, 3);
   for (const topic of chosen) {
-    const nAdded = countNew(topic) <= NEW_EVENTS_MAX ? countNew(topic) : 1;
+    const nNew = countNew(topic);
+    const nAdded = nNew <= NEW_EVENTS_MAX ? nNew : 1;
     const limit = isFirst ? Math.ceil(EVENTS_SHOWN / chosen.length) : nAdded;
     request('GET', `/v1/topics/${topic.name}/events?before=${topic.end}&limit=${limit}`).then(
       (page) => {

@@ -125,7 +125,7 @@ impl Tracing {
 }
 
 /// Whether a span continues the unsampled trace of its parent, and adds nothing that a later span needs to know.
-fn is_left_out(context: &Context, parent: &Context) -> bool {
+fn continues_unsampled_trace(context: &Context, parent: &Context) -> bool {
     let (span, parent) = (context.span(), parent.span());
     let (own, inherited) = (span.span_context(), parent.span_context());
     !span.is_recording()
@@ -263,7 +263,7 @@ impl ProcessSpans {
                 KeyValue::new("messaging.tidings.attempt", i64::from(delivery.attempt)),
             ]);
         }
-        if !is_left_out(&context, &parent) {
+        if !continues_unsampled_trace(&context, &parent) {
             let headers = tracing.inject(&context, delivery.event.headers());
             if let Some(event) = delivery.event.with_headers(&headers) {
                 delivery.event = event;

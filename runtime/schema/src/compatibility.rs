@@ -46,15 +46,20 @@ impl fmt::Display for Compatibility {
 ///
 /// A writer is taken to write only the fields that its schema names.
 pub fn can_read(reader: &Schema, writer: &Schema) -> Compatibility {
-    let written = writer.written.as_ref().unwrap_or(&writer.accepted);
-    let is_same = reader.accepted == writer.accepted && reader.written == writer.written;
-    let renaming = || renamed_field(&reader.accepted, written).filter(|_| !is_same);
-    can_read_distant(reader, writer).unless_in_doubt(renaming)
+    compare(reader, writer, renamed_field)
 }
 
-/// As [`can_read`], for versions with other versions between them. One of these may have removed a field and another
-/// may have added a field, so that is not taken for a renaming.
-pub fn can_read_distant(reader: &Schema, writer: &Schema) -> Compatibility {
+/// As [`can_read`], for a writer that is several versions older than the reader. One version may have removed a field
+/// and a later version may have added another field, so such a pair does not count as a renaming.
+pub fn can_read_transitively(reader: &Schema, writer: &Schema) -> Compatibility {
+    compare(reader, writer, |_, _| None)
+}
+
+fn compare(
+    reader: &Schema,
+    writer: &Schema,
+    find_renaming: fn(&Value, &Value) -> Option<String>,
+) -> Compatibility {
     if reader.accepted == writer.accepted && reader.written == writer.written {
         return Compatibility::Compatible;
     }
@@ -62,6 +67,7 @@ pub fn can_read_distant(reader: &Schema, writer: &Schema) -> Compatibility {
     covers(reader, (writer, written)).unless_in_doubt(|| {
         narrowed_texts(&reader.accepted, &writer.accepted)
             .or_else(|| reordered_variants(reader.written.as_ref()?, written))
+            .or_else(|| find_renaming(&reader.accepted, written))
     })
 }
 

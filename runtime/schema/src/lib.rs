@@ -38,7 +38,7 @@ mod rust_type;
 mod asyncapi;
 
 pub use asyncapi::asyncapi;
-pub use compatibility::{Compatibility, can_read, can_read_distant, can_replace};
+pub use compatibility::{Compatibility, can_read, can_read_transitively, can_replace};
 pub use rules::{CheckedEvents, Refusal, TopicRules, UnhandledType};
 pub use rust_type::schema_of;
 pub use schema::{InvalidSchema, Schema};

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use tidings_api::EventInfo;
-use tidings_schema::{Compatibility, Schema, can_read, can_read_distant, can_replace};
+use tidings_schema::{Compatibility, Schema, can_read, can_read_transitively, can_replace};
 
 use crate::event::{Event, EventType, decode_as};
 
@@ -68,7 +68,7 @@ fn check<E: Event>(dir: &Path, is_published: bool) -> Result<(), String> {
     for (number, line) in numbered_lines(&earlier) {
         let place = format!("line {number} of {}", earlier_path.display());
         let writer = Schema::parse(line).map_err(|error| format!("{place}: {error}"))?;
-        let answer = can_read_distant(&reader, &writer);
+        let answer = can_read_transitively(&reader, &writer);
         if answer != Compatibility::Compatible {
             let problem = format!("new code reads earlier events: {answer}");
             return Err(unsafe_change(E::TYPE, &problem, &place));

@@ -244,7 +244,7 @@ fn a_removed_field_cannot_come_back_with_another_type() {
     assert!(message.contains("new code reads earlier events: BREAKING: #/data/age"), "{message}");
     assert!(message.contains("delete line 1 of "), "{message}");
 
-    // Whoever overrides the check of one change keeps the earlier schemas.
+    // Deleting the current schema to override one check leaves the earlier schemas in force.
     std::fs::remove_file(dir.path().join("user.v1.json")).expect("it was written");
     assert_eq!(failure_of(check_schema::<WithNumber>, dir.path()), message);
     check_schema::<WithText>(&dir);
