@@ -22,6 +22,7 @@ use crate::recorder::recent_attempts::{AttemptRecord, RecentAttempts};
 use crate::recorder::recent_durations::RecentDurations;
 
 pub(crate) mod deliveries;
+pub(crate) mod emitted_duplicates;
 pub(crate) mod incidents;
 pub(crate) mod recent_attempts;
 mod recent_durations;
@@ -76,6 +77,9 @@ impl Recorder {
             // Delivery to the group restarts and reports its pauses again.
             Effect::SeekApplied(ref group) => {
                 lock(&self.deliveries).of(group.group).clear_dispatcher_reports()
+            }
+            Effect::DuplicateEmitted { group, topic, ref event } => {
+                lock(&self.deliveries).of(group).duplicates.add(topic, event, clock.now())
             }
             Effect::GroupRemoved { group } => lock(&self.deliveries).remove(group),
             Effect::Paused { group, is_paused: true } => {

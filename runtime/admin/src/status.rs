@@ -124,7 +124,8 @@ impl Admin {
         let full = self.node.read_state(|state| state.full_schedules().clone()).await?;
         problems
             .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));
-        problems.extend(self.duplicate_window_problem().await?);
+        problems.extend(self.duplicate_window_problems().await?);
+        problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
         sort(&mut problems);
         lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
         Ok(OverviewInfo {
@@ -157,10 +158,28 @@ impl Admin {
         Ok(held.chain(missed).collect())
     }
 
-    async fn duplicate_window_problem(&self) -> Result<Option<ProblemInfo>, CallError> {
-        let now_ms = self.node.cluster_ms();
-        let window = self.node.read_state(move |state| state.shortened_duplicate_window(now_ms));
-        Ok(window.await?.map(duplicates::shortened_window))
+    async fn duplicate_window_problems(&self) -> Result<Vec<ProblemInfo>, CallError> {
+        let (now_ms, wall_ms) = (self.node.cluster_ms(), self.node.wall_ms());
+        let query = move |state: &StateMachine| {
+            (state.shortened_duplicate_windows(now_ms), state.topics_with_forgotten_ids(wall_ms))
+        };
+        let (windows, forgetful) = self.node.read_state(query).await?;
+        let name = |topic| self.reader.topic_text(topic);
+        let shortest = windows.iter().min_by_key(|(_, window)| window);
+        let shortest =
+            shortest.map(|it| duplicates::shortened_window(&name(it.0), it.1, windows.len()));
+        let forgotten =
+            forgetful.first().map(|&it| duplicates::forgotten_ids(&name(it), forgetful.len()));
+        Ok(shortest.into_iter().chain(forgotten).collect())
+    }
+
+    /// The problems with the events that a group emits.
+    fn emit_problems(&self, group: &GroupInfo, view: &ClusterView) -> Vec<ProblemInfo> {
+        let delivery = view.delivery(&group.name);
+        let duplicate = delivery
+            .duplicate
+            .map(|it| duplicates::emitted(group, &it, &self.reader.topic_text(it.topic)));
+        duplicate.into_iter().collect()
     }
 
     /// The last hour, since this node was started.

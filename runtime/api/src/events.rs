@@ -251,6 +251,16 @@ pub struct GroupDeliveryInfo {
     /// The events that its handler emitted.
     #[serde(default)]
     pub emitted: Vec<RelatedEventInfo>,
+    /// The events that its handler emitted and that were not stored, as far as this process remembers them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub duplicates: Vec<DuplicateInfo>,
+}
+
+/// An emitted event that was dropped, because its group had emitted that id to the topic before.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DuplicateInfo {
+    pub topic: String,
+    pub id: String,
 }
 
 /// How a group settled an event. The log only records that it did; the rest comes from the attempts

@@ -31,8 +31,8 @@ pub use cluster::{
 pub use credentials::{CredentialInfo, IssuedCredential};
 pub use events::{
     AttemptInfo, CancelInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, DiscardInfo,
-    EventInfo, GroupDeliveryInfo, RedriveInfo, RelatedEventInfo, RetryInfo, RetryingEventInfo,
-    ScheduledEventInfo, SettledAs, is_zero,
+    DuplicateInfo, EventInfo, GroupDeliveryInfo, RedriveInfo, RelatedEventInfo, RetryInfo,
+    RetryingEventInfo, ScheduledEventInfo, SettledAs, is_zero,
 };
 pub use groups::{
     BlockedHandlerInfo, EventTypeInfo, ForgetInfo, GroupInfo, HandlerMsInfo, NodeWorkersInfo,

@@ -466,6 +466,7 @@ impl Dispatcher {
             | Effect::RetentionChanged
             | Effect::SchemasChanged
             | Effect::Write(_)
+            | Effect::DuplicateEmitted { .. }
             | Effect::TopicRemoved { .. }
             | Effect::Purge { .. } => {}
         }

@@ -31,6 +31,7 @@ use tidings_types::layout::entry::{EntryData, SectionKind};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Records};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::{LogIndex, Offset};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::group::group_mut;
 use crate::producers::SequenceCheck;
@@ -149,19 +150,19 @@ fn accept_records(
         return Err(Refused::Malformed);
     }
     check_topic_records(state, records)?;
-    Ok(append_records(state, at, records, section, effects))
+    Ok(append_records(state, at, (records, None), section, effects))
 }
 
 /// Appends a section to its topic without its duplicates, after [`check_topic_records`].
 fn append_records(
     state: &mut StateMachine,
     at: u32,
-    records: &Records,
+    (records, emitter): (&Records, Option<GroupId>),
     section: Bytes,
     effects: &mut Vec<Effect>,
 ) -> (OffsetRange, Vec<Duplicate>) {
     let (topic, first) = (records.topic, state.topics.end(records.topic));
-    let duplicates = state.recent_ids.admit(records, first, state.ts_ms);
+    let duplicates = admit_ids(state, (records, emitter), first);
     let (mut all, mut n_bytes) = (OffsetRange { topic, first, n_events: 0 }, 0);
     for Run { n_skipped_bytes, n_events, section } in runs(records, section, &duplicates) {
         let offset_range = OffsetRange { first: first.plus(all.n_events.into()), n_events, topic };
@@ -177,19 +178,38 @@ fn append_records(
     (all, duplicates)
 }
 
-/// Appends or schedules a section that a handler has emitted, after [`check_topic_records`].
+/// Remembers the chosen ids of a section whose events are numbered from `first` on, and returns its duplicates.
+fn admit_ids(
+    state: &mut StateMachine,
+    (records, emitter): (&Records, Option<GroupId>),
+    first: Offset,
+) -> Vec<Duplicate> {
+    let share = || {
+        let topic = &state.topics.get(records.topic).expect("the section was checked").name;
+        let publishers =
+            state.credentials.iter().filter(|(_, it)| it.permissions.may_publish(topic));
+        publishers.fold(0, |seed, (name, _)| xxh3_64_with_seed(name.as_str().as_bytes(), seed))
+    };
+    state.recent_ids.admit((records, emitter), (first, state.ts_ms), share)
+}
+
+/// Appends or schedules a section that a handler of a group has emitted, after [`check_topic_records`]. The
+/// handler has ended and gets no answer, so each duplicate is an effect.
 fn emit_records(
     state: &mut StateMachine,
     at: u32,
-    records: &Records,
+    (records, group): (&Records, GroupId),
     section: Bytes,
     effects: &mut Vec<Effect>,
 ) {
-    if records.is_scheduled() {
-        scheduled::add_without_duplicates(state, records, section, effects);
+    let duplicates = if records.is_scheduled() {
+        scheduled::add_without_duplicates(state, (records, Some(group)), section, effects)
     } else {
-        append_records(state, at, records, section, effects);
-    }
+        append_records(state, at, (records, Some(group)), section, effects).1
+    };
+    let (topic, mut events) = (records.topic, (0..).zip(records.events().flatten()));
+    let dropped = duplicates.iter().filter_map(|it| events.find(|(idx, _)| *idx == it.idx));
+    effects.extend(dropped.map(|(_, event)| Effect::DuplicateEmitted { group, topic, event }));
 }
 
 /// [`check_records`], and checks that the topic of the section exists.
@@ -270,7 +290,7 @@ fn apply_transaction(
         effects.push(Effect::OutcomeRefused { group, topic, offset, why });
         return Ok(());
     }
-    accept_emitted(state, at, &emitted, transaction.emitted, effects);
+    accept_emitted(state, at, (&emitted, group), transaction.emitted, effects);
     let found = group_mut(&mut state.groups, group).expect("just checked");
     found.settle(topic, offset..offset.next(), &mut state.quota);
     effects.push(settled(group, topic, offset, false));
@@ -290,7 +310,7 @@ fn check_emitted(state: &StateMachine, emitted: &[Records]) -> Result<(), Refuse
 fn accept_emitted(
     state: &mut StateMachine,
     at: u32,
-    emitted: &[Records],
+    (emitted, group): (&[Records], GroupId),
     sections: Vec<Bytes>,
     effects: &mut Vec<Effect>,
 ) {
@@ -298,7 +318,7 @@ fn accept_emitted(
     for (records, section) in emitted.iter().zip(sections) {
         at += EMITTED_HEADER_BYTES;
         let n_bytes = section.len() as u32;
-        emit_records(state, at, records, section, effects);
+        emit_records(state, at, (records, group), section, effects);
         at += n_bytes;
     }
 }
@@ -360,7 +380,7 @@ fn apply_reaction(
     sections: Vec<(u32, Bytes)>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let n_before = effects.len();
+    let (n_before, group) = (effects.len(), dead_letter.0.group);
     let reply = apply_dead_letter(state, dead_letter, false, effects)?;
     if effects.get(n_before).is_some_and(|it| matches!(it, Effect::Settled { dead: true, .. })) {
         for (at, section) in sections {
@@ -368,7 +388,7 @@ fn apply_reaction(
                 && check_topic_records(state, &records).is_ok()
                 && state.schedule.check_room(&records, true).is_ok()
             {
-                emit_records(state, at, &records, section, effects);
+                emit_records(state, at, (&records, group), section, effects);
             }
         }
     }

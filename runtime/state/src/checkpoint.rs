@@ -12,14 +12,14 @@ use tidings_types::limits::{
     ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX,
     CREDENTIALS_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX,
     NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX,
-    PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
+    PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX, WAITING_IDS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::id_table::KNOWN_ID_BYTES;
 use crate::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
-use crate::recent_ids::RECENT_ID_BYTES;
 use crate::state::StateMachine;
 
 /// The length before a text or a list.
@@ -47,14 +47,14 @@ const _: () = assert!(
         + FAILED_MESSAGE_BYTES_MAX
         + ALL_SCHEMA_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
-        + DUPLICATE_WINDOW_IDS_MAX * RECENT_ID_BYTES
+        + (DUPLICATE_WINDOW_IDS_MAX + WAITING_IDS_MAX) * KNOWN_ID_BYTES
         + GROUPS_MAX * (4 * FIELDS_BYTES + NAME_BYTES_MAX)
         + ALL_TYPES_MAX * (LENGTH_BYTES + ID_BYTES_MAX)
         + ALL_SUBSCRIPTIONS_MAX * 2 * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
         + TOPICS_MAX
-            * (3 * FIELDS_BYTES
+            * (4 * FIELDS_BYTES
                 + NAME_BYTES_MAX
                 + PURGE_POINTS_MAX * END_BYTES
                 + TOPIC_SPANS_MAX * SPAN_BYTES)
@@ -99,7 +99,7 @@ impl StateMachine {
         if !state.producers.restore() {
             return Err(unsound("producers"));
         }
-        if !state.recent_ids.restore() {
+        if !state.recent_ids.restore(state.schedule.last_sequence()) {
             return Err(unsound("recent ids"));
         }
         let first_point = state.checkpoints().next();

@@ -78,6 +78,12 @@ impl<V: Clone> ChunkedMap<V> {
     }
 }
 
+impl<V: Clone> Default for ChunkedMap<V> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 /// Encoded like a plain map.
 impl<V: Clone + Serialize> Serialize for ChunkedMap<V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -1,8 +1,10 @@
 //! Which events count as duplicates, and for how long. The model test covers their offsets and answers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_types::credential::{Credential, Permissions, Verifier};
 use tidings_types::duplicate::DuplicateCheck::{self, Content, ContentAndTime, Id, Off};
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::event::NewEvent;
@@ -12,15 +14,20 @@ use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
-use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX};
+use tidings_types::layout::transaction::Transaction;
+use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX};
+use tidings_types::name::CredentialName;
+use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::millis;
 
-use crate::recent_ids::RECENT_ID_BYTES;
+use crate::id_table::KNOWN_ID_BYTES;
 use crate::state::StateMachine;
-use crate::support_test::{TOPIC, apply, command, create_group, names};
+use crate::support_test::{GROUP, TOPIC, apply, command, create_group, names};
 
 const EVENT: NewEvent<'_> =
     NewEvent { id: "e", kind: "t.v1", key: b"k", time_ms: 9, headers: b"", payload: b"p" };
+
+const OTHER: TopicId = TopicId::new(2);
 
 fn with_two_topics() -> StateMachine {
     let mut state = StateMachine::new();
@@ -47,6 +54,20 @@ fn publish(
 ) -> bool {
     let effects = apply(state, SectionKind::Records, &finish(builder(events, check), topic));
     effects.iter().any(|effect| matches!(effect, Effect::Accepted(_)))
+}
+
+/// The index of each duplicate, and the time of its original.
+fn schedule(state: &mut StateMachine, topic: TopicId, events: &[NewEvent<'_>]) -> Vec<(u32, u64)> {
+    let mut builder = builder(events, Id);
+    builder.mark_scheduled();
+    match command(state, Command::Schedule { records: finish(builder, topic).to_vec() }) {
+        Ok(CommandReply::Scheduled(all)) => all.iter().map(|it| (it.idx, it.original)).collect(),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn with_ids(ids: &[String]) -> Vec<NewEvent<'_>> {
+    ids.iter().map(|id| NewEvent { id, ..EVENT }).collect()
 }
 
 fn advance_to(state: &mut StateMachine, ts_ms: u64) {
@@ -102,22 +123,22 @@ fn too_many_ids_shorten_the_window() {
     let mut state = with_two_topics();
     let (first_ms, empty_bytes) = (state.ts_ms(), state.encode().len());
     let ids = names("id", DUPLICATE_WINDOW_IDS_MAX);
-    let events: Vec<_> = ids.iter().map(|id| NewEvent { id, ..EVENT }).collect();
+    let events = with_ids(&ids);
     assert!(publish(&mut state, TOPIC, &events, Id));
     advance_to(&mut state, first_ms + 5_000);
-    assert_eq!(state.shortened_duplicate_window(state.ts_ms()), None);
+    assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), []);
 
     let clone = state.clone();
     assert!(publish(&mut state, TOPIC, &[EVENT], Id));
-    assert_eq!(state.shortened_duplicate_window(state.ts_ms()), Some(Duration::from_secs(5)));
+    assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), [(TOPIC, Duration::from_secs(5))]);
     assert!(!publish(&mut state, TOPIC, &events[1..9], Id));
     assert!(publish(&mut state, TOPIC, &events[..1], Id));
     assert!(!publish(&mut { clone }, TOPIC, &events[..1], Id));
-    assert!(state.encode().len() - empty_bytes < (DUPLICATE_WINDOW_IDS_MAX + 9) * RECENT_ID_BYTES);
+    assert!(state.encode().len() - empty_bytes < (DUPLICATE_WINDOW_IDS_MAX + 9) * KNOWN_ID_BYTES);
 
     // The newest of the expired ids still has its memory, but must not count.
     advance_to(&mut state, first_ms + millis(DUPLICATE_WINDOW) + 1);
-    assert_eq!(state.shortened_duplicate_window(state.ts_ms()), None);
+    assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), []);
     let newest = &events[events.len() - 1..];
     assert!(publish(&mut state, TOPIC, newest, Id) && !publish(&mut state, TOPIC, newest, Id));
 }
@@ -135,20 +156,10 @@ fn a_damaged_section_with_chosen_ids_is_refused() {
 /// not be dropped.
 #[test]
 fn a_scheduled_id_is_stored_once_unless_it_was_cancelled() {
-    let schedule = |state: &mut StateMachine, events: &[NewEvent<'_>]| {
-        let mut builder = builder(events, Id);
-        builder.mark_scheduled();
-        match command(state, Command::Schedule { records: finish(builder, TOPIC).to_vec() }) {
-            Ok(CommandReply::Scheduled(duplicates)) => {
-                duplicates.iter().map(|it| (it.idx, it.original)).collect::<Vec<_>>()
-            }
-            other => panic!("{other:?}"),
-        }
-    };
     let mut state = with_two_topics();
     let (later, other) = (NewEvent { time_ms: 99, ..EVENT }, NewEvent { id: "f", ..EVENT });
     assert!(publish(&mut state, TOPIC, &[EVENT], Id));
-    assert_eq!(schedule(&mut state, &[EVENT, later, other]), [(1, EVENT.time_ms)]);
+    assert_eq!(schedule(&mut state, TOPIC, &[EVENT, later, other]), [(1, EVENT.time_ms)]);
     assert_eq!(state.n_scheduled(), 2);
     let (key, id) = (ScheduleKey { at_ms: EVENT.time_ms, sequence: 1 }, EVENT.id.to_owned());
     let event_bytes = EVENT.encoded_bytes() as u32;
@@ -156,6 +167,92 @@ fn a_scheduled_id_is_stored_once_unless_it_was_cancelled() {
         (state.applied(), vec![ScheduledRef { topic: TOPIC, key, id, event_bytes }]);
     command(&mut state, Command::RemoveScheduled { read_at, events, released: Vec::new() })
         .unwrap();
-    assert_eq!(schedule(&mut state, &[later, other]), [(1, other.time_ms)]);
+    assert_eq!(schedule(&mut state, TOPIC, &[later, other]), [(1, other.time_ms)]);
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id), "the cancel has freed a published id");
+}
+
+#[test]
+fn a_flood_of_ids_shortens_only_the_window_of_its_topic() {
+    let mut state = with_two_topics();
+    assert!(publish(&mut state, TOPIC, &[EVENT], Id));
+    assert!(publish(&mut state, OTHER, &with_ids(&names("id", DUPLICATE_WINDOW_IDS_MAX)), Id));
+    assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
+    assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), [(OTHER, Duration::ZERO)]);
+}
+
+/// The quiet topic has more ids than each topic of the flood.
+#[test]
+fn a_flood_over_many_topics_costs_only_the_ids_of_its_credential() {
+    let mut state = with_two_topics();
+    let permissions =
+        Permissions { publish: ["noise*".parse().unwrap()].into(), ..Permissions::default() };
+    let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
+    let credential = Credential::new(permissions, verifier, 0);
+    Arc::make_mut(&mut state.credentials)
+        .insert(CredentialName::new("noise").unwrap(), credential.into());
+    let ids = names("id", 5_000);
+    assert!(publish(&mut state, TOPIC, &with_ids(&ids), Id));
+    for name in names("noise", DUPLICATE_WINDOW_IDS_MAX / 1_000) {
+        command(&mut state, Command::CreateTopic { name: name.try_into().unwrap() }).unwrap();
+        let topic = state.last_topic_id();
+        assert!(publish(&mut state, topic, &with_ids(&ids[..1_000]), Id));
+    }
+    assert!(!publish(&mut state, TOPIC, &with_ids(&ids), Id));
+    assert!(StateMachine::decode(&state.encode()) == Ok(state), "derived fields differ");
+}
+
+#[test]
+fn an_id_is_a_duplicate_for_as_long_as_its_event_waits() {
+    let mut state = with_two_topics();
+    assert_eq!(schedule(&mut state, TOPIC, &[EVENT]), []);
+    advance_to(&mut state, 100 * millis(DUPLICATE_WINDOW));
+    let mut state = StateMachine::decode(&state.encode()).unwrap();
+    for ids in names("id", WAITING_IDS_MAX).chunks(10_000) {
+        schedule(&mut state, OTHER, &with_ids(ids));
+    }
+    assert_eq!(schedule(&mut state, TOPIC, &[EVENT]), [(0, EVENT.time_ms)]);
+    assert_eq!(state.topics_with_forgotten_ids(0), [OTHER]);
+    assert_eq!(state.topics_with_forgotten_ids(EVENT.time_ms), []);
+
+    release_first(&mut state, &[TOPIC]);
+    assert_eq!(schedule(&mut state, TOPIC, &[EVENT]), []);
+}
+
+/// [`EVENT`] was scheduled in these topics. One command releases it in the first topic, and cancels it in the others.
+fn release_first(state: &mut StateMachine, topics: &[TopicId]) {
+    let events = topics.iter().zip(1..).map(|(&topic, sequence)| ScheduledRef {
+        topic,
+        key: ScheduleKey { at_ms: EVENT.time_ms, sequence },
+        id: EVENT.id.to_owned(),
+        event_bytes: EVENT.encoded_bytes() as u32,
+    });
+    let (read_at, events) = (state.applied(), events.collect());
+    let released = vec![finish(builder(&[EVENT], Off), topics[0]).to_vec()];
+    command(state, Command::RemoveScheduled { read_at, events, released }).unwrap();
+}
+
+#[test]
+fn a_cancellation_frees_its_id_although_that_id_is_due_in_another_topic() {
+    let mut state = with_two_topics();
+    let n_duplicates = |state: &mut _| [TOPIC, OTHER].map(|it| schedule(state, it, &[EVENT]).len());
+    assert_eq!(n_duplicates(&mut state), [0, 0]);
+    release_first(&mut state, &[TOPIC, OTHER]);
+    assert_eq!(n_duplicates(&mut state), [1, 0]);
+}
+
+/// The published event has the same bytes as the emitted events. Only the second emitted event is a duplicate.
+#[test]
+fn a_published_event_cannot_pass_for_the_event_of_a_group() {
+    let mut state = with_two_topics();
+    let source = headers::encode([(headers::SOURCE, "group")].into_iter()).unwrap();
+    let event = NewEvent { headers: &source, ..EVENT };
+    assert!(publish(&mut state, TOPIC, &[event], Id));
+    let emitted = vec![finish(builder(&[event, event], Id), TOPIC)];
+    let (offset, epoch) = (Offset::ZERO, GroupEpoch::FIRST);
+    let transaction = Transaction { group: GROUP, topic: TOPIC, offset, epoch, emitted };
+    let effects = apply(&mut state, SectionKind::Transaction, &transaction.encode());
+    let [Effect::Accepted(_), Effect::DuplicateEmitted { group, .. }, _] = effects[..] else {
+        panic!("{effects:?}")
+    };
+    assert_eq!(group, GROUP);
 }

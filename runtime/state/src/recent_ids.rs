@@ -8,67 +8,52 @@
 //! [`producers`](crate::producers) recognizes a batch that one process sends again. This module recognizes
 //! an event that a caller publishes again, through any process and in any batch. It remembers a
 //! fingerprint of each event that has a [`DuplicateCheck`], for [`DUPLICATE_WINDOW`] of cluster time
-//! since the original was stored.
-//!
-//! Clones of the state share the chunks of the queue and the shards of the index until they change.
+//! since the original was stored, and for as long as a scheduled original waits.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::OffsetRange;
-use tidings_types::id::TopicId;
-use tidings_types::layout::headers;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::{Event, Records};
-use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX};
+use tidings_types::layout::scheduled::ScheduledRef;
+use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX};
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::chunked_map::ChunkedMap;
+use crate::id_table::{Fingerprint, IdTable, KnownId, Share};
 
-/// Size of one id in a checkpoint.
-pub(crate) const RECENT_ID_BYTES: usize = 45;
 /// Expired ids that one entry removes, so that the first entry after a pause does not stop the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
+/// Unit tests reach a lower limit in less time.
+pub(crate) const WAITING_MAX: usize = if cfg!(test) { 1_000 } else { WAITING_IDS_MAX };
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecentIds {
-    /// By a number that counts up, so the oldest id is first.
-    queue: ChunkedMap<RecentId>,
-    next_number: Offset,
-    /// When the newest id was stored that had to make room for other ids.
-    evicted_ms: Option<u64>,
-    /// The number of each fingerprint, in shards. No shard is empty.
-    #[serde(skip)]
-    index: BTreeMap<u8, Arc<BTreeMap<Fingerprint, Offset>>>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct RecentId {
-    fingerprint: Fingerprint,
-    /// As in [`Duplicate::original`].
-    original: u64,
-    /// Cluster time at which the original was stored.
-    stored_ms: u64,
-}
-
-/// Equal for an event and its duplicates. Events with different ids would have to collide in both
-/// hashes. The topic is not hashed, so no publisher can craft a collision in a topic that it may not use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Fingerprint {
-    id_hash: u64,
-    topic: TopicId,
-    is_scheduled: bool,
-    /// Covers everything that the check compares.
-    hash: u64,
+    /// The ids that were stored within the window.
+    recent: IdTable,
+    last_number: Offset,
+    /// For each topic, when the newest id was stored that had to make room in `recent`.
+    evicted_ms: BTreeMap<TopicId, u64>,
+    /// The ids of scheduled events that are not due yet. Their numbers are the sequences of their events.
+    waiting: IdTable,
+    /// For each topic, the wall time at which the last event is due whose id had to make room in `waiting`.
+    unknown_until_ms: BTreeMap<TopicId, u64>,
+    /// Removed topics whose ids may still be in `waiting`.
+    removed_topics: Vec<TopicId>,
 }
 
 impl Fingerprint {
-    fn of(records: &Records, event: &Event, check: DuplicateCheck) -> Option<Self> {
+    fn of(
+        (records, emitter): (&Records, Option<GroupId>),
+        event: &Event,
+        check: DuplicateCheck,
+    ) -> Option<Self> {
         let content = [event.kind().as_bytes(), event.key(), event.payload()];
         let time = event.time_ms.to_le_bytes();
         let (content, time): (&[&[u8]], &[u8]) = match check {
@@ -77,38 +62,50 @@ impl Fingerprint {
             DuplicateCheck::Content => (&content, &[]),
             DuplicateCheck::ContentAndTime => (&content, &time),
         };
-        let headers = headers::parse(event.headers()).unwrap_or_default();
-        let source = headers.iter().find(|(name, _)| *name == headers::SOURCE);
-        let (id, source) = (event.id().as_bytes(), source.map_or("", |(_, source)| source));
+        let (id, source) = (event.id().as_bytes(), event.header(SOURCE).unwrap_or_default());
         let fields = [id, source.as_bytes(), time].into_iter().chain(content.iter().copied());
         let hash = fields.fold(check as u64, |seed, field| xxh3_64_with_seed(field, seed));
         let (topic, is_scheduled) = (records.topic, records.is_scheduled());
-        Some(Self { id_hash: xxh3_64(id), topic, is_scheduled, hash })
-    }
-
-    const fn shard(&self) -> u8 {
-        let [first, ..] = self.id_hash.to_le_bytes();
-        first
+        Some(Self { id_hash: xxh3_64(id), topic, is_scheduled, emitter, hash })
     }
 }
 
 impl RecentIds {
     /// Returns the duplicates of a valid section, and remembers its other events. These events get the
-    /// offsets from `end` on, unless they are scheduled.
-    pub(crate) fn admit(&mut self, records: &Records, end: Offset, now_ms: u64) -> Vec<Duplicate> {
+    /// offsets from `first` on, or these sequences if they are scheduled. `share` gives the share of their topic.
+    pub(crate) fn admit(
+        &mut self,
+        (records, emitter): (&Records, Option<GroupId>),
+        (first, now_ms): (Offset, u64),
+        share: impl Fn() -> Share,
+    ) -> Vec<Duplicate> {
         let mut duplicates = Vec::new();
         if !records.has_duplicate_checks() {
             return duplicates;
         }
         for (idx, (event, check)) in (0_u32..).zip(records.events_with_checks()) {
-            let Some(fingerprint) = Fingerprint::of(records, &event, check) else { continue };
+            let Some(fingerprint) = Fingerprint::of((records, emitter), &event, check) else {
+                continue;
+            };
             if let Some(original) = self.original(&fingerprint, now_ms) {
                 duplicates.push(Duplicate { idx, original });
                 continue;
             }
-            let offset = end.plus(u64::from(idx) - duplicates.len() as u64);
-            let original = if records.is_scheduled() { event.time_ms } else { offset.get() };
-            self.remember(RecentId { fingerprint, original, stored_ms: now_ms });
+            let place = first.plus(u64::from(idx) - duplicates.len() as u64);
+            let original = if records.is_scheduled() { event.time_ms } else { place.get() };
+            let id = KnownId { fingerprint, original, stored_ms: now_ms };
+            self.last_number = self.last_number.next();
+            self.recent.insert(self.last_number, id, &share);
+            if records.is_scheduled() {
+                self.waiting.insert(place, id, &share);
+            }
+        }
+        while let Some(id) = self.recent.evict(DUPLICATE_WINDOW_IDS_MAX) {
+            self.evicted_ms.insert(id.fingerprint.topic, id.stored_ms);
+        }
+        while let Some(id) = self.waiting.evict(WAITING_MAX) {
+            let until_ms = self.unknown_until_ms.entry(id.fingerprint.topic).or_default();
+            *until_ms = id.original.max(*until_ms);
         }
         duplicates
     }
@@ -129,7 +126,7 @@ impl RecentIds {
         }
         let mut next = offsets.first;
         for (idx, (event, check)) in (0_u32..).zip(records.events_with_checks()) {
-            if let Some(fingerprint) = Fingerprint::of(records, &event, check) {
+            if let Some(fingerprint) = Fingerprint::of((records, None), &event, check) {
                 let original = self.original(&fingerprint, now_ms)?;
                 if original != next.get() || !offsets.contains(next) {
                     duplicates.push(Duplicate { idx, original });
@@ -141,80 +138,64 @@ impl RecentIds {
         (next == offsets.first.plus(offsets.n_events.into())).then_some(duplicates)
     }
 
-    /// Forgets a scheduled event that was cancelled, so that its id can be scheduled for another time.
-    pub(crate) fn forget_scheduled(&mut self, topic: TopicId, id: &str) {
-        let id_hash = xxh3_64(id.as_bytes());
-        let first = Fingerprint { id_hash, topic, is_scheduled: true, hash: 0 };
-        let Some(shard) = self.index.get(&first.shard()) else { return };
-        let of_any_source = shard.range(first..=Fingerprint { hash: u64::MAX, ..first });
-        for number in of_any_source.map(|(_, &number)| number).collect::<Vec<_>>() {
-            self.forget(number);
-        }
-    }
-
-    /// Frees the memory of some ids that are older than the window.
-    pub(crate) fn expire(&mut self, now_ms: u64) {
-        for _ in 0..EXPIRED_PER_ENTRY {
-            match self.oldest() {
-                Some((number, id)) if !is_in_window(id.stored_ms, now_ms) => self.forget(number),
-                _ => return,
+    /// A scheduled event no longer waits. After a cancellation, its id can be scheduled for another time at once.
+    pub(crate) fn end_wait(&mut self, event: &ScheduledRef, is_cancelled: bool) {
+        self.waiting.remove(Offset::new(event.key.sequence));
+        if is_cancelled {
+            for number in self.recent.scheduled_as(event.topic, xxh3_64(event.id.as_bytes())) {
+                self.recent.remove(number);
             }
         }
     }
 
-    /// How far back duplicates are recognized, if the limit of ids makes that less than the window.
-    pub(crate) fn shortened_window(&self, now_ms: u64) -> Option<Duration> {
-        let evicted_ms = self.evicted_ms.filter(|&evicted_ms| is_in_window(evicted_ms, now_ms))?;
-        Some(Duration::from_millis(now_ms.saturating_sub(evicted_ms)))
+    /// The following entries free the ids of the topic. `is_topic` tells which topics are left.
+    pub(crate) fn remove_topic(&mut self, topic: TopicId, is_topic: impl Fn(TopicId) -> bool) {
+        self.removed_topics.push(topic);
+        self.evicted_ms.retain(|&topic, _| is_topic(topic));
+        self.unknown_until_ms.retain(|&topic, _| is_topic(topic));
     }
 
-    /// Rebuilds the index after decoding. `false`: the decoded ids are invalid.
-    pub(crate) fn restore(&mut self) -> bool {
-        self.queue.len() <= DUPLICATE_WINDOW_IDS_MAX
-            && self.queue.iter().all(|(number, id)| {
-                let shard = Arc::make_mut(self.index.entry(id.fingerprint.shard()).or_default());
-                shard.insert(id.fingerprint, number).is_none() && number < self.next_number
-            })
+    /// Frees the memory of some ids that are older than the window, or whose topic was removed.
+    pub(crate) fn expire(&mut self, now_ms: u64) {
+        for _ in 0..EXPIRED_PER_ENTRY {
+            let oldest = self.recent.oldest();
+            if let Some((number, _)) = oldest.filter(|(_, id)| !is_in_window(id.stored_ms, now_ms))
+            {
+                self.recent.remove(number);
+            } else if self.removed_topics.is_empty() {
+                return;
+            } else {
+                self.removed_topics.pop_if(|topic| self.waiting.remove_oldest_of(*topic).is_none());
+            }
+        }
+    }
+
+    /// How far back duplicates are recognized, for the topics in which that is less than the window.
+    pub(crate) fn shortened_windows(
+        &self,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (TopicId, Duration)> {
+        let recent = self.evicted_ms.iter().filter(move |(_, at_ms)| is_in_window(**at_ms, now_ms));
+        recent.map(move |(&topic, &at_ms)| {
+            (topic, Duration::from_millis(now_ms.saturating_sub(at_ms)))
+        })
+    }
+
+    /// The topics with scheduled events after this wall time whose ids are forgotten.
+    pub(crate) fn with_forgotten_waits(&self, wall_ms: u64) -> impl Iterator<Item = TopicId> {
+        self.unknown_until_ms.iter().filter(move |it| wall_ms < *it.1).map(|(&topic, _)| topic)
+    }
+
+    /// Rebuilds derived fields after decoding. `false`: the decoded ids are invalid.
+    pub(crate) fn restore(&mut self, last_sequence: u64) -> bool {
+        self.recent.restore(DUPLICATE_WINDOW_IDS_MAX, self.last_number)
+            && self.waiting.restore(WAITING_MAX, Offset::new(last_sequence))
     }
 
     fn original(&self, fingerprint: &Fingerprint, now_ms: u64) -> Option<u64> {
-        let id = self.queue.get(*self.index.get(&fingerprint.shard())?.get(fingerprint)?)?;
-        is_in_window(id.stored_ms, now_ms).then_some(id.original)
-    }
-
-    fn oldest(&self) -> Option<(Offset, RecentId)> {
-        self.queue.iter().next().map(|(number, id)| (number, *id))
-    }
-
-    fn remember(&mut self, id: RecentId) {
-        let shard = Arc::make_mut(self.index.entry(id.fingerprint.shard()).or_default());
-        if let Some(expired) = shard.insert(id.fingerprint, self.next_number) {
-            self.queue.remove(expired);
-        }
-        self.queue.insert(self.next_number, id);
-        self.next_number = self.next_number.next();
-        if DUPLICATE_WINDOW_IDS_MAX < self.queue.len()
-            && let Some((number, oldest)) = self.oldest()
-        {
-            self.evicted_ms = Some(oldest.stored_ms);
-            self.forget(number);
-        }
-    }
-
-    fn forget(&mut self, number: Offset) {
-        let Some(RecentId { fingerprint, .. }) = self.queue.remove(number) else { return };
-        let shard = self.index.get_mut(&fingerprint.shard()).expect("every id is in the index");
-        Arc::make_mut(shard).remove(&fingerprint);
-        if shard.is_empty() {
-            self.index.remove(&fingerprint.shard());
-        }
-    }
-}
-
-impl Default for RecentIds {
-    fn default() -> Self {
-        let (queue, index) = (ChunkedMap::new(), BTreeMap::new());
-        Self { queue, next_number: Offset::ZERO, evicted_ms: None, index }
+        let recent = self.recent.get(fingerprint).filter(|id| is_in_window(id.stored_ms, now_ms));
+        let waiting = || fingerprint.is_scheduled.then(|| self.waiting.get(fingerprint))?;
+        recent.or_else(waiting).map(|id| id.original)
     }
 }
 

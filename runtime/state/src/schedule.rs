@@ -50,6 +50,10 @@ impl Schedule {
         self.n_events
     }
 
+    pub(crate) const fn last_sequence(&self) -> u64 {
+        self.last_sequence
+    }
+
     pub(crate) const fn topics(&self) -> &BTreeMap<TopicId, ScheduledTotals> {
         &self.topics
     }

@@ -68,10 +68,17 @@ impl StateMachine {
         self.ts_ms
     }
 
-    /// How far back duplicates are recognized at this cluster time. `None` if that is the whole
+    /// How far back duplicates are recognized at this cluster time, for the topics in which that is less than the
     /// [`DUPLICATE_WINDOW`](tidings_types::limits::DUPLICATE_WINDOW).
-    pub fn shortened_duplicate_window(&self, now_ms: u64) -> Option<Duration> {
-        self.recent_ids.shortened_window(now_ms)
+    pub fn shortened_duplicate_windows(&self, now_ms: u64) -> Vec<(TopicId, Duration)> {
+        let shortened = self.recent_ids.shortened_windows(now_ms);
+        shortened.filter(|&(topic, _)| self.topics.get(topic).is_some()).collect()
+    }
+
+    /// The topics with scheduled events after this wall time whose ids had to make room for other ids.
+    pub fn topics_with_forgotten_ids(&self, wall_ms: u64) -> Vec<TopicId> {
+        let topics = self.recent_ids.with_forgotten_waits(wall_ms);
+        topics.filter(|topic| self.scheduled().contains_key(topic)).collect()
     }
 
     /// Everything the dispatcher needs to start serving all groups.

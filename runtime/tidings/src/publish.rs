@@ -186,8 +186,8 @@ impl Publisher {
     /// is that time. `tidings scheduled ls` lists such events, and `tidings scheduled cancel`
     /// deletes them.
     ///
-    /// An event [with an id](Event::with_id) is a duplicate only of another scheduled event. After a
-    /// cancel, its id can be scheduled again.
+    /// An event [with an id](Event::with_id) is a duplicate only of another scheduled event, for as long
+    /// as that event waits and for at least ten minutes. After a cancel, its id can be scheduled again.
     ///
     /// # Errors
     /// The errors of [`publish`](Self::publish), and [`PublishError::Node`] if the scheduled events of

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use crate::duplicate::Duplicate;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
+use crate::layout::records::Event;
 use crate::name::{GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
 use crate::store::StoreWrite;
@@ -116,6 +117,8 @@ pub enum Effect {
     Purge { index: LogIndex },
     /// A change to the store. The replica has made it before other parts see this effect.
     Write(StoreWrite),
+    /// An event that a handler of the group has emitted to the topic is a duplicate, and was not stored.
+    DuplicateEmitted { group: GroupId, topic: TopicId, event: Event },
 }
 
 /// The result of a producer's batch.

@@ -65,8 +65,10 @@ pub const PRODUCERS_MAX: usize = 25_000;
 pub const PRODUCER_IDLE_MAX: Duration = Duration::from_secs(3_600);
 /// How long the log remembers an id that a publisher has chosen, to recognize duplicates.
 pub const DUPLICATE_WINDOW: Duration = Duration::from_secs(600);
-/// Such ids of all topics. With more, the oldest ids are forgotten early.
+/// Such ids of all topics. With more, the publishers with the most ids lose their oldest ids early.
 pub const DUPLICATE_WINDOW_IDS_MAX: usize = 200_000;
+/// Chosen ids of scheduled events that are remembered until their time. They are shared in the same way.
+pub const WAITING_IDS_MAX: usize = 500_000;
 /// Bytes of events that one node has accepted from callers and not yet confirmed.
 pub const NODE_ADMITTED_BYTES_MAX: usize = 64 * MIB;
 /// Bytes of uncommitted proposals on a leader.

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use tidings_api::{
-    AttemptInfo, DeliveryHistoryInfo, EventInfo, GroupDeliveryInfo, RelatedEventInfo, SettledAs,
-    WaitInfo, WaitReason, time_text,
+    AttemptInfo, DeliveryHistoryInfo, DuplicateInfo, EventInfo, GroupDeliveryInfo,
+    RelatedEventInfo, SettledAs, WaitInfo, WaitReason, time_text,
 };
 use tidings_core::backlog::Backlog;
 use tidings_node::error::{CallError, ReadError};
@@ -26,6 +26,8 @@ use crate::admin::Admin;
 use crate::backlog::wait_info;
 use crate::error::FindError;
 use crate::events::search::LOOKUP_MAX;
+use crate::lock::lock;
+use crate::recorder::emitted_duplicates::EmittedDuplicate;
 use crate::recorder::recent_attempts::AttemptRecord;
 
 /// How much earlier than its stored time an event may seem to be handled, because clocks differ.
@@ -190,6 +192,11 @@ impl Admin {
                 info =
                     GroupDeliveryInfo { state: "dead".to_owned(), settled_as: None, error, ..info };
             }
+            let duplicates =
+                lock(&self.recorder.deliveries).of(group).duplicates.caused_by(found.event.id());
+            for EmittedDuplicate { topic, id, .. } in duplicates {
+                info.duplicates.push(DuplicateInfo { topic: self.reader.topic_text(topic), id });
+            }
             groups.push(info);
         }
         Ok(groups)
@@ -229,6 +236,7 @@ impl Admin {
             error: None,
             waits_for: None,
             emitted: Vec::new(),
+            duplicates: Vec::new(),
         }
     }
 

@@ -1,22 +1,60 @@
-//! The problem of a cluster that gets more ids than it can remember for the whole duplicate window.
+//! Problems with duplicates: topics with more ids than the cluster remembers, and emitted events that were dropped.
 
 use std::time::Duration;
 
-use tidings_api::ProblemInfo;
-use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX};
+use tidings_api::{GroupInfo, ProblemInfo, shell_quote};
+use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX};
 
-use crate::problems::text::problem;
+use crate::problems::text::{count, problem, quoted};
+use crate::recorder::emitted_duplicates::EmittedDuplicate;
 
-/// `window` is how far back duplicates are still recognized.
-pub(crate) fn shortened_window(window: Duration) -> ProblemInfo {
+/// `window` is how far back `topic` still recognizes duplicates. It is the shortest window of `n_topics`.
+pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -> ProblemInfo {
     let (window_s, whole_s) = (window.as_secs(), DUPLICATE_WINDOW.as_secs());
+    let title =
+        format!("Duplicates in {} are recognized for a shorter time", topics(topic, n_topics));
     ProblemInfo {
         detail: format!(
-            "The cluster remembers the newest {DUPLICATE_WINDOW_IDS_MAX} ids from publishers and bridges, \
-             which cover {window_s} s instead of {whole_s} s. An event that is published again after that \
+            "The cluster remembers {DUPLICATE_WINDOW_IDS_MAX} ids from publishers and bridges, and the share of \
+             {topic} covers {window_s} s instead of {whole_s} s. An event that is published again after that \
              time is stored twice. Generated ids do not count."
         ),
         command: "tidings topic ls".to_owned(),
-        ..problem(1, "duplicate_window", "Duplicates are recognized for a shorter time")
+        ..problem(1, "duplicate_window", title)
+    }
+}
+
+/// `topic` is one of `n_topics` in which ids of scheduled events are forgotten.
+pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
+    let title = format!("Events of {} can be scheduled twice", topics(topic, n_topics));
+    ProblemInfo {
+        detail: format!(
+            "The cluster remembers the chosen ids of {WAITING_IDS_MAX} scheduled events, and {topic} has exceeded \
+             its share. All its events still come at their time, but their oldest ids no longer count as duplicates."
+        ),
+        command: format!("tidings scheduled ls --topic {topic}"),
+        ..problem(1, "duplicate_window", title)
+    }
+}
+
+/// `newest` was emitted to `topic`.
+pub(crate) fn emitted(group: &GroupInfo, newest: &EmittedDuplicate, topic: &str) -> ProblemInfo {
+    ProblemInfo {
+        detail: format!(
+            "It has emitted the id {} to {topic} again, so that event was not stored. If it was a new event, give \
+             it another id, or none.",
+            quoted(&newest.id)
+        ),
+        service: Some(group.service.clone()),
+        group: Some(group.name.clone()),
+        command: format!("tidings event -- {}", shell_quote(&newest.cause)),
+        ..problem(1, "emitted_duplicate", format!("{} has emitted a duplicate", group.name))
+    }
+}
+
+fn topics(first: &str, n_topics: usize) -> String {
+    match n_topics as u64 {
+        ..2 => first.to_owned(),
+        n_topics => format!("{first} and {}", count(n_topics - 1, "other topic", "other topics")),
     }
 }

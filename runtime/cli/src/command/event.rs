@@ -1,7 +1,9 @@
 //! `tidings event`: the delivery history of one event, and the chain of an event or a key.
 
 use serde::Serialize;
-use tidings::api::{AttemptInfo, ChainInfo, DeliveryHistoryInfo, GroupDeliveryInfo, printable};
+use tidings::api::{
+    AttemptInfo, ChainInfo, DeliveryHistoryInfo, DuplicateInfo, GroupDeliveryInfo, printable,
+};
 use tidings_client::ClientError;
 use tidings_client::{NodeClient, segment};
 use tidings_command::context::Context;
@@ -99,6 +101,11 @@ fn show(Found { history, chain }: &Found) -> String {
         }
         for attempt in &group.attempt_history {
             text.push_str(&format!("\n  {}", tell(attempt)));
+        }
+        for DuplicateInfo { topic, id } in &group.duplicates {
+            text.push_str(&format!(
+                "\n  duplicate: {id} was emitted to {topic} again, and not stored"
+            ));
         }
     }
     if !history.note.is_empty() {

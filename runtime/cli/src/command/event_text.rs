@@ -67,6 +67,7 @@ mod tests {
             next_attempt_at: None,
             attempt_history: Vec::new(),
             emitted: Vec::new(),
+            duplicates: Vec::new(),
         })
     }
 

@@ -52,7 +52,7 @@ pub(super) fn apply_key_transactions(
             let at = (start + EMITTED_HEADER_BYTES) as u32;
             start += n_bytes(&section);
             handles_own_events = handles_own_events || handles_any(state, group, records);
-            emit_records(state, at, records, section, effects);
+            emit_records(state, at, (records, group), section, effects);
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());

@@ -131,6 +131,7 @@ pub(super) fn remove_topic(
         Arc::make_mut(group).left_topics.remove(&topic);
     }
     state.schemas.remove(topic, |_| true, false);
+    state.recent_ids.remove_topic(topic, |other| state.topics.get(other).is_some());
     state.schedule.remove_topic(topic, state.applied, effects);
     effects.push(Effect::TopicRemoved { topic });
     Ok(CommandReply::Done)

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::id::GroupId;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::offset::{LogIndex, Offset};
 
-use super::{append_records, check_topic_records};
+use super::{admit_ids, append_records, check_topic_records};
 use crate::recent_ids::runs;
 use crate::state::StateMachine;
 
@@ -26,17 +27,18 @@ pub(super) fn add(
     let records = records.ok_or(Refused::Malformed)?;
     check_topic_records(state, &records)?;
     state.schedule.check_room(&records, false)?;
-    Ok(CommandReply::Scheduled(add_without_duplicates(state, &records, section, effects)))
+    Ok(CommandReply::Scheduled(add_without_duplicates(state, (&records, None), section, effects)))
 }
 
 /// Stores the events of a checked section, and returns the duplicates among them.
 pub(super) fn add_without_duplicates(
     state: &mut StateMachine,
-    records: &Records,
+    (records, emitter): (&Records, Option<GroupId>),
     section: Bytes,
     effects: &mut Vec<Effect>,
 ) -> Vec<Duplicate> {
-    let duplicates = state.recent_ids.admit(records, Offset::ZERO, state.ts_ms);
+    let first = Offset::new(state.schedule.last_sequence()).next();
+    let duplicates = admit_ids(state, (records, emitter), first);
     for run in runs(records, section, &duplicates) {
         let run = Records::parse(run.section).expect("it is part of a valid section");
         state.schedule.add(&run, effects);
@@ -63,13 +65,17 @@ pub(super) fn remove(
         checked.push((at, records, section));
     }
     state.schedule.remove(events, (read_at, state.applied), effects)?;
-    let due = checked.iter().flat_map(|(_, records, _)| records.events().flatten());
-    let due_ids: BTreeSet<String> = due.map(|event| event.id().to_owned()).collect();
-    for cancelled in events.iter().filter(|event| !due_ids.contains(&*event.id)) {
-        state.recent_ids.forget_scheduled(cancelled.topic, &cancelled.id);
+    let mut due = BTreeSet::new();
+    for (_, records, _) in &checked {
+        let events = records.events().flatten();
+        due.extend(events.map(|event| (records.topic, event.time_ms, event.id().to_owned())));
+    }
+    for event in events {
+        let is_due = due.contains(&(event.topic, event.key.at_ms, event.id.clone()));
+        state.recent_ids.end_wait(event, !is_due);
     }
     for (at, records, section) in checked {
-        append_records(state, at, &records, section, effects);
+        append_records(state, at, (&records, None), section, effects);
     }
     Ok(CommandReply::Done)
 }

@@ -58,6 +58,12 @@ impl Origin {
 }
 
 impl Event {
+    /// The first value of the header with exactly this name. Malformed headers count as none.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let headers = parse(self.headers()).ok()?;
+        headers.into_iter().find(|header| header.0 == name).map(|header| header.1)
+    }
+
     /// `None` unless the event is a copy.
     pub fn origin(&self) -> Option<Origin> {
         Origin::split(self.headers()).map(|(origin, _)| origin)

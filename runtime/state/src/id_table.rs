@@ -1,0 +1,176 @@
+//! A bounded table of ids, which its topics share fairly.
+//!
+//! Topics to which the same credentials may publish form a *share*. When the table is full, the largest topic of
+//! the largest share loses its oldest id. So a flood costs only its own ids, over however many topics it is spread.
+//!
+//! Clones share the chunks of the queues and the shards of the index until they change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::offset::Offset;
+
+use crate::chunked_map::ChunkedMap;
+
+/// Size of one id in a checkpoint.
+pub(crate) const KNOWN_ID_BYTES: usize = 50;
+
+/// A hash of the names of the credentials that may publish to a topic.
+pub(crate) type Share = u64;
+
+/// Equal for an event and its duplicates. Events with different ids would have to collide in both hashes. Topic
+/// and emitter are not hashed, so nobody can craft a collision with the events of another topic or group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Fingerprint {
+    pub(crate) id_hash: u64,
+    pub(crate) topic: TopicId,
+    pub(crate) is_scheduled: bool,
+    /// The group whose outcome has the event. `None` for a published event, whatever its headers say.
+    pub(crate) emitter: Option<GroupId>,
+    /// Covers everything that the check compares.
+    pub(crate) hash: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KnownId {
+    pub(crate) fingerprint: Fingerprint,
+    /// As in [`Duplicate::original`](tidings_types::duplicate::Duplicate::original).
+    pub(crate) original: u64,
+    /// Cluster time at which the original was stored.
+    pub(crate) stored_ms: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct IdTable {
+    /// By a number that counts up, so the oldest id is first.
+    queue: ChunkedMap<KnownId>,
+    /// Only topics that have ids.
+    topics: BTreeMap<TopicId, TopicIds>,
+    /// The number of each fingerprint, in shards. No shard is empty.
+    #[serde(skip)]
+    index: BTreeMap<u8, Arc<BTreeMap<Fingerprint, Offset>>>,
+    /// The number of ids of each share that has ids.
+    #[serde(skip)]
+    share_sizes: BTreeMap<Share, usize>,
+    #[serde(skip)]
+    shares_by_size: BTreeSet<(usize, Share)>,
+    #[serde(skip)]
+    topics_by_size: BTreeSet<(Share, usize, TopicId)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct TopicIds {
+    share: Share,
+    #[serde(skip)]
+    numbers: ChunkedMap<()>,
+}
+
+impl Fingerprint {
+    const fn shard(&self) -> u8 {
+        let [first, ..] = self.id_hash.to_le_bytes();
+        first
+    }
+}
+
+impl IdTable {
+    pub(crate) fn get(&self, fingerprint: &Fingerprint) -> Option<&KnownId> {
+        self.queue.get(self.number_of(fingerprint)?)
+    }
+
+    /// The numbers of the scheduled events of a topic with this id, from any source.
+    pub(crate) fn scheduled_as(&self, topic: TopicId, id_hash: u64) -> Vec<Offset> {
+        let first = Fingerprint { id_hash, topic, is_scheduled: true, emitter: None, hash: 0 };
+        let from_first =
+            self.index.get(&first.shard()).into_iter().flat_map(|it| it.range(first..));
+        let found = from_first.take_while(|(it, _)| (it.id_hash, it.topic) == (id_hash, topic));
+        found.map(|(_, &number)| number).collect()
+    }
+
+    pub(crate) fn oldest(&self) -> Option<(Offset, &KnownId)> {
+        self.queue.iter().next()
+    }
+
+    /// Adds an id with a number that is higher than all earlier numbers. It replaces an equal id. `share` is
+    /// called only if the topic has no ids.
+    pub(crate) fn insert(&mut self, number: Offset, id: KnownId, share: impl FnOnce() -> Share) {
+        let first = || TopicIds { share: share(), numbers: ChunkedMap::new() };
+        self.topics.entry(id.fingerprint.topic).or_insert_with(first);
+        self.queue.insert(number, id);
+        if let Some(replaced) = self.add_to_index(number, id.fingerprint) {
+            self.queue.remove(replaced);
+            self.change_topic(id.fingerprint.topic, |numbers| _ = numbers.remove(replaced));
+        }
+    }
+
+    pub(crate) fn remove(&mut self, number: Offset) -> Option<KnownId> {
+        let id = self.queue.remove(number)?;
+        let fingerprint = id.fingerprint;
+        let shard = self.index.get_mut(&fingerprint.shard()).expect("every id is in the index");
+        Arc::make_mut(shard).remove(&fingerprint);
+        if shard.is_empty() {
+            self.index.remove(&fingerprint.shard());
+        }
+        self.change_topic(fingerprint.topic, |numbers| _ = numbers.remove(number));
+        Some(id)
+    }
+
+    pub(crate) fn remove_oldest_of(&mut self, topic: TopicId) -> Option<KnownId> {
+        let (number, ()) = self.topics.get(&topic)?.numbers.iter().next()?;
+        self.remove(number)
+    }
+
+    /// Removes one id if the table has more than `n_max`.
+    pub(crate) fn evict(&mut self, n_max: usize) -> Option<KnownId> {
+        let &(_, share) = self.shares_by_size.last().filter(|_| n_max < self.queue.len())?;
+        let end_of_share = (share, usize::MAX, TopicId::default());
+        let &(.., topic) = self.topics_by_size.range(..end_of_share).next_back()?;
+        self.remove_oldest_of(topic)
+    }
+
+    /// Rebuilds derived fields after decoding. `false`: the decoded ids are invalid, more than `n_max`, or have
+    /// a number above `last`.
+    pub(crate) fn restore(&mut self, n_max: usize, last: Offset) -> bool {
+        self.queue.len() <= n_max
+            && self.queue.clone().iter().all(|(number, id)| {
+                number <= last
+                    && self.topics.contains_key(&id.fingerprint.topic)
+                    && self.add_to_index(number, id.fingerprint).is_none()
+            })
+            && self.topics.len() == self.topics_by_size.len()
+    }
+
+    fn number_of(&self, fingerprint: &Fingerprint) -> Option<Offset> {
+        self.index.get(&fingerprint.shard())?.get(fingerprint).copied()
+    }
+
+    /// Returns the number that the fingerprint had before.
+    fn add_to_index(&mut self, number: Offset, fingerprint: Fingerprint) -> Option<Offset> {
+        self.change_topic(fingerprint.topic, |numbers| numbers.insert(number, ()));
+        Arc::make_mut(self.index.entry(fingerprint.shard()).or_default())
+            .insert(fingerprint, number)
+    }
+
+    /// Changes the ids of a topic, and keeps the orders by size in step.
+    fn change_topic(&mut self, topic: TopicId, change: impl FnOnce(&mut ChunkedMap<()>)) {
+        let ids = self.topics.get_mut(&topic).expect("every id has its topic");
+        let (share, n_before) = (ids.share, ids.numbers.len());
+        change(&mut ids.numbers);
+        let n_after = ids.numbers.len();
+        self.topics_by_size.remove(&(share, n_before, topic));
+        if n_after == 0 {
+            self.topics.remove(&topic);
+        } else {
+            self.topics_by_size.insert((share, n_after, topic));
+        }
+        let size = self.share_sizes.entry(share).or_default();
+        self.shares_by_size.remove(&(*size, share));
+        *size = *size + n_after - n_before;
+        if *size == 0 {
+            self.share_sizes.remove(&share);
+        } else {
+            self.shares_by_size.insert((*size, share));
+        }
+    }
+}
