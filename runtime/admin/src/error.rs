@@ -22,6 +22,9 @@ pub enum FindError {
     /// The search ran out of time, so it may exist.
     #[error("the search for {what} is incomplete: it read only a part of the log within {limit:?}")]
     Incomplete { what: String, limit: Duration },
+    /// Several objects match. Nothing was changed.
+    #[error("{what} is ambiguous: it is in {}", matches.join(", and in "))]
+    Ambiguous { what: String, matches: Vec<String> },
     /// The node did not reply.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -38,6 +41,7 @@ impl FindError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotFound { .. } => RetryClass::AfterRefresh,
+            Self::Ambiguous { .. } => RetryClass::Never,
             Self::Incomplete { .. } => RetryClass::Unknown,
             Self::Call(call) => call.retry(),
             Self::Read(read) => read.retry(),

@@ -1,11 +1,9 @@
-//! Events: read a topic page by page, and list or cancel scheduled events.
+//! Events: read a topic page by page, and list scheduled events.
 
 use tidings_api::{EventInfo, ScheduledEventInfo, time_text};
-use tidings_node::error::{CommandError, ReadError};
+use tidings_node::error::ReadError;
 use tidings_node::reader::StoredEvent;
-use tidings_types::effect::CommandReply;
 use tidings_types::id::TopicId;
-use tidings_types::layout::command::Command;
 use tidings_types::layout::records::Event;
 use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::name::TopicName;
@@ -14,6 +12,7 @@ use tidings_types::offset::Offset;
 use crate::admin::Admin;
 use crate::error::FindError;
 
+mod cancel;
 pub(crate) mod chain;
 mod delivery_history;
 pub(crate) mod search;
@@ -72,17 +71,6 @@ impl Admin {
             |(scheduled, event): &(ScheduledRef, _)| self.scheduled_info(scheduled.topic, event);
         // The store can have events that are newer than the totals.
         Ok((events.iter().map(info).collect(), n_all.max(events.len() as u64)))
-    }
-
-    /// Cancels the scheduled events with this id. Returns their number.
-    ///
-    /// # Errors
-    /// If the command fails.
-    pub async fn cancel_scheduled(&self, id: String) -> Result<u32, CommandError> {
-        match self.node.run(Command::CancelScheduled { id }).await? {
-            CommandReply::Discarded(n_events) => Ok(n_events),
-            _ => Err(CommandError::Unknown),
-        }
     }
 
     fn scheduled_info(&self, topic: TopicId, event: &Event) -> ScheduledEventInfo {

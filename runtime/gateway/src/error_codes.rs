@@ -73,6 +73,10 @@ codes! {
         "correct the fields that the errors name; `tidings schema ls` lists the schemas; nothing was \
          stored";
 
+    // T014: ids and positions.
+    AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"
+        "name one of the events with `topic` and `source`, or with --topic and --source; nothing was done";
+
     // T02: the request itself.
     NOT_JSON = "T0201" 400 Never "body is not JSON"
         "fix the JSON where the detail says; nothing was stored";

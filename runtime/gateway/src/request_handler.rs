@@ -24,6 +24,7 @@ use tidings_node::spans::Parent;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
+use crate::api::openapi::check_query;
 use crate::error_codes;
 use crate::forward;
 use crate::instance;
@@ -130,6 +131,8 @@ impl RequestHandler {
         let label = if is_ours { self.labels.of(path) } else { USERS };
         let is_start_page =
             api.is_some() && path == "/" && matches!(*request.method(), Method::GET | Method::HEAD);
+        let access =
+            access.and_then(|()| check_query(request.method(), label, request.uri().query()));
         let is_refused = access.is_err();
         let mut response = match access {
             Err(problem) => problem.into_response(),

@@ -4,6 +4,7 @@
 mod cloudevents;
 mod cluster;
 mod common;
+mod ids;
 mod leases;
 mod times;
 mod values;

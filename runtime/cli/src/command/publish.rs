@@ -137,7 +137,7 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
             },
         )?;
         warn(context, &scheduled.warnings);
-        let cancel = format!("tidings scheduled cancel {}", shell_quote(&scheduled.id));
+        let cancel = super::scheduled::cancel_command(&scheduled.id, &scheduled.topic);
         context.output.next(&["tidings scheduled ls", &cancel]);
         return Ok(());
     }

@@ -6,7 +6,7 @@ use tidings::api::{CancelInfo, ScheduledEventInfo};
 use tidings_client::segment;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::count_noun;
+use tidings_command::output::{count_noun, shell_quote};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -23,6 +23,12 @@ pub(crate) enum Command {
     Cancel {
         /// Id of the event
         id: String,
+        /// Its topic, which is needed if several topics have this id
+        #[arg(long)]
+        topic: Option<String>,
+        /// Its header `source`, which is needed if its topic has this id from several sources; '' for none
+        #[arg(long)]
+        source: Option<String>,
     },
 }
 
@@ -50,11 +56,16 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                     output.hint("no scheduled events");
                     output.next(&["tidings publish TOPIC DATA --type TYPE --deliver-at 10m"]);
                 }
-                Some(event) => output.next(&[&format!("tidings scheduled cancel {}", event.id)]),
+                Some(event) => output.next(&[&cancel_command(&event.id, &event.topic)]),
             }
         }
-        Command::Cancel { id } => {
-            let path = format!("/v1/scheduled/{}", segment(&id));
+        Command::Cancel { id, topic, source } => {
+            let pair = |(name, value): (&str, Option<String>)| {
+                Some(format!("{name}={}", segment(&value?)))
+            };
+            let query: Vec<_> =
+                [("topic", topic), ("source", source)].into_iter().filter_map(pair).collect();
+            let path = format!("/v1/scheduled/{}?{}", segment(&id), query.join("&"));
             let done: CancelInfo = server.delete(&path).await?;
             output.one(&done, |done| {
                 format!("{} cancelled", count_noun(done.cancelled.into(), "event"))
@@ -63,6 +74,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
     }
     Ok(())
+}
+
+pub(crate) fn cancel_command(id: &str, topic: &str) -> String {
+    format!("tidings scheduled cancel {} --topic {topic}", shell_quote(id))
 }
 
 fn cells(event: &ScheduledEventInfo) -> Vec<String> {

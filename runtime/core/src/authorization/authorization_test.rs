@@ -210,7 +210,7 @@ fn an_instance_runs_only_its_own_commands() {
         Command::SetPaused { group: OWN, is_paused: true },
         Command::RemoveGroup { group: OWN },
         Command::ReportCrash { events: Vec::new() },
-        Command::CancelScheduled { id: String::new() },
+        Command::CancelScheduled { topic: PRIVATE, id: String::new(), key: None },
         Command::RemoveScheduled {
             read_at: LogIndex::ZERO,
             events: Vec::new(),

@@ -15,6 +15,7 @@ use crate::process::leader::Leader;
 use crate::process::memberships::{JoinOutcome, REPLY_TIMEOUT, RETRY_INTERVAL};
 use crate::process::requests::Requester;
 use crate::process::{Drain, Process, Work};
+use crate::task::scheduled::ScheduledId;
 
 /// Version of the messages between nodes from which on nodes can be added and removed. Older
 /// versions cannot read these changes.
@@ -62,7 +63,9 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         match command {
-            Command::CancelScheduled { id } => self.cancel_scheduled(now, (token, id), out),
+            Command::CancelScheduled { topic, id, key } => {
+                self.cancel_scheduled(now, (token, ScheduledId { topic, id, key }), out)
+            }
             command => self.propose(token, SectionKind::Command, command.encode().into()),
         }
     }

@@ -14,7 +14,7 @@ use crate::process::Process;
 use crate::process::leader::Leader;
 use crate::process::requests::Requester;
 use crate::task::Task;
-use crate::task::scheduled::Found;
+use crate::task::scheduled::{Found, ScheduledId};
 
 impl<R> Process<R> {
     /// Starts to read the events that are due or cancelled, or notes when the next event is due.
@@ -40,7 +40,7 @@ impl<R> Process<R> {
     pub(super) fn cancel_scheduled(
         &mut self,
         now: StepTime,
-        (token, id): (Token, String),
+        (token, id): (Token, ScheduledId),
         out: &mut Vec<Output<R>>,
     ) {
         let commit = self.replica().map(|replica| replica.status().commit).unwrap_or_default();

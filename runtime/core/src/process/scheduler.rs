@@ -23,15 +23,12 @@ use tidings_types::offset::LogIndex;
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::message::{CommandFailure, CommandResult};
-use crate::task::scheduled::{Earliest, Found, ScheduleRead};
+use crate::task::scheduled::{Earliest, Found, ScheduleRead, ScheduledId};
 
 /// Pause after the store could not be read.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Cancellations that wait for their turn. Further cancellations are refused at once.
 const CANCELLATIONS_MAX: usize = 4_096;
-/// An id is looked up in each topic that has scheduled events. With many such topics, a read takes fewer ids, so
-/// that the due events in it are not late.
-const LOOKUPS_MAX: usize = 1_024;
 
 /// The replies to requests for a cancellation.
 pub(crate) type Replies = Vec<(Token, CommandResult)>;
@@ -43,6 +40,8 @@ pub(crate) struct Scheduler {
     earliest: Earliest,
     /// The earliest time in `earliest`.
     next_ms: Option<u64>,
+    /// The topic whose due events are read first next time.
+    turn: TopicId,
     /// Oldest first, including the cancellations that are under way.
     cancellations: VecDeque<Cancellation>,
     /// Nothing is read before this time.
@@ -64,7 +63,7 @@ enum Phase {
 #[derive(Debug)]
 struct Cancellation {
     token: Token,
-    id: String,
+    id: ScheduledId,
     /// The last committed entry when it arrived. A follower may have applied that entry before the leader, and
     /// so the caller may know of an event that the leader's store does not have yet.
     commit: LogIndex,
@@ -95,10 +94,10 @@ impl Scheduler {
     /// Queues a request to cancel the events with this id, or returns its reply at once.
     pub(crate) fn cancel(
         &mut self,
-        (token, id): (Token, String),
+        (token, id): (Token, ScheduledId),
         commit: LogIndex,
     ) -> Option<CommandResult> {
-        if ID_BYTES_MAX < id.len() {
+        if ID_BYTES_MAX < id.id.len() {
             return Some(Ok(CommandReply::Discarded(0)));
         }
         if CANCELLATIONS_MAX <= self.cancellations.len() {
@@ -137,18 +136,17 @@ impl Scheduler {
                 .partition(|(_, key)| key.at_ms <= wall_ms);
             self.next_ms = self.earliest.values().map(|key| key.at_ms).min();
         }
-        let topics: Vec<_> = state.scheduled().keys().copied().collect();
-        let n_ids = (LOOKUPS_MAX / topics.len().max(1)).clamp(1, CANCELLED_STEP_EVENTS);
-        let ids =
-            self.cancellations.iter().take(n_ids.min(n_ready)).map(|it| it.id.clone()).collect();
+        let ready = self.cancellations.iter().take(n_ready.min(CANCELLED_STEP_EVENTS));
+        let ids = ready.map(|it| it.id.clone()).collect();
         self.phase = Phase::Reading(state.applied());
-        Some(ScheduleRead { due, wall_ms, bytes_max, ids, topics })
+        Some(ScheduleRead { due, wall_ms, bytes_max, ids, turn: self.turn })
     }
 
     /// The command that removes the events that a read has found, if a command is needed.
     pub(crate) fn found(&mut self, wall_ms: u64, found: Found) -> Option<Command> {
         let Phase::Reading(read_at) = mem::take(&mut self.phase) else { return None };
-        let Found { mut due, earliest, cancelled, n_cancelled, is_cut } = found;
+        let Found { mut due, earliest, cancelled, n_cancelled, is_cut, turn } = found;
+        self.turn = turn;
         // The clock can have gone back during the read.
         let early = due.split_off(due.partition_point(|(it, _)| it.key.at_ms <= wall_ms));
         let left = earliest.into_iter().chain(early.iter().map(|(it, _)| (it.topic, it.key)));

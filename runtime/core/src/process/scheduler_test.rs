@@ -21,7 +21,7 @@ use tidings_types::store::{KeyRange, Table};
 
 use crate::message::{CommandFailure, CommandResult};
 use crate::process::scheduler::{Replies, Scheduler};
-use crate::task::scheduled::Found;
+use crate::task::scheduled::{Found, ScheduledId};
 
 const A: TopicId = TopicId::new(1);
 const B: TopicId = TopicId::new(2);
@@ -86,7 +86,7 @@ impl Leader {
     }
 
     fn cancel(&mut self, token: u64, id: &str) {
-        let request = (Token::new(token), id.to_owned());
+        let request = (Token::new(token), of_a(id));
         assert_eq!(self.scheduler.cancel(request, self.state.applied()), None);
     }
 
@@ -132,6 +132,10 @@ impl Leader {
     }
 }
 
+fn of_a(id: &str) -> ScheduledId {
+    ScheduledId { topic: A, id: id.to_owned(), key: None }
+}
+
 fn cancelled(token: u64, n_events: usize) -> (Token, CommandResult) {
     (Token::new(token), Ok(CommandReply::Discarded(n_events as u32)))
 }
@@ -153,6 +157,26 @@ fn overdue_events_keep_their_order_across_topics() {
     leader.run_at(41);
     assert_eq!(leader.appended.len(), 6);
     leader.assert_empty();
+}
+
+/// The backlog is due earlier, and needs five commands. An event that fills a command comes with the second one.
+#[test]
+fn due_events_take_turns_between_topics() {
+    let (small, large) = ((5 * SCHEDULED_STEP_EVENTS, 0), (5, 1_000_000));
+    for ((n_events, n_bytes), other_bytes, n_steps) in
+        [(small, 0, 1), (small, 1_040_000, 2), (large, 1_000_000, 2)]
+    {
+        let mut leader = Leader::new();
+        let backlog: Vec<_> = (0..n_events).map(|number| number.to_string()).collect();
+        backlog.iter().for_each(|id| leader.schedule_with(A, id, 0, &vec![0; n_bytes]));
+        leader.schedule_with(B, "other", 1, &vec![0; other_bytes]);
+        leader.wall_ms = 1;
+        (0..n_steps).for_each(|_| drop(leader.step()));
+        assert_eq!(leader.appended.pop().unwrap(), "other");
+        leader.run_at(1);
+        assert_eq!(leader.appended, backlog);
+        leader.assert_empty();
+    }
 }
 
 /// A new leader reads once to find the next event, and not at all if there is none.
@@ -239,12 +263,12 @@ fn event_leaves_once() {
 }
 
 #[test]
-fn cancellation_counts_all_events_of_its_id() {
+fn cancellation_takes_all_events_of_its_id_and_none_of_another_topic() {
     let (mut leader, n_events) = (Leader::new(), CANCELLED_STEP_EVENTS + 3);
     let mut records = RecordsBuilder::with_capacity(0);
     let event =
         NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 9, headers: b"", payload: b"" };
-    (1..n_events).for_each(|_| records.push(&event));
+    (0..n_events).for_each(|_| records.push(&event));
     records.mark_scheduled();
     leader
         .apply(Command::Schedule {
@@ -254,6 +278,8 @@ fn cancellation_counts_all_events_of_its_id() {
     leader.schedule(B, "e", 9);
     leader.cancel(7, "e");
     assert_eq!(leader.run_at(0), [cancelled(7, n_events)]);
+    leader.run_at(9);
+    assert_eq!(leader.appended, ["e"]);
     leader.assert_empty();
 }
 
@@ -262,7 +288,7 @@ fn cancellation_counts_all_events_of_its_id() {
 fn cancellation_waits_for_the_entries_that_were_committed_before() {
     let mut leader = Leader::new();
     let commit = leader.state.applied().next();
-    assert_eq!(leader.scheduler.cancel((Token::new(7), "e".to_owned()), commit), None);
+    assert_eq!(leader.scheduler.cancel((Token::new(7), of_a("e")), commit), None);
     assert_eq!(leader.run_at(0), []);
     leader.schedule(A, "e", 9);
     assert_eq!(leader.run_at(0), [cancelled(7, 1)]);

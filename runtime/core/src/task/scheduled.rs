@@ -1,6 +1,6 @@
-//! Reads scheduled events from the store: the earliest events of all topics, and events by their id.
+//! Reads scheduled events from the store: the due events of each topic in turn, the earliest events, and events by their id.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use thiserror::Error;
 use tidings_store::{Store, StoreError};
@@ -24,6 +24,34 @@ pub enum ScheduleReadError {
     Malformed(#[from] Malformed),
 }
 
+/// The scheduled events of a topic that have an id.
+#[derive(Clone, Debug)]
+pub struct ScheduledId {
+    pub topic: TopicId,
+    pub id: String,
+    /// Selects one of these events.
+    pub key: Option<ScheduleKey>,
+}
+
+impl ScheduledId {
+    /// Reads the first `n_max` of these events. It can wait for the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be read, or has an invalid row.
+    pub fn find(
+        &self,
+        store: &Store,
+        n_max: usize,
+    ) -> Result<Vec<ScheduledRef>, ScheduleReadError> {
+        let Some(keys) = ScheduledRef::keys_of_id(&self.id, self.key) else {
+            return Ok(Vec::new());
+        };
+        let rows =
+            store.scan(Table::ScheduledIds(self.topic), &keys, n_max, usize::MAX)?.value.rows;
+        rows.into_iter().map(|row| Ok(ScheduledRef::parse_id_row(self.topic, row)?)).collect()
+    }
+}
+
 /// The events that the leader wants to remove next.
 #[derive(Debug)]
 pub struct ScheduleRead {
@@ -34,9 +62,9 @@ pub struct ScheduleRead {
     /// Limit of the due events.
     pub(crate) bytes_max: usize,
     /// The ids to cancel.
-    pub(crate) ids: Vec<String>,
-    /// The topics in which to look for these ids.
-    pub(crate) topics: Vec<TopicId>,
+    pub(crate) ids: Vec<ScheduledId>,
+    /// The first due topic from this topic on has the first turn.
+    pub(crate) turn: TopicId,
 }
 
 /// The result of a [`ScheduleRead`].
@@ -51,47 +79,65 @@ pub(crate) struct Found {
     pub(crate) n_cancelled: Vec<u32>,
     /// Whether the last of these ids can have further events.
     pub(crate) is_cut: bool,
+    /// The topic whose turn is next.
+    pub(crate) turn: TopicId,
 }
 
 impl ScheduleRead {
     pub(crate) fn run(self, store: &Store) -> Result<Found, ScheduleReadError> {
-        let mut found = Found { earliest: self.due, ..Found::default() };
+        let mut found = Found { earliest: self.due, turn: self.turn, ..Found::default() };
         for id in &self.ids {
             let n_before = found.cancelled.len();
-            find_id(store, id, &self.topics, &mut found.cancelled)?;
+            let mut events = id.find(store, CANCELLED_STEP_EVENTS)?;
+            events.retain(|event| !found.cancelled.contains_key(&event.key));
+            events.truncate(CANCELLED_STEP_EVENTS - n_before);
+            found.cancelled.extend(events.into_iter().map(|event| (event.key, event)));
             found.n_cancelled.push((found.cancelled.len() - n_before) as u32);
             found.is_cut = CANCELLED_STEP_EVENTS <= found.cancelled.len();
             if found.is_cut {
                 break;
             }
         }
-        let limits = (SCHEDULED_STEP_EVENTS, self.bytes_max);
-        found.due = read_earliest(store, &mut found.earliest, self.wall_ms, limits)?;
+        found.read_in_turns(store, self.wall_ms, self.bytes_max)?;
         found.due.retain(|(scheduled, _)| !found.cancelled.contains_key(&scheduled.key));
         Ok(found)
     }
 }
 
-/// Adds the events with this id, until there are [`CANCELLED_STEP_EVENTS`].
-fn find_id(
-    store: &Store,
-    id: &str,
-    topics: &[TopicId],
-    found: &mut BTreeMap<ScheduleKey, ScheduledRef>,
-) -> Result<(), ScheduleReadError> {
-    let Some(keys) = ScheduledRef::keys_of_id(id) else { return Ok(()) };
-    for &topic in topics {
-        let page =
-            store.scan(Table::ScheduledIds(topic), &keys, CANCELLED_STEP_EVENTS, usize::MAX)?;
-        for row in page.value.rows {
-            let scheduled = ScheduledRef::parse_id_row(topic, row)?;
-            found.insert(scheduled.key, scheduled);
-            if CANCELLED_STEP_EVENTS <= found.len() {
-                return Ok(());
+impl Found {
+    /// Reads the events that are due at `wall_ms`, as far as they fit into one command. In each turn, a topic gets
+    /// an equal part of the command, so that the backlog of one topic delays no other topic.
+    fn read_in_turns(
+        &mut self,
+        store: &Store,
+        wall_ms: u64,
+        bytes_max: usize,
+    ) -> Result<(), ScheduleReadError> {
+        let heads = self.earliest.range(self.turn..).chain(self.earliest.range(..self.turn));
+        let mut turns: VecDeque<_> = heads.map(|(&topic, &key)| (topic, key)).collect();
+        let mut n_bytes = 0;
+        while let Some(&(topic, key)) = turns.front() {
+            self.turn = topic;
+            let n_left = SCHEDULED_STEP_EVENTS - self.due.len();
+            if n_left == 0 || bytes_max <= n_bytes {
+                break;
             }
+            let part = (n_left.div_ceil(turns.len()), (bytes_max - n_bytes).div_ceil(turns.len()));
+            let mut head = Earliest::from([(topic, key)]);
+            let events = read_earliest(store, &mut head, wall_ms, part)?;
+            n_bytes += events.iter().map(|(it, _)| it.n_bytes() as usize).sum::<usize>();
+            if bytes_max < n_bytes && !self.due.is_empty() {
+                break;
+            }
+            self.due.extend(events);
+            self.earliest.remove(&topic);
+            self.earliest.extend(&head);
+            turns.pop_front();
+            turns.extend(head.into_iter().filter(|(_, key)| key.at_ms <= wall_ms));
         }
+        self.due.sort_by_key(|(scheduled, _)| scheduled.key);
+        Ok(())
     }
-    Ok(())
 }
 
 /// Reads the events of these topics that are due at the wall time `until_ms`, in the order of their keys, and

@@ -47,12 +47,22 @@ pub(crate) async fn list(
     ok(&ScheduledList { events, more })
 }
 
+/// Selects among events with the same id.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CancelQuery {
+    topic: Option<String>,
+    source: Option<String>,
+}
+
 /// Cancels a scheduled event.
 pub(crate) async fn cancel(
     State(api): State<Api>,
     PathParams(id): PathParams<String>,
+    QueryParams(query): QueryParams<CancelQuery>,
 ) -> ApiResult {
-    match api.admin().cancel_scheduled(id.clone()).await? {
+    let name = query.topic.map(topic).transpose()?;
+    match api.admin().cancel_scheduled(&id, name.as_ref(), query.source.as_deref()).await? {
         0 => Err(FindError::NotFound { what: format!("scheduled event {id}") }.into()),
         cancelled => ok(&CancelInfo { cancelled }),
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::byte_reader::Malformed;
 pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
-use super::scheduled::ScheduledRef;
+use super::scheduled::{ScheduleKey, ScheduledRef};
 use crate::codec;
 use crate::credential::{Credential, Permissions, Verifier};
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
@@ -158,9 +158,14 @@ pub enum Command {
         /// the command.
         emitted: Vec<Vec<u8>>,
     },
-    /// Deletes the scheduled events with this id. It never reaches the log: the leader looks the events
+    /// Deletes the scheduled events of a topic with this id. It never reaches the log: the leader looks the events
     /// up, and replies when a [`Command::RemoveScheduled`] has removed them.
-    CancelScheduled { id: String },
+    CancelScheduled {
+        topic: TopicId,
+        id: String,
+        /// Selects one of these events.
+        key: Option<ScheduleKey>,
+    },
     /// Removes an event type from the types that a group remembers. Its events then no longer wait
     /// for a member that handles them.
     ForgetType { group: GroupId, event_type: String },

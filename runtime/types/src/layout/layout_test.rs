@@ -179,7 +179,11 @@ fn publishing() -> impl Strategy<Value = Command> {
         (group(), prop::collection::vec(content(), 0..3), content()).prop_map(
             |(group, index_keys, records)| Command::FireTimers { group, index_keys, records }
         ),
-        "\\PC{0,20}".prop_map(|id| Command::CancelScheduled { id }),
+        scheduled().prop_map(|ScheduledRef { topic, id, key, .. }| Command::CancelScheduled {
+            topic,
+            id,
+            key: Some(key)
+        }),
         (
             any::<u64>(),
             prop::collection::vec(scheduled(), 0..4),

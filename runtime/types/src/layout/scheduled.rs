@@ -82,10 +82,11 @@ impl ScheduledRef {
         Ok((Self::new(topic, ScheduleKey::parse(&key)?, &event), event))
     }
 
-    /// The keys of the events with this id in [`Table::ScheduledIds`]. `None` if no id is that long.
-    pub fn keys_of_id(id: &str) -> Option<KeyRange> {
-        let end = ScheduleKey::after(u64::MAX);
-        Some(KeyRange { start: id_key(id, ScheduleKey::MIN)?, end: Some(id_key(id, end)?) })
+    /// The keys in [`Table::ScheduledIds`] of all events with this id, or `only` of one. `None` if no id is that long.
+    pub fn keys_of_id(id: &str, only: Option<ScheduleKey>) -> Option<KeyRange> {
+        let all = (ScheduleKey::MIN, ScheduleKey::after(u64::MAX));
+        let (start, end) = only.map_or(all, |key| (key, key.next()));
+        Some(KeyRange { start: id_key(id, start)?, end: Some(id_key(id, end)?) })
     }
 
     /// Parses a row of [`Table::ScheduledIds`].
@@ -158,7 +159,8 @@ mod tests {
         assert_eq!(ScheduledRef::parse_id_row(TOPIC, by_id).as_ref(), Ok(&scheduled));
         assert_eq!(ScheduledRef::parse_row(TOPIC, by_time), Ok((scheduled, event)));
 
-        let finds = |id: &str| ScheduledRef::keys_of_id(id).is_some_and(|it| it.contains(&id_key));
+        let finds =
+            |id: &str| ScheduledRef::keys_of_id(id, None).is_some_and(|it| it.contains(&id_key));
         assert!(finds("ab"));
         assert!(!["", "a", "ab\0", "abc", &"a".repeat(258)].into_iter().any(finds));
     }

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use tidings_core::{CommandFailure, CommandResult, Input};
 use tidings_types::effect::{Accepted, CommandReply};
+use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
-use tidings_types::layout::records::only_event;
+use tidings_types::layout::records::{Records, only_event};
 
 use crate::node::Caller;
 use crate::payload;
@@ -19,8 +20,8 @@ const DELAY_MS_MAX: u64 = 8_000;
 /// The events that were stored with a later time.
 #[derive(Debug, Default)]
 pub(crate) struct ScheduledEvents {
-    /// Not in their topic yet, with their time.
-    waiting: BTreeMap<u64, u64>,
+    /// Not in their topic yet, with their time and that topic.
+    waiting: BTreeMap<u64, (u64, TopicId)>,
     /// Topic and offset of the scheduled events that are published.
     published: BTreeMap<u64, (u32, u64)>,
     cancelled: BTreeSet<u64>,
@@ -66,14 +67,15 @@ impl Simulation {
 
     /// A node has stored the row of a scheduled event.
     pub(crate) fn note_scheduled(&mut self, row: &Bytes) {
-        let Some(event) = only_event(row.clone()) else {
+        let Some((event, records)) = only_event(row.clone()).zip(Records::parse(row.clone()).ok())
+        else {
             return self.fail("the row of a scheduled event is invalid".to_owned());
         };
         let number = payload::decode(event.payload()).event;
         self.stateful.model.store(number);
         let ScheduledEvents { waiting, published, cancelled, .. } = &mut self.scheduled;
         if !published.contains_key(&number) && !cancelled.contains(&number) {
-            waiting.insert(number, event.time_ms);
+            waiting.insert(number, (event.time_ms, records.topic));
         }
     }
 
@@ -82,7 +84,7 @@ impl Simulation {
         let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
         for (&event, offset) in events.iter().zip(first..) {
             let place = (topic, offset);
-            if let Some(at_ms) = self.scheduled.waiting.remove(&event) {
+            if let Some((at_ms, _)) = self.scheduled.waiting.remove(&event) {
                 self.stats.scheduled += 1;
                 self.scheduled.published.insert(event, place);
                 if self.wall_ms() < at_ms && !self.has_jumped {
@@ -99,17 +101,21 @@ impl Simulation {
 
     /// Describes a stored event that is not published yet.
     pub(crate) fn unpublished(&self) -> Option<String> {
-        let (event, at_ms) = self.scheduled.waiting.first_key_value()?;
+        let (event, (at_ms, _)) = self.scheduled.waiting.first_key_value()?;
         let late_ms = self.wall_ms() as i64 - *at_ms as i64;
         Some(format!("scheduled event {event} is not published, {late_ms} ms after its time"))
     }
 
     /// The operator cancels the newest event from time to time.
     pub(crate) fn cancel_scheduled(&mut self) {
-        let Some((&event, _)) = self.scheduled.waiting.last_key_value() else { return };
+        let Some((&event, &(_, topic))) = self.scheduled.waiting.last_key_value() else { return };
         self.scheduled.cancelling = Some(event);
         let id = format!("event-{event}");
-        self.admin.request(AdminRequest::Command(Command::CancelScheduled { id }));
+        self.admin.request(AdminRequest::Command(Command::CancelScheduled {
+            topic,
+            id,
+            key: None,
+        }));
     }
 
     /// The reply to [`Simulation::cancel_scheduled`]. If the first reply was lost, the event may be

@@ -1,0 +1,93 @@
+//! Cancels scheduled events. An id belongs to a topic and a source, so an id of several is refused.
+
+use std::collections::BTreeMap;
+
+use tidings_core::task::scheduled::ScheduledId;
+use tidings_node::error::{CommandError, ReadError};
+use tidings_store::Store;
+use tidings_types::effect::CommandReply;
+use tidings_types::id::TopicId;
+use tidings_types::layout::command::Command;
+use tidings_types::layout::headers::SOURCE;
+use tidings_types::layout::records::only_event;
+use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
+use tidings_types::name::TopicName;
+use tidings_types::store::Table;
+
+use crate::admin::{Admin, unreadable};
+use crate::error::FindError;
+
+/// Events with the same id that are read for one request.
+const READ_EVENTS_MAX: usize = 1_000;
+/// Topics and sources that an error names.
+const NAMED_MAX: usize = 5;
+
+impl Admin {
+    /// Cancels the scheduled events with this id, and returns their number. `topic` and `source` select among
+    /// equal ids. The source of an event without that header is empty.
+    ///
+    /// # Errors
+    /// [`FindError::Ambiguous`] if events of several topics or sources match; nothing is cancelled then. Also if
+    /// the topic does not exist, the store cannot be read, or the command fails.
+    pub async fn cancel_scheduled(
+        &self,
+        id: &str,
+        topic: Option<&TopicName>,
+        source: Option<&str>,
+    ) -> Result<u32, FindError> {
+        self.node.catch_up().await?;
+        let topics = match topic {
+            Some(name) => vec![self.find_topic(name).await?.1],
+            None => {
+                self.node.read_state(|state| state.scheduled().keys().copied().collect()).await?
+            }
+        };
+        let wanted = id.to_owned();
+        let mut found = self.read_store(move |store| find(store, &topics, &wanted)).await?;
+        found.retain(|(_, of), _| source.is_none_or(|source| source == of));
+        if 1 < found.len() {
+            let text = |(topic, source): &(TopicId, String)| {
+                format!("topic {} with source {source:?}", self.reader.topic_text(*topic))
+            };
+            let matches = found.keys().take(NAMED_MAX).map(text).collect();
+            return Err(FindError::Ambiguous { what: format!("scheduled event {id}"), matches });
+        }
+        let Some(((topic, _), keys)) = found.pop_first() else { return Ok(0) };
+        // The leader does not read sources, so it gets the events of one source by their keys.
+        let keys = if source.is_some() { keys.into_iter().map(Some).collect() } else { vec![None] };
+        let mut n_cancelled = 0;
+        for key in keys {
+            let cancel = Command::CancelScheduled { topic, id: id.to_owned(), key };
+            match self.node.run(cancel).await {
+                Ok(CommandReply::Discarded(n_events)) => n_cancelled += n_events,
+                Err(error) if n_cancelled == 0 => return Err(error.into()),
+                _ => return Err(CommandError::Unknown.into()),
+            }
+        }
+        Ok(n_cancelled)
+    }
+}
+
+/// The keys of the events with this id, by topic and source.
+fn find(
+    store: &Store,
+    topics: &[TopicId],
+    id: &str,
+) -> Result<BTreeMap<(TopicId, String), Vec<ScheduleKey>>, ReadError> {
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    let mut n_left = READ_EVENTS_MAX;
+    for &topic in topics {
+        // Each topic gives at least one event, so that no ambiguity between topics is overlooked.
+        let events = ScheduledId { topic, id: id.to_owned(), key: None }.find(store, n_left.max(1));
+        for ScheduledRef { key, .. } in events.map_err(unreadable)? {
+            n_left = n_left.saturating_sub(1);
+            let rows =
+                store.get(Table::Scheduled(topic), &[key.encode()]).map_err(unreadable)?.value;
+            for event in rows.into_iter().flatten().filter_map(only_event) {
+                let source = event.header(SOURCE).unwrap_or_default().to_owned();
+                found.entry((topic, source)).or_default().push(key);
+            }
+        }
+    }
+    Ok(found)
+}
