@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use tidings_core::worker_batches::Delivery;
 use tidings_node::handle::NodeHandle;
 use tidings_node::headers::of_emitted;
+use tidings_node::leases::LeasedEvent;
 use tidings_node::publish::RawPublisher;
 use tidings_node::spans::PublishSpans;
 use tidings_schema::CheckedEvents;
+use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::headers;
@@ -29,6 +30,8 @@ use crate::problem::Problem;
 pub(crate) struct Emitted {
     /// One section for each topic, and another one for its scheduled events.
     sections: BTreeMap<(TopicName, bool), RecordsBuilder>,
+    /// Set by the first event.
+    ids: Option<DerivedIds>,
     pub(crate) warnings: BTreeSet<String>,
 }
 
@@ -43,7 +46,7 @@ impl Emitted {
     pub(crate) async fn push(
         &mut self,
         json: &RawValue,
-        (group, cause): (&GroupName, &Delivery),
+        (group, cause): (&GroupName, &LeasedEvent),
         (node, caller): (&NodeHandle, &Caller),
     ) -> Result<(), Problem> {
         let Target { topic } = serde_json::from_str(json.get()).map_err(|it| json_problem(&it))?;
@@ -54,10 +57,13 @@ impl Emitted {
         let publisher = node.publisher();
         let request = read_one(json.get().as_bytes())?;
         let (now_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
-        let event = request.as_new(publisher.new_id(request.appended_ms(now_ms)?, &mut id), now_ms);
+        request.appended_ms(now_ms)?;
+        let first = || DerivedIds::new(group.as_str(), &cause.topic, &cause.delivery.event);
+        let id = self.ids.get_or_insert_with(first).make(topic.as_str(), request.kind(), &mut id);
+        let event = request.as_new(id, now_ms);
         let own = headers::parse(event.headers).unwrap_or_default().into_iter();
         let own: Vec<_> = own.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let headers = of_emitted(&own, cause, (group.as_str(), &[]))
+        let headers = of_emitted(&own, &cause.delivery, (group.as_str(), &[]))
             .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
         let mut event = NewEvent { headers: &headers, ..event };
         event.check()?;

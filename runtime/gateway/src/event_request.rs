@@ -63,6 +63,10 @@ impl EventRequest<'_> {
         }
     }
 
+    pub(crate) fn kind(&self) -> &str {
+        &self.kind.0
+    }
+
     pub(crate) const fn duplicate_check(&self) -> DuplicateCheck {
         DuplicateCheck::of_id(self.id.is_some())
     }

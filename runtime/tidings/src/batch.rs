@@ -164,6 +164,7 @@ pub struct BatchCx {
 /// Events emitted for one event of a batch, and its own failure.
 #[derive(Debug)]
 pub(crate) struct ItemOutcome {
+    pub(crate) topic: Arc<str>,
     pub(crate) delivery: Delivery,
     pub(crate) emitted: Emitted,
     pub(crate) failure: Option<Failure>,
@@ -192,8 +193,8 @@ impl BatchCx {
     /// If the batch has no event with this index.
     pub fn emit<E: Event>(&mut self, idx: usize, event: E) {
         let context = Arc::clone(&self.context);
-        let ItemOutcome { delivery, emitted, .. } = self.item_outcome(idx);
-        emitted.push(&event, None, delivery, &context);
+        let ItemOutcome { topic, delivery, emitted, .. } = self.item_outcome(idx);
+        emitted.push(&event, None, (topic, delivery), &context);
     }
 
     /// Publishes an event after `delay` if, and only if, the event `idx` succeeds. See
@@ -204,8 +205,8 @@ impl BatchCx {
     pub fn emit_in<E: Event>(&mut self, idx: usize, delay: Duration, event: E) {
         let context = Arc::clone(&self.context);
         let at_ms = context.publisher().wall_ms().saturating_add(millis(delay));
-        let ItemOutcome { delivery, emitted, .. } = self.item_outcome(idx);
-        emitted.push(&event, Some(at_ms), delivery, &context);
+        let ItemOutcome { topic, delivery, emitted, .. } = self.item_outcome(idx);
+        emitted.push(&event, Some(at_ms), (topic, delivery), &context);
     }
 
     /// Publishes events at once, whatever the result of the handler.

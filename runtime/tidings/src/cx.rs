@@ -131,6 +131,9 @@ impl Cx {
     /// Publishes an event if, and only if, this handler call succeeds. It is committed together
     /// with the ack.
     ///
+    /// Unless the event [has an id](Event::with_id), its id derives from the handled event. So it is the same when
+    /// that event is handled again after a restore or a seek.
+    ///
     /// The event inherits the headers `traceparent`, `tracestate`, `correlationid` and the headers that
     /// the plan [propagates](crate::plan::Plan::propagate), unless it
     /// [has them itself](Event::with_header).
@@ -140,7 +143,7 @@ impl Cx {
     /// - The event cannot be encoded, for example because a float in it is NaN.
     /// - The event sets the header `causationid` or `source`.
     pub fn emit<E: Event>(&mut self, event: E) {
-        self.emitted.push(&event, None, &self.delivery, &self.context);
+        self.emitted.push(&event, None, (&self.topic, &self.delivery), &self.context);
     }
 
     /// Publishes an event after `delay` if, and only if, this handler call succeeds: for reminders and
@@ -156,7 +159,12 @@ impl Cx {
     /// # }
     /// ```
     pub fn emit_in<E: Event>(&mut self, delay: Duration, event: E) {
-        self.emitted.push(&event, Some(self.due_ms(delay)), &self.delivery, &self.context);
+        self.emitted.push(
+            &event,
+            Some(self.due_ms(delay)),
+            (&self.topic, &self.delivery),
+            &self.context,
+        );
     }
 
     /// Sets a timer of this key in a [stateful](crate::state::Stateful) service, if this handler call succeeds.

@@ -1,17 +1,13 @@
 //! Events emitted by a handler, which are committed together with the ack or not at all.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use tidings_core::worker_batches::Delivery;
-use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
+use tidings_types::derived_id::DerivedIds;
+use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
-use tidings_types::key::key_hash;
-use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::TopicName;
-use tidings_types::seam::{Rng, SplitMix};
 
 use crate::context::ServiceContext;
 use crate::event::{Event, EventId, EventType};
@@ -19,16 +15,6 @@ use crate::failure::Failure;
 use crate::publish::{EncodedEvent, Publisher};
 use tidings_node::headers;
 use tidings_node::spans::PublishSpans;
-
-/// The id of an event together with its source. Programs choose their ids independently of each other, so an id
-/// alone does not identify an event. Ids have no spaces.
-pub(crate) fn unique_id(delivery: &Delivery) -> Cow<'_, str> {
-    let id = delivery.event.id();
-    match headers::all(delivery).find(|(name, _)| *name == SOURCE) {
-        Some((_, source)) => format!("{source} {id}").into(),
-        None => id.into(),
-    }
-}
 
 /// Encoded events of one handler call. Allocates nothing while it is empty.
 #[derive(Debug, Default)]
@@ -38,9 +24,8 @@ pub(crate) struct Emitted {
     /// The first event that could not be emitted. It fails the handler call, because emitted events
     /// are committed all or none.
     problem: Option<String>,
-    /// Set if the handled event comes from a broker. Then another process may handle it again, and must
-    /// emit events with the same ids. Gives one seed for each emitted event.
-    id_seeds: Option<SplitMix>,
+    /// Set by the first event.
+    ids: Option<Box<DerivedIds>>,
     /// Whether the call is a reaction to a dead letter.
     is_for_dead_letter: bool,
 }
@@ -61,37 +46,22 @@ impl Emitted {
         Self { is_for_dead_letter: true, ..Self::default() }
     }
 
-    /// Adds an event that is emitted by the handler of `cause`, to be published at `later_ms` if that
+    /// Adds an event that is emitted by the handler of `cause` in `topic`, to be published at `later_ms` if that
     /// is given.
     pub(crate) fn push<E: Event>(
         &mut self,
         event: &E,
         later_ms: Option<u64>,
-        cause: &Delivery,
+        (topic, cause): (&str, &Delivery),
         context: &ServiceContext,
     ) {
-        if self.id_seeds.is_none() {
-            let id_seeds = |_| {
-                let seed = key_hash(unique_id(cause).as_bytes(), "");
-                SplitMix::new(seed ^ key_hash(context.group().as_bytes(), ""))
-            };
-            self.id_seeds = cause.event.origin().map(id_seeds);
-        }
-        let id = match &mut self.id_seeds {
-            Some(seeds) => {
-                // After a redrive, other events are emitted. They must not look like duplicates.
-                let variant = key_hash(E::TYPE.as_bytes(), "") ^ u64::from(self.is_for_dead_letter);
-                let mut ids = IdMaker::new(SplitMix::new(seeds.next_u64() ^ variant));
-                let mut text = [0; ID_BYTES];
-                ids.make(cause.event.time_ms, &mut text);
-                EventId::generated(text)
-            }
-            None => {
-                let publisher = context.publisher();
-                publisher.new_id(later_ms.unwrap_or_else(|| publisher.wall_ms()))
-            }
-        };
-        let id = event.chosen_id().map_or(id, EventId::chosen);
+        let ids = self.ids.get_or_insert_with(|| {
+            let ids = DerivedIds::new(context.group(), topic, &cause.event);
+            Box::new(if self.is_for_dead_letter { ids.for_dead_letter() } else { ids })
+        });
+        let mut derived = [0; ID_BYTES];
+        ids.make(E::TOPIC, E::TYPE, &mut derived);
+        let id = event.chosen_id().map_or_else(|| EventId::generated(derived), EventId::chosen);
         let time_ms = later_ms.unwrap_or_else(|| context.publisher().wall_ms());
         let headers =
             headers::of_emitted(event.headers(), cause, (context.group(), context.propagated()));

@@ -68,11 +68,11 @@ use redb::{
     TableDefinition, TableError, TableHandle, Value, WriteTransaction,
 };
 use thiserror::Error;
+use tidings_types::layout::headers::{CAUSE, SOURCE};
 use tidings_types::limits::GROUP_IN_FLIGHT_EVENTS_MAX;
 use tokio::task::spawn_blocking;
 
 use crate::batch::{Batch, Item};
-use crate::emit::unique_id;
 use crate::event::Event;
 use crate::failure::Handled;
 
@@ -81,7 +81,7 @@ const SEEN: TableDefinition<'_, &str, ()> = TableDefinition::new("seen");
 /// Ids of the events before them.
 const SEEN_BEFORE: TableDefinition<'_, &str, ()> = TableDefinition::new("seen_before");
 /// Largest number of ids in each of these tables. Without a bound the file would grow forever; two
-/// full tables take about 140 MB.
+/// full tables take about 200 MB.
 const SEEN_MAX: u64 = 1_000_000;
 
 const _: () = assert!(
@@ -91,8 +91,9 @@ const _: () = assert!(
 
 /// Tables in a redb file. Cheap to clone; all clones share the file.
 ///
-/// It remembers the ids of the last million events or more, and applies events with the same id and
-/// the same header `source` once.
+/// It remembers the ids of the last million events or more, and applies events with the same topic, id and
+/// header `source` once. An event that a handler emits again after a seek is applied again, unless the handler
+/// has chosen its id.
 /// The tables `seen` and `seen_before` hold these ids; all other names are free.
 #[derive(Clone)]
 pub struct Projection {
@@ -274,12 +275,25 @@ fn new_events<E>(
     let seen_before = transaction.open_table(SEEN_BEFORE)?;
     let mut new = Vec::with_capacity(batch.len());
     for item in batch {
-        let id = unique_id(&item.delivery);
+        let id = unique_id(&item);
         if seen_before.get(&*id)?.is_none() && seen.insert(&*id, ())?.is_none() {
             new.push(item);
         }
     }
     Ok(new)
+}
+
+/// Programs choose their ids independently of each other, so an id alone does not identify an event. Topics and
+/// ids have no spaces.
+fn unique_id<E>(item: &Item<E>) -> String {
+    let event = &item.delivery.event;
+    let kind = match event.header(CAUSE) {
+        None => "published".to_owned(),
+        // The log has a derived id twice only after a deliberate replay, which must take effect.
+        Some(_) if event.origin().is_none() && event.has_derived_id() => event.time_ms.to_string(),
+        Some(_) => "emitted".to_owned(),
+    };
+    format!("{} {} {kind} {}", item.topic, event.id(), event.header(SOURCE).unwrap_or_default())
 }
 
 /// Replaces the older table of ids by the newer one when that is full.

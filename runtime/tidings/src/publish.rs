@@ -279,7 +279,7 @@ impl Publisher {
     }
 
     /// A new id for an event of this time.
-    pub(crate) fn new_id(&self, time_ms: u64) -> EventId {
+    fn new_id(&self, time_ms: u64) -> EventId {
         let mut text = [0; ID_BYTES];
         self.node.new_id(time_ms, &mut text);
         EventId::generated(text)

@@ -1,7 +1,5 @@
 //! The changes that one handler call makes to the timers of its key, and the deletion of its state.
 
-use tidings_core::worker_batches::Delivery;
-use tidings_types::key::key_hash;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::limits::{KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX};
 
@@ -43,8 +41,8 @@ impl RowEdits {
         self.0.iter().any(|edit| matches!(edit, RowEdit::SetTimer { .. }))
     }
 
-    /// Changes the timers of a row, for the handler of `cause`. The error is the text for a dead letter.
-    pub(crate) fn apply(self, row: &mut Row, cause: &Delivery) -> Result<(), String> {
+    /// Changes the timers of a row. `token` gives the token of new timers. The error is the text for a dead letter.
+    pub(crate) fn apply(self, row: &mut Row, token: impl Fn() -> u64) -> Result<(), String> {
         for edit in self.0 {
             let (name, due_ms) = match edit {
                 RowEdit::SetTimer { name, due_ms } => (checked(name)?, Some(due_ms)),
@@ -56,7 +54,7 @@ impl RowEdits {
                 }
             };
             row.take_timer(&name);
-            row.timers.extend(due_ms.map(|due_ms| RowTimer { due_ms, token: token(cause), name }));
+            row.timers.extend(due_ms.map(|due_ms| RowTimer { due_ms, token: token(), name }));
         }
         match row.timers.len() {
             0..=KEY_TIMERS_MAX => Ok(()),
@@ -74,10 +72,4 @@ fn checked(name: String) -> Result<String, String> {
             "the name of a timer has {n_bytes} bytes; it must have 1 to {TIMER_NAME_BYTES_MAX}"
         )),
     }
-}
-
-/// A handler that sets a timer again for the same millisecond must not be taken for the handler that set it first.
-fn token(cause: &Delivery) -> u32 {
-    let place = [cause.topic.get().into(), cause.offset.get()].map(u64::to_le_bytes);
-    key_hash(place.as_flattened(), "") as u32
 }

@@ -198,8 +198,12 @@ async fn run_batch<E: Event, S: Send>(
 }
 
 fn put<E>(batch: &mut Batch<E>, cx: &mut BatchCx, topic: Arc<str>, delivery: Delivery, event: E) {
-    let outcome =
-        ItemOutcome { delivery: delivery.clone(), emitted: Emitted::default(), failure: None };
+    let outcome = ItemOutcome {
+        topic: Arc::clone(&topic),
+        delivery: delivery.clone(),
+        emitted: Emitted::default(),
+        failure: None,
+    };
     batch.items.push(Item { event, idx: batch.items.len(), topic, delivery });
     cx.item_outcomes.push(outcome);
 }
@@ -232,7 +236,7 @@ async fn batch_results(
     let is_alone = outcomes.len() == 1;
     let mut results = Vec::with_capacity(outcomes.len());
     for outcome in outcomes {
-        let ItemOutcome { delivery, emitted, failure } = outcome;
+        let ItemOutcome { delivery, emitted, failure, .. } = outcome;
         let handled = match (failure, &handled) {
             (Some(failure), _) => Err(failure),
             (None, Ok(())) => Ok(()),

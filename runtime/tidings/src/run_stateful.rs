@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
 use tidings_types::backoff::Backoff;
+use tidings_types::derived_id::DerivedIds;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
@@ -141,7 +142,8 @@ fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Ha
             "the handler has set a timer, but the plan has no handler that takes a `Timer`",
         ));
     }
-    std::mem::take(&mut cx.edits).apply(row, &cx.delivery).map_err(Failure::fatal)
+    let token = || DerivedIds::new(cx.context.group(), &cx.topic, &cx.delivery.event).timer_token();
+    std::mem::take(&mut cx.edits).apply(row, token).map_err(Failure::fatal)
 }
 
 /// The result of a success that leaves this row.

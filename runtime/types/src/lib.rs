@@ -38,6 +38,8 @@ pub mod layout;
 
 pub mod timer;
 
+pub mod derived_id;
+
 pub mod effect;
 
 pub mod sync;

@@ -22,7 +22,7 @@ pub struct FiredTimer {
     /// Wall time in milliseconds since 1970.
     pub due_ms: u64,
     /// See [`RowTimer::token`].
-    pub token: u32,
+    pub token: u64,
 }
 
 impl FiredTimer {

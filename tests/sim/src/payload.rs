@@ -48,7 +48,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Content {
     if bytes.starts_with(b"{")
         && let Ok(FiredTimer { token, key, .. }) = serde_json::from_slice(bytes)
     {
-        return Content { event: token.into(), key: key_number(key.as_bytes()), is_whole: true };
+        return Content { event: token, key: key_number(key.as_bytes()), is_whole: true };
     }
     let number = |at: usize| bytes.get(at..at + 8)?.try_into().ok().map(u64::from_le_bytes);
     let is_whole = bytes.split_last_chunk::<CRC_BYTES>().is_some_and(|(before, crc)| {

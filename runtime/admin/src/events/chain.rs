@@ -136,13 +136,14 @@ impl Admin {
     async fn follow_causes(&self, chain: &mut Chain) -> Result<(), FindError> {
         let deadline = self.node.now() + SEARCH_MAX;
         let mut idx = 0;
-        while let Some(event) = chain.events.get(idx).map(|stored| stored.event.clone()) {
+        while let Some(StoredEvent { event, stored_ms, .. }) = chain.events.get(idx).cloned() {
             idx += 1;
-            let Some((cause, _)) = cause_and_group(&event) else { continue };
+            let Some((cause, group)) = cause_and_group(&event) else { continue };
             if chain.events.iter().any(|stored| stored.event.id() == cause) {
                 continue;
             }
-            match self.find_event(cause, deadline.saturating_sub(self.node.now())).await {
+            let limit = deadline.saturating_sub(self.node.now());
+            match self.find_cause((cause, group), stored_ms, limit).await {
                 Ok(stored) => _ = chain.add(self.reader.topic_text(stored.topic), stored),
                 Err(FindError::NotFound { .. }) => {
                     chain.gaps.insert(format!("the cause of {} is not in the log", event.id()));

@@ -115,7 +115,7 @@ impl Admin {
         let (mut caused_by, mut is_complete) = (None, true);
         if with_related {
             is_complete = self.add_consequences(&found, &mut groups).await?;
-            match self.cause_of(&found.event).await {
+            match self.cause_of(&found).await {
                 Err(FindError::Incomplete { .. }) => is_complete = false,
                 cause => caused_by = cause?,
             }
@@ -272,9 +272,9 @@ impl Admin {
     }
 
     /// The event whose handler emitted this event.
-    async fn cause_of(&self, event: &Event) -> Result<Option<RelatedEventInfo>, FindError> {
-        let Some((cause, group)) = cause_and_group(event) else { return Ok(None) };
-        match self.find_event(cause, RELATED_SEARCH_MAX).await {
+    async fn cause_of(&self, stored: &StoredEvent) -> Result<Option<RelatedEventInfo>, FindError> {
+        let Some((cause, group)) = cause_and_group(&stored.event) else { return Ok(None) };
+        match self.find_cause((cause, group), stored.stored_ms, RELATED_SEARCH_MAX).await {
             Ok(found) => Ok(Some(self.related(&found, group))),
             // Retention has deleted it, or another program has set the header.
             Err(FindError::NotFound { .. }) => Ok(None),

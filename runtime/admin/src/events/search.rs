@@ -1,7 +1,8 @@
 //! Searches a topic from its newest event back, and finds an event by its id.
 //!
 //! The time in a UUIDv7 is usually close to the time at which the event was stored, so the events
-//! of that time are read first. That is only a hint, because callers can choose ids. All topics are
+//! of that time are read first. That is only a hint, because callers can choose ids, and an emitted event
+//! has the time of the first event of its chain. All topics are
 //! then read from their newest event back, until the event is found or the time is up.
 
 use std::collections::VecDeque;
@@ -10,11 +11,11 @@ use std::time::Duration;
 
 use tidings_node::error::{CallError, ReadError};
 use tidings_node::reader::StoredEvent;
-use tidings_state::TopicView;
+use tidings_state::{StateMachine, TopicView};
 use tidings_types::event::id_time_ms;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
-use tidings_types::name::TopicName;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
 use crate::admin::Admin;
@@ -157,8 +158,58 @@ impl Admin {
         id: &str,
         limit: Duration,
     ) -> Result<StoredEvent, FindError> {
+        self.find_event_in(self.spans().await?, id, limit).await
+    }
+
+    /// Finds the event with this id whose handler in `group` has emitted an event at the wall time `stored_ms`.
+    ///
+    /// Other topics and later events can have the same id. So the topics of the group are read first, back from
+    /// that time.
+    pub(crate) async fn find_cause(
+        &self,
+        (id, group): (&str, &str),
+        stored_ms: u64,
+        limit: Duration,
+    ) -> Result<StoredEvent, FindError> {
+        let (deadline, mut spans) = (self.node.now() + limit, self.spans().await?);
+        let topics = self.topics_of_group(group).await?;
+        spans.retain(|span| topics.contains(&span.topic));
+        for Span { topic, start, end } in &mut spans {
+            *end = self.reader.first_stored_since(*topic, *start..*end, stored_ms + 1).await?;
+        }
+        match self.find_event_in(spans, id, limit).await {
+            Err(FindError::NotFound { .. }) => {
+                self.find_event(id, deadline.saturating_sub(self.node.now())).await
+            }
+            found => found,
+        }
+    }
+
+    /// Empty if no group has this name.
+    async fn topics_of_group(&self, name: &str) -> Result<Vec<TopicId>, CallError> {
+        let name = GroupName::new(name).ok();
+        let query = move |state: &StateMachine| {
+            Some(state.group_topics(state.group(&name?)?.id)?.1.collect())
+        };
+        Ok(self.node.read_state(query).await?.unwrap_or_default())
+    }
+
+    /// The offset of an event of this topic with this id. The search takes at most 3 s.
+    ///
+    /// # Errors
+    /// If the topic or the event does not exist, the search runs out of time, or the log cannot be read.
+    pub async fn find_offset(&self, topic: &TopicName, id: &str) -> Result<Offset, FindError> {
+        let TopicView { id: topic, start, end, .. } = self.reader.topic(topic).await?;
+        Ok(self.find_event_in(vec![Span { topic, start, end }], id, LOOKUP_MAX).await?.offset)
+    }
+
+    async fn find_event_in(
+        &self,
+        spans: Vec<Span>,
+        id: &str,
+        limit: Duration,
+    ) -> Result<StoredEvent, FindError> {
         let started = self.node.now();
-        let spans = self.spans().await?;
         if let Some(found) = self.find_by_hint(&spans, id, started + limit / 2).await? {
             return Ok(found);
         }

@@ -16,12 +16,15 @@ use crate::command::event_text::{self, status_line};
 use crate::command::event_tree;
 
 #[derive(Debug, clap::Args)]
-#[group(required = true, multiple = false)]
 pub(crate) struct Args {
     /// Id of the event, or TOPIC@OFFSET unless a broker stores the topic
+    #[arg(required_unless_present = "key")]
     id: Option<String>,
-    /// Show the chains of the newest events with this key, in all topics
+    /// Look for the id only in this topic; other topics can have the same id
     #[arg(long)]
+    topic: Option<String>,
+    /// Show the chains of the newest events with this key, in all topics
+    #[arg(long, conflicts_with_all = ["id", "topic"])]
     key: Option<String>,
 }
 
@@ -43,7 +46,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         suggest(output, &chain, None);
         return Ok(());
     }
-    let found = find(&server, &args.id.unwrap_or_default()).await?;
+    let found = find(&server, &args.id.unwrap_or_default(), args.topic).await?;
     output.one(&found, show)?;
     let Found { history, chain } = &found;
     let place = format!("{}@{}", history.topic, history.event.position());
@@ -68,8 +71,9 @@ fn suggest(output: &Output, chain: &ChainInfo, shown_id: Option<&str>) {
 }
 
 /// Asks for a position first, because that needs no search. An id can look like a position, too.
-async fn find(server: &NodeClient, id: &str) -> Result<Found, CliError> {
+async fn find(server: &NodeClient, id: &str, only: Option<String>) -> Result<Found, CliError> {
     if let Ok(EventRef { topic, partition: 0, offset }) = id.parse()
+        && only.is_none()
         && TopicName::new(&topic).is_ok()
     {
         match server.get(&format!("/v1/topics/{topic}/events/{offset}")).await {
@@ -81,8 +85,9 @@ async fn find(server: &NodeClient, id: &str) -> Result<Found, CliError> {
             }
         }
     }
-    let history = server.get(&format!("/v1/events/{}", segment(id))).await?;
-    Ok(Found { history, chain: server.get(&format!("/v1/chain?id={}", segment(id))).await? })
+    let only = only.map(|topic| format!("topic={}", segment(&topic))).unwrap_or_default();
+    let history = server.get(&format!("/v1/events/{}?{only}", segment(id))).await?;
+    Ok(Found { history, chain: server.get(&format!("/v1/chain?id={}&{only}", segment(id))).await? })
 }
 
 fn show(Found { history, chain }: &Found) -> String {

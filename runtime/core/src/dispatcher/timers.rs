@@ -9,14 +9,13 @@
 //! number of timers, and an idle group reads nothing.
 
 use bytes::Bytes;
-use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
+use tidings_types::derived_id::timer_id;
+use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
-use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::TIMER_STEP_BYTES;
-use tidings_types::seam::SplitMix;
 use tidings_types::timer::FiredTimer;
 
 use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
@@ -81,7 +80,7 @@ impl Timers {
             if must_wait {
                 break;
             }
-            push_event(&mut records, (timer, &key), &index_key);
+            push_event(&mut records, timer, &key);
             index_keys.push(index_key.to_vec());
         }
         if !index_keys.is_empty() {
@@ -110,11 +109,10 @@ impl Timers {
     }
 }
 
-/// The id of the event depends only on the timer, because no randomness reaches the dispatcher.
-fn push_event(records: &mut RecordsBuilder, (timer, key): (RowTimer, &Bytes), index_key: &[u8]) {
-    let (time_ms, fired) = (timer.due_ms, FiredTimer::new(timer, key));
+fn push_event(records: &mut RecordsBuilder, timer: RowTimer, key: &Bytes) {
     let mut id = [0; ID_BYTES];
-    let id = IdMaker::new(SplitMix::new(key_hash(index_key, ""))).make(time_ms, &mut id);
+    let id = timer_id(&timer, key, &mut id);
+    let (time_ms, fired) = (timer.due_ms, FiredTimer::new(timer, key));
     let payload = serde_json::to_vec(&fired).expect("a timer is plain data");
     let kind = fired.event_type();
     records.push(&NewEvent { id, kind, key, time_ms, headers: &[], payload: &payload });

@@ -25,12 +25,17 @@ pub(crate) async fn show(
 ) -> ApiResult {
     let of = match (query.id, query.key, query.topic, query.offset) {
         (Some(id), None, None, None) => ChainOf::Id(id),
+        (Some(id), None, Some(name), None) => {
+            let name = topic(name)?;
+            let offset = api.admin().find_offset(&name, &id).await?;
+            ChainOf::Position(name, offset)
+        }
         (None, Some(key), None, None) if !key.is_empty() => ChainOf::Key(key),
         (None, None, Some(name), Some(offset)) => {
             ChainOf::Position(topic(name)?, Offset::new(offset))
         }
         _ => {
-            let detail = "give either `id`, or a `key` that is not empty, or `topic` and `offset`";
+            let detail = "give `id` with or without `topic`, or a `key` that is not empty, or `topic` and `offset`";
             return Err(Problem::new(error_codes::BAD_QUERY, detail));
         }
     };

@@ -129,13 +129,24 @@ pub(crate) struct HistoryQuery {
     related: Option<bool>,
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct IdQuery {
+    topic: Option<TopicName>,
+    related: Option<bool>,
+}
+
 /// `GET /v1/events/{id}`.
 pub(crate) async fn history(
     State(api): State<Api>,
     PathParams(id): PathParams<String>,
-    QueryParams(query): QueryParams<HistoryQuery>,
+    QueryParams(query): QueryParams<IdQuery>,
 ) -> ApiResult {
-    ok(&api.admin().delivery_history(&id, query.related.unwrap_or(true)).await?)
+    let (admin, with_related) = (api.admin(), query.related.unwrap_or(true));
+    let Some(name) = query.topic else {
+        return ok(&admin.delivery_history(&id, with_related).await?);
+    };
+    ok(&admin.delivery_history_at(&name, admin.offset_of(&name, &id).await?, with_related).await?)
 }
 
 /// `GET /v1/topics/{topic}/events/{offset}`.

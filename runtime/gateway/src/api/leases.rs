@@ -216,8 +216,7 @@ impl OutcomeBody {
                 let (topic, offset) = (self.topic.clone(), self.offset);
                 return Err(LeaseError::NotInLease { topic, offset }.into());
             };
-            let pushed =
-                emitted.push(event, (&lease.group, &cause.delivery), (api.handle(), caller)).await;
+            let pushed = emitted.push(event, (&lease.group, cause), (api.handle(), caller)).await;
             pushed.map_err(|it| {
                 it.at_part(&format!("emit {number} of {}@{}", self.topic, self.offset))
             })?;

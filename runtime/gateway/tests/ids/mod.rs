@@ -1,6 +1,6 @@
 //! An id belongs to its topic and its source, and an offset belongs to its cluster.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::common::Served;
 
@@ -46,4 +46,44 @@ fn no_route_ignores_an_unknown_parameter() {
             assert_eq!(answer.code(), "T0208", "{method} {path}");
         }
     }
+}
+
+/// Leases the next event of `jobs`, and emits an event to `topic` with its ack. Returns the leased event.
+fn relay(node: &Served, topic: &str) -> Value {
+    let mut lease =
+        node.post("/v1/groups/relay/lease", r#"{"topics":["jobs"],"wait_ms":30000}"#).json();
+    let (event, emit) =
+        (lease["events"][0].take(), json!([{"topic": topic, "type": "a.v1", "data": 1}]));
+    let report = json!({"outcomes": [{"topic": "jobs", "offset": event["offset"], "outcome": "ack", "emit": emit}]});
+    let path = format!("/v1/leases/{}", lease["lease"].as_str().unwrap());
+    assert_eq!(node.post(&path, &report.to_string()).status, 200);
+    event
+}
+
+fn publish_order(node: &Served, topic: &str) {
+    let event = r#"{"id":"order-7","type":"a.v1","data":1}"#;
+    assert_eq!(node.post(&format!("/v1/topics/{topic}/events"), event).status, 201);
+}
+
+#[test]
+fn consumers_of_two_histories_emit_the_same_ids() {
+    let [first, second] = [&["jobs"][..], &["mails", "jobs"]].map(|topics| {
+        let node = with_topics(topics);
+        publish_order(&node, "jobs");
+        [(); 3].map(|()| relay(&node, "jobs")["id"].take())
+    });
+    assert_eq!(first, second);
+    assert_ne!(first[1], first[2]);
+}
+
+#[test]
+fn an_id_of_two_topics_is_found_in_the_right_one() {
+    let node = with_topics(&["mails", "jobs"]);
+    for topic in ["mails", "jobs"] {
+        publish_order(&node, topic);
+        assert_eq!(node.get(&format!("/v1/events/order-7?topic={topic}")).json()["topic"], topic);
+    }
+    relay(&node, "jobs");
+    relay(&node, "mails");
+    assert_eq!(node.get("/v1/topics/jobs/events/1").json()["caused_by"]["topic"], "jobs");
 }

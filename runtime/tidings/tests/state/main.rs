@@ -1,5 +1,6 @@
 //! Keyed state and timers, on whole nodes in memory.
 
+mod emitting;
 mod faults;
 mod rules;
 mod timers;

@@ -164,7 +164,8 @@ mod tests {
             emitted: vec![Bytes::from_static(b"xy")],
         };
         let golden = b"\x01\0\0\0\x02\0\0\0\x01\0k\x01\0\x03\0\0\0\x04\0\0\0\0\0\0\0\
-            \x01\x05\0\0\0\x01\0\0\0\0\0\0\0\x06\0\0\0\x07\x01t\x03\0\0\0row\x01\0\x02\0\0\0xy";
+            \x01\x05\0\0\0\x01\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\x01t\
+            \x03\0\0\0row\x01\0\x02\0\0\0xy";
         assert_eq!(KEY_TRANSACTIONS_HEADER_BYTES + transaction.encoded_bytes(), golden.len());
         let (group, epoch) = (GroupId::new(1), GroupEpoch::new(2));
         let section = KeyTransactions { group, epoch, transactions: vec![transaction] };

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   row     version u32 · n_timers u8 · timer … · state, as JSON up to the end
-//!   timer   due_ms u64 · token u32 · name len u8 · name
+//!   timer   due_ms u64 · token u64 · name len u8 · name
 //! ```
 //!
 //! A key without state and timers has no row, which is written as no bytes. The numbers of a timer are
@@ -16,7 +16,7 @@ use super::byte_reader::{ByteReader, Malformed};
 use crate::limits::{KEY_TIMERS_MAX, STATE_BYTES_MAX, TIMER_NAME_BYTES_MAX};
 
 const HEADER_BYTES: usize = 5;
-const TIMER_HEADER_BYTES: usize = 13;
+const TIMER_HEADER_BYTES: usize = 17;
 
 /// The decoded row of a key. The default is a key without a row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,8 +34,9 @@ pub struct Row {
 pub struct RowTimer {
     /// Wall time in milliseconds since 1970.
     pub due_ms: u64,
-    /// Tells this timer from an earlier timer with the same name and time.
-    pub token: u32,
+    /// A hash of the event whose handler has set it. It tells this timer from an earlier timer with the same name
+    /// and time, and gives its event an id.
+    pub token: u64,
     /// [`RowTimer::EXPIRY`], or a name of the author.
     pub name: String,
 }
@@ -105,13 +106,13 @@ impl RowTimer {
 
     fn put(&self, bytes: &mut BytesMut) {
         bytes.put_u64(self.due_ms);
-        bytes.put_u32(self.token);
+        bytes.put_u64(self.token);
         bytes.put_u8(u8::try_from(self.name.len()).expect("a checked name is short"));
         bytes.put_slice(self.name.as_bytes());
     }
 
     fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
-        let (due_ms, token) = (reader.u64()?.swap_bytes(), reader.u32()?.swap_bytes());
+        let (due_ms, token) = (reader.u64()?.swap_bytes(), reader.u64()?.swap_bytes());
         let n_bytes = usize::from(reader.u8()?);
         if TIMER_NAME_BYTES_MAX < n_bytes {
             return Err(reader.malformed("the name of a timer is too long"));
@@ -161,7 +162,7 @@ mod tests {
     #[test]
     fn row_has_its_golden_bytes() {
         let row = Row { version: 1, timers: vec![timer(2)], state: Bytes::from_static(b"{}") };
-        let golden = b"\x01\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\x03\x01t{}";
+        let golden = b"\x01\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\x01t{}";
         assert_eq!(row.encode(), &golden[..]);
         assert_eq!(Row::parse(Bytes::from_static(golden)), Ok(row));
         assert_eq!(Row { version: 7, ..Row::default() }.encode(), Bytes::new());

@@ -78,7 +78,7 @@ fn edited(row: &Bytes, edit: &StateEdit) -> Bytes {
 }
 
 fn has_timer(row: &Bytes, token: u64) -> bool {
-    parse(row).timers.iter().any(|timer| u64::from(timer.token) == token)
+    parse(row).timers.iter().any(|timer| timer.token == token)
 }
 
 impl KeyedState {
@@ -244,10 +244,10 @@ impl KeyedState {
             if is_indexed(removed) {
                 return Err(format!("I25: {removed:?} is cancelled, but stays in the index"));
             }
-            self.waiting.remove(&removed.token.into());
+            self.waiting.remove(&removed.token);
         }
         for added in new.iter().filter(|timer| !old.contains(timer)) {
-            self.waiting.insert(added.token.into(), added.due_ms.max(wall_ms));
+            self.waiting.insert(added.token, added.due_ms.max(wall_ms));
         }
         self.rows.insert(key, row);
         Ok(())
@@ -267,7 +267,7 @@ impl KeyedState {
             return Err(format!("I24: the store has {found:?} instead of {expected:?}"));
         }
         let timers: Vec<_> = stored.iter().flat_map(|(_, row)| parse(row).timers).collect();
-        if let Some(lost) = timers.iter().find(|it| !self.dead_letters.contains(&it.token.into())) {
+        if let Some(lost) = timers.iter().find(|it| !self.dead_letters.contains(&it.token)) {
             return Err(format!("I25: {lost:?} has neither taken effect nor become a dead letter"));
         }
         let counted = StateTotals {

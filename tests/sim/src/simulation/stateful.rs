@@ -133,7 +133,7 @@ impl Simulation {
         self.record_unanswered((event, key), self.plan.timer_topic());
         let delay_ms_max = if self.rng.percent(50) { 20 } else { DELAY_MS_MAX };
         let due_ms = self.wall_ms() + self.rng.below(delay_ms_max);
-        RowTimer { due_ms, token: event as u32, name: name.to_owned() }
+        RowTimer { due_ms, token: event, name: name.to_owned() }
     }
 
     /// From time to time the operator edits a key, or gives up an event whose handler is running.
