@@ -17,6 +17,7 @@ use crate::problems::group::GroupProblems;
 use crate::problems::instance::of_instances;
 use crate::problems::text::{count, problem};
 
+pub(crate) mod cycle;
 pub(crate) mod duplicates;
 mod group;
 mod instance;

@@ -21,6 +21,7 @@ use crate::recorder::incidents::Incidents;
 use crate::recorder::recent_attempts::{AttemptRecord, RecentAttempts};
 use crate::recorder::recent_durations::RecentDurations;
 
+pub(crate) mod cycles;
 pub(crate) mod deliveries;
 pub(crate) mod emitted_duplicates;
 pub(crate) mod incidents;
@@ -122,7 +123,8 @@ impl Recorder {
     ) {
         let (at_ms, now) = (clock.wall_ms(), clock.now());
         let mut deliveries = lock(&self.deliveries);
-        let GroupRecord { attempts: summary, unreadable, .. } = deliveries.of(group);
+        let GroupRecord { attempts: summary, unreadable, cycles, .. } = deliveries.of(group);
+        cycles.record(outcomes, now);
         unreadable.record(outcomes, now);
         for outcome in outcomes {
             match outcome_text(&outcome.result) {

@@ -22,6 +22,7 @@ use crate::admin::Admin;
 use crate::bridges::{bridge_check, merge_bridges};
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
+use crate::problems::cycle::event_cycle;
 use crate::problems::schedule::schedule_full;
 use crate::problems::{duplicates, problems, retention, sort};
 use crate::question::Question;
@@ -179,7 +180,7 @@ impl Admin {
         let duplicate = delivery
             .duplicate
             .map(|it| duplicates::emitted(group, &it, &self.reader.topic_text(it.topic)));
-        duplicate.into_iter().collect()
+        duplicate.into_iter().chain(delivery.cycle.map(|it| event_cycle(group, &it))).collect()
     }
 
     /// The last hour, since this node was started.

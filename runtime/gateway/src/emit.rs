@@ -57,14 +57,15 @@ impl Emitted {
         let publisher = node.publisher();
         let request = read_one(json.get().as_bytes())?;
         let (now_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
-        request.appended_ms(now_ms)?;
+        let delay_ms = request.appended_ms(now_ms)? - now_ms;
         let first = || DerivedIds::new(group.as_str(), &cause.topic, &cause.delivery.event);
         let id = self.ids.get_or_insert_with(first).make(topic.as_str(), request.kind(), &mut id);
         let event = request.as_new(id, now_ms);
         let own = headers::parse(event.headers).unwrap_or_default().into_iter();
         let own: Vec<_> = own.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let headers = of_emitted(&own, &cause.delivery, (group.as_str(), &[]))
-            .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
+        let headers =
+            of_emitted((event.kind, &own, delay_ms), &cause.delivery, (group.as_str(), &[]))
+                .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
         let mut event = NewEvent { headers: &headers, ..event };
         event.check()?;
         let checked = match publisher.known_topic(&topic) {

@@ -2,11 +2,14 @@
 
 use tidings_core::worker_batches::Delivery;
 use tidings_types::layout::headers::{self, CAUSE, SOURCE};
+use tidings_types::rounds::{self, ROUNDS};
 
 /// Every emitted event inherits these: W3C Trace Context, and the CloudEvents extension "Correlation".
 const ALWAYS_PROPAGATED: [&str; 3] = ["traceparent", "tracestate", "correlationid"];
 /// tidings sets these on emitted events, so authors can neither set nor propagate them.
-const RESERVED: [&str; 2] = [CAUSE, SOURCE];
+const RESERVED: [&str; 3] = [CAUSE, SOURCE, ROUNDS];
+/// An event with this delay repeats on purpose, like a timer, so its rounds are not counted.
+const INTENDED_DELAY_MS: u64 = 50;
 
 /// The headers that the publisher has set. Malformed headers count as none.
 pub fn all(delivery: &Delivery) -> impl Iterator<Item = (&str, &str)> {
@@ -22,19 +25,23 @@ pub fn is_reserved(name: &str) -> bool {
     RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
 }
 
-/// Encodes the headers of an emitted event: its cause, its source, its `own` headers, and the
-/// propagated headers of its cause that it does not have itself.
+/// Encodes the headers of an event of the type `kind` that is emitted with a delay: its cause, its source, its
+/// rounds, its `own` headers, and the propagated headers of its cause that it does not have itself.
 ///
 /// # Errors
 /// If one of its own headers is reserved.
 pub fn of_emitted(
-    own: &[(String, String)],
+    (kind, own, delay_ms): (&str, &[(String, String)], u64),
     cause: &Delivery,
     (group, propagated): (&str, &[&str]),
 ) -> Result<Vec<u8>, String> {
     let mut encoded = Vec::new();
     headers::put(&mut encoded, CAUSE, cause.event.id());
     headers::put(&mut encoded, SOURCE, group);
+    if delay_ms < INTENDED_DELAY_MS && cause.event.header(CAUSE).is_some() {
+        let before = cause.event.header(ROUNDS).unwrap_or_default();
+        headers::put(&mut encoded, ROUNDS, &rounds::after_step(before, group, kind));
+    }
     for (name, value) in own {
         if is_reserved(name) {
             return Err(format!("the header {name} is set by tidings"));

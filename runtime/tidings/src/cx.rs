@@ -141,7 +141,7 @@ impl Cx {
     /// The handled event becomes a dead letter in these cases:
     /// - The events of one call exceed 1 MiB together, or the headers of one event exceed 16 KiB.
     /// - The event cannot be encoded, for example because a float in it is NaN.
-    /// - The event sets the header `causationid` or `source`.
+    /// - The event sets the header `causationid`, `causationrounds` or `source`.
     pub fn emit<E: Event>(&mut self, event: E) {
         self.emitted.push(&event, None, (&self.topic, &self.delivery), &self.context);
     }

@@ -62,9 +62,10 @@ impl Emitted {
         let mut derived = [0; ID_BYTES];
         ids.make(E::TOPIC, E::TYPE, &mut derived);
         let id = event.chosen_id().map_or_else(|| EventId::generated(derived), EventId::chosen);
-        let time_ms = later_ms.unwrap_or_else(|| context.publisher().wall_ms());
-        let headers =
-            headers::of_emitted(event.headers(), cause, (context.group(), context.propagated()));
+        let now_ms = context.publisher().wall_ms();
+        let time_ms = later_ms.unwrap_or(now_ms);
+        let own = (E::TYPE, event.headers(), time_ms.saturating_sub(now_ms));
+        let headers = headers::of_emitted(own, cause, (context.group(), context.propagated()));
         let push =
             |headers: Vec<u8>| self.try_push(event, (id, time_ms, &headers), later_ms.is_some());
         if let Err(reason) = headers.and_then(push) {

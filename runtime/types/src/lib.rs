@@ -40,6 +40,8 @@ pub mod timer;
 
 pub mod derived_id;
 
+pub mod rounds;
+
 pub mod effect;
 
 pub mod sync;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidings_types::id::{GroupId, TopicId};
 
+use crate::recorder::cycles::{Cycle, Cycles};
 use crate::recorder::emitted_duplicates::{EmittedDuplicate, EmittedDuplicates};
 use crate::recorder::recent_durations::RecentDurations;
 use crate::recorder::recent_rate::RecentRate;
@@ -20,6 +21,7 @@ pub(crate) struct GroupRecord {
     /// The group stays paused until the last cause is removed.
     pub(crate) pauses: BTreeMap<PauseCause, Pause>,
     pub(crate) attempts: AttemptSummary,
+    pub(crate) cycles: Cycles,
     pub(crate) duplicates: EmittedDuplicates,
     pub(crate) unreadable: UnreadableStates,
 }
@@ -83,6 +85,7 @@ pub(crate) struct DeliverySummary {
     pub(crate) duration_us: Option<(u64, u64)>,
     pub(crate) handled_per_second: f64,
     pub(crate) ignored_per_second: f64,
+    pub(crate) cycle: Option<Cycle>,
     pub(crate) duplicate: Option<EmittedDuplicate>,
     pub(crate) unreadable: Option<UnreadableSummary>,
 }
@@ -159,6 +162,7 @@ impl GroupRecord {
             duration_us: micros(50).zip(micros(99)),
             handled_per_second: attempts.handled.per_second(now),
             ignored_per_second: attempts.ignored.per_second(now),
+            cycle: self.cycles.summary(now),
             duplicate: self.duplicates.summary(now),
             unreadable: self.unreadable.summary(now),
         }

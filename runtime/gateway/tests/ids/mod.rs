@@ -1,6 +1,7 @@
 //! An id belongs to its topic and its source, and an offset belongs to its cluster.
 
 use serde_json::{Value, json};
+use tidings_types::rounds::{ROUNDS, n_rounds};
 
 use crate::common::Served;
 
@@ -86,4 +87,13 @@ fn an_id_of_two_topics_is_found_in_the_right_one() {
     relay(&node, "jobs");
     relay(&node, "mails");
     assert_eq!(node.get("/v1/topics/jobs/events/1").json()["caused_by"]["topic"], "jobs");
+}
+
+#[test]
+fn the_rounds_of_a_consumer_are_counted() {
+    let node = with_topics(&["jobs"]);
+    publish_order(&node, "jobs");
+    let [.., last] = [(); 5].map(|()| relay(&node, "jobs"));
+    assert_eq!(last["headers"][2][0], ROUNDS);
+    assert_eq!(n_rounds(last["headers"][2][1].as_str().unwrap()), 3);
 }

@@ -117,3 +117,45 @@ async fn an_emitted_duplicate_is_a_problem_and_is_in_the_history_of_its_cause() 
     let [problem] = problems(&node, "emitted_duplicate").await.try_into().unwrap();
     assert!(problem.title.contains("player") && problem.detail.contains("poll-7"), "{problem:?}");
 }
+
+struct Wall;
+
+impl Service for Wall {
+    const GROUP: &'static str = "wall";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::pong)
+    }
+}
+
+impl Wall {
+    async fn pong(&mut self, Pong { mode }: Pong, cx: &mut Cx) -> Handled {
+        if mode == "rally" {
+            sleep(2.secs()).await;
+            cx.emit(Ping { mode });
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
+    let node = TestNode::builder().service(|| Player).service(|| Wall).start().await;
+    node.publish(ping("timer")).await;
+    node.publish(ping("poll")).await;
+    sleep(1.mins()).await;
+    assert!(problems(&node, "event_cycle").await.is_empty());
+
+    node.publish(ping("rally")).await;
+    sleep(1.mins()).await;
+    let cycles = problems(&node, "event_cycle").await;
+    let groups: BTreeSet<_> = cycles.iter().filter_map(|it| it.group.as_deref()).collect();
+    assert_eq!(groups, ["player", "wall"].into());
+    assert!(cycles.iter().all(|it| it.detail.contains(r#"the key "rally""#)), "{cycles:?}");
+    let pongs = node.published::<Pong>().await;
+    assert!(28 < pongs.iter().filter(|pong| pong.mode == "rally").count(), "the cycle was cut");
+
+    node.admin().pause(&GroupName::new("wall").unwrap()).await.unwrap();
+    sleep(70.secs()).await;
+    assert!(problems(&node, "event_cycle").await.is_empty());
+}

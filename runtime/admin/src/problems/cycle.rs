@@ -1,0 +1,23 @@
+//! The problem of a group whose emitted events keep coming back to it.
+
+use tidings_api::{GroupInfo, ProblemInfo, shell_quote};
+
+use crate::problems::text::{problem, quoted};
+use crate::recorder::cycles::Cycle;
+
+pub(crate) fn event_cycle(group: &GroupInfo, cycle: &Cycle) -> ProblemInfo {
+    let (name, Cycle { id, kind, key, n_rounds }) = (&group.name, cycle);
+    let key = if key.is_empty() { "no key".to_owned() } else { format!("the key {}", quoted(key)) };
+    ProblemInfo {
+        detail: format!(
+            "One event has led {name} to emit {} at least {n_rounds} times, each time as a consequence of the time \
+             before, and last with {key}. Nothing is dropped. If that is a mistake, `tidings group pause {name}` \
+             holds the cycle until the handler is corrected. Work that repeats with a timer or a delay is not reported.",
+            quoted(kind)
+        ),
+        service: Some(group.service.clone()),
+        group: Some(name.clone()),
+        command: format!("tidings event -- {}", shell_quote(id)),
+        ..problem(2, "event_cycle", format!("{name} is in a cycle of events"))
+    }
+}

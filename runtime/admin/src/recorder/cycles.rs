@@ -1,0 +1,74 @@
+//! Notices that a group is part of a cycle of events, by the [rounds](tidings_types::rounds) of its emitted events.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tidings_core::worker_batches::{DeliveryResult, Outcome};
+use tidings_types::layout::records::{Event, Records};
+use tidings_types::rounds::{ROUNDS, n_rounds};
+
+/// It is low, because a cycle that multiplies its events needs ever more time for each round.
+const ROUNDS_MIN: u32 = 5;
+/// A loop that ends sooner is no problem.
+const DURATION_MIN: Duration = Duration::from_secs(10);
+/// The cycle has ended after this silence.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// The times are monotonic.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Cycles {
+    /// The recent emitted event with the most rounds.
+    longest: Option<Cycle>,
+    first_seen: Duration,
+    last_seen: Duration,
+    /// When `longest` was seen. Its cycle may end while another cycle goes on.
+    longest_seen: Duration,
+}
+
+/// An event that was emitted in a cycle.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Cycle {
+    pub(crate) id: String,
+    pub(crate) kind: String,
+    /// Empty if the event has no key.
+    pub(crate) key: String,
+    pub(crate) n_rounds: u32,
+}
+
+impl Cycles {
+    pub(crate) fn record(&mut self, outcomes: &[Outcome], now: Duration) {
+        for Outcome { result, .. } in outcomes {
+            if let DeliveryResult::DoneEmitting(sections) | DeliveryResult::Reacted(sections) =
+                result
+            {
+                let sections = sections.iter().cloned().flat_map(Records::parse);
+                sections
+                    .flat_map(|it| it.events().flatten())
+                    .for_each(|event| self.note(&event, now));
+            }
+        }
+    }
+
+    pub(crate) fn summary(&self, now: Duration) -> Option<Cycle> {
+        let lasts =
+            self.first_seen + DURATION_MIN <= self.last_seen && now < self.last_seen + SILENCE_MAX;
+        self.longest.clone().filter(|_| lasts)
+    }
+
+    fn note(&mut self, event: &Event, now: Duration) {
+        let n_rounds = event.header(ROUNDS).map_or(0, n_rounds);
+        if n_rounds < ROUNDS_MIN {
+            return;
+        }
+        if self.longest.is_none() || self.last_seen + SILENCE_MAX <= now {
+            self.first_seen = now;
+        }
+        self.last_seen = now;
+        let is_longer = self.longest.as_ref().is_none_or(|longest| longest.n_rounds < n_rounds);
+        if is_longer || self.longest_seen + DURATION_MIN <= now {
+            let (id, kind) = (event.id().to_owned(), event.kind().to_owned());
+            let key = String::from_utf8_lossy(event.key()).into_owned();
+            (self.longest, self.longest_seen) = (Some(Cycle { id, kind, key, n_rounds }), now);
+        }
+    }
+}
