@@ -25,6 +25,15 @@ pub enum FindError {
     /// Several objects match. Nothing was changed.
     #[error("{what} is ambiguous: it is in {}", matches.join(", and in "))]
     Ambiguous { what: String, matches: Vec<String> },
+    /// The caller remembers a position that this cluster has not given out.
+    #[error("{what} is not in the history of cluster {cluster}{}", start.map(|it| format!("; read again from offset {it}")).unwrap_or_default())]
+    OtherHistory {
+        what: String,
+        /// The id of this cluster.
+        cluster: String,
+        /// The first offset of the topic whose event the caller cannot know, if its history is known.
+        start: Option<u64>,
+    },
     /// The node did not reply.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -41,7 +50,7 @@ impl FindError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotFound { .. } => RetryClass::AfterRefresh,
-            Self::Ambiguous { .. } => RetryClass::Never,
+            Self::Ambiguous { .. } | Self::OtherHistory { .. } => RetryClass::Never,
             Self::Incomplete { .. } => RetryClass::Unknown,
             Self::Call(call) => call.retry(),
             Self::Read(read) => read.retry(),

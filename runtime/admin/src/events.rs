@@ -49,6 +49,32 @@ impl Admin {
         Ok(events)
     }
 
+    /// Checks that the events before `end`, which a caller has seen in the cluster with the id `seen_in`, are the
+    /// events of this cluster. Without that id, they only have to exist. The node must be up to date.
+    ///
+    /// # Errors
+    /// [`FindError::OtherHistory`] if not, as after a restore. Also if the topic does not exist.
+    pub async fn check_seen(
+        &self,
+        topic: &TopicName,
+        end: Offset,
+        seen_in: Option<String>,
+    ) -> Result<(), FindError> {
+        let (view, cluster) = (self.reader.topic(topic).await?, self.node.cluster_id());
+        let (what, common_end) = match seen_in.filter(|other| *other != cluster) {
+            None if end <= view.end => return Ok(()),
+            None => (format!("offset {end} of topic {topic}, which ends at {},", view.end), None),
+            Some(other) => {
+                let what = format!("the position in topic {topic} of cluster {other:.32}");
+                (what, self.node.read_state(move |state| state.common_end(&other, view.id)).await?)
+            }
+        };
+        if end <= common_end.unwrap_or_default() {
+            return Ok(());
+        }
+        Err(FindError::OtherHistory { what, cluster, start: common_end.map(Offset::get) })
+    }
+
     /// The events that are appended to their topic later, the next event first. Returns at most
     /// `max` of them with about 4 MiB, and their total number.
     ///

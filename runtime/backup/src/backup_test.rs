@@ -236,6 +236,7 @@ fn new_node(disk: &MemoryDisk) -> NewNode {
         cluster: ClusterId::new([2; 16]),
         node: NODE,
         options: options(),
+        wall_ms: 0,
     }
 }
 

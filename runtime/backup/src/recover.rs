@@ -103,6 +103,7 @@ impl Survivor {
             let page = self.store.export(next.take()?, ARCHIVE_FILE_BYTES);
             Some(page.inspect(|page| next = page.next()).map(|page| page.rows).map_err(Into::into))
         });
-        new.fill(self.state.clone(), rows, (files, self.summary().bytes), progress)
+        let lost = self.identity.cluster.to_string();
+        new.fill((self.state.clone(), &lost), rows, (files, self.summary().bytes), progress)
     }
 }

@@ -20,19 +20,21 @@ pub struct NewNode {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub options: LogOptions,
+    /// The current time in milliseconds since 1970, from which fencing tokens continue.
+    pub wall_ms: u64,
 }
 
 impl NewNode {
     /// Fills the directory. `rows` must give the rows of the state when they are written in order, and `files`
-    /// must have all events that it retains. Together they have about `n_bytes`.
+    /// must have all events that it retains. Together they have about `n_bytes`. `lost` is the id of its cluster.
     pub(crate) fn fill(
         self,
-        state: StateMachine,
+        (state, lost): (StateMachine, &str),
         rows: impl Iterator<Item = Result<WriteBatch, BackupError>>,
         (files, n_bytes): (impl Iterator<Item = Result<ArchiveFile, BackupError>>, u64),
         progress: Progress<'_>,
     ) -> Result<(), BackupError> {
-        let Self { disk, cluster, node, options } = self;
+        let Self { disk, cluster, node, options, wall_ms } = self;
         let (free, needed) = (
             disk.free_bytes().map_err(failed("reading", "the free disk space"))?,
             n_bytes + options.free_bytes_min,
@@ -58,7 +60,7 @@ impl NewNode {
             n_done += file.name().n_bytes;
             progress(n_done, n_bytes.max(n_done));
         }
-        Ok(restore.finish(&first_checkpoint((state, &store), cluster, node)?)?)
+        Ok(restore.finish(&first_checkpoint((state, &store), (lost, wall_ms), cluster, node)?)?)
     }
 }
 
@@ -84,6 +86,6 @@ pub fn restore(
     let rows = manifest.rows().map(|name| directory.read_rows(number, name));
     let sizes = manifest.files().map(|it| it.n_bytes).chain(manifest.rows().map(|it| it.n_bytes));
     let files = manifest.files().map(|name| directory.read_events(number, name));
-    new.fill(state, rows, (files, sizes.sum()), progress)?;
+    new.fill((state, &manifest.cluster), rows, (files, sizes.sum()), progress)?;
     Ok((manifest.time_ms, manifest.summary.clone()))
 }

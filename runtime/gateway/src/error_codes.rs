@@ -76,6 +76,9 @@ codes! {
     // T014: ids and positions.
     AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"
         "name one of the events with `topic` and `source`, or with --topic and --source; nothing was done";
+    OTHER_HISTORY = "T0146" 409 Never "position is from another history"
+        "a restore, a recovery or the removal of a topic may have undone events that you have seen; \
+         begin again at `start`, or without the position; nothing was done";
 
     // T02: the request itself.
     NOT_JSON = "T0201" 400 Never "body is not JSON"

@@ -12,7 +12,7 @@ use crate::limits::PAGE_BYTES_MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// `{"topic", "events": [..], "next"}`.
+    /// `{"topic", "events": [..], "next", "cluster"}`.
     Json,
     /// One event per line and nothing else.
     Lines,
@@ -88,9 +88,13 @@ impl Page {
         self.next = offset.next();
     }
 
-    pub(crate) fn finish(mut self) -> Bytes {
+    /// `cluster` is the id of the cluster to which the offsets belong.
+    pub(crate) fn finish(mut self, cluster: &str) -> Bytes {
         match self.format {
-            Format::Json => self.bytes.extend(format!("],\"next\":{}}}", self.next).bytes()),
+            Format::Json => {
+                let end = format!(r#"],"next":{},"cluster":"{cluster}"}}"#, self.next);
+                self.bytes.extend(end.bytes());
+            }
             Format::Lines => {}
             Format::CloudEvents => self.bytes.push(b']'),
         }
@@ -132,15 +136,18 @@ mod tests {
 
     #[test]
     fn pages_are_json_in_both_formats() {
-        assert_eq!(page(Format::Lines).finish(), "");
-        assert_eq!(page(Format::Json).finish(), r#"{"topic":"users","events":[],"next":4}"#);
+        assert_eq!(page(Format::Lines).finish("c"), "");
+        assert_eq!(
+            page(Format::Json).finish("c"),
+            r#"{"topic":"users","events":[],"next":4,"cluster":"c"}"#
+        );
 
         for format in [Format::Json, Format::Lines] {
             let mut page = page(format);
             push(&mut page, 4, "{\n \"text\":\r\n\"a\\nb\"}");
             push(&mut page, 7, "null");
             assert_eq!((page.next(), page.n_left()), (Offset::new(8), 1));
-            let bytes = page.finish();
+            let bytes = page.finish("c");
             let text = str::from_utf8(&bytes).unwrap();
             let events: Vec<EventInfo> = if format == Format::Lines {
                 assert_eq!(text.matches('\n').count(), 2, "a line for each event: {text}");

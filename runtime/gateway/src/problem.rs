@@ -325,6 +325,9 @@ impl From<&FindError> for Problem {
         match error {
             FindError::NotFound { .. } => Self::new(error_codes::NOT_FOUND, error.to_string()),
             FindError::Ambiguous { .. } => Self::new(error_codes::AMBIGUOUS_ID, error.to_string()),
+            &FindError::OtherHistory { start, .. } => {
+                Self { start, ..Self::new(error_codes::OTHER_HISTORY, error.to_string()) }
+            }
             FindError::Incomplete { .. } => Self::new(error_codes::INCOMPLETE, error.to_string()),
             FindError::Call(call) => call.into(),
             FindError::Read(read) => read.into(),

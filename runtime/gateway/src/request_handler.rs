@@ -11,7 +11,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::body::Incoming;
@@ -36,6 +36,9 @@ use crate::user_routes::UserRoutes;
 
 /// Metrics label of all users' routes, whose patterns are not known here.
 const USERS: &str = "user";
+
+/// The id of the cluster, in every response. In a request, it is the cluster that the caller means.
+const CLUSTER: HeaderName = HeaderName::from_static("tidings-cluster");
 
 /// Paths that are answered even if the node has no room for more clients: they say why.
 const MONITORING: [&str; 5] = ["/livez", "/readyz", "/startupz", "/metrics", "/v1/status"];
@@ -62,6 +65,7 @@ pub(crate) struct RequestHandler {
 /// The parts that only the gateway of a node has.
 #[derive(Debug)]
 struct NodeApi {
+    cluster: HeaderValue,
     access: AccessControl,
     live: Live,
     leases: Leases,
@@ -73,6 +77,11 @@ impl NodeApi {
     async fn admit(&self, head: &mut Parts) -> Result<(), Problem> {
         let caller = self.access.check(head.uri.path(), &head.headers)?;
         authorize(&caller, (&head.method, head.uri.path()), self.admin.node()).await?;
+        if head.headers.get(CLUSTER).is_some_and(|meant| *meant != self.cluster) {
+            let cluster = self.admin.node().cluster_id();
+            let detail = format!("the header {CLUSTER} names another cluster than {cluster}");
+            return Err(Problem::new(error_codes::OTHER_HISTORY, detail));
+        }
         head.extensions.insert(caller);
         Ok(())
     }
@@ -82,7 +91,8 @@ impl RequestHandler {
     pub(crate) fn new(access: AccessControl, admin: Arc<Admin>, users: Router) -> Self {
         let api = Api::new(Arc::clone(&admin));
         let (live, node) = (api.live().clone(), admin.node().clone());
-        let parts = NodeApi { access, live, leases: api.leases().clone(), admin };
+        let cluster = node.cluster_id().try_into().expect("an id has only hexadecimal digits");
+        let parts = NodeApi { cluster, access, live, leases: api.leases().clone(), admin };
         Self { api: Some(parts), ..Self::with(router(api), &node, users) }
     }
 
@@ -144,6 +154,9 @@ impl RequestHandler {
             Ok(()) if is_ours => answer_ours(&self.ours, request).await,
             Ok(()) => self.users.answer(request).await,
         };
+        if let Some(api) = api.filter(|_| !is_refused) {
+            response.headers_mut().insert(CLUSTER, api.cluster.clone());
+        }
         // People open the node's address in a browser. A service can have that route for itself.
         if is_start_page && (is_refused || response.status() == StatusCode::NOT_FOUND) {
             response = ui::redirect().await;

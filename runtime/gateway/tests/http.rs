@@ -88,8 +88,7 @@ fn events_come_back() {
     }
     assert_eq!(data[0], json!({"n": 1.5}));
     assert_eq!(data[1..], (1..=24).map(Value::from).collect::<Vec<_>>());
-    let beyond = served.get(&format!("{EVENTS}?from=1000000")).json();
-    assert_eq!(beyond["events"], json!([]));
+    assert_eq!(served.get(&format!("{EVENTS}?from=26")).code(), "T0146");
 }
 
 /// Bad input is refused with a code that names it, and nothing of it is stored: we try input that
@@ -557,6 +556,7 @@ fn dead_letters_are_worked_on() {
         served.post("/v1/groups/readers/dead/discard", &body.to_string())
     };
     let first = count(&Value::Null).json();
+    assert_eq!(count(&json!("9-8-7")).code(), "T0146", "the cursor of another cluster");
     assert_eq!(count(&first["cursor"]).json(), json!({"discarded": 1, "dry_run": true}), "{first}");
     assert_eq!((&first["discarded"], count(&json!("users@0")).status), (&json!(1), 422));
     let both = r#"{"all":true}"#;

@@ -41,11 +41,12 @@ pub fn apply_whole_log(
 /// If the store cannot be written.
 pub fn first_checkpoint(
     (state, store): (StateMachine, &Store),
+    (lost, wall_ms): (&str, u64),
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<Checkpoint, StoreError> {
     let (index, term, mut effects) = (state.applied(), Term::new(1), Vec::new());
-    let state = state.for_new_cluster(&mut effects).encode();
+    let state = state.for_new_cluster((lost, wall_ms), &mut effects).encode();
     let mut removals = WriteBatch::default();
     effects.iter().filter_map(as_write).for_each(|write| removals.push(write));
     if LogIndex::ZERO < store.flushed() {

@@ -56,7 +56,7 @@ const _: () = assert!(
         + TOPICS_MAX
             * (4 * FIELDS_BYTES
                 + NAME_BYTES_MAX
-                + PURGE_POINTS_MAX * END_BYTES
+                + (PURGE_POINTS_MAX + 1) * END_BYTES
                 + TOPIC_SPANS_MAX * SPAN_BYTES)
         + CREDENTIALS_MAX
             * (4 * FIELDS_BYTES + (1 + PERMISSIONS_MAX) * (2 * LENGTH_BYTES + NAME_BYTES_MAX))
@@ -177,8 +177,8 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 145]);
-        assert_eq!(sample().digest(), 0x5134f4ef9d0aedfa);
+        assert_eq!(StateMachine::new().encode(), [0; 193]);
+        assert_eq!(sample().digest(), 0xf91d7004e2fc04c7);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.

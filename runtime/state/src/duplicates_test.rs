@@ -15,12 +15,13 @@ use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX};
+use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX};
 use tidings_types::name::CredentialName;
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::millis;
 
 use crate::id_table::KNOWN_ID_BYTES;
+use crate::recent_ids::WAITING_MAX;
 use crate::state::StateMachine;
 use crate::support_test::{GROUP, TOPIC, apply, command, create_group, names};
 
@@ -109,7 +110,9 @@ fn an_id_is_remembered_for_the_window() {
     let mut state = with_two_topics();
     assert!(publish(&mut state, TOPIC, &[EVENT], Id));
     let end_ms = state.ts_ms() + millis(DUPLICATE_WINDOW);
-    let mut state = StateMachine::decode(&state.for_new_cluster(&mut Vec::new()).encode()).unwrap();
+    let mut state =
+        StateMachine::decode(&state.for_new_cluster(("lost", 0), &mut Vec::new()).encode())
+            .unwrap();
     advance_to(&mut state, end_ms);
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
     advance_to(&mut state, end_ms + 1);
@@ -207,15 +210,25 @@ fn an_id_is_a_duplicate_for_as_long_as_its_event_waits() {
     assert_eq!(schedule(&mut state, TOPIC, &[EVENT]), []);
     advance_to(&mut state, 100 * millis(DUPLICATE_WINDOW));
     let mut state = StateMachine::decode(&state.encode()).unwrap();
-    for ids in names("id", WAITING_IDS_MAX).chunks(10_000) {
-        schedule(&mut state, OTHER, &with_ids(ids));
-    }
+    schedule(&mut state, OTHER, &with_ids(&names("id", WAITING_MAX)));
     assert_eq!(schedule(&mut state, TOPIC, &[EVENT]), [(0, EVENT.time_ms)]);
     assert_eq!(state.topics_with_forgotten_ids(0), [OTHER]);
     assert_eq!(state.topics_with_forgotten_ids(EVENT.time_ms), []);
 
     release_first(&mut state, &[TOPIC]);
     assert_eq!(schedule(&mut state, TOPIC, &[EVENT]), []);
+}
+
+#[test]
+fn a_removed_topic_frees_the_room_of_its_waiting_ids() {
+    let (mut state, ids) = (with_two_topics(), names("id", WAITING_MAX));
+    command(&mut state, Command::CreateTopic { name: "old".to_owned().try_into().unwrap() })
+        .unwrap();
+    let topic = state.last_topic_id();
+    schedule(&mut state, topic, &with_ids(&ids));
+    command(&mut state, Command::RemoveTopic { topic }).unwrap();
+    schedule(&mut state, TOPIC, &with_ids(&ids));
+    assert_eq!(state.topics_with_forgotten_ids(0), []);
 }
 
 /// [`EVENT`] was scheduled in these topics. One command releases it in the first topic, and cancels it in the others.

@@ -34,6 +34,8 @@ mod purge_points;
 
 mod producers;
 
+mod ancestry;
+
 mod id_table;
 
 mod recent_ids;

@@ -261,6 +261,18 @@ fn scheduled_events_hold_no_purge_back() {
     assert_eq!(state.n_scheduled(), 20);
 }
 
+/// The backup knows neither the first restore nor the group that was created after the backup.
+#[test]
+fn fencing_tokens_grow_when_a_backup_is_restored_twice() {
+    let [first, second] = [0, 60_000].map(|after_ms| {
+        let mut state =
+            two_topics().for_new_cluster(("lost", 1_800_000_000_000 + after_ms), &mut Vec::new());
+        create_group(&mut state, "later", &names("topic", 1)).unwrap();
+        state.group_snapshots().iter().map(|group| group.epoch.get()).min().unwrap()
+    });
+    assert!(1_000_000 < first && first + 100 < second, "{first} {second}");
+}
+
 #[test]
 fn new_cluster_keeps_positions_and_forgets_processes() {
     let mut state = two_topics();
@@ -268,7 +280,9 @@ fn new_cluster_keeps_positions_and_forgets_processes() {
     publish(&mut state, TOPIC, 5);
     ack(&mut state, 0, 3);
     let epoch = state.group_snapshots()[0].epoch;
-    let mut state = StateMachine::decode(&state.for_new_cluster(&mut Vec::new()).encode()).unwrap();
+    let mut state =
+        StateMachine::decode(&state.for_new_cluster(("lost", 0), &mut Vec::new()).encode())
+            .unwrap();
     let [group] = &state.group_snapshots()[..] else { panic!() };
     assert_eq!(
         (group.group, group.members.len(), group.subscriptions[0].floor.get()),

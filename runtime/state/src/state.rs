@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::name::GroupName;
-use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
+use crate::ancestry::Ancestry;
 use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
 use crate::producers::Producers;
@@ -32,6 +33,8 @@ pub struct StateMachine {
     pub(crate) topics: Topics,
     pub(crate) producers: Producers,
     pub(crate) recent_ids: RecentIds,
+    /// `None` unless the cluster was restored or recovered.
+    pub(crate) ancestry: Option<Arc<Ancestry>>,
     pub(crate) groups: Groups,
     /// The last assigned id.
     pub(crate) last_group: GroupId,
@@ -79,6 +82,18 @@ impl StateMachine {
     pub fn topics_with_forgotten_ids(&self, wall_ms: u64) -> Vec<TopicId> {
         let topics = self.recent_ids.with_forgotten_waits(wall_ms);
         topics.filter(|topic| self.scheduled().contains_key(topic)).collect()
+    }
+
+    /// The offset below which a topic has the same events as in the cluster with this id. `None` unless this cluster
+    /// was restored or recovered from that cluster.
+    pub fn common_end(&self, cluster: &str, topic: TopicId) -> Option<Offset> {
+        let ancestry = self.ancestry.as_ref().filter(|it| it.cluster == cluster)?;
+        Some(ancestry.ends.get(&topic).copied().unwrap_or_default())
+    }
+
+    /// The epoch of a new group.
+    pub(crate) fn first_epoch(&self) -> GroupEpoch {
+        self.ancestry.as_ref().map_or(GroupEpoch::FIRST, |it| it.first_epoch)
     }
 
     /// Everything the dispatcher needs to start serving all groups.

@@ -55,6 +55,7 @@ use tidings_node::headers;
 #[derive(Debug)]
 pub struct Batch<E> {
     pub(crate) items: Vec<Item<E>>,
+    pub(crate) context: Arc<ServiceContext>,
 }
 
 impl<E> Batch<E> {

@@ -80,6 +80,8 @@ use crate::failure::Handled;
 const SEEN: TableDefinition<'_, &str, ()> = TableDefinition::new("seen");
 /// Ids of the events before them.
 const SEEN_BEFORE: TableDefinition<'_, &str, ()> = TableDefinition::new("seen_before");
+/// The id of the cluster whose events were applied.
+const SEEN_IN: TableDefinition<'_, (), &str> = TableDefinition::new("seen_in");
 /// Largest number of ids in each of these tables. Without a bound the file would grow forever; two
 /// full tables take about 200 MB.
 const SEEN_MAX: u64 = 1_000_000;
@@ -94,7 +96,7 @@ const _: () = assert!(
 /// It remembers the ids of the last million events or more, and applies events with the same topic, id and
 /// header `source` once. An event that a handler emits again after a seek is applied again, unless the handler
 /// has chosen its id.
-/// The tables `seen` and `seen_before` hold these ids; all other names are free.
+/// The tables `seen` and `seen_before` hold these ids, and `seen_in` their cluster; all other names are free.
 #[derive(Clone)]
 pub struct Projection {
     file: Arc<Path>,
@@ -126,6 +128,14 @@ pub enum Error {
         file: PathBuf,
         /// The error of redb.
         cause: redb::Error,
+    },
+    /// The file was kept over a restore or a recovery, so it may have events that are undone.
+    #[error("projection {} has the events of another cluster, {cluster}; {REBUILD}", file.display())]
+    OtherCluster {
+        /// The projection's file.
+        file: PathBuf,
+        /// The id of the cluster whose events it has.
+        cluster: String,
     },
     /// An I/O error, or a table that does not exist. Nothing was changed.
     #[error("projection {}: {cause}", file.display())]
@@ -184,9 +194,12 @@ impl Projection {
         batch: Batch<E>,
         write: impl FnOnce(&WriteTransaction, Vec<Item<E>>) -> Handled + Send + 'static,
     ) -> Handled {
-        let projection = self.clone();
+        let (projection, file) = (self.clone(), self.file.to_path_buf());
         let apply = move |database: &Database| {
             let transaction = database.begin_write()?;
+            if let Some(cluster) = other_cluster(&transaction, &batch)? {
+                return Ok(Err(Error::OtherCluster { file, cluster }.into()));
+            }
             let new = new_events(&transaction, batch)?;
             if new.is_empty() {
                 return Ok(Ok(()));
@@ -263,6 +276,24 @@ impl fmt::Debug for Projection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Projection").field("file", &self.file).finish_non_exhaustive()
     }
+}
+
+/// Notes the cluster of the first batch. Returns that cluster if this batch is from another one.
+fn other_cluster<E>(
+    transaction: &WriteTransaction,
+    batch: &Batch<E>,
+) -> Result<Option<String>, redb::Error> {
+    // The history of a broker outlives the data directory.
+    if batch.iter().all(|item| item.delivery.event.origin().is_some()) {
+        return Ok(None);
+    }
+    let (mut table, cluster) =
+        (transaction.open_table(SEEN_IN)?, batch.context.publisher().cluster_id());
+    let noted = table.get(())?.map(|row| row.value().to_owned());
+    if noted.is_none() {
+        table.insert((), cluster.as_str())?;
+    }
+    Ok(noted.filter(|noted| *noted != cluster))
 }
 
 /// Returns the events whose ids are not stored, and stores them.

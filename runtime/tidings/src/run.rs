@@ -158,7 +158,8 @@ async fn run_batch<E: Event, S: Send>(
     running: &mut RunningBatch,
     deliveries: Vec<Delivery>,
 ) -> Vec<DeliveryResult> {
-    let mut batch = Batch { items: Vec::with_capacity(deliveries.len()) };
+    let context = Arc::clone(&worker_context.context);
+    let mut batch = Batch { items: Vec::with_capacity(deliveries.len()), context };
     let mut cx =
         BatchCx { context: Arc::clone(&worker_context.context), item_outcomes: Vec::new() };
     let mut undecodable_keys = BTreeSet::new();

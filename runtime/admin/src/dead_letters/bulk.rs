@@ -10,6 +10,7 @@ use std::time::Duration;
 use tidings_node::error::CommandError;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
+use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::limits::DEAD_LETTER_BYTES_MAX;
@@ -44,6 +45,8 @@ pub enum BulkAction {
 pub struct BulkCursor {
     /// Wall time of the first step, in milliseconds since 1970. Ages in a filter must count back from it.
     pub began_ms: u64,
+    /// A hash of the id of the cluster. After a restore, the cut-off would include new dead letters.
+    cluster: u64,
     /// Dead letters of later entries are left alone.
     cut_off: LogIndex,
     /// The last dead letter that is done or not selected.
@@ -138,6 +141,10 @@ impl Admin {
         n_max: u32,
     ) -> Result<BulkStep, FindError> {
         let (group, deadline) = (self.find_group(group).await?.id, self.node.now() + STEP_MAX);
+        if cursor.is_some_and(|cursor| cursor.cluster != self.cluster_hash()) {
+            let (what, cluster) = ("the cursor".to_owned(), self.node.cluster_id());
+            return Err(FindError::OtherHistory { what, cluster, start: None });
+        }
         let everything = DeadLetterFilter::default();
         let (scope, filter) = match selection {
             DeadLetterSelection::All => (self.scope_of(group, None).await?, everything),
@@ -166,6 +173,10 @@ impl Admin {
         }
     }
 
+    fn cluster_hash(&self) -> u64 {
+        key_hash(self.node.cluster_id().as_bytes(), "")
+    }
+
     /// Continues a step with the next rows.
     async fn work_on_chunk(&self, work: &Work, step: BulkStep) -> Result<BulkStep, FindError> {
         let after = step.next.and_then(|cursor| cursor.after);
@@ -175,7 +186,8 @@ impl Admin {
         let n_wanted = chunk.rows.len().min((work.n_max - step.n_done) as usize);
         let (wanted, _) = chunk.rows.split_at(n_wanted);
         let n_done = self.act(work, chunk.read_at, wanted).await?;
-        let cursor = |after| BulkCursor { began_ms: work.began_ms, cut_off, after };
+        let cluster = self.cluster_hash();
+        let cursor = |after| BulkCursor { began_ms: work.began_ms, cluster, cut_off, after };
         let next = if n_done as usize == chunk.rows.len() {
             chunk.next.map(|last| cursor(Some(last)))
         } else if let Some(last) = wanted.iter().take(n_done as usize).next_back() {
@@ -225,7 +237,7 @@ impl BulkCursor {
     /// Parses the text that `Display` writes. `None` if the text is not a cursor.
     pub fn parse(text: &str) -> Option<Self> {
         let numbers: Vec<u64> = text.split('-').map(|it| it.parse().ok()).collect::<Option<_>>()?;
-        let (&[began_ms, cut_off], key) = numbers.split_first_chunk()?;
+        let (&[began_ms, cluster, cut_off], key) = numbers.split_first_chunk()?;
         let after = match *key {
             [] => None,
             [topic, partition, position, offset] => Some(DeadLetterKey {
@@ -235,13 +247,13 @@ impl BulkCursor {
             }),
             _ => return None,
         };
-        Some(Self { began_ms, cut_off: LogIndex::new(cut_off), after })
+        Some(Self { began_ms, cluster, cut_off: LogIndex::new(cut_off), after })
     }
 }
 
 impl fmt::Display for BulkCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.began_ms, self.cut_off.get())?;
+        write!(f, "{}-{}-{}", self.began_ms, self.cluster, self.cut_off.get())?;
         let Some(DeadLetterKey { topic, position, offset }) = self.after else { return Ok(()) };
         let (partition, position) = (position.partition, position.offset.get());
         write!(f, "-{}-{partition}-{position}-{}", topic.get(), offset.get())
@@ -254,10 +266,10 @@ mod tests {
 
     #[test]
     fn a_cursor_is_read_from_its_text() {
-        for text in ["9-7", "9-7-1-2-3-4"] {
+        for text in ["9-8-7", "9-8-7-1-2-3-4"] {
             assert_eq!(BulkCursor::parse(text).unwrap().to_string(), text);
         }
-        for bad in ["", "x", "9", "9-", "9-7-1", "9-7-1-2-3-4-5", "9-7-4294967296-2-3-4"] {
+        for bad in ["", "x", "9", "9-", "9-8-7-1", "9-8-7-1-2-3-4-5", "9-8-7-4294967296-2-3-4"] {
             assert_eq!(BulkCursor::parse(bad), None, "{bad}");
         }
     }

@@ -12,6 +12,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{count_noun, shell_quote};
 use tidings_log::{LogOptions, OpenError, RealDisk};
 use tidings_types::id::ClusterId;
+use tidings_types::seam::millis;
 
 use crate::command::backup_text::{failure, with_bar};
 
@@ -36,7 +37,8 @@ pub(crate) fn create<T>(
     let mut cluster = [0; 16];
     getrandom::fill(&mut cluster).map_err(std::io::Error::from)?;
     let cluster = ClusterId::new(cluster);
-    let new = NewNode { disk, cluster, node, options: LogOptions::default() };
+    let wall_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, millis);
+    let new = NewNode { disk, cluster, node, options: LogOptions::default(), wall_ms };
     with_bar(&context.output, |progress| fill(new, progress))
         .map(|filled| (cluster, filled))
         .map_err(|error| {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings::api::{EventInfo, TopicInfo};
 use tidings_client::{NodeClient, segment};
@@ -104,6 +104,15 @@ struct Tailed<'a> {
 struct TopicReader {
     topic: String,
     next: u64,
+    /// The cluster of the last page. With it, a restore is an error instead of a gap.
+    cluster: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    events: Vec<EventInfo>,
+    next: u64,
+    cluster: String,
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
@@ -112,7 +121,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     for topic in &args.topics {
         let topic: TopicInfo = client.get(&format!("/v1/topics/{}", segment(topic))).await?;
         let next = args.from.offset(&topic);
-        readers.push(TopicReader { topic: topic.name, next });
+        readers.push(TopicReader { topic: topic.name, next, cluster: None });
     }
     if !args.no_follow && args.number.is_none() {
         context.output.hint("waiting for new events; press Ctrl-C to stop");
@@ -151,13 +160,12 @@ async fn next_page(
     client: &NodeClient,
     reader: &mut TopicReader,
 ) -> Result<Vec<EventInfo>, CliError> {
-    let TopicReader { topic, next } = reader;
-    let path = format!("/v1/topics/{}/events?from={next}&limit={PAGE_EVENTS}", segment(topic));
-    let page: Vec<EventInfo> = client.lines(&path).await?;
-    if let Some(event) = page.last() {
-        reader.next = event.offset + 1;
-    }
-    Ok(page)
+    let (topic, next) = (segment(&reader.topic), reader.next);
+    let cluster = reader.cluster.as_ref().map(|id| format!("&cluster={id}")).unwrap_or_default();
+    let path = format!("/v1/topics/{topic}/events?from={next}&limit={PAGE_EVENTS}{cluster}");
+    let page: Page = client.get(&path).await?;
+    (reader.next, reader.cluster) = (page.next, Some(page.cluster));
+    Ok(page.events)
 }
 
 fn is_wanted(args: &Args, event: &EventInfo) -> bool {

@@ -1,7 +1,8 @@
 //! Reads events: `GET /v1/topics/{topic}/events` and `GET /v1/events/{id}`.
 //!
 //! Reading acknowledges nothing: readers keep their own offset. They continue at `next`, which is
-//! in the page and in the header `tidings-next`, until a page is empty.
+//! in the page and in the header `tidings-next`, until a page is empty. A restore uses offsets again, so
+//! readers also keep the id of the cluster.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -26,6 +27,8 @@ const NEXT: HeaderName = HeaderName::from_static("tidings-next");
 #[serde(deny_unknown_fields)]
 pub(crate) struct PageQuery {
     from: Option<u64>,
+    /// The cluster that has given out `from` or `before`.
+    cluster: Option<String>,
     limit: Option<usize>,
     // Any of these makes it a search, from the newest event back.
     before: Option<u64>,
@@ -53,6 +56,10 @@ pub(crate) async fn read(
 ) -> ApiResult {
     let name = topic(name)?;
     let events_max = query.limit.unwrap_or(PAGE_EVENTS_DEFAULT).clamp(1, PAGE_EVENTS_MAX);
+    // A search may begin beyond the end.
+    if let Some(seen) = query.from.or_else(|| query.cluster.as_ref().and(query.before)) {
+        api.admin().check_seen(&name, Offset::new(seen), query.cluster.clone()).await?;
+    }
     if let Some(filter) = query.filter() {
         return search(&api, &name, &query, filter, events_max).await;
     }
@@ -65,7 +72,7 @@ pub(crate) async fn read(
     let next = HeaderValue::from(page.next().get());
     let content_type = HeaderValue::from_static(format.media_type());
     let headers = [(header::CONTENT_TYPE, content_type), (NEXT, next)];
-    Ok((StatusCode::OK, headers, page.finish()).into_response())
+    Ok((StatusCode::OK, headers, page.finish(&api.handle().cluster_id())).into_response())
 }
 
 #[derive(Serialize)]
@@ -146,7 +153,9 @@ pub(crate) async fn history(
     let Some(name) = query.topic else {
         return ok(&admin.delivery_history(&id, with_related).await?);
     };
-    ok(&admin.delivery_history_at(&name, admin.offset_of(&name, &id).await?, with_related).await?)
+    ok(&admin
+        .delivery_history_at(&name, admin.find_offset(&name, &id).await?, with_related)
+        .await?)
 }
 
 /// `GET /v1/topics/{topic}/events/{offset}`.

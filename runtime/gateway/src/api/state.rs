@@ -24,15 +24,22 @@ use crate::problem::Problem;
 pub(crate) struct ReadQuery {
     key: String,
     after: Option<String>,
+    /// The cluster that has given out `after`.
+    cluster: Option<String>,
 }
 
 /// Shows the state and the timers of a key.
 pub(crate) async fn show(
     State(api): State<Api>,
     PathParams(name): PathParams<String>,
-    QueryParams(ReadQuery { key, after }): QueryParams<ReadQuery>,
+    QueryParams(ReadQuery { key, after, cluster }): QueryParams<ReadQuery>,
 ) -> ApiResult {
     let after = after.as_deref().map(event).transpose()?;
+    if let Some((topic, offset)) = &after
+        && cluster.is_some()
+    {
+        api.admin().check_seen(topic, offset.checked_plus(1).unwrap_or(*offset), cluster).await?;
+    }
     ok(&api.admin().key_state(&group(name)?, &key, after).await?)
 }
 

@@ -97,3 +97,21 @@ fn the_rounds_of_a_consumer_are_counted() {
     assert_eq!(last["headers"][2][0], ROUNDS);
     assert_eq!(n_rounds(last["headers"][2][1].as_str().unwrap()), 3);
 }
+
+#[test]
+fn a_request_for_another_cluster_is_refused() {
+    let node = with_topics(&["jobs"]);
+    publish_order(&node, "jobs");
+    let page = node.get("/v1/topics/jobs/events");
+    let own = page.json()["cluster"].as_str().unwrap().to_owned();
+    assert!(page.head.contains(&format!("tidings-cluster: {own}")), "{}", page.head);
+    assert_eq!(node.get("/v1/groups/g/state?key=k&after=jobs@0&cluster=lost").code(), "T0146");
+    for (cluster, status) in [("lost", 409), (&own, 200)] {
+        assert_eq!(
+            node.get(&format!("/v1/topics/jobs/events?from=1&cluster={cluster}")).status,
+            status
+        );
+        let header = format!("tidings-cluster: {cluster}\r\n");
+        assert_eq!(node.ask("DELETE", "/v1/topics/jobs", &header, "").status, status);
+    }
+}

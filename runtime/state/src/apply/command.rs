@@ -206,7 +206,8 @@ fn create_group(
         state.last_group = group;
         Arc::make_mut(&mut state.group_ids).insert(name.clone(), group);
         let totals = is_stateful.then(StateTotals::default);
-        let created = Group { state: totals, ..Group::new(name, state.ts_ms) };
+        let created =
+            Group { state: totals, epoch: state.first_epoch(), ..Group::new(name, state.ts_ms) };
         state.groups.insert(group, Arc::new(created));
         group
     });

@@ -6,23 +6,32 @@ use tidings_types::effect::Effect;
 use tidings_types::offset::GroupEpoch;
 
 use super::purge::remove_group;
+use crate::ancestry::{Ancestry, first_epoch};
 use crate::state::StateMachine;
-
-/// The lost cluster may have gone on after this state, and other systems remember its epochs as fencing tokens.
-const EPOCHS_SKIPPED: u32 = 1 << 20;
 
 impl StateMachine {
     /// Forgets all nodes, instances and producers. Topics, positions, dead letters, scheduled events, recent
     /// ids and credentials stay. The groups of broadcast services go, because their read models were lost with their
     /// processes. The log is empty: all retained events must be in the archive. `effects` gets the writes
     /// that delete the rows of these groups.
+    ///
+    /// `lost` is the id of the cluster that had this state, and `wall_ms` the time in milliseconds since 1970.
     #[must_use]
-    pub fn for_new_cluster(mut self, effects: &mut Vec<Effect>) -> Self {
+    pub fn for_new_cluster(
+        mut self,
+        (lost, wall_ms): (&str, u64),
+        effects: &mut Vec<Effect>,
+    ) -> Self {
+        let highest =
+            self.groups.values().map(|it| it.epoch).fold(self.first_epoch(), GroupEpoch::max);
+        let first_epoch = first_epoch(highest, wall_ms);
+        let ends = self.topics.iter().map(|(id, topic)| (id, topic.end)).collect();
+        self.ancestry = Some(Arc::new(Ancestry { cluster: lost.to_owned(), ends, first_epoch }));
         (self.nodes, self.instances, self.producers, self.purge_points) = Default::default();
         for group in self.groups.values_mut().map(Arc::make_mut) {
             (group.members, group.removals) = Default::default();
             group.idle_since_ms = self.ts_ms;
-            group.epoch = GroupEpoch::new(group.epoch.get().wrapping_add(EPOCHS_SKIPPED));
+            group.epoch = first_epoch;
         }
         let broadcast = self.group_ids.iter().filter(|(name, _)| name.owner().is_some());
         for group in broadcast.map(|(_, &group)| group).collect::<Vec<_>>() {

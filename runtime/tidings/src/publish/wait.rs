@@ -14,6 +14,8 @@ const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(20);
 
 /// The place of an event in its topic. A client can carry it from one request to the next.
+///
+/// A restore uses offsets again. If a client keeps a position for long, let it keep [`Publisher::cluster_id`] too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position<'a> {
     /// Topic of the event.
@@ -55,6 +57,12 @@ pub enum WaitError {
 }
 
 impl Publisher {
+    /// The id of the cluster, as 32 hexadecimal digits. A restore or a recovery changes it, and may have undone
+    /// events. So store it beside the offsets and the read models that you keep outside of tidings.
+    pub fn cluster_id(&self) -> String {
+        self.handle.cluster_id()
+    }
+
     /// Waits until the service with this [`GROUP`](crate::service::Service::GROUP) has settled an event:
     /// it has handled or skipped the event, or made it a dead letter.
     ///

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use tidings::prelude::*;
 use tidings::projection::Error;
-use tidings::redb::{ReadableTable, TableDefinition};
+use tidings::redb::{Database, ReadableTable, TableDefinition};
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
 use tidings_types::name::GroupName;
@@ -155,4 +155,29 @@ async fn damaged_projection_stops_its_service_and_keeps_its_events() {
     assert_eq!((group.state.as_str(), group.lag, group.dead_letters), ("stopped", 1, 0));
     let reason = group.reason.unwrap();
     assert!(reason.contains("counter.redb is damaged: "), "{reason}");
+}
+
+/// The file is outside of the data directory, so a restore leaves it in place.
+#[tokio::test(start_paused = true)]
+async fn a_projection_of_another_cluster_takes_no_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(counter(dir.path(), AfterCommit::Ack)).await;
+    node.publish(dose("ada", 1)).await;
+    node.wait_until_settled("counter").await;
+    let cluster = node.publisher().cluster_id();
+    drop(node.stop().await);
+    {
+        let database = Database::open(dir.path().join("services/counter.redb")).unwrap();
+        let transaction = database.begin_write().unwrap();
+        let mut table =
+            transaction.open_table(TableDefinition::<(), &str>::new("seen_in")).unwrap();
+        assert_eq!(table.insert((), "lost").unwrap().unwrap().value(), cluster);
+        drop(table);
+        transaction.commit().unwrap();
+    }
+    let node = TestNode::start(counter(dir.path(), AfterCommit::Ack)).await;
+    node.publish(dose("ada", 2)).await;
+    sleep(5.secs()).await;
+    let problems = format!("{:?}", node.admin().status().await.unwrap().problems);
+    assert!(problems.contains("another cluster, lost"), "{problems}");
 }

@@ -1,0 +1,35 @@
+//! The facts that a restored or recovered cluster keeps about the cluster from which it comes.
+//!
+//! That cluster may have gone on, and others remember its offsets and its fencing tokens.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::id::TopicId;
+use tidings_types::offset::{GroupEpoch, Offset};
+
+/// The start of 2026, in milliseconds since 1970.
+const EPOCH_CLOCK_START_MS: u64 = 1_767_225_600_000;
+/// Over time, no group changes its members this often. The clock lasts for 34 years.
+const MS_PER_EPOCH: u64 = 250;
+const EPOCHS_SKIPPED: u32 = 1 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ancestry {
+    /// The id of the lost cluster, as text.
+    pub(crate) cluster: String,
+    /// Both clusters have the same events below these offsets.
+    pub(crate) ends: BTreeMap<TopicId, Offset>,
+    /// All groups start here, also new groups: the lost cluster may have had them.
+    pub(crate) first_epoch: GroupEpoch,
+}
+
+/// An epoch above all epochs of lost histories. `highest` is the highest epoch of the state that is left.
+///
+/// A backup can be restored twice, and knows nothing of the first time. Only the clock orders such histories. If
+/// the clock cannot be right, a fixed jump has to do.
+pub(crate) fn first_epoch(highest: GroupEpoch, wall_ms: u64) -> GroupEpoch {
+    let by_clock = u32::try_from(wall_ms.saturating_sub(EPOCH_CLOCK_START_MS) / MS_PER_EPOCH).ok();
+    let by_clock = by_clock.filter(|&epoch| highest.get() < epoch);
+    GroupEpoch::new(by_clock.unwrap_or_else(|| highest.get().wrapping_add(EPOCHS_SKIPPED)))
+}
