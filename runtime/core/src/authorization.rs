@@ -20,7 +20,7 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::headers;
-use tidings_types::layout::records::Records;
+use tidings_types::layout::records::{Event, Records};
 use tidings_types::limits::{
     CREDENTIAL_INSTANCES_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX,
 };
@@ -209,16 +209,24 @@ impl<'a> Principal<'a> {
             None if self.state.was_topic_removed(records.topic) => {}
             None => return Err(Refused::Malformed),
         }
-        let is_valid = section.len() <= SECTION_BYTES_MAX
-            && records.check().is_ok()
-            && records.events().flatten().all(|event| {
-                event.as_new().check().is_ok()
-                    // With another hash, the event would overtake the earlier events of its key.
-                    && event.key_hash == key_hash(event.key(), event.id())
-                    && event.origin().is_none()
-                    && (event.headers().is_empty() || headers::parse(event.headers()).is_ok())
-            });
-        if is_valid { Ok(()) } else { Err(Refused::Malformed) }
+        if SECTION_BYTES_MAX < section.len() || records.check().is_err() {
+            return Err(Refused::Malformed);
+        }
+        records.events().flatten().try_for_each(|event| self.check_event(&event))
+    }
+
+    fn check_event(&self, event: &Event) -> Result<(), Refused> {
+        let is_valid = event.as_new().check().is_ok()
+            // With another hash, the event would overtake the earlier events of its key.
+            && event.key_hash == key_hash(event.key(), event.id())
+            && event.origin().is_none();
+        let headers = headers::parse(event.headers()).ok().filter(|_| is_valid);
+        match headers::emitter(&headers.ok_or(Refused::Malformed)?) {
+            Some(group) if self.state.is_foreign_group(&group, self.permissions) => {
+                Err(Forbidden::Emitter { credential: self.credential.clone(), group }.into())
+            }
+            _ => Ok(()),
+        }
     }
 
     fn check_member_message(&self, message: &mut ToLeader) -> Result<(), BadMessage> {

@@ -7,6 +7,7 @@ use tidings_types::credential::Forbidden;
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::error_codes;
+use crate::event_request::EventRequest;
 use crate::problem::Problem;
 
 /// The sender of a request.
@@ -35,6 +36,29 @@ impl Caller {
     /// The caller that access control has noted in a request.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or(Self::Operator)
+    }
+
+    /// Checks that no event claims to be emitted by the group of another credential.
+    pub(crate) async fn check_emitters(
+        &self,
+        node: &NodeHandle,
+        events: &[EventRequest<'_>],
+    ) -> Result<(), Problem> {
+        let Self::Service(secret) = self else { return Ok(()) };
+        let groups: Vec<_> = events.iter().filter_map(EventRequest::emitter).collect();
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let credential = secret.name().clone();
+        let forbidden = node.read_state(move |state| {
+            let permissions = &state.credential(&credential)?.permissions;
+            let group =
+                groups.into_iter().find(|group| state.is_foreign_group(group, permissions))?;
+            Some(Forbidden::Emitter { credential, group })
+        });
+        forbidden
+            .await?
+            .map_or(Ok(()), |it| Err(Problem::new(error_codes::FORBIDDEN, it.to_string())))
     }
 
     /// Checks the secret and the action against the state that this node has applied.

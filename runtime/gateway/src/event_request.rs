@@ -19,6 +19,7 @@ use tidings_config::quantity::{TIME_MS_MAX, parse_time_ms};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::layout::headers;
+use tidings_types::name::GroupName;
 
 use crate::error_codes;
 use crate::limits::{REQUEST_ENCODED_BYTES_MAX, TRACE_HEADER_BYTES_MAX};
@@ -61,6 +62,11 @@ impl EventRequest<'_> {
             headers: &self.headers,
             payload: &self.payload,
         }
+    }
+
+    /// The group that has emitted the event, according to its headers.
+    pub(crate) fn emitter(&self) -> Option<GroupName> {
+        headers::emitter(&headers::parse(&self.headers).ok()?)
     }
 
     pub(crate) fn kind(&self) -> &str {

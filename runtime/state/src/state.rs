@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::credential::Permissions;
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::name::GroupName;
@@ -89,6 +90,11 @@ impl StateMachine {
     pub fn common_end(&self, cluster: &str, topic: TopicId) -> Option<Offset> {
         let ancestry = self.ancestry.as_ref().filter(|it| it.cluster == cluster)?;
         Some(ancestry.ends.get(&topic).copied().unwrap_or_default())
+    }
+
+    /// Whether this group exists, and these permissions do not cover it.
+    pub fn is_foreign_group(&self, group: &GroupName, permissions: &Permissions) -> bool {
+        !permissions.may_join(group) && self.group_ids.contains_key(group)
     }
 
     /// The epoch of a new group.

@@ -163,6 +163,11 @@ pub enum Forbidden {
     /// Administration, or an action in the name of another process.
     #[error("an instance may not run this command")]
     Command,
+    #[error(
+        "credential {credential} may not publish in the name of the group {group}; change the header `source`, \
+         or leave out `causationid`"
+    )]
+    Emitter { credential: CredentialName, group: GroupName },
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{InstanceNonce, Sequence, Token, TopicId, WorkerId};
 use tidings_types::layout::command::CredentialChange;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
+use tidings_types::layout::headers::{CAUSE, SOURCE};
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder};
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::schema::RegisteredSchema;
@@ -256,6 +257,27 @@ fn foreign_groups_and_topics_are_refused() {
     ] {
         assert_eq!(cluster.pass(message), Err(BadMessage::ForeignGroup { group }));
     }
+}
+
+#[test]
+fn an_instance_cannot_publish_in_the_name_of_another_group() {
+    let is_refused = ["audit", "billing", "shop"].map(|source| {
+        let headers = headers::encode([(CAUSE, "c"), (SOURCE, source)].into_iter()).unwrap();
+        let event = NewEvent {
+            id: "e",
+            kind: "t.v1",
+            key: b"",
+            time_ms: 0,
+            headers: &headers,
+            payload: b"",
+        };
+        let mut builder = RecordsBuilder::with_capacity(0);
+        builder.push(&event);
+        Cluster::new()
+            .refusal(propose(builder.finish(ALLOWED, PRODUCER, Sequence::new(0))))
+            .is_some()
+    });
+    assert_eq!(is_refused, [true, false, false]);
 }
 
 #[test]

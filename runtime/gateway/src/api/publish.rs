@@ -26,6 +26,7 @@ use tidings_types::offset::EventPosition;
 use tokio::time::timeout;
 
 use crate::api::{Api, ApiResult, json};
+use crate::caller::Caller;
 use crate::error_codes;
 use crate::event_check::{check_events, warnings};
 use crate::event_request::{
@@ -105,6 +106,7 @@ pub(crate) async fn publish(
         PublishFormat::CloudEvent => read_cloud_events(&head.headers, &body.bytes, false)?,
         PublishFormat::CloudEventBatch => read_cloud_events(&head.headers, &body.bytes, true)?,
     };
+    Caller::of(&head.extensions).check_emitters(api.handle(), &events).await?;
     inherit_trace_context(&mut events, &head.headers);
     match format {
         PublishFormat::One | PublishFormat::CloudEvent => {

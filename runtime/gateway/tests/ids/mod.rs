@@ -115,3 +115,20 @@ fn a_request_for_another_cluster_is_refused() {
         assert_eq!(node.ask("DELETE", "/v1/topics/jobs", &header, "").status, status);
     }
 }
+
+#[test]
+fn a_credential_cannot_publish_in_the_name_of_another_group() {
+    let node = with_topics(&["jobs"]);
+    publish_order(&node, "jobs");
+    relay(&node, "jobs");
+    let created = node.post("/v1/credentials", r#"{"name":"noise","publish":["jobs"]}"#).json();
+    let secret = created["secret"].as_str().unwrap();
+    let head = format!("authorization: Bearer {secret}\r\ncontent-type: application/json\r\n");
+    for (source, status) in [("relay", 403), ("shop", 201)] {
+        let event = json!({"type": "a.v1", "data": 1, "headers": [["causationid", "order-7"], ["source", source]]});
+        assert_eq!(
+            node.ask("POST", "/v1/topics/jobs/events", &head, &event.to_string()).status,
+            status
+        );
+    }
+}

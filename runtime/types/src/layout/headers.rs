@@ -14,6 +14,7 @@ use super::byte_reader::Malformed;
 use super::records::Event;
 use crate::event::BadEvent;
 use crate::limits::HEADERS_BYTES_MAX;
+use crate::name::GroupName;
 use crate::offset::{EventPosition, Offset};
 
 /// Header with the id of the event whose handler emitted this event. Named as in CloudEvents.
@@ -125,6 +126,13 @@ pub fn replace(encoded: &[u8], new: &[(String, String)]) -> Vec<u8> {
 fn start_of(text: &str) -> &str {
     let ends = (0..=text.len().min(usize::from(u16::MAX) - 1)).rev();
     ends.filter_map(|end| text.get(..end)).next().unwrap_or_default()
+}
+
+/// The group that has emitted an event, according to its parsed headers. Others rely on that, so a credential
+/// may name only its own groups in this way.
+pub fn emitter(headers: &[(&str, &str)]) -> Option<GroupName> {
+    let get = |name| headers.iter().find(|header| header.0 == name).map(|header| header.1);
+    GroupName::new(get(CAUSE).and(get(SOURCE))?).ok()
 }
 
 /// Parses all names and values.
