@@ -237,6 +237,33 @@ mod alone {
     }
 }
 
+/// One reader has seen only events that the backup has. The other reader has seen 100 more.
+#[test]
+#[ignore = "acceptance"]
+fn a_reader_learns_that_a_restore_has_undone_its_events() {
+    let publish = |node: &Node, n_events| {
+        node.post_events("t", (0..n_events).map(|n| json!({"type": "a.v1", "data": n}))).unwrap();
+    };
+    let (mut old, mut new) = (Node::started(tidings("serve")), Node::new());
+    let backups = old.folder.join("backups");
+    old.run("topic create t");
+    publish(&old, 100);
+    old.command("backup").arg(&backups).text();
+    publish(&old, 100);
+    let lost = old.json("/v1/topics/t/events")["cluster"].as_str().unwrap().to_owned();
+    old.stop();
+
+    tidings("restore").arg(&backups).arg("--data").arg(&new.data).text();
+    new.start(tidings("serve"));
+    assert_eq!(new.get("/v1/topics/t/events?from=200").unwrap().status, 409);
+    publish(&new, 150);
+    let page = |from| format!("/v1/topics/t/events?from={from}&cluster={lost}&limit=999");
+    let refused: Value = serde_json::from_slice(&new.get(&page(200)).unwrap().body).unwrap();
+    assert_eq!((&refused["code"], &refused["start"]), (&json!("T0146"), &json!(100)));
+    assert_eq!(new.json(&page(100))["events"].as_array().unwrap().len(), 150);
+    assert_eq!(new.events("t").len(), 250);
+}
+
 #[test]
 #[ignore = "acceptance"]
 fn retention_is_set_for_each_topic_and_a_group_holds_back_only_its_own() {
