@@ -7,7 +7,7 @@ TOKEN = os.environ.get("TIDINGS_CLIENT__TOKEN")
 
 
 def handle(event):
-    if event["type"] != "user.signed_up.v1":
+    if (event["topic"], event["type"]) != ("users", "user.signed_up.v1"):
         return "skip"
     print(f"welcome {event['data']['email']}\n", end="", flush=True)
     return "ack"

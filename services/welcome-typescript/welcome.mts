@@ -6,7 +6,7 @@ const token = process.env.TIDINGS_CLIENT__TOKEN;
 type Event = { topic: string; offset: number; type: string; data: { email: string } };
 
 async function handle(event: Event) {
-  if (event.type !== "user.signed_up.v1") return "skip";
+  if (event.topic !== "users" || event.type !== "user.signed_up.v1") return "skip";
   console.log("welcome", event.data.email);
   return "ack";
 }

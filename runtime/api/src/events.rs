@@ -101,7 +101,7 @@ pub struct CancelInfo {
 pub struct DeadLetterInfo {
     pub group: String,
     pub topic: String,
-    /// `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_crashed` or `waited_too_long`.
+    /// `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_crashed`, `waited_too_long` or `wrong_topic`.
     pub reason: String,
     /// Text of the last error.
     pub message: String,

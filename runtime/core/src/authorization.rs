@@ -109,7 +109,10 @@ impl<'a> Principal<'a> {
         group: &GroupName,
         mut topics: impl Iterator<Item = &'t TopicName>,
     ) -> Result<(), Refused> {
-        if let Some(topic) = topics.find(|topic| !self.permissions.may_consume(group, topic)) {
+        let is_allowed =
+            |it: &&_| group.is_timer_topic(it) || self.permissions.may_consume(group, it);
+        if let Some(topic) = topics.find(|topic| !is_allowed(topic)) {
+            Forbidden::check_public(topic)?;
             let (credential, topic) = (self.credential.clone(), topic.clone());
             let group = service_of(group.as_str()).0.to_owned();
             return Err(Forbidden::Consume { credential, group, topic }.into());

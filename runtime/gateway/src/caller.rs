@@ -79,6 +79,9 @@ impl Caller {
         };
         let (permissions, credential) = (valid.permissions, secret.name().clone());
         let forbidden = match action {
+            Action::Publish(topic) if topic.is_internal() => {
+                Some(Forbidden::InternalTopic { topic })
+            }
             Action::Publish(topic) => (!permissions.may_publish(&topic))
                 .then_some(Forbidden::Publish { credential, topic }),
             Action::Consume(group, _) | Action::ShowGroup(group)
@@ -89,10 +92,9 @@ impl Caller {
             Action::Consume(group, topics) => {
                 let mut topics = topics.into_iter().chain(read_topics);
                 let topic = topics.find(|topic| !permissions.may_consume(&group, topic));
-                topic.map(|topic| Forbidden::Consume {
-                    credential,
-                    group: group.to_string(),
-                    topic,
+                topic.map(|topic| match topic.is_internal() {
+                    true => Forbidden::InternalTopic { topic },
+                    false => Forbidden::Consume { credential, group: group.to_string(), topic },
                 })
             }
             Action::ShowGroup(_) | Action::Authenticate => None,

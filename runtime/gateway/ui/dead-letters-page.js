@@ -14,6 +14,7 @@ const REASONS = {
   operator: 'given up by an operator',
   process_crashed: 'its handler crashed the process',
   waited_too_long: 'its handler asked to wait for too long',
+  wrong_topic: 'its type belongs to another topic',
 };
 const SHOWN = 6;
 /** After a redrive nothing is chosen, so that a second click does not redrive another one. */

@@ -28,7 +28,7 @@ pub(crate) async fn run(instance: NodeHandle, program: Program) {
         let interval = if report.is_ready { INTERVAL } else { STARTING_INTERVAL };
         // Both questions leave together, so that they wake the leader only once.
         let report = Question::Report(Box::new(report));
-        let (reported, refreshed) = join!(instance.ask::<()>(&report), instance.refresh_view(&[]));
+        let (reported, refreshed) = join!(instance.ask::<()>(&report), instance.refresh_view());
         if let Err(error) = reported.and(refreshed) {
             debug!(%error, "heartbeat failed");
         }

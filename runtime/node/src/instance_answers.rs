@@ -44,7 +44,7 @@ pub(crate) fn answer(
             shared.instances.set_report(instance, *report);
             Value::Null
         }
-        Question::View { topics } => json!(view(replica, permissions, topics)),
+        Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
         Question::IsSettled { groups, topic, offset } => {
             let is_visible = permissions.may_use(&topic);
             json!(is_visible.then(|| is_settled(state, &groups, (&topic, offset))).flatten())
@@ -66,10 +66,20 @@ pub(crate) fn answer(
     }))
 }
 
-fn view(replica: &Replica, permissions: &Permissions, topics: BTreeSet<TopicName>) -> ClusterView {
+fn view(
+    replica: &Replica,
+    permissions: &Permissions,
+    mut topics: BTreeSet<TopicName>,
+    groups: &BTreeSet<GroupId>,
+) -> ClusterView {
     let state = replica.state();
+    topics.retain(|name| permissions.may_use(name));
+    for (group, read) in groups.iter().filter_map(|&group| state.group_topics(group)) {
+        let names = read.filter_map(|topic| state.topic_name(topic));
+        topics.extend(names.filter(|name| permissions.may_consume(group, name)).cloned());
+    }
     let describe = |name: TopicName| {
-        let id = state.topic_id(&name).filter(|_| permissions.may_use(&name))?;
+        let id = state.topic_id(&name)?;
         Some(VisibleTopic { may_publish: permissions.may_publish(&name), name, id })
     };
     let may_publish =

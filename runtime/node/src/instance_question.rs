@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use tidings_types::id::{NodeId, TopicId};
+use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
@@ -18,8 +18,8 @@ pub(crate) const QUESTION_BYTES_MAX: usize = 256 * 1_024;
 pub(crate) enum Question {
     /// Tells operators how the instance is. The answer is `null`.
     Report(Box<InstanceReport>),
-    /// The answer is a [`ClusterView`] with these topics.
-    View { topics: BTreeSet<TopicName> },
+    /// The answer is a [`ClusterView`] with these topics, and with all topics that these groups read.
+    View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
     /// The answer is as in [`NodeHandle::is_settled`](crate::handle::NodeHandle::is_settled). The first of the
     /// groups that exists counts.
     IsSettled { groups: Vec<GroupName>, topic: TopicName, offset: Offset },

@@ -18,6 +18,7 @@ mod purge;
 mod scheduled;
 
 use bytes::Bytes;
+use tidings_types::credential::Forbidden;
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, OffsetRange, OutcomeRefused, Refused,
@@ -212,11 +213,12 @@ fn emit_records(
     effects.extend(dropped.map(|(_, event)| Effect::DuplicateEmitted { group, topic, event }));
 }
 
-/// [`check_records`], and checks that the topic of the section exists.
+/// [`check_records`], and checks that the topic of the section exists and is not internal.
 fn check_topic_records(state: &StateMachine, records: &Records) -> Result<(), Refused> {
     check_records(records)?;
     let topic = records.topic;
-    state.topics.get(topic).map(drop).ok_or(Refused::NoSuchTopic { topic })
+    let found = state.topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
+    Ok(Forbidden::check_public(&found.name)?)
 }
 
 /// Checks that the number of events is positive and possible for the size of the section. Events are

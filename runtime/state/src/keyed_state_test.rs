@@ -1,6 +1,7 @@
 //! Key transactions: each is applied completely or not at all.
 
 use bytes::Bytes;
+use tidings_types::credential::Forbidden;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::event::NewEvent;
@@ -197,6 +198,22 @@ fn timer_topic_drops_no_events() {
     let (mut state, retention) = (stateful(), TopicRetention { drops: true, ..Default::default() });
     let mut set = |topic| command(&mut state, Command::SetRetention { topic, retention }).err();
     assert_eq!([set(TopicId::new(2)), set(TOPIC)], [Some(Refused::DropsTimers), None]);
+}
+
+#[test]
+fn timer_topic_is_closed_to_publishers_and_other_groups() {
+    let (mut state, timers) = (stateful(), TopicId::new(2));
+    let name = state.topic_name(timers).unwrap().clone();
+    let closed = Some(Refused::from(Forbidden::InternalTopic { topic: name.clone() }));
+    assert_eq!(create_group(&mut state, "other", &[name.to_string()]).err(), closed);
+    assert_eq!(command(&mut state, Command::CreateTopic { name }).err(), closed);
+    apply(&mut state, SectionKind::Records, &emitted(timers, 1));
+    assert_eq!(state.topics.end(timers), Offset::ZERO);
+    let mut fire = |topic| {
+        let (index_keys, records) = (Vec::new(), emitted(topic, 1).to_vec());
+        command(&mut state, Command::FireTimers { group: GROUP, index_keys, records }).err()
+    };
+    assert_eq!([fire(timers), fire(TOPIC)], [None, Some(Refused::Malformed)]);
 }
 
 #[test]

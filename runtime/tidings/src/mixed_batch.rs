@@ -38,7 +38,7 @@ pub(crate) async fn run_mixed_batch<S: Send>(
     events: &mut WorkerEvents,
     first: Delivery,
 ) {
-    let mut started_events = gather(plan, events, first);
+    let mut started_events = gather(plan, worker_context, events, first);
     for started in started_events.iter().filter(|started| started.handler.is_none()) {
         worker_context.ignored(&started.delivery, events);
     }
@@ -82,15 +82,19 @@ pub(crate) async fn run_mixed_batch<S: Send>(
 /// event caused it, and the others must not lose their attempts because of it.
 fn gather<'a, S>(
     plan: &'a Plan<S>,
+    worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     first: Delivery,
 ) -> Vec<StartedEvent<'a, S>> {
     let may_have_more = is_first_attempt(&first);
-    let mut started_events: Vec<_> = started(plan, first).into_iter().collect();
+    let mut start = |delivery: Delivery, events: &WorkerEvents| {
+        started(plan, &worker_context.topic(delivery.topic, events), delivery)
+    };
+    let mut started_events: Vec<_> = start(first, events).into_iter().collect();
     let size = plan.batching.unwrap_or_default().size;
     while may_have_more && started_events.len() < size {
         let next = events.peek().filter(is_first_attempt);
-        let Some(next) = next.and_then(|next| started(plan, next)) else { break };
+        let Some(next) = next.and_then(|next| start(next, events)) else { break };
         // Without a lease, no further event may start.
         if events.next().is_none() {
             break;
@@ -105,11 +109,17 @@ fn is_first_attempt(delivery: &Delivery) -> bool {
 }
 
 /// `None` if the event must be handled alone.
-fn started<S>(plan: &Plan<S>, delivery: Delivery) -> Option<StartedEvent<'_, S>> {
-    let handler = match plan.find(delivery.event.kind()) {
+fn started<'a, S>(
+    plan: &'a Plan<S>,
+    topic: &str,
+    delivery: Delivery,
+) -> Option<StartedEvent<'a, S>> {
+    let handler = match plan.find(topic, delivery.event.kind()) {
         HandlerMatch::Batch(idx, run) => Some((idx, run)),
         HandlerMatch::Unknown => None,
-        HandlerMatch::Each(_) | HandlerMatch::OtherVersion(_) => return None,
+        HandlerMatch::Each(_) | HandlerMatch::OtherVersion(_) | HandlerMatch::OtherTopic(_) => {
+            return None;
+        }
     };
     Some(StartedEvent { delivery, handler, result: None })
 }

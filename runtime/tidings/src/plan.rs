@@ -8,6 +8,7 @@ use tidings_core::declaration::{Batching, Declaration, TenantLimit};
 use tidings_node::service::{BoxFuture, HandlerPolicy, TaskSpec};
 use tidings_types::event::kind_without_version;
 use tidings_types::layout::command::GroupStart;
+use tidings_types::name::TIMER_TOPIC_PREFIX;
 
 use crate::context::{Probes, ServiceContext};
 use crate::event::Event;
@@ -41,6 +42,8 @@ pub struct Plan<S> {
     pub(crate) hooks: Vec<HookFn>,
     pub(crate) propagated: Vec<&'static str>,
     pub(crate) ignored: Vec<&'static str>,
+    /// Each a topic and an event type.
+    ignored_in: Vec<(&'static str, &'static str)>,
     pub(crate) limits: Vec<Limit>,
     /// Each with the character that ends a tenant's prefix.
     pub(crate) tenant_limits: Vec<(char, Limit)>,
@@ -57,6 +60,8 @@ pub(crate) enum HandlerMatch<'a, S> {
     Batch(usize, &'a BatchFn<S>),
     /// Only this other version of the type has a handler.
     OtherVersion(&'static str),
+    /// The handler of the type takes it only from this other topic.
+    OtherTopic(&'static str),
     /// The type has no handler, or the plan ignores it.
     Unknown,
 }
@@ -73,6 +78,7 @@ impl<S> Plan<S> {
             hooks: Vec::new(),
             propagated: Vec::new(),
             ignored: Vec::new(),
+            ignored_in: Vec::new(),
             limits: Vec::new(),
             tenant_limits: Vec::new(),
             batching: None,
@@ -128,6 +134,9 @@ impl<S> Plan<S> {
     ///
     /// - **Result.** `Ok(())` acknowledges the event. `?` retries it, and `.fatal()?` makes it a dead
     ///   letter; see [`failure`](crate::failure).
+    /// - **Topic.** The handler gets its type only from the topic that the type declares, so the credentials and
+    ///   the schemas of that topic protect it. In another topic of the service, an event of that type becomes a dead
+    ///   letter with the reason `wrong_topic`, unless the plan has [`ignore_in`](Self::ignore_in).
     /// - **Order.** Events with equal keys are handled one after the other, but by any worker. The next
     ///   one starts once this one has succeeded or is a dead letter.
     /// - **Duplicates.** Events are delivered *at least* once. As the idempotency key for external
@@ -271,6 +280,16 @@ impl<S> Plan<S> {
     #[must_use]
     pub fn ignore(mut self, event_type: &'static str) -> Self {
         self.ignored.push(event_type);
+        self
+    }
+
+    /// Acknowledges the events of a type in one topic without a handler. Use this if two topics of the service
+    /// have different events with the same wire name, and the service handles only one of them.
+    ///
+    /// It has no effect in the topic from which a handler takes the type.
+    #[must_use]
+    pub fn ignore_in(mut self, topic: &'static str, event_type: &'static str) -> Self {
+        self.ignored_in.push((topic, event_type));
         self
     }
 
@@ -423,15 +442,25 @@ impl<S> Plan<S> {
         }
     }
 
-    pub(crate) fn find(&self, kind: &str) -> HandlerMatch<'_, S> {
-        if let Some(idx) = self.handlers.iter().position(|planned| planned.handles(kind)) {
-            return match &self.handlers.get(idx).expect("just found").runner {
+    /// The handler that takes a type from a topic, with its index.
+    pub(crate) fn handler(&self, topic: &str, kind: &str) -> Option<(usize, &PlannedHandler<S>)> {
+        // Timers declare only the prefix. A group can read no timer topic but its own.
+        let topic = if topic.starts_with(TIMER_TOPIC_PREFIX) { TIMER_TOPIC_PREFIX } else { topic };
+        self.handlers.iter().enumerate().find(|(_, planned)| planned.topic_of(kind) == Some(topic))
+    }
+
+    pub(crate) fn find(&self, topic: &str, kind: &str) -> HandlerMatch<'_, S> {
+        if let Some((idx, planned)) = self.handler(topic, kind) {
+            return match &planned.runner {
                 Runner::Each(run) => HandlerMatch::Each(&**run),
                 Runner::Batch(run) => HandlerMatch::Batch(idx, &**run),
             };
         }
-        if self.ignored.contains(&kind) {
+        if self.ignored.contains(&kind) || self.ignored_in.contains(&(topic, kind)) {
             return HandlerMatch::Unknown;
+        }
+        if let Some(declared) = self.handlers.iter().find_map(|planned| planned.topic_of(kind)) {
+            return HandlerMatch::OtherTopic(declared);
         }
         let other_version = self
             .handlers

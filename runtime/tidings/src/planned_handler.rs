@@ -57,7 +57,12 @@ impl<S> PlannedHandler<S> {
     }
 
     pub(crate) fn handles(&self, kind: &str) -> bool {
-        self.kind == kind || self.versions.iter().skip(1).any(|version| version.name == kind)
+        self.topic_of(kind).is_some()
+    }
+
+    /// The topic that this type declares, if the handler gets the type.
+    pub(crate) fn topic_of(&self, kind: &str) -> Option<&'static str> {
+        self.types().find_map(|(topic, own)| (own == kind).then_some(topic))
     }
 }
 

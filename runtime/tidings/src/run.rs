@@ -120,14 +120,21 @@ pub(crate) fn new_cx(
     }
 }
 
-/// Handles single events, as long as they have the same type and are not given up.
+/// Returns a test of whether a later event goes to the handler of `E` too. An event of an earlier version may come
+/// from another topic than `E`, so it begins no run.
+pub(crate) fn run_from<E: Event>(first: &Delivery) -> impl Fn(&Delivery) -> bool + use<E> {
+    let topic = first.event.is_kind(E::TYPE).then_some(first.topic);
+    move |next| topic == Some(next.topic) && next.event.is_kind(E::TYPE) && next.given_up.is_none()
+}
+
+/// Handles single events, as long as they have the same topic and type and are not given up.
 async fn run_each<E: Event, S: Send>(
     (service, handler): (&mut S, impl for<'a> Handler<'a, S, E>),
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
     first: Delivery,
 ) -> Option<Delivery> {
-    let mut delivery = first;
+    let (is_in_run, mut delivery) = (run_from::<E>(&first), first);
     loop {
         let result = match decode_stored::<E>(&delivery.event) {
             Ok(event) => {
@@ -144,7 +151,7 @@ async fn run_each<E: Event, S: Send>(
             Err(error) => worker_context.undecodable(&delivery, &error),
         };
         delivery = events.finish(result)?;
-        if !delivery.event.is_kind(E::TYPE) || delivery.given_up.is_some() {
+        if !is_in_run(&delivery) {
             return Some(delivery);
         }
     }

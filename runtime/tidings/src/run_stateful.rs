@@ -12,7 +12,6 @@ use tidings_types::derived_id::DerivedIds;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
-use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 
 use crate::codec::Json;
@@ -21,7 +20,7 @@ use crate::emit::Emitted;
 use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::handler::StatefulHandler;
-use crate::run::{Runner, new_cx};
+use crate::run::{Runner, new_cx, run_from};
 use crate::state::{self, Stateful, UnreadableState};
 use crate::worker_context::WorkerContext;
 
@@ -35,11 +34,12 @@ pub(crate) fn runner<S: Stateful, E: Event>(
 ) -> Runner<S> {
     Runner::Each(Box::new(move |service, worker_context, events, mut delivery| {
         Box::pin(async move {
+            let is_in_run = run_from::<E>(&delivery);
             loop {
                 let result =
                     handle((&mut *service, handler), worker_context, events, delivery).await;
                 delivery = events.finish(result)?;
-                if !delivery.event.is_kind(E::TYPE) || delivery.given_up.is_some() {
+                if !is_in_run(&delivery) {
                     return Some(delivery);
                 }
             }
@@ -50,7 +50,7 @@ pub(crate) fn runner<S: Stateful, E: Event>(
 /// The handler that every stateful service has for the expiry of a key. It needs no decoded state.
 pub(crate) fn expiry_runner<S>() -> Runner<S> {
     Runner::Each(Box::new(|_, _, events, delivery| {
-        let result = match take_fired(&mut row_of(&delivery), &delivery, events) {
+        let result = match take_fired(&mut row_of(&delivery), &delivery) {
             Ok(()) => {
                 events.change_row(Bytes::new());
                 DeliveryResult::Done
@@ -77,7 +77,7 @@ async fn handle<S: Stateful, E: Event>(
     }
     let mut row = row_of(&delivery);
     let is_timer = E::TYPE == TIMER_TYPE;
-    if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery, events)) {
+    if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery)) {
         return skipped;
     }
     let stored = (!row.state.is_empty()).then(|| state::decode::<S>(row.version, &row.state));
@@ -117,17 +117,8 @@ fn row_of(delivery: &Delivery) -> Row {
 /// Takes the timer of this event out of the row.
 ///
 /// # Errors
-/// The result of the event, if it is not from the timer topic or the row no longer has that timer.
-fn take_fired(
-    row: &mut Row,
-    delivery: &Delivery,
-    events: &WorkerEvents,
-) -> Result<(), DeliveryResult> {
-    // Any publisher can give an event the type of a timer.
-    let topic = events.topic_name(delivery.topic);
-    if let Some(topic) = topic.filter(|name| !name.starts_with(TIMER_TOPIC_PREFIX)) {
-        return Err(DeliveryResult::Skipped { reason: format!("{topic} is not a timer topic") });
-    }
+/// The result of the event, if the row no longer has that timer.
+fn take_fired(row: &mut Row, delivery: &Delivery) -> Result<(), DeliveryResult> {
     let fired = Json::decode::<FiredTimer>(delivery.event.payload()).ok();
     let fired = fired.filter(|fired| delivery.event.is_kind(fired.event_type()));
     let idx = fired.and_then(|fired| row.timers.iter().position(|timer| fired.is_of(timer)));

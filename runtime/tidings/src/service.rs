@@ -526,7 +526,8 @@ impl<S: Service> ServiceHandler<S> {
                 next = events.finish(result);
                 continue;
             }
-            next = match self.plan.find(delivery.event.kind()) {
+            let topic = self.worker_context.topic(delivery.topic, events);
+            next = match self.plan.find(&topic, delivery.event.kind()) {
                 HandlerMatch::Each(run) => {
                     run(&mut self.service, &mut self.worker_context, events, delivery).await
                 }
@@ -538,6 +539,9 @@ impl<S: Service> ServiceHandler<S> {
                 HandlerMatch::OtherVersion(known) => {
                     let result = self.worker_context.unknown_version(&delivery, known);
                     events.finish(result)
+                }
+                HandlerMatch::OtherTopic(declared) => {
+                    events.finish(self.worker_context.wrong_topic(&delivery, declared))
                 }
                 HandlerMatch::Unknown => {
                     self.worker_context.ignored(&delivery, events);
@@ -553,13 +557,9 @@ impl<S: Service> ServiceHandler<S> {
         events: &WorkerEvents,
         given_up: (Delivery, Arc<FinalError>),
     ) -> DeliveryResult {
-        let handler = self.plan.handlers.iter().find(|it| it.handles(given_up.0.event.kind()));
-        match self
-            .plan
-            .reactions
-            .iter()
-            .find(|(kind, _)| handler.is_some_and(|it| it.kind == *kind))
-        {
+        let topic = self.worker_context.topic(given_up.0.topic, events);
+        let handled = self.plan.handler(&topic, given_up.0.event.kind()).map(|(_, it)| it.kind);
+        match self.plan.reactions.iter().find(|&&(kind, _)| handled == Some(kind)) {
             Some((_, run)) => {
                 run(&mut self.service, &mut self.worker_context, events, given_up).await
             }

@@ -21,6 +21,9 @@ use crate::failure::{Failure, FailureAction, Handled};
 use crate::hook::{Call, HookFn, Next};
 use tidings_admin::handler_journal::RunningHandler;
 
+/// An instance renews the names of its topics this often.
+const UNKNOWN_TOPIC_DELAY: Duration = Duration::from_secs(1);
+
 /// State that a worker keeps beside the service's value.
 pub struct WorkerContext {
     pub(crate) context: Arc<ServiceContext>,
@@ -84,9 +87,9 @@ impl WorkerContext {
         if let Some((_, name)) = self.topics.iter().find(|(id, _)| *id == topic) {
             return Arc::clone(name);
         }
-        // The node knows the topics that it delivers. If it does not, the id is good enough.
-        let name = events.topic_name(topic);
-        let name: Arc<str> = name.unwrap_or_else(|| topic.to_string()).into();
+        // An instance needs a moment to learn of a topic that a newer version of its service has added.
+        let Some(name) = events.topic_name(topic) else { return topic.to_string().into() };
+        let name: Arc<str> = name.into();
         self.topics.push((topic, Arc::clone(&name)));
         name
     }
@@ -157,6 +160,27 @@ impl WorkerContext {
     pub(crate) fn unknown_version(&self, delivery: &Delivery, known: &str) -> DeliveryResult {
         let event_type = delivery.event.kind();
         let result = undecodable(format!("version {event_type} is unknown; {known} is handled"));
+        self.log(delivery, &result, None);
+        result
+    }
+
+    /// Result for an event whose type has a handler only for the topic `declared`. While this worker does not know
+    /// the name of the event's topic, the event waits.
+    pub(crate) fn wrong_topic(&self, delivery: &Delivery, declared: &str) -> DeliveryResult {
+        let event_type = delivery.event.kind();
+        let result = match self.topics.iter().find(|(id, _)| *id == delivery.topic) {
+            Some((_, topic)) => DeliveryResult::DeadLetter {
+                reason: DeadReason::WrongTopic,
+                message: format!(
+                    "{event_type} was published to {topic}, but its handler takes it only from {declared}"
+                ),
+            },
+            None => DeliveryResult::Retry {
+                after: UNKNOWN_TOPIC_DELAY,
+                class: FailureClass::RetryIn,
+                message: "this process does not know the topic of the event yet".to_owned(),
+            },
+        };
         self.log(delivery, &result, None);
         result
     }

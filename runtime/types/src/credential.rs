@@ -105,10 +105,11 @@ impl TopicPattern {
         TopicName::new(self.0.clone()).ok()
     }
 
-    /// No pattern matches the copy of a topic that a broker stores.
+    /// No pattern matches an internal topic, or the copy of a topic that a broker stores.
     pub fn matches(&self, topic: &TopicName) -> bool {
         let name = topic.as_str();
         match self.0.strip_suffix('*') {
+            _ if topic.is_internal() => false,
             Some(prefix) => name.starts_with(prefix) && name == topic.shown(),
             None => self.0 == name,
         }
@@ -168,6 +169,22 @@ pub enum Forbidden {
          or leave out `causationid`"
     )]
     Emitter { credential: CredentialName, group: GroupName },
+    /// No credential allows this action, and neither does the token of an operator.
+    #[error(
+        "the topic {topic} is closed, because names that begin with \"tidings.\" are reserved for internal \
+         topics; choose another name"
+    )]
+    InternalTopic { topic: TopicName },
+}
+
+impl Forbidden {
+    /// Checks that users may create a topic, publish to it and subscribe to it.
+    ///
+    /// # Errors
+    /// [`Self::InternalTopic`] if the topic [is internal](TopicName::is_internal).
+    pub fn check_public(topic: &TopicName) -> Result<(), Self> {
+        if topic.is_internal() { Err(Self::InternalTopic { topic: topic.clone() }) } else { Ok(()) }
+    }
 }
 
 #[cfg(test)]
@@ -185,6 +202,9 @@ mod tests {
         assert!(matches("orders.*", topic("orders.eu")) && !matches("orders.*", topic("orders")));
         let copy = topic("orders").copy_for(&GroupName::new("billing").unwrap()).unwrap();
         assert!(matches("*", topic("orders")) && !matches("*", copy));
+        for pattern in ["*", "t*", "tidings.timers.billing"] {
+            assert!(!matches(pattern, topic("tidings.timers.billing")), "{pattern}");
+        }
         for invalid in ["", "a*b", "**", "Orders", ".*", "a/b"] {
             assert!(invalid.parse::<TopicPattern>().is_err(), "{invalid}");
         }

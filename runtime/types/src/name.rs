@@ -170,6 +170,8 @@ name!(
     CredentialName
 );
 
+/// The names of [internal topics](TopicName::is_internal) begin with this.
+const INTERNAL_PREFIX: &str = "tidings.";
 /// The name of a [timer topic](GroupName::timer_topic) begins with this and a dot.
 pub const TIMER_TOPIC_PREFIX: &str = "tidings.timers";
 
@@ -232,6 +234,12 @@ impl TopicName {
         self.0.split_once(COPY_SEPARATOR).map_or(TopicSource::Publishers, |(of, group)| {
             TopicSource::Copy { of: Self(of.to_owned()), group: GroupName(group.to_owned()) }
         })
+    }
+
+    /// Whether the topic belongs to tidings itself, as timer topics do. Only the leader creates such a topic and
+    /// appends to it, and only its own group consumes it.
+    pub fn is_internal(&self) -> bool {
+        self.0.starts_with(INTERNAL_PREFIX)
     }
 
     /// The name by which users know the topic: a copy has the name of its original.

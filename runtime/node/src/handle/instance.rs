@@ -4,7 +4,6 @@ use serde::de::DeserializeOwned;
 use tidings_api::CheckInfo;
 use tidings_core::Leader;
 use tidings_types::limits::{LEADER_WAIT_MAX, SERVICES_SILENT_MAX};
-use tidings_types::name::TopicName;
 use tokio::time::{Instant, sleep};
 
 use crate::error::CommandError;
@@ -14,11 +13,13 @@ use crate::peer_message::{PeerReply, PeerRequest};
 use crate::service_registry::{ServiceState, ServiceStatus};
 
 impl NodeHandle {
-    /// Renews the ids of the topics that the instance knows, and learns the ids of these further topics.
-    pub(crate) async fn refresh_view(&self, more: &[TopicName]) -> Result<(), CommandError> {
+    /// Renews the ids of the topics that the instance knows, and learns the topics that its groups read.
+    pub(crate) async fn refresh_view(&self) -> Result<(), CommandError> {
         let shared = &self.shared;
-        let topics = shared.topics.names().into_iter().chain(more.iter().cloned()).collect();
-        let view: ClusterView = self.ask(&Question::View { topics: Clone::clone(&topics) }).await?;
+        let topics = shared.topics.names().into_iter().collect();
+        let groups = shared.groups.ids().into_iter().collect();
+        let question = Question::View { topics: Clone::clone(&topics), groups };
+        let view: ClusterView = self.ask(&question).await?;
         shared.topics.renew(&topics, view.topics);
         shared.topics.set_full_schedules(&view.full_schedules);
         shared.metrics.scheduled_events.set(i64::try_from(view.n_scheduled).unwrap_or(i64::MAX));

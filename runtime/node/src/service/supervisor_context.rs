@@ -76,7 +76,7 @@ pub(crate) async fn join_group(
     }
     let types =
         if is_only_member { DeclaredTypes::Replace(kinds) } else { DeclaredTypes::Add(kinds) };
-    let create = Command::CreateGroup { name: name.clone(), topics: topics.clone(), start, types };
+    let create = Command::CreateGroup { name: name.clone(), topics, start, types };
     let CommandReply::Group(group) = node.commands.run(create).await? else {
         return Err(CommandError::Unknown);
     };
@@ -86,7 +86,10 @@ pub(crate) async fn join_group(
     if node.shared.is_instance() {
         // An instance has no log from which it would learn these names.
         node.shared.groups.insert(group, &name);
-        node.refresh_view(&topics).await?;
+        node.refresh_view().await?;
+    } else {
+        // Workers need the names of the topics to choose their handlers.
+        node.catch_up().await?;
     }
     if let Some(source) = source {
         source.start(node, group).await?;

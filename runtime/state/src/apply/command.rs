@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, PoisonEvent};
@@ -160,6 +161,7 @@ fn create_topic(
     name: TopicName,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
+    Forbidden::check_public(&name)?;
     if let Some(topic) = state.topics.id(&name) {
         return Ok(CommandReply::Topic { topic, is_new: false });
     }
@@ -179,6 +181,7 @@ fn create_group(
     types: DeclaredTypes,
     effects: &mut Vec<Effect>,
 ) -> Result<GroupId, Refused> {
+    topics.iter().filter(|it| !name.is_timer_topic(it)).try_for_each(Forbidden::check_public)?;
     let known = state.group_ids.get(&name).copied();
     let is_stateful = topics.iter().any(|topic| name.is_timer_topic(topic));
     match known.and_then(|group| state.groups.get(&group)).map(|found| found.state.is_some()) {

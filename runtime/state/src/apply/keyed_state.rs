@@ -19,7 +19,7 @@ use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
 use super::dead_letters::forget_from;
-use super::{accept_records, check_emitted, emit_records};
+use super::{append_records, check_emitted, check_records, emit_records};
 use crate::group::group_mut;
 use crate::state::StateMachine;
 use crate::totals::StateTotals;
@@ -124,16 +124,20 @@ fn write_row(
 /// data.
 ///
 /// # Errors
-/// If the group or its timer topic does not exist, or the section is malformed.
+/// If the group does not exist, or the section is malformed or belongs to another topic than its timer topic.
 pub(super) fn fire_timers(
     state: &mut StateMachine,
     (group, index_keys): (GroupId, Vec<Vec<u8>>),
     (at, section): (u32, Bytes),
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
+    let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
     let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
-    accept_records(state, at, &records, section, effects)?;
+    check_records(&records)?;
+    if records.is_scheduled() || found.timer_topic(&state.topics) != Some(records.topic) {
+        return Err(Refused::Malformed);
+    }
+    append_records(state, at, &records, section, effects);
     let table = Table::Timers(group);
     let delete = |key: Vec<u8>| Effect::Write(StoreWrite::Delete { table, key: key.into() });
     effects.extend(index_keys.into_iter().map(delete));

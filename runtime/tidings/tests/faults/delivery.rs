@@ -28,6 +28,9 @@ mod limits;
 #[path = "delivery/scheduling.rs"]
 mod scheduling;
 
+#[path = "delivery/topics.rs"]
+mod topics;
+
 const GROUP: &str = "jobs";
 
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
@@ -75,6 +78,8 @@ event!(Job, "jobs", "job.due.v1");
 event!(JobV2, "jobs", "job.due.v2");
 event!(NewType, "jobs", "job.checked.v1");
 event!(NewTopic, "audits", "audit.due.v1");
+event!(Misplaced, "audits", "job.due.v1");
+event!(Internal, "tidings.timers.jobs", "job.due.v1");
 
 impl<P: Version> Jobs<P> {
     async fn one<E: Into<Task>>(&mut self, event: E, _: &mut Cx) -> Handled {

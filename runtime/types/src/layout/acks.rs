@@ -84,6 +84,7 @@ impl NextAttempt {
     /// The next attempt follows after a back-off. An endless back-off is a pause.
     pub const fn after(now_ms: u64, back_off_ms: u64) -> Self {
         match now_ms.saturating_add(back_off_ms) {
+            7 => Self::GivenUp(DeadReason::WrongTopic),
             u64::MAX => Self::Paused,
             at_ms => Self::At(at_ms),
         }
@@ -127,8 +128,9 @@ impl From<NextAttempt> for u64 {
             NextAttempt::GivenUp(DeadReason::Operator) => 4,
             NextAttempt::GivenUp(DeadReason::ProcessCrashed) => 5,
             NextAttempt::GivenUp(DeadReason::WaitedTooLong) => 6,
+            NextAttempt::GivenUp(DeadReason::WrongTopic) => 7,
             // These times are long past, like 0, and must not be read as reasons.
-            NextAttempt::At(0..=6) => 0,
+            NextAttempt::At(0..=7) => 0,
             NextAttempt::At(at_ms) => at_ms,
             NextAttempt::Paused => Self::MAX,
         }
@@ -313,15 +315,16 @@ mod tests {
             DeadReason::Operator,
             DeadReason::ProcessCrashed,
             DeadReason::WaitedTooLong,
+            DeadReason::WrongTopic,
         ];
         let given_up = given_up.map(NextAttempt::GivenUp);
         let others =
-            [(0, NextAttempt::NOW), (7, NextAttempt::At(7)), (u64::MAX, NextAttempt::Paused)];
+            [(0, NextAttempt::NOW), (8, NextAttempt::At(8)), (u64::MAX, NextAttempt::Paused)];
         for (number, next) in (1..).zip(given_up).chain(others) {
             assert_eq!((u64::from(next), NextAttempt::from(number)), (number, next));
-            assert_eq!(next.is_waiting(), 7 <= number);
+            assert_eq!(next.is_waiting(), 8 <= number);
         }
-        for at_ms in 1..7 {
+        for at_ms in 1..8 {
             assert_eq!(NextAttempt::from(u64::from(NextAttempt::At(at_ms))), NextAttempt::NOW);
         }
     }

@@ -66,6 +66,8 @@ pub enum DeadReason {
     ProcessCrashed,
     /// The handler kept asking to wait, beyond its limit.
     WaitedTooLong,
+    /// The handler of the type takes it only from another topic.
+    WrongTopic,
 }
 
 impl DeadReason {
@@ -78,6 +80,7 @@ impl DeadReason {
             Self::Operator => "operator",
             Self::ProcessCrashed => "process_crashed",
             Self::WaitedTooLong => "waited_too_long",
+            Self::WrongTopic => "wrong_topic",
         }
     }
 }

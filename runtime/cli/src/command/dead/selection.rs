@@ -15,8 +15,8 @@ pub(crate) struct DeadLetterFilterArgs {
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// Only with this reason: fatal, attempts_exhausted, undecodable, operator, process_crashed or
-    /// waited_too_long
+    /// Only with this reason: fatal, attempts_exhausted, undecodable, operator, process_crashed,
+    /// waited_too_long or wrong_topic
     #[arg(long)]
     reason: Option<String>,
     /// Only with this text in the last error
