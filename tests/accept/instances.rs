@@ -23,13 +23,16 @@ struct Bus {
     read_only: PathBuf,
 }
 
+fn serve(address: &str) -> Command {
+    let mut serve = tidings("serve");
+    serve.env("TIDINGS_INSTANCES__LISTEN", address).env("TIDINGS_REPLICA__TIMEOUTS", "relaxed");
+    serve
+}
+
 impl Bus {
     fn start() -> Self {
-        let (address, mut serve) = (format!("127.0.0.1:{}", free_port()), tidings("serve"));
-        serve
-            .env("TIDINGS_INSTANCES__LISTEN", &address)
-            .env("TIDINGS_REPLICA__TIMEOUTS", "relaxed");
-        let node = Node::started(serve);
+        let address = format!("127.0.0.1:{}", free_port());
+        let node = Node::started(serve(&address));
         let read_only = node.folder.join("read-only");
         fs::create_dir(&read_only).unwrap();
         fs::set_permissions(&read_only, Permissions::from_mode(0o555)).unwrap();
@@ -126,8 +129,8 @@ fn an_instance_writes_no_file_shows_in_the_status_and_can_scale_from_zero() {
     assert_contains(line_after(&status, "i1  "), "1.0");
     assert_contains(&status, &format!("instances on {}", bus.address));
     assert_contains(&bus.capture("service tree welcome"), " on i1 ");
-    let restart = bus.node.try_run("service restart welcome").unwrap_err();
-    assert_contains(&restart, "restart their processes: i1");
+    assert_contains(&bus.capture("service restart welcome"), "restarts on i1");
+    wait_until(PATIENCE, || first.log().contains("service restarted by an operator"));
     let digits = secret.rsplit(':').next().unwrap();
     for shown in [bus.node.text("/v1/credentials"), bus.node.text("/v1/status"), first.log()] {
         assert!(!shown.contains(digits), "{shown}");
@@ -165,7 +168,7 @@ fn an_instance_follows_its_permissions_and_its_rotated_secret_until_it_is_revoke
     assert_eq!(again.status, 409);
     bus.write_secret(&old_secret);
     let mut instance = bus.start_welcome("1.0");
-    let problem = bus.problem("instance_cannot_start");
+    let problem = bus.problem("cannot_start");
     assert_eq!(bus.node.list("group ls"), Vec::<Value>::new());
     let advice = line_after(problem["error"].as_str().unwrap(), "`tidings ").trim_end_matches('`');
     assert_eq!(advice, "credential allow welcome --consume welcome=users");
@@ -194,4 +197,19 @@ fn an_instance_follows_its_permissions_and_its_rotated_secret_until_it_is_revoke
     println!("the instance has exited {:?} after the revocation", revoked_at.elapsed());
     assert_contains(&instance.log(), "revoked");
     assert_eq!(bus.node.get("/v1/credentials/welcome").unwrap().status, 404);
+}
+
+/// After a restore, a new cluster answers at the old address. The read models of the instance would stay wrong.
+#[test]
+#[ignore = "acceptance"]
+fn an_instance_that_reaches_only_another_cluster_exits() {
+    let mut bus = Bus::start();
+    bus.write_secret(&bus.capture("credential create welcome --consume welcome=users"));
+    let mut instance = bus.start_welcome("1.0");
+    bus.instance("1.0", "ready");
+    bus.node.kill();
+    let (_other, began) = (Node::started(serve(&bus.address)), Instant::now());
+    assert!(!instance.wait(PATIENCE).success());
+    println!("the instance has exited after {:?}", began.elapsed());
+    assert_contains(&instance.log(), "as after a restore");
 }

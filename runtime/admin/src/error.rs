@@ -242,27 +242,6 @@ impl ForgetError {
     }
 }
 
-/// A service was not restarted.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum RestartError {
-    /// Instances take no commands.
-    #[error("only instances run {service}; restart their processes: {}", instances.join(", "))]
-    InInstances { service: String, instances: Vec<String> },
-    /// No process runs the service, or the node did not reply.
-    #[error(transparent)]
-    Find(#[from] FindError),
-}
-
-impl RestartError {
-    /// Whether and how the caller may retry.
-    pub const fn retry(&self) -> RetryClass {
-        match self {
-            Self::InInstances { .. } => RetryClass::Never,
-            Self::Find(find) => find.retry(),
-        }
-    }
-}
-
 /// Nodes were not removed from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MembershipError {

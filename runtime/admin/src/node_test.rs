@@ -113,6 +113,7 @@ pub(crate) fn service_with<H: Handler + 'static>(
     ServiceSpec {
         tasks: Vec::new(),
         strategy: Strategy::OneForOne,
+        escalate_after: None,
         group: group(),
         topics: vec![topic()],
         start: GroupStart::Earliest,
@@ -299,10 +300,10 @@ async fn wait_for_problem(node: &TestNode, title: Option<&str>) -> OverviewInfo 
     timeout(Duration::from_secs(600), found).await.expect("the problem never comes first")
 }
 
-/// A service whose task keeps failing stops for good. It must be named with the command that starts
-/// it again, and handle the events that were published meanwhile.
+/// A service whose task keeps failing must be named with the reason, and handle events meanwhile. The problem
+/// must end by itself.
 #[tokio::test(start_paused = true)]
-async fn a_stopped_service_is_named_and_can_be_restarted() {
+async fn a_failing_task_is_named_until_it_recovers() {
     let journal = Journal::default();
     let has_port = Arc::new(AtomicBool::new(false));
     let run: NewTask = {
@@ -321,18 +322,18 @@ async fn a_stopped_service_is_named_and_can_be_restarted() {
     let spec = ServiceSpec { tasks: vec![task], ..service(&journal, 1) };
     let node = TestNode::with(Arc::default(), spec).await;
 
-    let overview = wait_for_problem(&node, Some("readers has stopped")).await;
-    assert_eq!(overview.problems[0].command, "tidings service restart readers");
+    let overview =
+        wait_for_problem(&node, Some("readers keeps restarting a worker or task on n1")).await;
+    assert_eq!(overview.problems[0].command, "tidings service tree readers");
     let error = overview.problems[0].error.as_deref();
     assert!(error.is_some_and(|error| error.contains("the port is in use")), "{error:?}");
     publish(&node, "ada", "fine").await;
-
-    has_port.store(true, Ordering::Relaxed);
-    assert_eq!(node.admin.restart_service(&group()).await.unwrap().nodes, ["n1"]);
     wait_until_settled(&node).await;
     assert_eq!(journal.entries(), [("ada".to_owned(), 0, 1)]);
+    has_port.store(true, Ordering::Relaxed);
     wait_for_problem(&node, None).await;
 
+    assert_eq!(node.admin.restart_service(&group()).await.unwrap().nodes, ["n1"]);
     let stranger = GroupName::new("strangers").unwrap();
     assert!(node.admin.restart_service(&stranger).await.is_err());
 }

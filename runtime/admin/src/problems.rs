@@ -26,6 +26,7 @@ pub(crate) mod node;
 pub(crate) mod retention;
 pub(crate) mod schedule;
 mod schemas;
+mod service;
 pub(crate) mod text;
 
 /// All problems, the most severe first.

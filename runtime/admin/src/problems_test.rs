@@ -96,11 +96,6 @@ fn each_state_of_a_group_has_its_problem() {
         ..group("mail")
     };
     let behind = GroupInfo { lag: 21, oldest_unsettled_ms: 10_001, ..group("mail") };
-    let stopped_on_n2 = NodeWorkersInfo {
-        node: "n2".to_owned(),
-        state: "stopped".to_owned(),
-        ..NodeWorkersInfo::default()
-    };
     let cases = [
         (
             GroupInfo { consecutive_failures: 5, lag: 1, last_error: error(), ..group("mail") },
@@ -114,16 +109,6 @@ fn each_state_of_a_group_has_its_problem() {
         ),
         (paused("read_error"), 3, "mail is paused"),
         (paused("operator"), 2, "mail is paused"),
-        (
-            GroupInfo { state: "stopped".to_owned(), reason: error(), ..group("mail") },
-            4,
-            "mail has stopped",
-        ),
-        (
-            GroupInfo { workers_by_node: vec![stopped_on_n2], ..group("mail") },
-            3,
-            "mail has stopped on n2",
-        ),
         (GroupInfo { state: "not_running".to_owned(), ..behind.clone() }, 2, "No node runs mail"),
         (behind, 3, "mail is falling behind"),
         (GroupInfo { retrying: 2, ..group("mail") }, 1, "mail: 2 events retrying"),
@@ -232,9 +217,9 @@ fn an_unreachable_broker_is_a_problem() {
 
 #[test]
 fn the_worst_problem_comes_first() {
-    let stopped = GroupInfo { state: "stopped".to_owned(), dead_letters: 3, ..group("mail") };
+    let failing = GroupInfo { consecutive_failures: 5, lag: 1, dead_letters: 3, ..group("mail") };
     let severities = |states| {
-        let found = titles(&nodes(states), std::slice::from_ref(&stopped));
+        let found = titles(&nodes(states), std::slice::from_ref(&failing));
         found.into_iter().map(|(severity, _)| severity).collect::<Vec<_>>()
     };
     assert_eq!(severities(["up", "unreachable", "unreachable"]), [5, 4, 3, 3, 1]);

@@ -16,7 +16,7 @@ pub(crate) enum Question {
     Incidents,
     /// The supervision tree of a service, or `null` if the node does not run the service.
     ServiceTree(GroupName),
-    /// Restarts a service. The answer says whether the node runs the service.
+    /// Restarts a service. The answer has the node and the instances that restart it.
     RestartService(GroupName),
     /// Lets the node finish its events and hand over.
     Drain,

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use tidings_api::{InstanceState, RestartInfo, ServiceInfo};
 use tidings_node::error::CallError;
+use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 
 use crate::admin::Admin;
-use crate::error::{FindError, RestartError};
+use crate::error::FindError;
 use crate::question::Question;
 use crate::view::instance::InstanceView;
 
@@ -64,25 +65,18 @@ impl Admin {
         Ok(services.collect())
     }
 
-    /// Restarts a service on all nodes that run it, also if it has stopped. Its events in flight are
-    /// redelivered. Instances take no commands; their processes must be restarted.
+    /// Restarts a service on all nodes and instances that run it, without waiting for a back-off. Its events in
+    /// flight are redelivered.
     ///
     /// # Errors
-    /// If no node that can be reached runs it.
-    pub async fn restart_service(&self, name: &GroupName) -> Result<RestartInfo, RestartError> {
+    /// If no process that can be reached runs it.
+    pub async fn restart_service(&self, name: &GroupName) -> Result<RestartInfo, FindError> {
         let question = Question::RestartService(name.clone());
-        let others = self.control.ask_admins::<bool>(&question, PEER_TIMEOUT).await;
-        let is_here = self.control.restart_service(name);
-        let here = is_here.then_some(self.node.id());
-        let restarted = others.into_iter().filter_map(|(node, is_there)| is_there.then_some(node));
-        let nodes: BTreeSet<_> = restarted.chain(here).collect();
+        let others = self.control.ask_admins::<Vec<NodeId>>(&question, PEER_TIMEOUT).await;
+        let nodes: BTreeSet<_> =
+            others.into_values().flatten().chain(self.control.restart_service(name)).collect();
         if nodes.is_empty() {
-            let services = self.services_of_instances(name).await.map_err(FindError::from)?;
-            let instances: Vec<_> = services.into_iter().map(|service| service.node).collect();
-            return Err(match instances.is_empty() {
-                true => FindError::NotFound { what: format!("service {name}") }.into(),
-                false => RestartError::InInstances { service: name.to_string(), instances },
-            });
+            return Err(FindError::NotFound { what: format!("service {name}") });
         }
         let nodes = nodes.iter().map(ToString::to_string).collect();
         Ok(RestartInfo { service: name.to_string(), nodes })

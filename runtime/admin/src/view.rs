@@ -179,12 +179,14 @@ impl ClusterView {
     pub(crate) fn add_workers(&self, info: &mut GroupInfo) {
         let places: Vec<_> = self.places(&info.name).collect();
         let up = || places.iter().filter(|place| place.absence.is_none()).map(|it| it.service);
-        let states = ["running", "blocked", "starting", "draining", "stopped"];
+        let states = ["running", "blocked", "restarting", "starting", "draining", "stopped"];
         let best = states.iter().find_map(|state| up().find(|service| service.state == *state));
         info.workers = up().map(|service| service.workers).sum();
         info.restarts = up().map(|service| service.restarts).sum();
         info.state = best.map_or("not_running", |service| &service.state).to_owned();
-        if let Some(service) = best.filter(|service| service.state == "stopped") {
+        if let Some(service) =
+            best.filter(|service| matches!(&*service.state, "restarting" | "stopped"))
+        {
             info.reason.clone_from(&service.reason);
             info.state_since = Some(time_text(service.since_ms));
         }

@@ -16,7 +16,7 @@ pub struct BridgeInfo {
     pub remote: String,
     /// Topic in tidings.
     pub topic: String,
-    /// `running`, `idle` (nothing to copy yet), `failing` (see `last_error`), `paused`, `stopped` or
+    /// `running`, `idle` (nothing to copy yet), `failing` (see `last_error`), `paused`, `restarting`, `stopped` or
     /// `not_running`.
     pub state: String,
     /// When that began, RFC 3339.

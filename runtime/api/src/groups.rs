@@ -15,9 +15,9 @@ pub struct GroupInfo {
     /// The owner of a broadcast service's group: a node (`n1`), an instance (`i7`), or the data directory of
     /// an instance (`d` and 16 digits).
     pub node: Option<String>,
-    /// `starting`, `running`, `paused`, `draining`, `stopped` or `not_running`.
+    /// `starting`, `running`, `paused`, `restarting`, `draining`, `stopped` or `not_running`.
     pub state: String,
-    /// Why the group is paused or stopped.
+    /// Why the group is paused, restarting or stopped.
     pub reason: Option<String>,
     /// `operator` or `read_error`.
     pub paused_by: Option<String>,
@@ -101,7 +101,7 @@ pub struct NodeWorkersInfo {
     /// The version of the program of an instance; `None` for a node.
     #[serde(default)]
     pub version: Option<String>,
-    /// State of the service there: `starting`, `running`, `blocked`, `draining` or `stopped`. If the
+    /// State of the service there: `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`. If the
     /// node is not up, the state of the node; `lost` for a lost instance.
     pub state: String,
     pub workers: u32,

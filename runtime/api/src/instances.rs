@@ -58,9 +58,9 @@ pub enum InstanceState {
 #[serde(default)]
 pub struct InstanceServiceInfo {
     pub group: String,
-    /// `starting`, `running`, `blocked`, `draining` or `stopped`.
+    /// `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`.
     pub state: String,
-    /// Why it has stopped or cannot start.
+    /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
 }
 

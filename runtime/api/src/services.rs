@@ -10,11 +10,11 @@ use crate::events::is_zero;
 pub struct ServiceInfo {
     pub group: String,
     pub node: String,
-    /// `starting`, `running`, `draining` or `stopped`.
+    /// `starting`, `running`, `restarting`, `draining` or `stopped`.
     pub state: String,
     /// Time in this state, in milliseconds.
     pub since_ms: u64,
-    /// Why it stopped.
+    /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
     /// Number of workers, whether they run or not.
     pub workers: u32,
@@ -77,6 +77,6 @@ pub struct RunningInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartInfo {
     pub service: String,
-    /// Nodes that restart it.
+    /// Nodes and instances that restart it.
     pub nodes: Vec<String>,
 }

@@ -61,6 +61,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         workers: W::WORKERS,
         tasks: Vec::new(),
         strategy: Strategy::OneForOne,
+        escalate_after: None,
         new_handler: new_handler(move || Sender::<W>::new(Arc::clone(&bridge), connection())),
         policy: Arc::new(move |_| policy),
         bridge: Some(status),

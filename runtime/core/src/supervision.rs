@@ -10,14 +10,20 @@
 //! stopped first, and none of them starts before all have exited. So two incarnations of a child
 //! never overlap.
 //!
-//! A crash with an event to blame costs that event an attempt, and no restart. Any other crash
-//! counts against the child's own restart budget. When that is used up, the whole service stops.
+//! A crash with an event to blame costs that event an attempt, and the child restarts at once. After any other
+//! crash it restarts with a back-off, for ever, unless the author has chosen escalation.
+//!
+//! A child is *up* once it has shown that it works: a worker has constructed its service, and a task has
+//! survived its [probation](Supervision::probation). A child that crashes before that is *failing* until it is up.
 
 mod restart;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::supervision::restart::{RestartBudget, RestartDecision};
+use tidings_types::limits::RESTART_DELAY_MIN;
+
+use crate::supervision::restart::CrashHistory;
 
 /// Which other children restart when one child restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,8 +72,19 @@ pub enum SupervisorAction {
         /// For [`Supervision::starts`].
         ticket: u64,
     },
-    /// The service stops because of this child. The other children are asked to stop.
-    GiveUp(usize),
+    /// The process must end because of this child. The other children are asked to stop.
+    Escalate(usize),
+}
+
+/// Whether the children of a service work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// No child is failing.
+    Healthy,
+    /// This child is failing, and some workers handle events all the same.
+    Degraded(usize),
+    /// This child is failing, and no worker stays up.
+    Down(usize),
 }
 
 /// Decides over the children of one service. Children are numbered in start order.
@@ -78,10 +95,10 @@ pub enum SupervisorAction {
 ///     ExitReason, Restart, Strategy, Supervision, SupervisorAction,
 /// };
 /// let (mut actions, children) = (Vec::new(), [Restart::Permanent; 3]);
-/// let mut supervision = Supervision::new(Strategy::RestForOne, &children, &mut actions);
+/// let mut supervision = Supervision::new(Strategy::RestForOne, None, &children, &mut actions);
 /// for action in actions.drain(..) {
 ///     let SupervisorAction::Start { idx, ticket, .. } = action else { panic!("all start") };
-///     assert!(supervision.starts(idx, ticket));
+///     assert!(supervision.starts(idx, ticket, Duration::ZERO));
 /// }
 /// // The second child crashes: the third one must stop before both restart.
 /// supervision.ended(1, ExitReason::Crashed, Duration::ZERO, &mut actions);
@@ -90,19 +107,23 @@ pub enum SupervisorAction {
 #[derive(Clone, Debug)]
 pub struct Supervision {
     strategy: Strategy,
+    escalate_after: Option<Duration>,
     children: Vec<Child>,
+    failing: BTreeSet<usize>,
     /// A child and the other children that restart with it, while some of them have not exited.
     joint_restart: Option<JointRestart>,
     /// Children that were asked to stop and have not exited. Counted, because there can be thousands.
     n_stopping: usize,
     n_tickets: u64,
-    has_given_up: bool,
+    has_ended: bool,
 }
 
 #[derive(Clone, Debug)]
 struct Child {
     restart: Restart,
-    restarts: RestartBudget,
+    crashes: CrashHistory,
+    /// When its last incarnation started.
+    started: Duration,
     phase: ChildPhase,
 }
 
@@ -110,7 +131,9 @@ struct Child {
 enum ChildPhase {
     /// The child is about to start, with this ticket.
     Starting(u64),
+    /// The child runs, and has not shown yet that it works.
     Running,
+    Up,
     /// The child was asked to stop.
     Stopping,
     /// The child waits until other children have exited.
@@ -126,42 +149,71 @@ struct JointRestart {
 }
 
 impl Supervision {
-    /// Starts the children, in this order.
+    /// Starts the children, in this order. A child that has kept crashing for `escalate_after` ends the process.
     pub fn new(
         strategy: Strategy,
+        escalate_after: Option<Duration>,
         restarts: &[Restart],
         actions: &mut Vec<SupervisorAction>,
     ) -> Self {
         let child = |&restart| Child {
             restart,
-            restarts: RestartBudget::default(),
+            crashes: CrashHistory::new(),
+            started: Duration::ZERO,
             phase: ChildPhase::Waiting,
         };
         let children = restarts.iter().map(child).collect();
         let joint_restart = Some(JointRestart { first: 0, after: Duration::ZERO });
         let mut supervision = Self {
             strategy,
+            escalate_after,
             children,
+            failing: BTreeSet::new(),
             joint_restart,
             n_stopping: 0,
             n_tickets: 0,
-            has_given_up: false,
+            has_ended: false,
         };
         supervision.continue_restart(actions);
         supervision
     }
 
     /// Whether a child must be started now that its delay is over. Then it counts as running.
-    pub fn starts(&mut self, idx: usize, ticket: u64) -> bool {
+    pub fn starts(&mut self, idx: usize, ticket: u64, now: Duration) -> bool {
         let child =
             self.children.get_mut(idx).filter(|child| child.phase == ChildPhase::Starting(ticket));
-        child.map(|child| child.phase = ChildPhase::Running).is_some()
+        child.map(|child| (child.phase, child.started) = (ChildPhase::Running, now)).is_some()
+    }
+
+    /// For how long a task that has just started must run until it is up.
+    pub fn probation(&self, idx: usize) -> Duration {
+        self.children.get(idx).map_or(Duration::ZERO, |child| child.crashes.probation())
+    }
+
+    /// The running incarnation of a child has shown that it works.
+    pub fn came_up(&mut self, idx: usize) {
+        if let Some(child) = self.children.get_mut(idx).filter(|it| it.phase == ChildPhase::Running)
+        {
+            (child.phase, child.crashes) = (ChildPhase::Up, CrashHistory::new());
+            self.failing.remove(&idx);
+        }
+    }
+
+    /// The health of a service whose workers are the children from `first_worker` on.
+    pub fn health(&self, first_worker: usize) -> Health {
+        let Some(&failing) = self.failing.first() else { return Health::Healthy };
+        let unaffected =
+            self.children.iter().take(self.first_restarted_with(failing).unwrap_or(usize::MAX));
+        match unaffected.skip(first_worker).any(|child| child.phase == ChildPhase::Up) {
+            true => Health::Degraded(failing),
+            false => Health::Down(failing),
+        }
     }
 
     /// A child has exited, or could not be started.
     ///
     /// # Panics
-    /// If there is no child with this number, or if time goes backwards.
+    /// If there is no child with this number.
     pub fn ended(
         &mut self,
         idx: usize,
@@ -171,7 +223,7 @@ impl Supervision {
     ) {
         let child = self.children.get_mut(idx).expect("each index belongs to a child");
         self.n_stopping -= usize::from(child.phase == ChildPhase::Stopping);
-        if self.has_given_up {
+        if self.has_ended {
             child.phase = ChildPhase::Stopped;
             return;
         }
@@ -179,7 +231,8 @@ impl Supervision {
             child.phase = ChildPhase::Waiting;
             return self.continue_restart(actions);
         }
-        child.phase = ChildPhase::Waiting;
+        let was_up = std::mem::replace(&mut child.phase, ChildPhase::Waiting) == ChildPhase::Up;
+        self.failing.remove(&idx);
         let must_restart = match child.restart {
             Restart::Permanent => true,
             Restart::Transient => exit_reason != ExitReason::Done,
@@ -189,22 +242,32 @@ impl Supervision {
             child.phase = ChildPhase::Stopped;
             return self.continue_restart(actions);
         }
-        let after = match exit_reason {
-            ExitReason::OverEvent => Duration::ZERO,
-            ExitReason::Done | ExitReason::Crashed => match child.restarts.on_crash(now) {
-                RestartDecision::RestartAfter(after) => after,
-                RestartDecision::GiveUp => return self.give_up(idx, actions),
-            },
-        };
+        let uptime = now.saturating_sub(child.started);
+        // A permanent task may do its work and return, but a task that returns at once has done none.
+        if exit_reason == ExitReason::OverEvent
+            || (exit_reason == ExitReason::Done && RESTART_DELAY_MIN <= uptime)
+        {
+            child.crashes = CrashHistory::new();
+            return self.restart(idx, Duration::ZERO, actions);
+        }
+        let after = child.crashes.on_crash(uptime, now);
+        if self.escalate_after.is_some_and(|limit| limit <= child.crashes.crashing_for(now)) {
+            actions.push(SupervisorAction::Escalate(idx));
+            return self.end(actions);
+        }
+        if !was_up {
+            self.failing.insert(idx);
+        }
         self.restart(idx, after, actions);
     }
 
-    /// Restarts all children, including children that have stopped for good, and resets their
-    /// restart limits.
+    /// Restarts all children at once, including children that wait for their restart or have finished. It does
+    /// nothing after [`Self::end`].
     pub fn restart_all(&mut self, actions: &mut Vec<SupervisorAction>) {
-        self.has_given_up = false;
+        if self.has_ended {
+            return;
+        }
         for child in &mut self.children {
-            child.restarts = RestartBudget::default();
             if child.phase == ChildPhase::Stopped {
                 child.phase = ChildPhase::Waiting;
             }
@@ -216,7 +279,7 @@ impl Supervision {
 
     /// Stops all children for good.
     pub fn end(&mut self, actions: &mut Vec<SupervisorAction>) {
-        self.has_given_up = true;
+        self.has_ended = true;
         self.joint_restart = None;
         self.stop_from(0, actions);
         for child in &mut self.children {
@@ -241,16 +304,18 @@ impl Supervision {
         self.children.get(idx).is_none_or(|child| child.phase == ChildPhase::Stopped)
     }
 
-    fn give_up(&mut self, idx: usize, actions: &mut Vec<SupervisorAction>) {
-        actions.push(SupervisorAction::GiveUp(idx));
-        self.end(actions);
+    /// The first of the children that restart together with this child; `None` if it restarts alone.
+    const fn first_restarted_with(&self, idx: usize) -> Option<usize> {
+        match self.strategy {
+            Strategy::OneForOne => None,
+            Strategy::OneForAll => Some(0),
+            Strategy::RestForOne => Some(idx),
+        }
     }
 
     fn restart(&mut self, idx: usize, after: Duration, actions: &mut Vec<SupervisorAction>) {
-        let first = match self.strategy {
-            Strategy::OneForOne => return self.start(idx, after, actions),
-            Strategy::OneForAll => 0,
-            Strategy::RestForOne => idx,
+        let Some(first) = self.first_restarted_with(idx) else {
+            return self.start(idx, after, actions);
         };
         // A joint restart that is in progress is extended.
         let joint_restart = self.joint_restart.unwrap_or(JointRestart { first, after });
@@ -264,7 +329,7 @@ impl Supervision {
     fn stop_from(&mut self, first: usize, actions: &mut Vec<SupervisorAction>) {
         for (idx, child) in self.children.iter_mut().enumerate().skip(first).rev() {
             match child.phase {
-                ChildPhase::Running => {
+                ChildPhase::Running | ChildPhase::Up => {
                     child.phase = ChildPhase::Stopping;
                     self.n_stopping += 1;
                     actions.push(SupervisorAction::Stop(idx));

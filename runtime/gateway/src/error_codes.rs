@@ -152,6 +152,8 @@ codes! {
         "correct the schema as the detail says; nothing was changed";
     OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
         "send the same request again, or to another node; `tidings status` says more";
+    NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"
+        "restart the process; the detail names the cause, and no event is lost";
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use axum::routing::get;
 use tidings_node::handle::NodeHandle;
 
 use crate::api::ApiResult;
-use crate::api::probes::{ReadyQuery, live, metrics_response, readiness};
+use crate::api::probes::{ReadyQuery, liveness, metrics_response, readiness};
 use crate::error_codes;
 use crate::params::QueryParams;
 use crate::problem::Problem;
@@ -25,6 +25,10 @@ pub(crate) fn router(instance: NodeHandle) -> Router {
         .route("/metrics", get(metrics))
         .fallback(not_found)
         .with_state(instance)
+}
+
+async fn live(State(instance): State<NodeHandle>) -> ApiResult {
+    liveness(&instance)
 }
 
 async fn ready(

@@ -6,8 +6,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tidings_admin::error::{
-    EditError, FindError, ForgetError, MembershipError, RemoveError, RestartError, SeekError,
-    StateError,
+    EditError, FindError, ForgetError, MembershipError, RemoveError, SeekError, StateError,
 };
 use tidings_api::FieldError;
 use tidings_core::error::PublishError;
@@ -284,17 +283,6 @@ impl From<&ForgetError> for Problem {
     }
 }
 
-impl From<&RestartError> for Problem {
-    fn from(error: &RestartError) -> Self {
-        match error {
-            RestartError::InInstances { .. } => {
-                Self::new(error_codes::COMMAND_REFUSED, error.to_string())
-            }
-            RestartError::Find(find) => find.into(),
-        }
-    }
-}
-
 impl From<&EditError> for Problem {
     fn from(error: &EditError) -> Self {
         match error {
@@ -375,7 +363,6 @@ owned!(
     ForgetError,
     LeaseError,
     RemoveError,
-    RestartError,
     SeekError,
     StateError,
     MembershipError,

@@ -286,6 +286,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
     ServiceSpec {
         tasks: Vec::new(),
         strategy: Strategy::OneForOne,
+        escalate_after: None,
         group: GroupName::new("readers").unwrap(),
         topics: vec![TopicName::new("users").unwrap()],
         start: GroupStart::Earliest,

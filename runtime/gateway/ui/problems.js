@@ -1,6 +1,6 @@
 // Shows the problems that the node reports. A kind that is unknown here is shown like all others.
 
-import { restart, resume, retryAll } from './dialogs.js';
+import { resume, retryAll } from './dialogs.js';
 import { h } from './dom.js';
 import { clock, command, since } from './format.js';
 import { services } from './store.js';
@@ -17,7 +17,6 @@ export function linkOf({ kind, service }) {
 export function remedy({ kind, group }) {
   if (kind === 'failing')
     return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
-  if (kind === 'stopped') return h('button.button', { onclick: () => restart(group) }, 'Restart');
   return kind === 'paused' ? h('button.button', { onclick: () => resume(group) }, 'Resume') : null;
 }
 

@@ -125,9 +125,7 @@ export function servicePage(name) {
         isPaused
           ? h('button.button.primary', { onclick: () => resume(main.name) }, 'Resume')
           : h('button.button', { onclick: () => openPause(main.name) }, 'Pause'),
-        runsOnlyInInstances(service)
-          ? null
-          : h('button.button', { onclick: () => restart(service.name) }, 'Restart'),
+        h('button.button', { onclick: () => restart(service.name) }, 'Restart'),
         service.topics.length
           ? h('button.button', { onclick: () => openSeek(main) }, 'Seek…')
           : null,

@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings_types::limits::{HANDLER_BLOCKED_AFTER, SERVICES_SILENT_MAX};
+use tidings_types::limits::{HANDLER_BLOCKED_AFTER, SERVICE_HANGS_AFTER, SERVICES_SILENT_MAX};
 use tidings_types::name::GroupName;
 
 use tidings_api::BlockedHandlerInfo;
+
+use crate::service_failure::ServiceFailure;
 
 /// After this time without blocked handlers, a process leaves as quickly as the first time.
 const CALM: Duration = Duration::from_secs(600);
@@ -54,6 +56,14 @@ impl Blockage {
     pub(crate) fn is_stalling(&self, group: &GroupName) -> bool {
         HANDLER_BLOCKED_AFTER <= self.silent
             || self.groups.get(group).is_some_and(|workers| workers.are_all)
+    }
+
+    /// A handler that is still within its timeout may only be slow, and so may code outside of handlers.
+    pub(crate) fn hang(&self) -> Option<ServiceFailure> {
+        let (group, _) = self.groups.iter().find(|(group, workers)| {
+            SERVICE_HANGS_AFTER <= workers.all_overdue.min(self.blocked_for(group))
+        })?;
+        Some(ServiceFailure::Hangs { group: group.to_string() })
     }
 
     pub(crate) fn blocked_by(&self, group: &GroupName) -> Option<BlockedHandlerInfo> {
@@ -105,6 +115,21 @@ impl GracePeriod {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_service_hangs_if_overdue_handlers_hold_all_its_workers_or_all_threads() {
+        let hangs = |silent, are_all, all_overdue| {
+            let [worker, event, since] = Default::default();
+            let longest = BlockedHandlerInfo { worker, event, since };
+            let workers =
+                BlockedWorkers { longest, n_blocked: 1, are_all, is_overdue: true, all_overdue };
+            let groups = [(GroupName::new("mail").unwrap(), workers)].into();
+            Blockage { silent, groups }.hang().is_some()
+        };
+        let (short, long) = (SERVICE_HANGS_AFTER / 2, SERVICE_HANGS_AFTER);
+        assert!(hangs(short, true, long) && hangs(long, false, long));
+        assert!(!hangs(short, false, long) && !hangs(long, true, short));
+    }
 
     /// An event that blocks for 30 s, again and again, must be allowed to finish in the end.
     #[test]

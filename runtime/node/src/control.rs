@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tidings_core::{Input, StateEdit};
+use tidings_core::{Input, Leader, StateEdit};
 use tidings_replica::{MembershipChange, Replica};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId};
@@ -50,10 +50,15 @@ impl Drop for Suspension {
 }
 
 impl Control {
-    /// Restarts a service of this process, also if it has stopped. Returns `false` if this process
-    /// does not run the service.
-    pub fn restart_service(&self, name: &GroupName) -> bool {
-        self.shared.registry.restart(name, self.shared.identity.node)
+    /// Restarts a service in this node and, if it leads, in the instances. Returns the processes that run the
+    /// service. An instance gets the request within a second.
+    pub fn restart_service(&self, name: &GroupName) -> Vec<NodeId> {
+        let (shared, node) = (&self.shared, self.shared.identity.node);
+        let mut processes = Vec::from_iter(shared.registry.restart(name, node).then_some(node));
+        if shared.leader() == Leader::This {
+            processes.extend(shared.instances.request_restart(name));
+        }
+        processes
     }
 
     /// Starts no further event of a group, if this node leads. Events in flight are finished.

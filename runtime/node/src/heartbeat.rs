@@ -28,7 +28,11 @@ pub(crate) async fn run(instance: NodeHandle, program: Program) {
         let interval = if report.is_ready { INTERVAL } else { STARTING_INTERVAL };
         // Both questions leave together, so that they wake the leader only once.
         let report = Question::Report(Box::new(report));
-        let (reported, refreshed) = join!(instance.ask::<()>(&report), instance.refresh_view());
+        let (reported, refreshed) =
+            join!(instance.ask::<Vec<GroupName>>(&report), instance.refresh_view());
+        for group in reported.iter().flatten() {
+            instance.shared.registry.restart(group, instance.id());
+        }
         if let Err(error) = reported.and(refreshed) {
             debug!(%error, "heartbeat failed");
         }

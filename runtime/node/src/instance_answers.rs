@@ -40,10 +40,7 @@ pub(crate) fn answer(
                 Err(error) => json!(Err::<(), _>(error)),
             }
         }
-        Question::Report(report) => {
-            shared.instances.set_report(instance, *report);
-            Value::Null
-        }
+        Question::Report(report) => json!(shared.instances.set_report(instance, *report)),
         Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
         Question::IsSettled { groups, topic, offset } => {
             let is_visible = permissions.may_use(&topic);

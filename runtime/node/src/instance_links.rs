@@ -1,6 +1,6 @@
 //! The instances that have a link to this node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -8,6 +8,7 @@ use tidings_link::instances::{End, Sender};
 use tidings_state::StateMachine;
 use tidings_types::credential::Verifier;
 use tidings_types::id::{Incarnation, NodeId};
+use tidings_types::name::{GroupName, service_of};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::instance_question::InstanceReport;
@@ -62,7 +63,7 @@ pub struct LinkedInstance {
     pub report: Option<Arc<InstanceReport>>,
 }
 
-/// The newest link of each open instance. Only the PubSub actor changes the table.
+/// The newest link of each open instance. Only the PubSub actor adds and removes links.
 #[derive(Debug, Default)]
 pub(crate) struct InstanceLinks(Mutex<BTreeMap<NodeId, Entry>>);
 
@@ -71,6 +72,8 @@ struct Entry {
     link: Arc<InstanceLink>,
     is_up: bool,
     report: Option<Arc<InstanceReport>>,
+    /// The groups whose services the instance has to restart. The answer to its next report names them.
+    restarts: BTreeSet<GroupName>,
 }
 
 impl InstanceLinks {
@@ -80,7 +83,10 @@ impl InstanceLinks {
         let before = entries.remove(&link.instance);
         let same_process = before.as_ref().filter(|it| it.link.incarnation == link.incarnation);
         let report = same_process.and_then(|it| it.report.clone());
-        entries.insert(link.instance, Entry { link: Arc::clone(link), is_up: true, report });
+        entries.insert(
+            link.instance,
+            Entry { link: Arc::clone(link), is_up: true, report, restarts: BTreeSet::new() },
+        );
         before.filter(|it| it.is_up).map(|it| it.link)
     }
 
@@ -97,8 +103,27 @@ impl InstanceLinks {
         self.lock().entry(instance).and_modify(|entry| entry.is_up = false);
     }
 
-    pub(crate) fn set_report(&self, instance: NodeId, report: InstanceReport) {
-        self.lock().entry(instance).and_modify(|entry| entry.report = Some(Arc::new(report)));
+    /// Returns the groups whose services the instance has to restart.
+    pub(crate) fn set_report(
+        &self,
+        instance: NodeId,
+        report: InstanceReport,
+    ) -> BTreeSet<GroupName> {
+        let mut entries = self.lock();
+        let Some(entry) = entries.get_mut(&instance) else { return BTreeSet::new() };
+        entry.report = Some(Arc::new(report));
+        std::mem::take(&mut entry.restarts)
+    }
+
+    /// Asks the linked instances that run a service or a group to restart it, and returns their ids.
+    pub(crate) fn request_restart(&self, name: &GroupName) -> Vec<NodeId> {
+        let is_named = |group: &&String| [group, service_of(group).0].contains(&name.as_str());
+        let request = |(&id, entry): (&NodeId, &mut Entry)| {
+            let group = entry.report.as_ref()?.services.keys().find(is_named)?;
+            entry.restarts.insert(GroupName::new(group).ok()?);
+            Some(id)
+        };
+        self.lock().iter_mut().filter(|(_, entry)| entry.is_up).filter_map(request).collect()
     }
 
     /// Forgets the instances that are closed and down, and returns the links that are up.
@@ -119,7 +144,7 @@ impl InstanceLinks {
     }
 
     pub(crate) fn all(&self) -> BTreeMap<NodeId, LinkedInstance> {
-        let describe = |Entry { link, is_up, report }: &Entry| LinkedInstance {
+        let describe = |Entry { link, is_up, report, .. }: &Entry| LinkedInstance {
             incarnation: link.incarnation,
             address: link.address.clone(),
             is_up: *is_up,

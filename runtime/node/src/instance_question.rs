@@ -16,7 +16,7 @@ pub(crate) const QUESTION_BYTES_MAX: usize = 256 * 1_024;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
-    /// Tells operators how the instance is. The answer is `null`.
+    /// Tells operators how the instance is. The answer has the groups whose services it has to restart.
     Report(Box<InstanceReport>),
     /// The answer is a [`ClusterView`] with these topics, and with all topics that these groups read.
     View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },

@@ -5,8 +5,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tidings_core::supervision::{Restart, Strategy};
-use tidings_types::id::NodeId;
+use tidings_core::supervision::{Health, Restart, Strategy};
+use tidings_types::id::{GroupId, NodeId};
+use tidings_types::layout::acks::cut_message;
 use tidings_types::name::GroupName;
 
 use crate::worker_inbox::WorkerInbox;
@@ -18,9 +19,11 @@ pub(crate) enum ServiceState {
     Starting,
     /// The service handles events.
     Running,
+    /// A child keeps crashing, and no worker stays up. Events wait or go to other processes.
+    Restarting,
     /// The service finishes the events in its inboxes.
     Draining,
-    /// A child exceeded its restart limit. Events queue up.
+    /// The service has escalated, or its group was deleted.
     Stopped,
 }
 
@@ -29,6 +32,7 @@ impl ServiceState {
         match self {
             Self::Starting => "starting",
             Self::Running => "running",
+            Self::Restarting => "restarting",
             Self::Draining => "draining",
             Self::Stopped => "stopped",
         }
@@ -79,7 +83,10 @@ pub(crate) struct ServiceStatus {
     pub(crate) state: ServiceState,
     /// Time of the last change of state, by the node's clock.
     pub(crate) since: Duration,
+    /// Why it cannot start, keeps restarting a child, or has stopped.
     pub(crate) reason: Option<String>,
+    /// The group that its supervisor has joined.
+    pub(crate) group: Option<GroupId>,
     /// Its workers run, but the cluster does not let it back into its group: the state that operators see, and why.
     pub(crate) exclusion: Option<(ServiceState, String)>,
     /// A broadcast service of an instance has not handled the events from before its start yet.
@@ -103,6 +110,7 @@ impl ServiceStatus {
             state,
             since,
             reason,
+            group: None,
             exclusion: None,
             is_catching_up: false,
             n_workers,
@@ -127,6 +135,27 @@ impl ServiceStatus {
         if self.state == ServiceState::Starting {
             self.set_state(ServiceState::Running, now);
         }
+    }
+
+    /// Shows the health of the children, unless the service is ending.
+    pub(crate) fn set_health(&mut self, health: Health, now: Duration) {
+        match (self.state, health) {
+            (ServiceState::Draining | ServiceState::Stopped, _) => return,
+            (_, Health::Down(_)) => self.set_state(ServiceState::Restarting, now),
+            (ServiceState::Restarting, _) => self.set_state(ServiceState::Running, now),
+            (ServiceState::Starting | ServiceState::Running, _) => {}
+        }
+        self.reason = match health {
+            Health::Healthy => None,
+            Health::Degraded(idx) | Health::Down(idx) => self.failure_of(idx),
+        };
+    }
+
+    /// The name of a child with its last error.
+    pub(crate) fn failure_of(&self, idx: usize) -> Option<String> {
+        let ChildStatus { name, last_reason, .. } = self.children.get(idx)?;
+        let reason = last_reason.as_deref().unwrap_or("it is permanent, but returns at once");
+        Some(format!("{name}: {}", cut_message(reason)))
     }
 
     pub(crate) fn set_state(&mut self, state: ServiceState, now: Duration) {
@@ -166,6 +195,13 @@ impl ServiceRegistry {
     pub(crate) fn change(&self, group: &GroupName, change: impl FnOnce(&mut ServiceStatus)) {
         if let Some(status) = self.lock().get_mut(group) {
             change(status);
+        }
+    }
+
+    /// Sets [`ServiceStatus::exclusion`] by the id of the group, because a deleted group has no name any more.
+    pub(crate) fn set_exclusion(&self, group: GroupId, exclusion: Option<(ServiceState, String)>) {
+        if let Some(status) = self.lock().values_mut().find(|status| status.group == Some(group)) {
+            status.exclusion = exclusion;
         }
     }
 

@@ -9,9 +9,9 @@ use tidings_api::{BlockedHandlerInfo, UndecodableInfo};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceSummary {
-    /// `starting`, `running`, `blocked`, `draining` or `stopped`.
+    /// `starting`, `running`, `blocked`, `restarting`, `draining` or `stopped`.
     pub state: String,
-    /// Why it stopped.
+    /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
     /// Wall time since which it is in this state.
     pub since_ms: u64,

@@ -36,6 +36,7 @@ use crate::observer::Observer;
 use crate::peer_message::PeerMessage;
 use crate::running_file::RunningFile;
 use crate::schema_table::SchemaTable;
+use crate::service_failure::ServiceFailure;
 use crate::service_registry::{ServiceRegistry, ServiceState};
 use crate::shortages::Shortages;
 use crate::topic_store::TopicStore;
@@ -117,6 +118,8 @@ pub(crate) struct Shared {
     pub(crate) is_drained: AtomicBool,
     /// The result of the last check for blocked handlers.
     pub(crate) blockage: Mutex<Blockage>,
+    /// The first failure that must end the process.
+    pub(crate) failure: watch::Sender<Option<ServiceFailure>>,
 }
 
 /// The log and the store of a node.
@@ -155,6 +158,11 @@ impl Shared {
         let is_new = last.as_ref().is_none_or(|last| last.message != message);
         *last = Some(LastError { at_ms: self.clock.wall_ms(), message });
         is_new
+    }
+
+    /// Asks the program to end the process.
+    pub(crate) fn fail(&self, failure: ServiceFailure) {
+        self.failure.send_modify(|first| *first = first.take().or(Some(failure)));
     }
 
     pub(crate) fn leader(&self) -> Leader {

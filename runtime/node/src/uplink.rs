@@ -45,6 +45,8 @@ const REDIAL_LATER: Duration = Duration::from_secs(1);
 const REDIAL_LINKED_AFTER: Duration = Duration::from_secs(2);
 /// After this time without a link to one of the nodes, a load balancer would probably have led to it.
 const UNREACHED_AFTER: Duration = Duration::from_secs(15);
+/// An instance ends if only nodes of another cluster have answered for this time, as they do after a restore.
+const OTHER_CLUSTER_AFTER: Duration = Duration::from_secs(3);
 /// Dials of one address that run at the same time. A dial into a cut network must not delay the next one.
 const DIALS_PER_ADDRESS_MAX: usize = 4;
 
@@ -142,6 +144,8 @@ struct Links {
     problems: BTreeMap<String, String>,
     /// The nodes that have had a link.
     met: BTreeSet<NodeId>,
+    /// Since when only nodes of another cluster have answered.
+    other_cluster_since: Option<Instant>,
     is_stopping: bool,
 }
 
@@ -191,6 +195,10 @@ impl Uplink {
     /// Waits until the cluster has refused the instance for good.
     pub(crate) async fn refusal(&self) -> Refusal {
         wait_for_value(&self.refused).await
+    }
+
+    pub(crate) fn final_refusal(&self) -> Option<Refusal> {
+        self.refused.borrow().clone()
     }
 
     pub(crate) fn is_refused(&self) -> bool {
@@ -345,7 +353,9 @@ impl Uplink {
         });
         let (mut connection, greeting) = greeted.await.map_err(io::Error::from)??;
         let own_cluster = self.admitted.borrow().as_ref().map(|&(cluster, _)| cluster);
-        if own_cluster.is_some_and(|own| own != greeting.cluster) {
+        let is_other_cluster = own_cluster.is_some_and(|own| own != greeting.cluster);
+        self.note_greeting(is_other_cluster);
+        if is_other_cluster {
             return Err(
                 io::Error::other(format!("{} belongs to another cluster", greeting.node)).into()
             );
@@ -373,6 +383,18 @@ impl Uplink {
         }
         self.lock().nodes.extend(admission.nodes);
         Ok(Some((claim, connection, admission.timeout_factor)))
+    }
+
+    /// One wrong address beside working addresses must not end the instance.
+    fn note_greeting(&self, is_other_cluster: bool) {
+        let mut links = self.lock();
+        if !is_other_cluster || !links.up.is_empty() {
+            links.other_cluster_since = None;
+        } else if OTHER_CLUSTER_AFTER
+            <= links.other_cluster_since.get_or_insert_with(Instant::now).elapsed()
+        {
+            self.refused.send_replace(Some(Refusal::OtherCluster));
+        }
     }
 
     /// Keeps the first admission, and returns it.
@@ -430,7 +452,7 @@ impl Uplink {
     }
 }
 
-async fn wait_for_value<T: Clone>(cell: &watch::Sender<Option<T>>) -> T {
+pub(crate) async fn wait_for_value<T: Clone>(cell: &watch::Sender<Option<T>>) -> T {
     let mut changes = cell.subscribe();
     let value = changes.wait_for(Option::is_some).await.expect("the sender is borrowed");
     value.clone().expect("it was waited for")

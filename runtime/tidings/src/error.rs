@@ -11,6 +11,8 @@ use tidings_types::retry::RetryClass;
 
 use crate::service::PlanError;
 
+pub use tidings_node::service_failure::ServiceFailure;
+
 /// Result of starting or running a node; the return type of `main`.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -30,10 +32,13 @@ pub enum Error {
     /// The setting `credential` is invalid.
     #[error("TIDINGS_CREDENTIAL: {0}")]
     Credential(#[source] BadSecret),
-    /// The cluster no longer accepts this instance: its credential is revoked, or it was out of reach for a
-    /// minute. Its unfinished events go to other instances.
+    /// The cluster no longer accepts this instance: its credential is revoked, it was out of reach for a
+    /// minute, or the cluster was restored. Its unfinished events go to other instances.
     #[error(transparent)]
     Refused(Refusal),
+    /// A service has failed in a way that only a new process can end.
+    #[error(transparent)]
+    Service(ServiceFailure),
     /// The HTTP address cannot be used.
     #[cfg(feature = "http")]
     #[error(transparent)]

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidings_admin::{Admin, NodeInternals, Recorder};
 use tidings_config::config::{Config, LogConfig, RetentionConfig, TimeoutProfile};
@@ -16,7 +17,7 @@ use tidings_node::node::{ClusterOptions, Extensible, NodeOptions, Retention, Run
 use tidings_node::service::ServiceSpec;
 
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, ServiceFailure};
 use crate::failure::{Failure, Handled};
 #[cfg(feature = "http")]
 use crate::http::{Http, Routes};
@@ -54,6 +55,7 @@ pub struct Node {
     config: Config,
     data: DataDir,
     services: Vec<Result<ServiceSpec, PlanError>>,
+    escalate_after: Option<Duration>,
     probes: Result<Probes>,
     extensions: Vec<Extension>,
     #[cfg(feature = "http")]
@@ -92,6 +94,7 @@ impl Node {
             config,
             data,
             services: Vec::new(),
+            escalate_after: None,
             probes,
             extensions: Vec::new(),
             #[cfg(feature = "http")]
@@ -131,12 +134,12 @@ impl Node {
     /// ```
     ///
     /// The closure is called for each worker and after each restart. All workers start at the same
-    /// time, and a worker gets no event before its value exists. The node is not ready until the
-    /// service has one worker.
+    /// time, and a worker gets no event before its value exists. The process is not ready while it waits for
+    /// the first worker.
     ///
-    /// An error, a panic or a wait of more than 30 s is a crash of the worker, which is restarted with
-    /// back-off. After five restarts within 30 s the service stops, its events stay in the log, and the
-    /// node keeps running. So a constructor that should outlast an outage must retry by itself.
+    /// An error, a panic or a wait of more than 30 s is a crash of the worker, which restarts for ever with a
+    /// back-off of at most 10 s. Meanwhile the events wait or go to other processes, `tidings status` shows the
+    /// error, and an instance without a worker is not ready. So the constructor needs no retries of its own.
     #[must_use]
     pub fn service_with<S, F>(
         mut self,
@@ -183,6 +186,14 @@ impl Node {
         self
     }
 
+    /// As [`Plan::escalate_after`](crate::plan::Plan::escalate_after), for all [tasks](Self::task) of this node,
+    /// and for all services whose plans have no limit of their own.
+    #[must_use]
+    pub const fn escalate_after(mut self, limit: Duration) -> Self {
+        self.escalate_after = Some(limit);
+        self
+    }
+
     /// Adds HTTP routes to the node's address. `/v1`, `/ui`, `/metrics`, `/livez`, `/readyz`
     /// and `/startupz` are reserved. With the setting `http.routes_listen` another address serves only
     /// these routes, to everybody.
@@ -214,8 +225,9 @@ impl Node {
     /// no `[cluster]` settings.
     ///
     /// # Errors
-    /// The errors of [`start`](Self::start), [`Error::LogLevel`] and [`Error::Signals`]. An instance also ends
-    /// with [`Error::Refused`], within a second after its credential is revoked.
+    /// The errors of [`start`](Self::start), [`Error::LogLevel`] and [`Error::Signals`]. Later it ends
+    /// with the errors of [`Running::failed`]. An instance whose service [hangs](ServiceFailure::Hangs) cannot
+    /// return, and exits with code 1.
     pub async fn run(self) -> Result<()> {
         // Listens first, so that a signal during the start is not lost.
         let drain_timeout = self.config.node.drain_timeout;
@@ -250,9 +262,10 @@ impl Node {
             true => writeln!(io::stderr(), "{started}   instance: {}", running.node.handle.id()),
             false => writeln!(io::stderr(), "{started}   data: {}", data.display()),
         };
+        running.node.handle.core().spawn(exit_if_hanging(running.node.handle.clone()));
         let ended = tokio::select! {
             () = signal.wait() => Ok(()),
-            error = running.refused() => Err(error),
+            error = running.failed() => Err(error),
         };
         running.stop().await;
         ended
@@ -281,7 +294,10 @@ impl Node {
             let reason = "this program connects to no broker; add `.bridges()?` to its node";
             return Err(Error::Broker { reason: reason.to_owned() });
         }
-        let services = self.services.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let mut services = self.services.into_iter().collect::<Result<Vec<_>, _>>()?;
+        for service in &mut services {
+            service.escalate_after = service.escalate_after.or(self.escalate_after);
+        }
         let (node, admin) = if self.config.is_instance() {
             let options = instance::options(&self.config, self.data, services)?;
             (tidings_node::instance::start(options).await?, None)
@@ -303,6 +319,15 @@ impl Node {
             #[cfg(feature = "http")]
             http,
         })
+    }
+}
+
+/// A runtime with a blocked thread cannot be shut down, so `main` would never end.
+async fn exit_if_hanging(process: NodeHandle) {
+    if let failure @ ServiceFailure::Hangs { .. } = process.service_failure().await {
+        // The exit code says the same, if nothing can be written.
+        let _ = writeln!(io::stderr(), "Error: {failure}");
+        std::process::exit(1);
     }
 }
 
@@ -402,10 +427,14 @@ impl Running {
         self.node.instances_addr()
     }
 
-    /// Waits until the cluster refuses this instance for good, and returns [`Error::Refused`]. The program should
-    /// then [stop](Self::stop) it. On a node it never ends.
-    pub async fn refused(&self) -> Error {
-        Error::Refused(self.node.refusal().await)
+    /// Waits until only a new process can go on: the cluster refuses this instance for good ([`Error::Refused`]),
+    /// or a service has failed ([`Error::Service`]). The program should then [stop](Self::stop) the node and end with
+    /// the error, as [`Node::run`] does. Until then, `/livez` fails.
+    pub async fn failed(&self) -> Error {
+        tokio::select! {
+            refusal = self.node.refusal() => Error::Refused(refusal),
+            failure = self.node.handle.service_failure() => Error::Service(failure),
+        }
     }
 
     /// Returns a publisher.

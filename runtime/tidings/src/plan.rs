@@ -50,6 +50,7 @@ pub struct Plan<S> {
     pub(crate) batching: Option<Batching>,
     pub(crate) tasks: Vec<TaskSpec>,
     pub(crate) strategy: Strategy,
+    pub(crate) escalate_after: Option<Duration>,
 }
 
 /// How the plan handles an event type.
@@ -84,6 +85,7 @@ impl<S> Plan<S> {
             batching: None,
             tasks: Vec::new(),
             strategy: Strategy::OneForOne,
+            escalate_after: None,
         }
     }
 
@@ -340,8 +342,8 @@ impl<S> Plan<S> {
     /// Runs a task beside the workers, such as a poller or a cache refresh.
     ///
     /// Tasks start before the workers and are supervised like them. An error or a panic is a crash,
-    /// after which the task restarts with a delay, if `restart` allows it. Too many crashes stop
-    /// the service. The task's future is dropped at an await point when the service stops or the
+    /// after which the task restarts with a back-off of at most 10 s, if `restart` allows it.
+    /// The task's future is dropped at an await point when the service stops or the
     /// strategy restarts the task.
     ///
     /// ```
@@ -388,6 +390,18 @@ impl<S> Plan<S> {
     #[must_use]
     pub const fn strategy(mut self, strategy: Strategy) -> Self {
         self.strategy = strategy;
+        self
+    }
+
+    /// Ends the process with [`Error::Service`](crate::error::Error::Service) at the next crash of a constructor
+    /// or a task that has kept crashing for `limit`. With zero, the first crash ends it. Crashes of handlers never
+    /// count, because they are failed attempts of their events.
+    ///
+    /// Default: restart for ever. Choose escalation if a new process can help, for example because it reads
+    /// a new password. On a node, it also ends the other services and the node's part in the cluster.
+    #[must_use]
+    pub const fn escalate_after(mut self, limit: Duration) -> Self {
+        self.escalate_after = Some(limit);
         self
     }
 

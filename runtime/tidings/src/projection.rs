@@ -168,8 +168,8 @@ impl Projection {
 
     /// Opens the file and checks all of it. Blocks the thread.
     ///
-    /// Optional. In [`Node::service_with`](crate::node::Node::service_with) it makes a damaged file
-    /// stop the service, whose events then queue up. Otherwise each event fails until it is a dead
+    /// Optional. In [`Node::service_with`](crate::node::Node::service_with) a damaged file then keeps
+    /// the workers from starting, and the events wait. Otherwise each event fails until it is a dead
     /// letter.
     ///
     /// # Errors

@@ -321,6 +321,7 @@ where
         workers: plan.workers,
         tasks: plan.tasks.clone(),
         strategy: plan.strategy,
+        escalate_after: plan.escalate_after,
         policy: lookup(&plan),
         new_handler: new_handler(plan, new_service, probes),
         bridge: None,

@@ -317,11 +317,11 @@ impl Broken {
     }
 }
 
-/// A service that crashes again and again must stop, show the reason and keep its events,
+/// A service that crashes again and again must back off, show the reason and keep its events,
 /// while the node and other services keep running. The worker's value cannot be created after the
 /// first panic. A node with a fixed service then handles the queued events.
 #[tokio::test(start_paused = true)]
-async fn crash_looping_service_stops_alone() {
+async fn crash_looping_service_harms_no_other() {
     let (journal, n_made) = (Journal::default(), Arc::new(AtomicU32::new(0)));
     let made = Arc::clone(&n_made);
     let broken = move || {
@@ -334,10 +334,10 @@ async fn crash_looping_service_stops_alone() {
     sleep(Duration::from_secs(600)).await;
     let groups = node.admin().groups().await.unwrap();
     let group = groups.iter().find(|group| group.name == "broken").unwrap();
-    assert_eq!((group.lag, group.state.as_str()), (100, "stopped"));
-    assert!(group.reason.as_ref().unwrap().contains("exceeded its restart limit"), "{group:?}");
+    assert_eq!((group.lag, group.state.as_str()), (100, "restarting"));
+    assert!(group.reason.as_ref().unwrap().contains("meant to happen"), "{group:?}");
     let n_starts = n_made.load(Ordering::Relaxed);
-    assert!((2..=10).contains(&n_starts), "created {n_starts} times");
+    assert!((60..=70).contains(&n_starts), "created {n_starts} times");
     node.publish(dose("bob", 1)).await;
     node.wait_until_settled("drinkers").await;
     assert_eq!(journal.all().len(), 101);

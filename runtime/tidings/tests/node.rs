@@ -485,3 +485,17 @@ async fn invalid_plans_are_refused() {
     assert_eq!(busy, "group busy: plan names greeting.sent.v1 twice");
     assert!(!data.exists());
 }
+
+/// A program that ignores the failure must at least fail its liveness probe.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_escalated_task_fails_the_process() {
+    let dir = TempDir::new().unwrap();
+    let node = Node::with(config(dir.path())).escalate_after(Duration::ZERO);
+    let node = node.task("poll", Restart::Permanent, |_| async { Err("no such host".into()) });
+    let running = node.start().await.unwrap();
+    let error = timeout(60.secs(), running.failed()).await.unwrap().to_string();
+    assert!(error.ends_with("task poll: no such host"), "{error}");
+    let response = ask(running.addr(), "GET", "/livez", ("text/plain", ""));
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains(&error), "{response}");
+    running.stop().await;
+}

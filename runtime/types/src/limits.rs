@@ -449,17 +449,11 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node that has stopped its own handlers waits for the handlers of other nodes that are
 /// shutting down too, at least.
 pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Restarts of one child within [`RESTART_WINDOW`]; its next crash stops the service.
-pub const RESTARTS_MAX: u32 = 5;
-/// Period in which restarts are counted.
-pub const RESTART_WINDOW: Duration = Duration::from_secs(30);
 /// Delay before the first restart; it doubles with each further restart.
 pub const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
+/// The longest time between two starts of a child that keeps crashing.
+pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
+/// A service hangs if it can run nothing, and its handlers block their threads this long beyond their timeouts.
+pub const SERVICE_HANGS_AFTER: Duration = Duration::from_secs(60);
 /// Interval of the replica's Raft ticks.
 pub const TICK: Duration = Duration::from_millis(50);
-
-const _: () = assert!(
-    RESTART_DELAY_MIN.as_millis() * ((1 << RESTARTS_MAX) - 1) < RESTART_WINDOW.as_millis(),
-    "if the delays exceed the window, old restarts expire as fast as new ones are added, and a \
-     child that always crashes is restarted forever"
-);

@@ -72,15 +72,6 @@ impl GroupProblems<'_> {
         let (pending, since) = (self.pending(), self.group.state_since.clone());
         let paused = format!("{service} is paused");
         let (problem, command) = match (state.as_str(), paused_by.as_deref()) {
-            // The problem of the instances says more.
-            ("stopped", _) if self.has_stopped_only_in_instances() => return None,
-            ("stopped", _) => {
-                let detail = format!(
-                    "{pending} Fix the cause, then restart the service: it resumes where it stopped."
-                );
-                let problem = self.problem(4, "stopped", format!("{service} has stopped"), detail);
-                (ProblemInfo { error: reason.clone(), ..problem }, "service restart")
-            }
             (_, Some("operator")) => {
                 let detail = format!("Paused by an operator. {pending}");
                 (self.problem(2, "paused", paused, detail), "group resume")
@@ -101,12 +92,6 @@ impl GroupProblems<'_> {
             _ => return None,
         };
         Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
-    }
-
-    fn has_stopped_only_in_instances(&self) -> bool {
-        let places = self.group.workers_by_node.iter();
-        let mut stopped = places.filter(|place| place.state == "stopped").peekable();
-        stopped.peek().is_some() && stopped.all(is_instance)
     }
 
     /// No node of the group can run a handler.
@@ -133,15 +118,6 @@ impl GroupProblems<'_> {
     /// The problem of one node while other nodes handle the events.
     fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
         let (GroupInfo { name, service, state, members, .. }, node) = (self.group, &place.node);
-        if place.state == "stopped" && !is_instance(place) && state != "stopped" {
-            let title = format!("{service} has stopped on {node}");
-            let problem =
-                self.problem(3, "stopped", title, "Other nodes handle its events.".into());
-            return Some(ProblemInfo {
-                command: format!("tidings service restart {name}"),
-                ..problem
-            });
-        }
         let handler = place.blocked_by.as_ref().filter(|_| state != "blocked")?;
         let (consequence, command) = match members.contains(node) {
             true => (
@@ -398,10 +374,6 @@ impl GroupProblems<'_> {
         });
         sentences.collect()
     }
-}
-
-const fn is_instance(place: &NodeWorkersInfo) -> bool {
-    place.version.is_some()
 }
 
 fn dead_letter_command(group: &str, event: &str) -> String {

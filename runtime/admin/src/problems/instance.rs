@@ -6,6 +6,7 @@ use tidings_api::{GroupInfo, InstanceInfo, InstanceState, NodeInfo, ProblemInfo}
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::service_of;
 
+use crate::problems::service::Trouble;
 use crate::problems::text::{count, problem};
 
 const COMMAND: &str = "tidings instance ls";
@@ -20,7 +21,7 @@ pub(super) fn of_instances(
     // An operator who revokes a credential expects its instances to go.
     let wanted = instances.iter().filter(|instance| !instance.is_revoked);
     let (lost, linked): (Vec<_>, Vec<_>) = wanted.partition(|it| it.state == InstanceState::Lost);
-    let mut problems = idle_services(&linked, groups);
+    let mut problems = troubled_services(&linked, groups);
     problems.extend(lost_instances(&lost));
     problems.extend(closed_ports(nodes).filter(|_| !instances.is_empty()));
     problems
@@ -49,52 +50,51 @@ fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
     by_credential.into_iter().map(describe).collect()
 }
 
-/// A service that does not run in some instances of one credential. The reports of another credential are kept
+/// A service that is in trouble in some instances of one credential. The reports of another credential are kept
 /// apart, because any instance can claim that it tries to start any service.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct IdleService<'a> {
+struct TroubledService<'a> {
     service: &'a str,
-    has_stopped: bool,
+    trouble: Trouble,
     credential: &'a str,
 }
 
-/// One problem for each service that has stopped, and one for each service that cannot start.
-fn idle_services(instances: &[&InstanceInfo], groups: &[GroupInfo]) -> Vec<ProblemInfo> {
+/// One problem for each service and kind of trouble.
+fn troubled_services(instances: &[&InstanceInfo], groups: &[GroupInfo]) -> Vec<ProblemInfo> {
     let mut found = BTreeMap::<_, (&str, Vec<&str>)>::new();
     for instance in instances.iter().filter(|it| it.state != InstanceState::Draining) {
-        for it in instance.services.iter().filter(|it| matches!(&*it.state, "starting" | "stopped"))
-        {
-            let Some(reason) = &it.reason else { continue };
-            let (service, has_stopped) = (service_of(&it.group).0, it.state == "stopped");
-            let idle = IdleService { service, has_stopped, credential: &instance.credential };
-            found.entry(idle).or_insert((reason, Vec::new())).1.push(&instance.id);
+        for it in &instance.services {
+            let (Some(trouble), Some(reason)) = (Trouble::of(&it.state), &it.reason) else {
+                continue;
+            };
+            let troubled = TroubledService {
+                service: service_of(&it.group).0,
+                trouble,
+                credential: &instance.credential,
+            };
+            found.entry(troubled).or_insert((reason, Vec::new())).1.push(&instance.id);
         }
     }
-    found.into_iter().map(|(idle, (reason, ids))| idle.problem(reason, &ids, groups)).collect()
+    found.into_iter().map(|(it, (reason, ids))| it.problem(reason, &ids, groups)).collect()
 }
 
-impl IdleService<'_> {
+impl TroubledService<'_> {
     fn problem(&self, reason: &str, ids: &[&str], groups: &[GroupInfo]) -> ProblemInfo {
-        let &Self { service, has_stopped, credential } = self;
-        let (kind, verb, advice) = match has_stopped {
-            true => ("instance_stopped", "has stopped", "Fix the cause, then restart them."),
-            false => {
-                ("instance_cannot_start", "cannot start", "They retry until the cause is fixed.")
-            }
-        };
+        let &Self { service, trouble, credential } = self;
+        let problem = trouble.problem(service, &names(ids), reason);
         let is_running = groups.iter().any(|it| it.service == service && it.state == "running");
         let (severity, consequence) = match is_running {
-            true => (3, "The service still runs elsewhere."),
+            true => (3, "Other workers handle its events."),
             false => (4, "Its events wait, and none is lost."),
         };
         ProblemInfo {
+            severity,
             detail: format!(
-                "{consequence} These instances use the credential {credential}. {advice}"
+                "{} {consequence} These instances use the credential {credential}.",
+                problem.detail
             ),
-            error: Some(reason.to_owned()),
-            service: Some(service.to_owned()),
             command: COMMAND.to_owned(),
-            ..problem(severity, kind, format!("{service} {verb} on {}", names(ids)))
+            ..problem
         }
     }
 }

@@ -17,9 +17,11 @@ use tidings_replica::Replica;
 use tidings_resources::descriptors;
 use tidings_resources::shortage::Resource;
 use tidings_types::id::NodeId;
+use tidings_types::name::service_of;
 use tidings_types::offset::LogIndex;
 
 use crate::problems::schemas::schema_problems;
+use crate::problems::service::Trouble;
 use crate::problems::text::problem;
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
@@ -55,6 +57,9 @@ pub(crate) fn node_problems(
     problems.extend(disk_full(name, &node.log));
     problems.extend(clocks_differ(name, node.clock));
     problems.extend(shortages(name, node));
+    problems.extend(node.services.iter().filter_map(|(group, it)| {
+        Some(Trouble::of(&it.state)?.problem(service_of(group).0, name, it.reason.as_ref()?))
+    }));
     problems.extend(node.blocked_threads.as_ref().map(|it| handlers_blocked(name, it)));
     problems.extend(damaged(name, node));
     problems.extend(repaired(name, node));

@@ -142,7 +142,7 @@ fn publishers(
 }
 
 fn checked_service(service: &ServiceSummary) -> ServiceSummary {
-    let states = ["running", "blocked", "draining", "stopped"];
+    let states = ["running", "blocked", "restarting", "draining", "stopped"];
     let state = states.into_iter().find(|state| *state == service.state).unwrap_or("starting");
     let kinds =
         |kinds: &Vec<String>| kinds.iter().take(GROUP_TYPES_MAX).map(|it| name(it)).collect();

@@ -166,6 +166,24 @@ async fn a_restarted_service_replays_its_events() {
     running.stop().await;
 }
 
+/// The service gives up its partitions while it has no worker, and must read them again afterwards.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_reads_from_the_broker_again_after_an_outage() {
+    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let brokers = cluster.bootstrap_servers();
+    publish(&brokers, &["a"]).await;
+    let ((calls, mut received), up_at) =
+        (unbounded_channel(), Instant::now() + Duration::from_secs(3));
+    let connect = move |_| {
+        let payments = Payments::<false> { calls: calls.clone(), has_failed: false };
+        async move { if up_at <= Instant::now() { Ok(payments) } else { Err("down".into()) } }
+    };
+    let running = start(node(&dir, &brokers).service_with(connect)).await;
+    next_call(&mut received).await;
+    wait_for_bridge(&running, "broker.orders.shop", |it| it.lag == Some(0)).await;
+    running.stop().await;
+}
+
 /// The local copy has offsets of its own, which mean nothing at the broker or in other processes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_name_events_by_their_position_at_the_broker() {

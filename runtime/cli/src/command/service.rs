@@ -18,7 +18,7 @@ pub(crate) enum Command {
         /// Only the service of this group; from another node or an instance if this node does not run it
         group: Option<String>,
     },
-    /// Restart a service on all nodes, also if it has stopped. Its events in flight are redelivered
+    /// Restart a service on all nodes and instances. Its events in flight are redelivered
     Restart {
         /// Name of the service or group
         group: String,
@@ -36,8 +36,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         None => server.get("/v1/services").await?,
     };
     output.one(&services, |services| tree(services))?;
-    match services.iter().find(|service| service.state == "stopped") {
-        Some(service) => output.next(&[&format!("tidings group show {}", service.group)]),
+    match services.iter().find(|service| service.reason.is_some()) {
+        Some(_) => output.next(&["tidings status"]),
         None if services.is_empty() => {
             output.hint("no services run on this node");
             output.next(&["tidings instance ls"]);

@@ -1,53 +1,48 @@
-//! Restart budget: whether and when a crashed child is restarted.
+//! The crashes of one child, and the delays of its restarts.
 //!
-//! The decision is pure: time is passed in. Up to [`RESTARTS_MAX`] restarts are allowed within
-//! [`RESTART_WINDOW`], each after twice the delay of the previous restart. Then the service stops,
-//! because more restarts would not fix the cause. A crash with an event to blame does not count: it
-//! is a failed attempt of that event.
+//! The decision is pure: time is passed in. The delays double from [`RESTART_DELAY_MIN`] to
+//! [`RESTART_DELAY_MAX`], and begin again once the child works.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use tidings_types::backoff::Backoff;
-use tidings_types::limits::{RESTART_DELAY_MIN, RESTART_WINDOW, RESTARTS_MAX};
+use tidings_types::limits::{RESTART_DELAY_MAX, RESTART_DELAY_MIN};
 
-/// The decision about a restart after a crash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RestartDecision {
-    /// Restart the child after this delay.
-    RestartAfter(Duration),
-    /// Stop the service.
-    GiveUp,
+/// A task works if it has outlived its previous incarnation by this time.
+const PROBATION_MIN: Duration = Duration::from_secs(10);
+/// A task that has run this long works in any case. Linux gives up a TCP handshake after about two minutes.
+const PROBATION_MAX: Duration = Duration::from_secs(180);
+
+/// The crashes of one child since it last worked.
+#[derive(Clone, Debug)]
+pub(super) struct CrashHistory {
+    backoff: Backoff,
+    first_crash: Option<Duration>,
+    /// For how long the child ran before its last crash.
+    last_uptime: Duration,
 }
 
-/// The recent crashes of one child.
-#[derive(Clone, Debug, Default)]
-pub(super) struct RestartBudget {
-    /// Time of each crash within the window, oldest first. At most [`RESTARTS_MAX`].
-    crashes: VecDeque<Duration>,
-}
-
-impl RestartBudget {
-    /// Counts a crash at `now`, and decides.
-    ///
-    /// # Panics
-    /// If time goes backwards.
-    pub(super) fn on_crash(&mut self, now: Duration) -> RestartDecision {
-        assert!(self.crashes.back().is_none_or(|&latest| latest <= now), "time goes backwards");
-        self.crashes.retain(|&crash| now - crash < RESTART_WINDOW);
-
-        let n_recent = self.n_recent();
-        if n_recent == RESTARTS_MAX {
-            return RestartDecision::GiveUp;
-        }
-        self.crashes.push_back(now);
-        let backoff = Backoff::new(RESTART_DELAY_MIN, RESTART_WINDOW);
-        RestartDecision::RestartAfter(backoff.delay_after(n_recent))
+impl CrashHistory {
+    pub(super) const fn new() -> Self {
+        let backoff = Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX);
+        Self { backoff, first_crash: None, last_uptime: Duration::ZERO }
     }
 
-    /// Number of recent crashes at the time of the last crash. For display only.
-    pub(super) fn n_recent(&self) -> u32 {
-        u32::try_from(self.crashes.len()).expect("at most RESTARTS_MAX are kept")
+    /// Counts a crash after this uptime, and returns the delay of the restart. The uptime counts towards the
+    /// delay, because a child that has waited for a timeout has already backed off.
+    pub(super) fn on_crash(&mut self, uptime: Duration, now: Duration) -> Duration {
+        self.first_crash.get_or_insert(now);
+        self.last_uptime = uptime;
+        self.backoff.next_delay().saturating_sub(uptime).max(RESTART_DELAY_MIN)
+    }
+
+    /// The time since the first crash.
+    pub(super) fn crashing_for(&self, now: Duration) -> Duration {
+        self.first_crash.map_or(Duration::ZERO, |first| now.saturating_sub(first))
+    }
+
+    pub(super) fn probation(&self) -> Duration {
+        (self.last_uptime + PROBATION_MIN).min(PROBATION_MAX)
     }
 }
 
@@ -55,40 +50,20 @@ impl RestartBudget {
 mod tests {
     use super::*;
 
-    /// A child that always crashes must be restarted after growing delays, and then no more.
     #[test]
-    fn crash_loop_backs_off_and_ends() {
-        let mut restarts = RestartBudget::default();
-        let mut now = Duration::ZERO;
-        let mut delays = Vec::new();
-        while let RestartDecision::RestartAfter(delay) = restarts.on_crash(now) {
-            delays.push(delay.as_millis());
-            now += delay;
-        }
-        assert_eq!(delays, [100, 200, 400, 800, 1_600]);
-        assert_eq!(restarts.on_crash(now), RestartDecision::GiveUp);
+    fn delays_double_up_to_their_limit() {
+        let mut history = CrashHistory::new();
+        let delays = [(); 9].map(|()| history.on_crash(Duration::ZERO, Duration::ZERO).as_millis());
+        assert_eq!(delays, [100, 200, 400, 800, 1_600, 3_200, 6_400, 10_000, 10_000]);
     }
 
-    /// Rare crashes must not add up, however long the child lives.
+    /// A task whose connection times out must be tried again at once, and must not seem to work meanwhile.
     #[test]
-    fn rare_crashes_are_forgotten() {
-        let mut restarts = RestartBudget::default();
-        for n_crashes in 0..100 {
-            let decision = restarts.on_crash(RESTART_WINDOW * n_crashes);
-            assert_eq!(decision, RestartDecision::RestartAfter(RESTART_DELAY_MIN));
+    fn a_slow_failure_is_its_own_delay() {
+        let (mut history, timeout) = (CrashHistory::new(), Duration::from_secs(30));
+        for n_crashes in 1..20 {
+            assert_eq!(history.on_crash(timeout, timeout * n_crashes), RESTART_DELAY_MIN);
+            assert!(timeout < history.probation());
         }
-    }
-
-    /// Crashes must leave the window one by one, not all at once.
-    #[test]
-    fn budget_recovers_as_crashes_expire() {
-        let mut restarts = RestartBudget::default();
-        let step = RESTART_WINDOW / RESTARTS_MAX;
-        for n_crashes in 0..50 {
-            let decision = restarts.on_crash(step * n_crashes);
-            assert!(matches!(decision, RestartDecision::RestartAfter(_)), "crash {n_crashes}");
-        }
-        assert_eq!(restarts.n_recent(), RESTARTS_MAX);
-        assert_eq!(restarts.on_crash(step * 49), RestartDecision::GiveUp);
     }
 }

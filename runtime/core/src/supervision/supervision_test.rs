@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use tidings_types::limits::{RESTART_DELAY_MIN, RESTARTS_MAX};
+use tidings_types::limits::RESTART_DELAY_MAX;
 
-use crate::supervision::{ExitReason, Restart, Strategy, Supervision, SupervisorAction};
+use crate::supervision::{ExitReason, Health, Restart, Strategy, Supervision, SupervisorAction};
 
 /// A supervisor that carries out the actions, and its children.
 struct World {
@@ -19,18 +19,18 @@ struct World {
     due: Vec<(usize, u64)>,
     /// All started children, in order.
     started: Vec<usize>,
-    has_given_up: bool,
+    has_escalated: bool,
 }
 
 impl World {
     fn new(strategy: Strategy, restarts: &[Restart]) -> Self {
         let mut actions = Vec::new();
-        let supervision = Supervision::new(strategy, restarts, &mut actions);
+        let supervision = Supervision::new(strategy, None, restarts, &mut actions);
         let (up, asked) = (BTreeSet::new(), BTreeSet::new());
         let (due, started) = (Vec::new(), Vec::new());
         let now = Duration::ZERO;
         let mut world =
-            Self { supervision, actions, now, up, asked, due, started, has_given_up: false };
+            Self { supervision, actions, now, up, asked, due, started, has_escalated: false };
         world.run_actions();
         world.pass_delays();
         world
@@ -44,7 +44,7 @@ impl World {
                     assert!(self.asked.insert(idx), "a child is asked only once");
                 }
                 SupervisorAction::Start { idx, ticket, .. } => self.due.push((idx, ticket)),
-                SupervisorAction::GiveUp(_) => self.has_given_up = true,
+                SupervisorAction::Escalate(_) => self.has_escalated = true,
             }
         }
     }
@@ -52,7 +52,7 @@ impl World {
     /// All delays have passed.
     fn pass_delays(&mut self) {
         for (idx, ticket) in std::mem::take(&mut self.due) {
-            if self.supervision.starts(idx, ticket) {
+            if self.supervision.starts(idx, ticket, self.now) {
                 assert!(self.up.insert(idx), "two incarnations of one child overlap");
                 self.started.push(idx);
             }
@@ -134,7 +134,7 @@ fn children_restart_according_to_their_kind() {
 #[test]
 fn crashes_caused_by_events_do_not_count() {
     let mut world = World::new(Strategy::OneForOne, &PERMANENT);
-    for _ in 0..10 * RESTARTS_MAX {
+    for _ in 0..50 {
         world.supervision.ended(2, ExitReason::OverEvent, world.now, &mut world.actions);
         assert!(matches!(
             world.actions[..],
@@ -146,24 +146,54 @@ fn crashes_caused_by_events_do_not_count() {
     }
 }
 
-/// A child that crashes again and again must stop its service: the other children are asked to
-/// stop, and none of them restarts.
 #[test]
-fn used_up_restart_budget_stops_the_service() {
+fn a_failing_child_restarts_for_ever_and_shows_until_it_is_up() {
+    for (strategy, health) in [
+        (Strategy::OneForOne, Health::Degraded(0)),
+        (Strategy::OneForAll, Health::Down(0)),
+        (Strategy::RestForOne, Health::Down(0)),
+    ] {
+        let mut world = World::new(strategy, &PERMANENT);
+        for _ in 0..1_000 {
+            world.exit(0, ExitReason::Crashed);
+            world.now += RESTART_DELAY_MAX;
+            world.settle();
+            world.supervision.came_up(1);
+            assert_eq!((world.up.len(), world.supervision.health(1)), (4, health), "{strategy:?}");
+        }
+        world.supervision.came_up(0);
+        assert_eq!(world.supervision.health(1), Health::Healthy);
+        world.exit(0, ExitReason::Crashed);
+        assert_eq!(world.supervision.health(1), Health::Healthy, "one crash is no outage");
+    }
+}
+
+#[test]
+fn a_permanent_task_fails_only_if_it_returns_at_once() {
+    for (uptime_ms, health) in [(1_000, Health::Healthy), (0, Health::Down(0))] {
+        let mut world = World::new(Strategy::OneForOne, &[Restart::Permanent]);
+        world.now += Duration::from_millis(uptime_ms);
+        world.exit(0, ExitReason::Done);
+        assert_eq!(world.supervision.health(1), health);
+    }
+}
+
+/// Only one unbroken series of crashes counts. The other children are asked to stop, and none of them restarts.
+#[test]
+fn a_child_that_keeps_crashing_escalates_if_the_author_wants_that() {
     let mut world = World::new(Strategy::OneForOne, &PERMANENT);
-    for n_crashes in 0..RESTARTS_MAX {
-        world.supervision.ended(3, ExitReason::Crashed, world.now, &mut world.actions);
-        let after = RESTART_DELAY_MIN * 2_u32.pow(n_crashes);
-        let [SupervisorAction::Start { idx: 3, after: delay, .. }] = world.actions[..] else {
-            panic!("it restarts: {:?}", world.actions);
-        };
-        assert_eq!(delay, after);
-        world.up.remove(&3);
-        world.run_actions();
+    world.supervision.escalate_after = Some(RESTART_DELAY_MAX * 3);
+    for is_up_first in [false, false, true, false, false] {
+        if is_up_first {
+            world.supervision.came_up(3);
+        }
+        world.exit(3, ExitReason::Crashed);
+        world.now += RESTART_DELAY_MAX;
         world.pass_delays();
     }
+    assert!(!world.has_escalated);
     world.exit(3, ExitReason::Crashed);
-    assert!(world.has_given_up && !world.supervision.is_over());
+    assert!(world.has_escalated && !world.supervision.is_over());
     assert_eq!(world.asked, BTreeSet::from([0, 1, 2]));
     world.settle();
     assert!(world.supervision.is_over() && world.up.is_empty());
@@ -189,7 +219,7 @@ fn crashes_during_a_joint_restart_join_it() {
 proptest! {
     /// Children exit at random. Two incarnations of a child must never overlap, and no child may be
     /// asked to stop twice (the test supervisor checks both). In the end each permanent child must
-    /// be running, unless the service has stopped.
+    /// be running, unless a child has escalated.
     #[test]
     fn all_children_run_or_have_stopped_in_the_end(
         strategy in prop_oneof![
@@ -202,8 +232,10 @@ proptest! {
             1..6,
         ),
         steps in prop::collection::vec((0..6_usize, 0..5_u8, 0..4_000_u64), 0..80),
+        escalate_after in prop::option::of(0..60_u64),
     ) {
         let mut world = World::new(strategy, &restarts);
+        world.supervision.escalate_after = escalate_after.map(Duration::from_secs);
         for (child, what, wait_ms) in steps {
             world.now += Duration::from_millis(wait_ms);
             let up: Vec<usize> = world.up.iter().copied().collect();
@@ -223,7 +255,7 @@ proptest! {
         world.settle();
         prop_assert!(world.asked.is_empty());
         let n_permanent = restarts.iter().filter(|it| **it == Restart::Permanent).count();
-        if world.has_given_up {
+        if world.has_escalated {
             prop_assert!(world.up.is_empty() && world.supervision.is_over());
         } else {
             let is_up = |idx: &usize| world.up.contains(idx);

@@ -5,6 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use tidings_api::CheckInfo;
+use tidings_node::handle::NodeHandle;
 
 use crate::api::{Api, ApiResult, json, ok};
 use crate::error_codes;
@@ -14,10 +15,16 @@ use crate::problem::Problem;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Answers as long as the node's own threads run. Also `/startupz`: the node answers only after it has
-/// read its log.
-pub(crate) async fn live() -> &'static str {
-    "live\n"
+/// Fails if only a new process can help. Also `/startupz`: the node answers only after it has read its log.
+pub(crate) async fn live(State(api): State<Api>) -> ApiResult {
+    liveness(api.handle())
+}
+
+pub(crate) fn liveness(process: &NodeHandle) -> ApiResult {
+    match process.not_live() {
+        Some(reason) => Err(Problem::new(error_codes::NOT_LIVE, reason)),
+        None => Ok("live\n".into_response()),
+    }
 }
 
 #[derive(Serialize)]

@@ -62,12 +62,18 @@ pub enum Refusal {
     NoLeader,
     #[error(transparent)]
     Refused(Refused),
+    /// The instance concludes this itself, from the greetings of the nodes.
+    #[error(
+        "the nodes now belong to another cluster, as after a restore, so this instance may remember events \
+         that no longer exist; start it again"
+    )]
+    OtherCluster,
 }
 
 impl Refusal {
     /// Whether no later attempt of this process can succeed.
     pub const fn is_final(&self) -> bool {
-        matches!(self, Self::Credential { .. } | Self::Closed)
+        matches!(self, Self::Credential { .. } | Self::Closed | Self::OtherCluster)
     }
 }
 

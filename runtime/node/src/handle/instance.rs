@@ -89,6 +89,9 @@ impl NodeHandle {
             _ => None,
         });
         let stopped = first(|service| match service.shown() {
+            (ServiceState::Restarting, reason) => {
+                Some(format!("keeps restarting: {}", reason.unwrap_or_default()))
+            }
             (ServiceState::Stopped, reason) => {
                 Some(format!("has stopped: {}", reason.unwrap_or_default()))
             }

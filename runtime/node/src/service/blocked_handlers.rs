@@ -58,6 +58,10 @@ impl BlockedHandlerMonitor {
                 unanswered += POLL_INTERVAL;
             }
             let blockage = self.check(&shared, unanswered);
+            // A node still stores events, so it leaves the decision to its liveness probe.
+            if let Some(hang) = blockage.hang().filter(|_| shared.is_instance()) {
+                shared.fail(hang);
+            }
             *shared.lock_blockage() = blockage;
             drop(shared);
             tokio::time::sleep(POLL_INTERVAL).await;

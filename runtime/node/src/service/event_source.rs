@@ -11,14 +11,15 @@ use crate::publish::RawPublisher;
 
 /// The source of a service's events, if they come from outside the log.
 pub trait EventSource: Send + Sync {
-    /// Runs each time that the service starts, before this process joins its group.
+    /// Runs before this process joins the group, and again after a restart or a recovery of the service. Two
+    /// calls never overlap.
     fn start<'a>(
         &'a self,
         node: &'a NodeHandle,
         group: GroupId,
     ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send + 'a>>;
 
-    /// The service has stopped and handles no further events.
+    /// The service handles no events until the next [`start`](Self::start), so other processes should get them.
     fn stop(&self);
 
     /// Whether a handler may start the event now. If not, it is skipped, and the source delivers it again

@@ -5,6 +5,7 @@ use std::future::ready;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidings_core::declaration::Declaration;
 use tidings_core::supervision::{Restart, Strategy};
@@ -94,6 +95,8 @@ pub struct ServiceSpec {
     pub tasks: Vec<TaskSpec>,
     /// Which other children restart when one crashes.
     pub strategy: Strategy,
+    /// A child that has kept crashing for this time ends the process. With `None` it restarts for ever.
+    pub escalate_after: Option<Duration>,
     pub new_handler: NewHandler,
     pub policy: PolicyLookup,
     /// The status that operators see, if it is a bridge to another broker.
@@ -117,6 +120,7 @@ impl ServiceSpec {
             workers: 0,
             tasks: vec![task],
             strategy: Strategy::OneForOne,
+            escalate_after: None,
             new_handler: Arc::new(|_| unreachable!("a service without workers has no handler")),
             policy: Arc::new(|_| HandlerPolicy::default()),
             bridge: None,

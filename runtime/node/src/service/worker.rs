@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
 use tidings_types::limits::{RETURN_AFTER, WORKER_START_TIMEOUT, WORKER_STOP_TIMEOUT};
 use tidings_types::seam::Clock;
 use tokio::sync::Notify;
@@ -30,6 +30,8 @@ pub(crate) struct WorkerActor {
     pub(crate) pubsub: ActorRef<ToPubSub>,
     /// Ends the construction of the handler, because the worker has to stop.
     pub(crate) cancel_start: Arc<Notify>,
+    /// Tells the supervisor that the handler is constructed.
+    pub(crate) on_up: Box<dyn Fn(ActorId) + Send + Sync>,
 }
 
 pub(crate) struct State {
@@ -64,6 +66,7 @@ impl Actor for WorkerActor {
         };
         state.handler = Some(constructed.map_err(|_| StartTimeout)??);
         let WorkerParts { slot, worker, inbox, .. } = &self.parts;
+        (self.on_up)(myself.get_id());
         inbox.worker_started(myself);
         let (group, worker, inbox) = (slot.group, *worker, Arc::clone(inbox));
         // If the PubSub actor has stopped, nothing is delivered any more.

@@ -102,9 +102,12 @@ impl TestInstance {
         self.core.set_isolated(false);
     }
 
-    /// As [`Running::refused`](crate::node::Running::refused).
-    pub async fn refused(&self) -> Error {
-        Error::Refused(self.core.refusal().await)
+    /// As [`Running::failed`](crate::node::Running::failed).
+    pub async fn failed(&self) -> Error {
+        tokio::select! {
+            refusal = self.core.refusal() => Error::Refused(refusal),
+            failure = self.core.handle.service_failure() => Error::Service(failure),
+        }
     }
 
     /// Stops the instance like SIGTERM: its handlers finish, and other members take over its work.

@@ -25,6 +25,9 @@ mod instances;
 #[path = "delivery/limits.rs"]
 mod limits;
 
+#[path = "delivery/restarts.rs"]
+mod restarts;
+
 #[path = "delivery/scheduling.rs"]
 mod scheduling;
 

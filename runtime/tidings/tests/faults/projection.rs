@@ -132,10 +132,10 @@ async fn crash_between_commit_and_ack_changes_a_projection_once() {
     assert_eq!(taken(&at(dir.path()), "ann").unwrap(), Some(2));
 }
 
-/// A damaged file must stop the service with the file's name as the reason. Its events must queue
+/// A damaged file must keep the service down, with the file's name as the reason. Its events must queue
 /// up instead of becoming dead letters.
 #[tokio::test(start_paused = true)]
-async fn damaged_projection_stops_its_service_and_keeps_its_events() {
+async fn damaged_projection_keeps_its_events_waiting() {
     let dir = tempfile::tempdir().unwrap();
     create_dir_all(dir.path().join("services")).unwrap();
     write(dir.path().join("services").join("counter.redb"), b"no tables").unwrap();
@@ -152,7 +152,7 @@ async fn damaged_projection_stops_its_service_and_keeps_its_events() {
     sleep(1.mins()).await;
     let group = GroupName::new("counter").expect("the name is valid");
     let group = node.admin().group(&group).await.unwrap();
-    assert_eq!((group.state.as_str(), group.lag, group.dead_letters), ("stopped", 1, 0));
+    assert_eq!((group.state.as_str(), group.lag, group.dead_letters), ("restarting", 1, 0));
     let reason = group.reason.unwrap();
     assert!(reason.contains("counter.redb is damaged: "), "{reason}");
 }

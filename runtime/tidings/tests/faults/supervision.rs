@@ -159,20 +159,24 @@ impl Hopeless {
     }
 }
 
-/// A task that crashes again and again must stop its service, which shows the reason and keeps its
-/// events. Other services must keep running.
+/// A task that crashes again and again must show the reason, also if it belongs to no group. Workers go on.
 #[tokio::test(start_paused = true)]
-async fn crash_looping_task_stops_only_its_service() {
-    let node = TestNode::builder().service(|| Hopeless).service(|| Ending).start().await;
-    let tree = tree_when(&node, "hopeless", |tree| tree.state == "stopped").await;
-    let reason = tree.reason.clone().expect("a stopped service has a reason");
-    assert!(reason.contains("task poll exceeded its restart limit: no such host"), "{reason}");
+async fn crash_looping_tasks_are_problems_and_stop_nothing() {
+    let time_out = |_| async {
+        sleep(30.secs()).await;
+        Err(Failure::retryable("timed out"))
+    };
+    let node = TestNode::builder().service(|| Hopeless).task("sync", Restart::Permanent, time_out);
+    let node = node.start().await;
+    sleep(2.mins()).await;
     node.publish(dose("ann", 1)).await;
-    node.wait_until_settled("ending").await;
-    let groups = node.admin().groups().await.unwrap();
-    let lag = groups.iter().find(|group| group.name == "hopeless").map(|group| group.lag);
-    assert_eq!(lag, Some(1));
-    tree_when(&node, "hopeless", |tree| child(tree, "worker 0").state == "stopped").await;
+    node.wait_until_settled("hopeless").await;
+    for _ in 0..10 {
+        let problems = node.admin().overview().await.unwrap().problems;
+        let errors: Vec<_> = problems.iter().filter_map(|it| it.error.as_deref()).collect();
+        assert_eq!(errors, ["task sync: timed out", "task poll: no such host"]);
+        sleep(4.secs()).await;
+    }
 }
 
 /// Waits for a signal from the test.

@@ -192,7 +192,7 @@ async fn a_partition_blames_no_event_and_only_a_long_one_ends_the_instance() {
     let successor = platform.start::<Plain>().await;
     assert_eq!(successor.name(), instance.name(), "the id is free again");
     instance.reconnect();
-    let refusal = tokio::time::timeout(60.secs(), instance.refused()).await.unwrap();
+    let refusal = tokio::time::timeout(60.secs(), instance.failed()).await.unwrap();
     assert!(refusal.to_string().contains("has closed this instance"));
     platform.publish_round(1, 0).await;
     platform.cluster.wait_until_settled(GROUP).await;
@@ -245,7 +245,7 @@ async fn a_withdrawn_permission_applies_to_the_next_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_instance_whose_group_was_deleted_is_not_ready() {
+async fn an_instance_whose_group_was_deleted_ends() {
     let platform = Platform::new(&[]).await;
     let instance = platform.start::<Plain>().await;
     instance.isolate();
@@ -254,6 +254,8 @@ async fn an_instance_whose_group_was_deleted_is_not_ready() {
     platform.node().handle().run(remove).await.expect("the group has no members");
     instance.reconnect();
     until(|| instance.not_ready().is_some_and(|why| why.contains("its group was deleted"))).await;
+    let error = tokio::time::timeout(1.secs(), instance.failed()).await.unwrap();
+    assert!(error.to_string().starts_with("the group jobs was deleted"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -272,7 +274,7 @@ async fn a_revoked_credential_stops_its_instances_within_a_second() {
     let platform = Platform::new(&[]).await;
     let instance = platform.start::<Plain>().await;
     platform.cluster.revoke(&platform.credential).await;
-    let refused = tokio::time::timeout(1.secs(), instance.refused()).await.unwrap();
+    let refused = tokio::time::timeout(1.secs(), instance.failed()).await.unwrap();
     assert!(refused.to_string().contains("does not accept the credential jobs"), "{refused}");
     let next = platform.cluster.start_instance(&platform.credential, TestNode::builder()).await;
     assert_eq!(next.unwrap_err().to_string(), refused.to_string());

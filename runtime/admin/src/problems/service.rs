@@ -1,0 +1,48 @@
+//! The problems that supervisors report: a service cannot start, keeps restarting, or has stopped.
+
+use tidings_api::ProblemInfo;
+
+use crate::problems::text::problem;
+
+/// The trouble of a service that reports a reason beside its state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Trouble {
+    /// The cluster refuses its group.
+    CannotStart,
+    /// A child keeps crashing, while some workers handle events.
+    Degraded,
+    /// A child keeps crashing, and no worker stays up.
+    Restarting,
+    Stopped,
+}
+
+impl Trouble {
+    /// `None` if the service is being shut down.
+    pub(super) fn of(state: &str) -> Option<Self> {
+        match state {
+            "starting" => Some(Self::CannotStart),
+            "running" | "blocked" => Some(Self::Degraded),
+            "restarting" => Some(Self::Restarting),
+            "stopped" => Some(Self::Stopped),
+            _ => None,
+        }
+    }
+
+    /// The problem of a service on `places`, which names nodes or instances.
+    pub(super) fn problem(self, service: &str, places: &str, reason: &str) -> ProblemInfo {
+        let heals = "It is tried again and again, and recovers by itself once the cause is fixed.";
+        let (severity, kind, verb, advice) = match self {
+            Self::CannotStart => (4, "cannot_start", "cannot start", heals),
+            Self::Degraded => (3, "restarting", "keeps restarting a worker or task", heals),
+            Self::Restarting => (4, "restarting", "keeps restarting", heals),
+            Self::Stopped => (4, "stopped", "has stopped", "Only a restart lets it run again."),
+        };
+        ProblemInfo {
+            detail: advice.to_owned(),
+            error: Some(reason.to_owned()),
+            service: Some(service.to_owned()),
+            command: format!("tidings service tree {service}"),
+            ..problem(severity, kind, format!("{service} {verb} on {places}"))
+        }
+    }
+}
