@@ -407,7 +407,7 @@ const SPARE_BYTES_MAX: usize = 64 * 1024;
 
 /// Whether each event is decoded once before it is published. That costs more than encoding it, and
 /// most failures are a property of the type, which any test finds.
-pub(crate) const IS_DECODING_CHECKED: bool = cfg!(any(debug_assertions, feature = "testkit"));
+const IS_DECODING_CHECKED: bool = cfg!(any(debug_assertions, feature = "testkit"));
 
 impl EncodedEvent {
     pub(crate) fn of<E: Event>(event: &E) -> Result<Self, PublishError> {

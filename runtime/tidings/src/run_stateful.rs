@@ -86,7 +86,7 @@ async fn handle<S: Stateful, E: Event>(
         Err(error) => return unreadable(worker_context, &delivery, &error),
     };
     // A default need not be the same each time, so this very value is compared with the new state.
-    let default = row.state.is_empty().then(|| state::encode::<S>(&state).ok()).flatten();
+    let default = row.state.is_empty().then(|| state::encode::<S>(&state, &[]).ok()).flatten();
     let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
     let running = worker_context.started(&cx.delivery, events);
     let call = worker_context.prepare_call(&cx.delivery, 1);
@@ -95,7 +95,8 @@ async fn handle<S: Stateful, E: Event>(
         events.change_row(row.encode());
     }
     let changed = handled.and_then(|()| {
-        let json = (!cx.edits.deletes()).then(|| state::encode::<S>(&state)).transpose();
+        let readable: &[u8] = if row.version == S::VERSION { &row.state } else { &[] };
+        let json = (!cx.edits.deletes()).then(|| state::encode::<S>(&state, readable)).transpose();
         let json = json.map_err(Failure::fatal)?.filter(|json| Some(json) != default.as_ref());
         (row.version, row.state) = (S::VERSION, json.unwrap_or_default());
         edit_timers(&mut row, &mut cx, worker_context)

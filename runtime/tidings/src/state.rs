@@ -18,7 +18,6 @@ use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 use crate::codec::{DecodeError, EncodeError, Json};
 use crate::event::Event;
 use crate::failure::Failure;
-use crate::publish::IS_DECODING_CHECKED;
 
 /// A service that keeps a state for each key. Each of its handlers has this signature:
 ///
@@ -66,7 +65,8 @@ use crate::publish::IS_DECODING_CHECKED;
 /// - **Saving.** A new key starts from `Default`. The state is stored if the handler returns `Ok` and has changed
 ///   it. After an error, a skip, a panic or a timeout, all changes of that call are discarded.
 /// - **Size.** A state may take 256 KiB as JSON, and 1 MiB together with the events that one call emits.
-///   Otherwise the event becomes a dead letter, and the state stays as it was.
+///   Otherwise the event becomes a dead letter, and the state stays as it was. The same happens if the type cannot
+///   decode the JSON that it has written.
 /// - **Timers.** See [`Cx::set_timer`](crate::cx::Cx::set_timer).
 /// - **Reading.** See [`Publisher::state`](crate::publish::Publisher::state) and
 ///   [`Publisher::ask`](crate::publish::Publisher::ask).
@@ -164,8 +164,9 @@ pub(crate) fn decode<S: Stateful>(version: u32, json: &[u8]) -> Result<S::State,
     decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
 }
 
-/// Encodes a state. The error is the text for a dead letter.
-pub(crate) fn encode<S: Stateful>(state: &S::State) -> Result<Bytes, String> {
+/// Encodes a state. Unless the result equals `readable`, it is decoded again, because a state that its writer
+/// cannot read would block its key. The error is the text for a dead letter.
+pub(crate) fn encode<S: Stateful>(state: &S::State, readable: &[u8]) -> Result<Bytes, String> {
     let mut json = Vec::new();
     let refused = |EncodeError { reason }| format!("the new state cannot be encoded: {reason}");
     Json::encode(state, &mut json).map_err(refused)?;
@@ -175,7 +176,7 @@ pub(crate) fn encode<S: Stateful>(state: &S::State) -> Result<Bytes, String> {
             json.len()
         ));
     }
-    if IS_DECODING_CHECKED {
+    if json != readable {
         Json::decode::<S::State>(&json).map_err(EncodeError::undecodable).map_err(refused)?;
     }
     Ok(json.into())

@@ -103,3 +103,45 @@ async fn upgrade_that_panics_gives_no_event_up() {
     node.wait_until_settled("accounts").await;
     assert_eq!(node.state::<Counting>("ann").await, Some(Count { n_events: 1 }));
 }
+
+/// serde writes the integer keys of this map as strings, and cannot read them inside a tagged enum.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "phase")]
+enum Cart {
+    #[default]
+    New,
+    Open {
+        items: std::collections::BTreeMap<usize, u32>,
+    },
+}
+
+struct Carts;
+
+impl Service for Carts {
+    const GROUP: &'static str = "carts";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::told)
+    }
+}
+
+impl Stateful for Carts {
+    type State = Cart;
+}
+
+impl Carts {
+    async fn told(&mut self, cart: &mut Cart, order: Told, _: &mut Cx) -> Handled {
+        *cart = Cart::Open { items: (0..order.steps.len()).map(|item| (item, 1)).collect() };
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_state_that_its_writer_cannot_read_is_not_stored() {
+    let node = TestNode::start(|| Carts).await;
+    let empty = node.ask::<Carts>(told("ann", [])).await;
+    node.publish(told("ann", [note("book")])).await;
+    node.wait_until_settled("carts").await;
+    assert!(node.dead_letters().await[0].message.starts_with("the new state cannot be encoded"));
+    assert_eq!(node.state::<Carts>("ann").await, empty);
+}
