@@ -137,7 +137,7 @@ pub(super) fn fire_timers(
     if records.is_scheduled() || found.timer_topic(&state.topics) != Some(records.topic) {
         return Err(Refused::Malformed);
     }
-    append_records(state, at, &records, section, effects);
+    append_records(state, at, (&records, None), section, effects);
     let table = Table::Timers(group);
     let delete = |key: Vec<u8>| Effect::Write(StoreWrite::Delete { table, key: key.into() });
     effects.extend(index_keys.into_iter().map(delete));
