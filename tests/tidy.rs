@@ -65,6 +65,32 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
     ("letter", "dead letter", &[]),
 ];
 
+/// Commands that delete data, skip events, or deliver settled events again.
+const DESTRUCTIVE: [&str; 13] = [
+    "dead discard",
+    "down --wipe",
+    "group forget",
+    "group rm",
+    "group seek",
+    "group unsubscribe",
+    "node continue-without",
+    "node recover",
+    "scheduled cancel",
+    "state rm",
+    "state set",
+    "topic rm",
+    "topic set",
+];
+
+/// The files that name such a command and give no advice: they show the action that a user has chosen, or they
+/// concern the data of the demo or the header of a file.
+const NO_ADVICE: [&str; 4] = [
+    "runtime/gateway/ui/dialogs.js",
+    "runtime/cli/src/command/recover.rs",
+    "runtime/devtools/src/demo/cluster.rs",
+    "runtime/client/src/launcher/cluster.rs",
+];
+
 /// Where clocks may be read. All other code gets the time as an argument.
 const EDGES: [&str; 11] = [
     "runtime/bridges/",
@@ -216,6 +242,35 @@ fn banned_words_stay_out() {
         }
     }
     tell(&format!("banned words: {} looked for", BANNED.len()), &wrong);
+}
+
+/// People paste the commands that problems, errors, hints and the dashboard print. So a destructive command is
+/// named only in a form that explains its effect and changes nothing.
+#[test]
+fn no_advice_destroys_data() {
+    let rust = sources().into_iter().filter(|it| !it.is_test).map(|it| (it.code(), it.path));
+    let scripts = checked_files(&root(), "js").into_iter().map(|file| from_root(&file));
+    let mut wrong = Vec::new();
+    for (code, path) in rust.chain(scripts.map(|path| (read(&path), path))) {
+        if !path.starts_with("runtime/") || NO_ADVICE.contains(&path.as_str()) {
+            continue;
+        }
+        // A text can continue on the next line.
+        let code =
+            code.split_whitespace().filter(|word| *word != "\\").collect::<Vec<_>>().join(" ");
+        for (command, before) in
+            DESTRUCTIVE.iter().flat_map(|it| [(it, "tidings "), (it, "\""), (it, "`")])
+        {
+            for rest in code.split(&format!("{before}{command}")).skip(1) {
+                let flags = rest.split(['`', '"']).next().unwrap_or_default();
+                if !["--dry-run", "--help", "--age forever"].iter().any(|flag| flags.contains(flag))
+                {
+                    wrong.push(format!("{path}: `{command}{flags}` needs --dry-run or --help"));
+                }
+            }
+        }
+    }
+    tell(&format!("destructive commands: {} looked for", DESTRUCTIVE.len()), &wrong);
 }
 
 /// Old names stay out of code, tests and documents; only the changelog tells what they were.

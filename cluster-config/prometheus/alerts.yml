@@ -22,14 +22,30 @@ groups:
           summary: "{{ $labels.subject }} has the problem {{ $labels.kind }}."
           description: "Run `tidings status`, which names the command that solves it."
 
-      # Severity 1 is left out, because retries come and go all day.
       - alert: TidingsProblem
-        expr: max without (instance) (tidings_problem_severity) >= 2 < 4
+        expr: max without (instance) (tidings_problem_severity{kind!="events_lost"}) >= 2 < 4
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.subject }} has the problem {{ $labels.kind }}."
           description: "Run `tidings status`, which names the command that solves it."
+
+      # Retries come and go all day, and dead letters have their own rule.
+      - alert: TidingsNotice
+        expr: max without (instance) (tidings_problem_severity{kind!~"retrying|dead_letters"}) == 1
+        for: 10m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.subject }} has the problem {{ $labels.kind }}."
+          description: "Run `tidings status`, which names the command that solves it."
+
+      # A loss does not pass, so this rule does not wait. Unlike tidings_lost_events_total, the problem outlasts a restart.
+      - alert: TidingsEventsLost
+        expr: max without (instance) (tidings_problem_severity{kind="events_lost"})
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.subject }} has lost unhandled events in the last hour."
+          description: "Run `tidings status`, which says how many, and why."
 
       # The gauge is part of the replicated state, so a restart neither hides nor repeats a dead letter.
       - alert: TidingsNewDeadLetters

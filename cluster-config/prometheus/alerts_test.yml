@@ -67,3 +67,28 @@ tests:
               summary: "mail has given up events in the last ten minutes."
               description: "Run `tidings dead ls mail`."
       - {eval_time: 13m, alertname: TidingsNewDeadLetters, exp_alerts: []}
+
+  - name: A loss alerts at once and only once. A minor problem of any kind alerts when it lasts, except for retries.
+    interval: 1m
+    input_series:
+      - {series: 'tidings_problem_severity{kind="events_lost",subject="mail",instance="n1"}', values: '3x12'}
+      - {series: 'tidings_problem_severity{kind="events_lost",subject="mail",instance="n2"}', values: '3x12'}
+      - {series: 'tidings_problem_severity{kind="unhandled_type",subject="n1",instance="n1"}', values: '1x12'}
+      - {series: 'tidings_problem_severity{kind="retrying",subject="crm",instance="n1"}', values: '1x12'}
+    alert_rule_test:
+      - eval_time: 0m
+        alertname: TidingsEventsLost
+        exp_alerts:
+          - exp_labels: {severity: critical, kind: events_lost, subject: mail}
+            exp_annotations:
+              summary: "mail has lost unhandled events in the last hour."
+              description: "Run `tidings status`, which says how many, and why."
+      - {eval_time: 9m, alertname: TidingsProblem, exp_alerts: []}
+      - {eval_time: 9m, alertname: TidingsNotice, exp_alerts: []}
+      - eval_time: 10m
+        alertname: TidingsNotice
+        exp_alerts:
+          - exp_labels: {severity: info, kind: unhandled_type, subject: n1}
+            exp_annotations:
+              summary: "n1 has the problem unhandled_type."
+              description: "Run `tidings status`, which names the command that solves it."

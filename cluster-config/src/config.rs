@@ -193,7 +193,8 @@ pub struct RetentionConfig {
     /// Bytes of settled events that the topics without settings of their own share; 0: no limit.
     #[serde(with = "value")]
     pub bytes: u64,
-    /// A group without a member for this time no longer holds back its events, unless it is stateful.
+    /// A group no longer holds back an event that has waited for a member for this time, unless the group is
+    /// stateful or paused.
     #[serde(with = "value")]
     pub idle_group: Duration,
 }

@@ -133,7 +133,7 @@ fn only_one_good_copy() -> (Nodes, [&'static str; 3]) {
     segment.write_all_at(b"P", event as u64).unwrap();
 
     nodes.start(&[second, third]);
-    nodes.wait_for_problem(third, &[&format!("tidings node continue-without {first}\"")]);
+    nodes.wait_for_problem(third, &[&format!("waits for {first} before it votes")]);
     assert_contains(&nodes.processes[second].log(), "cutting off the end of the log");
     (nodes, [first, second, third])
 }

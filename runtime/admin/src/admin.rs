@@ -19,6 +19,7 @@ use crate::history::History;
 use crate::metrics::Metrics;
 use crate::problems::log::ProblemLog;
 use crate::recorder::Recorder;
+use crate::refused_clients::RefusedClients;
 use crate::view::PeerView;
 
 /// Answers the queries of operators and carries out their commands, for the whole cluster.
@@ -33,11 +34,12 @@ pub struct Admin {
     pub(crate) recorder: Arc<Recorder>,
     /// Whether `tidings up` has started this node, and so its whole cluster.
     pub(crate) is_launched: bool,
-    /// For how long retention keeps the events of a group that no node runs.
+    /// For how long retention keeps an event that waits for a consumer.
     pub(crate) idle_group_retention: Duration,
     pub(crate) peer_views: Mutex<BTreeMap<NodeId, PeerView>>,
     pub(crate) history: Mutex<History>,
     pub(crate) problem_log: Mutex<ProblemLog>,
+    pub(crate) refused_clients: Mutex<RefusedClients>,
     pub(crate) metrics: Metrics,
 }
 
@@ -68,6 +70,7 @@ impl Admin {
             peer_views: Mutex::default(),
             history: Mutex::default(),
             problem_log: Mutex::default(),
+            refused_clients: Mutex::default(),
             metrics: Metrics::new(&recorder.metrics),
             recorder,
         });
@@ -82,7 +85,6 @@ impl Admin {
                 }
             })
         }));
-        node.core().spawn(Arc::clone(&admin).watch_idle_groups());
         node.core().spawn(Arc::clone(&admin).record_history());
         node.core().spawn(Arc::clone(&admin).watch_problems());
         admin

@@ -68,6 +68,7 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
     let warnings: BTreeSet<_> = newer.warnings.iter().chain(&older.warnings).cloned().collect();
     BridgeInfo {
         warnings: warnings.into_iter().collect(),
+        recent_loss: newer.recent_loss.clone().or_else(|| older.recent_loss.clone()),
         state: stated.state.clone(),
         state_since: stated.state_since.clone(),
         last_error: failed.last_error.clone(),

@@ -103,14 +103,15 @@ pub enum SeekError {
     /// The seek would apply events to the state a second time, and the operator has not allowed that.
     #[error(
         "group {group} keeps state per key, which the redelivered events ({n_events}) would change a second time; \
-         allow that with --keep-state, or build the state anew with `tidings group seek {group} --reset-state`"
+         allow that with --keep-state, or see what building the state anew would do: \
+         `tidings group seek {group} --reset-state --dry-run`"
     )]
     AppliesTwice { group: String, n_events: u64 },
     /// A reset would emit events again that the group also finds in the log.
     #[error(
         "group {group} handles events that it has emitted itself, so after a reset they would change its state \
-         twice: as they are in the log, and as they are emitted again; repair keys with `tidings state set`, \
-         or restore a backup"
+         twice: as they are in the log, and as they are emitted again; repair single keys instead: \
+         `tidings state set --help`"
     )]
     HandlesOwnEvents { group: String },
     /// A timer fires once, so its event must not be skipped.

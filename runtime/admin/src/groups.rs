@@ -2,8 +2,6 @@
 //!
 //! Positions come from the log, workers from all nodes and instances, and the state of delivery from the leader.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_api::{
@@ -11,6 +9,7 @@ use tidings_api::{
     UnreadableStateInfo, WaitReason, printable, time_text,
 };
 use tidings_node::error::{CallError, CommandError};
+use tidings_node::reader::FORGET_SEARCH_BYTES;
 use tidings_state::{GroupView, StateMachine, StateTotals, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
@@ -18,8 +17,6 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::seam::millis;
 use tidings_types::timer::EXPIRY_TYPE;
-use tokio::time::sleep;
-use tracing::warn;
 
 use crate::admin::Admin;
 use crate::backlog::runnable;
@@ -28,13 +25,9 @@ use crate::recorder::deliveries::{DeliverySummary, operator_pause};
 use crate::recorder::unreadable_states::UnreadableSummary;
 use crate::view::ClusterView;
 
+mod clients;
 pub(crate) mod retrying;
 pub(crate) mod seek;
-
-/// How often the leader looks for groups that no node runs.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long before its events can be deleted a group is warned about.
-const WARN_BEFORE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The options of [`Admin::remove_group`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -180,15 +173,25 @@ impl Admin {
         let backlog = group.backlog.unwrap_or_default();
         let mut counts = backlog.waiting_for(WaitReason::NoHandler);
         let waiting = counts.find(|count| count.waits_for.kind.as_deref() == Some(kind));
+        // The leader reads nothing for a group without members, and knows only the next type of each key.
+        let unsettled = self
+            .reader
+            .unsettled_of_type(id, kind, FORGET_SEARCH_BYTES)
+            .await
+            .map_err(FindError::from)?;
         if !dry_run {
-            let forget = Command::ForgetType { group: id, event_type: kind.to_owned() };
+            let forget = Command::ForgetType {
+                group: id,
+                event_type: kind.to_owned(),
+                n_unsettled: unsettled.n_events,
+            };
             self.node.run(forget).await.map_err(FindError::from)?;
         }
         Ok(ForgetInfo {
             group: group.name,
             kind: kind.to_owned(),
-            waiting_keys: waiting.map_or(0, |count| count.keys),
-            waiting_events: waiting.map_or(0, |count| count.events),
+            waiting_keys: waiting.map_or(0, |count| count.keys).max(unsettled.n_keys),
+            waiting_events: waiting.map_or(0, |count| count.events).max(unsettled.n_events),
             lag: group.lag,
             dry_run,
         })
@@ -235,6 +238,7 @@ impl Admin {
             let info = self.group_info(group, view);
             infos.push(GroupInfo {
                 last_error: error,
+                reason: info.reason.or_else(|| self.retention_warning(group, oldest)),
                 oldest_unsettled_ms: millis(oldest),
                 keyed_state: self.keyed_state_info(group, view).await,
                 ..info
@@ -301,12 +305,6 @@ impl Admin {
         self.add_delivery(&mut info, group, view.delivery(group.name.as_str()));
         let backlog = view.backlog(group.name.as_str());
         info.backlog = backlog.map(|it| BacklogInfo { runnable: runnable(&info, &it), ..it });
-        if info.reason.is_none() {
-            let from = self.loses_events_at_ms(group).map(time_text);
-            info.reason = from.map(|from| {
-                format!("no node runs it; from {from} on, retention can delete its events")
-            });
-        }
         info
     }
 
@@ -371,40 +369,16 @@ impl Admin {
         Some(first.stored_ms)
     }
 
-    /// Warns once for each group that loses its events within a day, if this node leads. Ends with the
-    /// node.
-    pub(crate) async fn watch_idle_groups(self: Arc<Self>) {
-        let mut known = BTreeSet::new();
-        loop {
-            sleep(IDLE_CHECK_INTERVAL).await;
-            let groups = match self.group_views().await {
-                Ok(groups) if self.node.is_leader() => groups,
-                Err(CallError::Stopped) => return,
-                Ok(_) | Err(CallError::NoAnswer { .. }) => continue,
-            };
-            let now_ms = self.node.wall_ms();
-            for group in groups {
-                let loses_at_ms = self.loses_events_at_ms(&group);
-                let is_soon = |at_ms: u64| at_ms <= now_ms.saturating_add(millis(WARN_BEFORE));
-                match loses_at_ms.filter(|&at_ms| is_soon(at_ms)) {
-                    Some(at_ms) if known.insert(group.id) => warn!(
-                        group = group.name.as_str(),
-                        from = time_text(at_ms),
-                        "no node runs this group; retention will delete its unsettled events"
-                    ),
-                    Some(_) => {}
-                    None => drop(known.remove(&group.id)),
-                }
-            }
-        }
-    }
-
-    /// From when on a group no longer keeps its unsettled events, if it has some and no node runs
-    /// it. A stateful group keeps them for ever.
-    fn loses_events_at_ms(&self, group: &GroupView) -> Option<u64> {
+    /// Says when a group without members stops keeping its oldest unsettled event, which has this age.
+    fn retention_warning(&self, group: &GroupView, oldest: Duration) -> Option<String> {
         let has_events = group.subscriptions.iter().any(|subscription| 0 < subscription.lag);
         let idle_since_ms = group.idle_since_ms.filter(|_| has_events && group.state.is_none())?;
-        idle_since_ms.checked_add(millis(self.idle_group_retention))
+        let waited_ms = self.node.cluster_ms().saturating_sub(idle_since_ms).min(millis(oldest));
+        let since_ms = self.node.wall_ms().saturating_sub(waited_ms);
+        // Whole seconds, so that the text does not change with each request.
+        let from =
+            time_text(since_ms.checked_add(millis(self.idle_group_retention))? / 1_000 * 1_000);
+        Some(format!("no node runs it; from {from} on, retention can delete its events"))
     }
 }
 

@@ -32,6 +32,7 @@ mod metrics;
 mod problems;
 mod question;
 mod recorder;
+mod refused_clients;
 mod view;
 
 pub use admin::{Admin, NodeInternals};

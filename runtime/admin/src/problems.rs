@@ -15,13 +15,16 @@ use tidings_node::bridge_status::bridge_group;
 
 use crate::problems::group::GroupProblems;
 use crate::problems::instance::of_instances;
+use crate::problems::losses::EVENTS_LOST;
 use crate::problems::text::{count, problem};
 
+pub(crate) mod clients;
 pub(crate) mod cycle;
 pub(crate) mod duplicates;
 mod group;
 mod instance;
 pub(crate) mod log;
+pub(crate) mod losses;
 pub(crate) mod node;
 pub(crate) mod retention;
 pub(crate) mod schedule;
@@ -71,6 +74,14 @@ pub(crate) fn problems(
     problems
 }
 
+/// That a group has no consumer is no problem of its own if another problem says why its service handles nothing.
+pub(crate) fn drop_explained(problems: &mut Vec<ProblemInfo>) {
+    let causes = problems.iter().filter(|problem| problem.severity == 4);
+    let services: Vec<_> = causes.map(|problem| problem.service.clone()).collect();
+    problems
+        .retain(|problem| problem.kind != "not_running" || !services.contains(&problem.service));
+}
+
 /// Puts the most severe problems first. The sort is stable, so that the order does not change from second to second.
 pub(crate) fn sort(problems: &mut [ProblemInfo]) {
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
@@ -86,7 +97,7 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
             detail: format!(
                 "{majority}, and a majority of {} is required. Stored events are safe; \
                  publishers get an error and can retry. Only if these nodes are lost for good, \
-                 `tidings node recover` makes a new cluster from the data of one survivor.",
+                 `tidings node recover --help` says how to make a new cluster from the data of one survivor.",
                 majority.n_needed
             ),
             command: start_command(&voters),
@@ -259,7 +270,7 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
 
 /// Messages that a bridge could not copy, and the risks that it has found.
 fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
-    let BridgeInfo { name, direction, refused, warnings, .. } = bridge;
+    let BridgeInfo { name, direction, refused, warnings, recent_loss, .. } = bridge;
     let group = bridge_group(name);
     let note = |kind, title: String, detail: &str| ProblemInfo {
         detail: detail.to_owned(),
@@ -270,7 +281,12 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     };
     let warning =
         |text| note("bridge_warning", format!("{group} may lose or repeat messages"), text);
-    let mut notes: Vec<_> = warnings.iter().map(String::as_str).map(warning).collect();
+    let risks = warnings.iter().filter(|text| Some(*text) != recent_loss.as_ref());
+    let mut notes: Vec<_> = risks.map(String::as_str).map(warning).collect();
+    if let Some(loss) = recent_loss {
+        let title = format!("{group} has lost messages at its broker");
+        notes.push(ProblemInfo { severity: 3, ..note(EVENTS_LOST, title, loss) });
+    }
     // The events that a bridge could not write are dead letters.
     if direction == "in" && 0 < *refused {
         let title = format!("{group} has refused {}", count(*refused, "message", "messages"));
@@ -288,8 +304,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
 fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
     let n_dead: u64 = groups.iter().map(|group| group.dead_letters).sum();
     (0 < n_dead).then(|| ProblemInfo {
-        detail: "Stored with payload and error. Fix the cause, then redrive or discard them."
-            .to_owned(),
+        detail: "Stored with payload and error. Fix the cause, then redrive them.".to_owned(),
         command: "tidings dead ls".to_owned(),
         ..problem(1, "dead_letters", count(n_dead, "dead letter", "dead letters"))
     })

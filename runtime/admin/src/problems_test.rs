@@ -264,16 +264,34 @@ fn instances_with_the_same_cause_share_one_problem() {
     assert_eq!(titles(&nodes, &starting, group("mail")), ["3 Instances cannot connect to n2, n3"]);
 }
 
-/// The state of a group cannot be built again, so no problem may suggest its removal.
+/// A nightly job has one event. A removed group would start again with all its history.
 #[test]
-fn an_idle_stateful_group_is_to_be_started() {
-    let state = "not_running".to_owned();
-    let idle = GroupInfo { state, lag: 100, oldest_unsettled_ms: 60_000, ..group("carts") };
-    let stateful = GroupInfo { keyed_state: Some(KeyedStateInfo::default()), ..idle.clone() };
-    for (group, command) in
-        [(idle, "tidings group rm carts"), (stateful, "tidings group show carts")]
-    {
-        let found = problems(&nodes(["up"; 3]), &[], &[group], &[]);
-        assert_eq!(found.iter().map(|it| it.command.as_str()).collect::<Vec<_>>(), [command]);
+fn one_old_event_without_a_consumer_is_a_problem() {
+    let idle = |state: &str, oldest_unsettled_ms| GroupInfo {
+        state: state.to_owned(),
+        lag: 1,
+        oldest_unsettled_ms,
+        ..group("carts")
+    };
+    let stateful =
+        GroupInfo { keyed_state: Some(KeyedStateInfo::default()), ..idle("not_running", 10_001) };
+    let redriven = GroupInfo { lag: 0, redriven: 1, ..idle("not_running", 0) };
+    for group in [idle("not_running", 10_001), idle("starting", 60_001), stateful, redriven] {
+        let found = problems(&nodes(ALL_UP), &[], &[group], &[]);
+        let found: Vec<_> = found.iter().map(|it| (it.severity, &*it.kind, &*it.command)).collect();
+        assert_eq!(found, [(2, "not_running", "tidings group show carts")]);
     }
+    for group in [idle("not_running", 9_000), idle("starting", 30_000), idle("running", 99_000)] {
+        assert_eq!(titles(&nodes(ALL_UP), &[group]), []);
+    }
+}
+
+#[test]
+fn a_loss_at_a_broker_is_more_than_a_warning() {
+    let warnings = vec!["It may lose.".to_owned(), "It has lost.".to_owned()];
+    let bridge =
+        BridgeInfo { recent_loss: warnings.last().cloned(), warnings, ..BridgeInfo::default() };
+    let found = problems(&nodes(ALL_UP), &[], &[], &[bridge]);
+    let found: Vec<_> = found.iter().map(|it| (it.severity, &*it.kind, &*it.detail)).collect();
+    assert_eq!(found, [(3, "events_lost", "It has lost."), (1, "bridge_warning", "It may lose.")]);
 }

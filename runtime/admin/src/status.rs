@@ -13,7 +13,7 @@ use tidings_node::error::CallError;
 use tidings_node::observer::IncidentKind;
 use tidings_node::reports::{BlockedThreads, NodeReport};
 use tidings_replica::Replica;
-use tidings_state::{GroupView, StateMachine, TopicView};
+use tidings_state::{GroupView, LossRecord, StateMachine, TopicView};
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::warn;
@@ -23,8 +23,9 @@ use crate::bridges::{bridge_check, merge_bridges};
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
 use crate::problems::cycle::event_cycle;
+use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::schedule::schedule_full;
-use crate::problems::{duplicates, problems, retention, sort};
+use crate::problems::{drop_explained, duplicates, problems, retention, sort};
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
 use crate::view::{ClusterView, VIEW_TIMEOUT, role_text, space_text};
@@ -122,6 +123,11 @@ impl Admin {
         let instances = view.instances();
         let mut problems = problems(&nodes, &instances, &groups, &bridges);
         problems.extend(self.retention_problems(&groups).await?);
+        problems.extend(loss_problems(&self.losses().await?, self.node.cluster_ms()));
+        for group in &groups {
+            problems.extend(self.client_problems(group, &view).await?);
+        }
+        drop_explained(&mut problems);
         let full = self.node.read_state(|state| state.full_schedules().clone()).await?;
         problems
             .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));
@@ -138,6 +144,10 @@ impl Admin {
             bridges,
             instances,
         })
+    }
+
+    async fn losses(&self) -> Result<Vec<LossRecord>, CallError> {
+        self.node.read_state(|state| state.losses().cloned().collect()).await
     }
 
     async fn retention_problems(
@@ -193,7 +203,11 @@ impl Admin {
     pub async fn incidents(&self) -> Vec<IncidentInfo> {
         let others: BTreeMap<_, Vec<IncidentInfo>> =
             self.control.ask_admins(&Question::Incidents, VIEW_TIMEOUT).await;
-        merge_incidents(others.into_values().flatten().chain(self.own_incidents()).collect())
+        let (losses, node) = (self.losses().await.unwrap_or_default(), self.node.id().to_string());
+        let losses = losses.iter().map(|record| loss_incident(record, &node));
+        merge_incidents(
+            others.into_values().flatten().chain(self.own_incidents()).chain(losses).collect(),
+        )
     }
 
     pub(crate) fn own_incidents(&self) -> Vec<IncidentInfo> {

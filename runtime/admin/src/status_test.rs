@@ -14,9 +14,10 @@ use tidings_node::testkit::{TestNetwork, TestOptions};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::id::NodeId;
-use tidings_types::layout::command::Command;
-use tidings_types::name::TopicName;
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
+use tidings_types::retention::Retention;
 use tokio::time::{sleep, timeout};
 
 use crate::Admin;
@@ -176,6 +177,35 @@ impl Cluster {
     async fn until_has_log(&self, node: u32) {
         let has_event = async || self.can_read(node).await.then_some(());
         until("the new node has the log", has_event).await;
+    }
+}
+
+/// The checkpoint keeps the nodes from applying the trim again at their start.
+#[tokio::test(start_paused = true)]
+async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
+    let mut cluster = Cluster::start().await;
+    let (name, types) = (GroupName::new("nightly").unwrap(), DeclaredTypes::default());
+    let create =
+        Command::CreateGroup { name, topics: vec![topic()], start: GroupStart::Earliest, types };
+    cluster.handle(1).run(create).await.unwrap();
+    let waiting = until("a problem", async || {
+        cluster.problems(1).await.into_iter().find(|it| it.kind == "not_running")
+    })
+    .await;
+    assert!(waiting.detail.starts_with("1 event waits"), "{waiting:?}");
+
+    let retention = Retention { idle_group: Duration::ZERO, ..Retention::NONE };
+    for command in [Command::Trim { retention }, Command::Checkpoint] {
+        cluster.handle(1).run(command).await.unwrap();
+    }
+    cluster.restart_all().await;
+    for node in 1..=3 {
+        let metric = "tidings_problem_severity{kind=\"events_lost\",subject=\"nightly\"} 3";
+        until(metric, async || cluster.admin(node).metrics().contains(metric).then_some(())).await;
+        let incidents = cluster.admin(node).incidents().await.into_iter();
+        let lost: Vec<_> =
+            incidents.filter(|it| it.kind == "events_lost").map(|it| it.message).collect();
+        assert_eq!(lost, ["Retention has deleted 1 event of users that nightly had not handled"]);
     }
 }
 

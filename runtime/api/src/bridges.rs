@@ -48,4 +48,6 @@ pub struct BridgeInfo {
     /// Settings of the broker or its client that can lose or repeat messages, and losses that the bridge has
     /// noticed. Each is a sentence.
     pub warnings: Vec<String>,
+    /// The warning about a loss, if the bridge has noticed that loss within the last hour.
+    pub recent_loss: Option<String>,
 }

@@ -98,7 +98,7 @@ pub struct ProblemInfo {
     /// The group for which the command is.
     pub group: Option<String>,
     pub node: Option<String>,
-    /// A command that helps.
+    /// A command that helps. It neither deletes data nor delivers settled events again.
     pub command: String,
 }
 
@@ -108,8 +108,8 @@ pub struct IncidentInfo {
     /// RFC 3339.
     pub time: String,
     /// `node_started`, `crash`, `service_stopped`, `service_restarted`, `delivery_paused`,
-    /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable`, `instance_lost` or
-    /// `events_missed`.
+    /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable`, `instance_lost`,
+    /// `events_lost` or `events_missed`.
     pub kind: String,
     /// The node that noticed it.
     pub node: String,

@@ -324,7 +324,7 @@ impl NatsReader {
                 self.n_missed,
                 sequence - 1,
             );
-            self.status.set_warning("deleted", Some(warning));
+            self.status.lost(warning);
         }
     }
 

@@ -4,7 +4,7 @@ use axum::http::Extensions;
 use tidings_node::handle::NodeHandle;
 use tidings_node::instance::Secret;
 use tidings_types::credential::Forbidden;
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
 
 use crate::error_codes;
 use crate::event_request::EventRequest;
@@ -59,6 +59,13 @@ impl Caller {
         forbidden
             .await?
             .map_or(Ok(()), |it| Err(Problem::new(error_codes::FORBIDDEN, it.to_string())))
+    }
+
+    pub(crate) fn credential(&self) -> Option<&CredentialName> {
+        match self {
+            Self::Operator => None,
+            Self::Service(secret) => Some(secret.name()),
+        }
     }
 
     /// Checks the secret and the action against the state that this node has applied.

@@ -43,8 +43,8 @@ pub enum OpenError {
     )]
     OtherNode { found: NodeId, expected: NodeId },
     #[error(
-        "segment {segment} does not belong to this log, it was written by {found}; remove files \
-         that were copied into the directory"
+        "segment {segment} does not belong to this log, it was written by {found}; move files \
+         that were copied into the directory to another place"
     )]
     Foreign { segment: u64, found: NodeId },
     #[error("segment {segment} is damaged at position {position}: {why}; {REPLACE}")]

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::warn;
 
 use tidings_api::{BridgeInfo, time_text};
+use tidings_types::retention::LOSS_SHOWN_FOR;
 
 /// Seconds over which the rate is averaged.
 const RATE_SAMPLES: usize = 10;
@@ -41,6 +43,8 @@ struct Report {
     samples: VecDeque<(u64, u64)>,
     /// The warnings by their cause.
     warnings: BTreeMap<&'static str, String>,
+    /// The last loss of messages, and when it was noticed.
+    loss: Option<(String, Instant)>,
     /// Failures before this time are recurrences of the last failure.
     recurs_until_ms: u64,
     /// Something has succeeded since the last failure.
@@ -96,6 +100,12 @@ impl BridgeStatus {
             warn!(bridge = report.info.name, "{warning}");
         }
         report.warnings.insert(cause, warning);
+    }
+
+    /// The broker has deleted messages before the bridge could read them. The sentence also stays as a warning.
+    pub fn lost(&self, sentence: String) {
+        self.set_warning("loss", Some(sentence.clone()));
+        self.lock().loss = Some((sentence, Instant::now()));
     }
 
     /// Counts copied events. `at` is the position of the last event at the broker, and its offset
@@ -167,6 +177,8 @@ impl BridgeStatus {
         let warnings = report.warnings.values().cloned().collect();
         let mut info =
             BridgeInfo { copied_per_second: per_second, warnings, ..report.info.clone() };
+        let loss = report.loss.as_ref().filter(|(_, at)| at.elapsed() < LOSS_SHOWN_FOR);
+        info.recent_loss = loss.map(|(sentence, _)| sentence.clone());
         if *self.is_paused.borrow() {
             "paused".clone_into(&mut info.state);
         }

@@ -42,7 +42,7 @@ pub enum DataDirError {
     OfNode { dir: PathBuf },
     #[error(
         "the read models in {} come from the cluster {stored}, and the instance has reached the cluster \
-         {reached}; delete the directory to build them again", dir.display()
+         {reached}; check the addresses, or choose a new directory to build them again", dir.display()
     )]
     OtherCluster { dir: PathBuf, stored: String, reached: ClusterId },
 }
@@ -150,7 +150,9 @@ fn read_id(dir: &Path) -> io::Result<Option<(GroupOwner, String)>> {
     let (owner, cluster) = line.trim().split_once(' ').unwrap_or_default();
     match GroupOwner::parse(owner) {
         Some(owner @ GroupOwner::Directory(_)) => Ok(Some((owner, cluster.to_owned()))),
-        _ => Err(io::Error::other(format!("the file {ID_FILE} is damaged; delete the directory"))),
+        _ => {
+            Err(io::Error::other(format!("the file {ID_FILE} is damaged; choose a new directory")))
+        }
     }
 }
 

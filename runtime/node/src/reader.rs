@@ -1,5 +1,6 @@
 //! Reads events from the log: new events from memory, older events from disk.
 
+use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use tidings_log::{Block, Reader, TailRead};
 use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
 use tidings_state::TopicView;
-use tidings_types::id::TopicId;
-use tidings_types::layout::records::Event;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
 use tidings_types::name::{TopicName, TopicSource};
@@ -22,6 +23,18 @@ use crate::shared::Shared;
 
 /// The size of one page of rows, or of the entries of one request, for a backup.
 const EXPORT_BYTES: usize = 4 << 20;
+
+/// The bytes of events that are searched before a group forgets a type.
+pub const FORGET_SEARCH_BYTES: usize = 64 << 20;
+
+/// The unsettled events of one type in one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UnsettledOfType {
+    /// An upper bound: unsettled events that were not read count too.
+    pub n_events: u64,
+    /// The different keys of the events that were found.
+    pub n_keys: u64,
+}
 
 /// An event, its place in the log, and when it was stored there.
 #[derive(Clone)]
@@ -106,6 +119,48 @@ impl EventReader {
                 return Ok(None);
             }
         }
+    }
+
+    /// Counts the unsettled events of a group that have this type, with its version. It reads about `bytes_max`
+    /// bytes of events at most.
+    pub async fn unsettled_of_type(
+        &self,
+        group: GroupId,
+        event_type: &str,
+        bytes_max: usize,
+    ) -> Result<UnsettledOfType, CallError> {
+        let query = move |core: &Replica| {
+            let topics =
+                core.state().group_topics(group).into_iter().flat_map(|(_, topics)| topics);
+            topics
+                .filter_map(|topic| Some((topic, core.state().unsettled(group, topic)?)))
+                .collect::<Vec<_>>()
+        };
+        let (mut n_events, mut keys, mut n_bytes) = (0, BTreeSet::new(), 0);
+        for (topic, ranges) in self.commands.inspect_replica(query).await? {
+            n_events += ranges.iter().map(|range| u64::from(range.len)).sum::<u64>();
+            let mut ranges =
+                ranges.into_iter().map(|it| it.start..it.start.plus(it.len.into())).peekable();
+            let Some(first) = ranges.peek().map(|it| it.start).filter(|_| n_bytes < bytes_max)
+            else {
+                continue;
+            };
+            let look = |StoredEvent { offset, event, .. }| {
+                if ranges.peek().is_some_and(|range| range.contains(&offset)) {
+                    if event.kind() == event_type {
+                        keys.insert(event.key_hash);
+                    } else {
+                        n_events -= 1;
+                    }
+                    ranges.next_if(|range| range.end == offset.next());
+                }
+                n_bytes += EVENT_FIXED_BYTES + event.id().len() + event.payload().len();
+                (ranges.peek().is_none() || bytes_max <= n_bytes).then_some(())
+            };
+            // Events that cannot be read stay in the count.
+            let _ = self.scan(topic, first, look).await;
+        }
+        Ok(UnsettledOfType { n_events, n_keys: keys.len() as u64 })
     }
 
     /// The event at this offset. `None` at the end of the topic.

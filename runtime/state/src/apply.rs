@@ -10,6 +10,7 @@ mod dead_letters;
 mod instances;
 
 mod keyed_state;
+mod losses;
 
 mod new_cluster;
 
@@ -81,7 +82,7 @@ impl StateMachine {
                     keyed_state::apply_key_transactions(self, section.at, body, effects)
                 }
                 SectionKind::Command => {
-                    let reply = command::apply(self, section.at, &body, effects);
+                    let reply = command::apply(self, (section.at, &body), entry.stored_ms, effects);
                     effects.push(Effect::CommandApplied { section: number, reply });
                     Ok(())
                 }

@@ -107,7 +107,8 @@ fn number_of_event_types_is_limited() {
     assert_eq!(declare(&mut state, "group", add(names("new", 1))), Err(Refused::TooManyTypes));
     assert_eq!(state.groups().count(), ALL_TYPES_MAX / GROUP_TYPES_MAX);
     declare(&mut state, "group-0", replace(names("new", GROUP_TYPES_MAX))).unwrap();
-    let forget = Command::ForgetType { group: GROUP, event_type: "new-7".to_owned() };
+    let forget =
+        Command::ForgetType { group: GROUP, event_type: "new-7".to_owned(), n_unsettled: 0 };
     command(&mut state, forget).unwrap();
     declare(&mut state, "group", add(names("new", 1))).unwrap();
 }

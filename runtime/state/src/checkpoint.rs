@@ -19,6 +19,7 @@ use tidings_types::retry::RetryClass;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::id_table::KNOWN_ID_BYTES;
+use crate::losses::LOSSES_MAX;
 use crate::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
 use crate::state::StateMachine;
 
@@ -53,6 +54,7 @@ const _: () = assert!(
         + ALL_SUBSCRIPTIONS_MAX * 2 * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
+        + LOSSES_MAX * (FIELDS_BYTES + 2 * NAME_BYTES_MAX + ID_BYTES_MAX)
         + TOPICS_MAX
             * (4 * FIELDS_BYTES
                 + NAME_BYTES_MAX
@@ -177,7 +179,7 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 193]);
+        assert_eq!(StateMachine::new().encode(), [0; 201]);
         assert_eq!(sample().digest(), 0xf91d7004e2fc04c7);
     }
 

@@ -52,7 +52,7 @@ pub(crate) struct Group {
     /// Paused by an operator.
     pub(crate) is_paused: bool,
     pub(crate) poison_events: PoisonEvents,
-    /// Cluster time since which it has no member. Only valid without members.
+    /// Cluster time at which its last member has left, or an operator has last resumed or moved it. Only valid without members.
     pub(crate) idle_since_ms: u64,
     /// `None` unless the group is stateful.
     pub(crate) state: Option<StateTotals>,

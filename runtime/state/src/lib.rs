@@ -44,6 +44,8 @@ mod schedule;
 
 mod totals;
 
+mod losses;
+
 mod group;
 
 mod instances;
@@ -94,6 +96,7 @@ mod schemas_test;
 
 pub use checkpoint::DecodeError;
 pub use instances::Instance;
+pub use losses::{Loss, LossCause, LossRecord};
 pub use retention::{Expired, HeldBack};
 pub use schedule::ScheduledTotals;
 pub use state::StateMachine;

@@ -519,7 +519,7 @@ fn command(op: Op, model: &Model) -> Command {
             Command::Unsubscribe { group: GroupId::new(group), topic: TopicId::new(topic) }
         }
         Op::ForgetType { group, event_type } => {
-            Command::ForgetType { group: GroupId::new(group), event_type }
+            Command::ForgetType { group: GroupId::new(group), event_type, n_unsettled: 1 }
         }
         Op::CreateGroup { name, topics, start, types } => {
             let topics = topics.into_iter().map(topic_name).collect();

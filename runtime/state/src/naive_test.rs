@@ -536,7 +536,7 @@ impl Model {
                 Ok(CommandReply::Group(self.create_group(name, topics, start, types)))
             }
             Command::Unsubscribe { group, topic } => self.unsubscribe(group, topic),
-            Command::ForgetType { group, event_type } => self.forget_type(group, event_type),
+            Command::ForgetType { group, event_type, .. } => self.forget_type(group, event_type),
             Command::JoinGroup { group, node, incarnation } => {
                 self.join(group, node, incarnation, 0)
             }
@@ -577,10 +577,13 @@ impl Model {
             Command::SetDeadLetterQuota { group, n_bytes } => self.set_quota(group, n_bytes),
             Command::Seek { group, topic, to, dead_letters, .. } => {
                 self.check_count(group, (topic, to.get()), dead_letters.read_at)?;
-                self.seek(group, topic, to)
+                let reply = self.seek(group, topic, to)?;
+                self.group(group).unwrap().idle_since_ms = self.ts_ms;
+                Ok(reply)
             }
             Command::SetPaused { group, is_paused } => {
                 self.group(group).ok_or(Refused::NoSuchGroup { group })?.is_paused = is_paused;
+                self.group(group).unwrap().idle_since_ms = self.ts_ms;
                 self.effects.push(Effect::Paused { group, is_paused });
                 Ok(CommandReply::Done)
             }
@@ -843,7 +846,8 @@ impl Model {
     fn trim(&mut self, retention: Retention) -> Result<CommandReply, Refused> {
         let (mut floors, mut starts) = (Vec::new(), BTreeMap::new());
         for group in self.snapshots() {
-            let is_idle = group.members.is_empty() && retention.idle_group.is_zero();
+            let is_idle =
+                group.members.is_empty() && !group.is_paused && retention.idle_group.is_zero();
             floors.extend(
                 group
                     .subscriptions

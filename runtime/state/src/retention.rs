@@ -56,8 +56,7 @@ impl<'a> Trimming<'a> {
     ) -> Self {
         let Topic { spans, retention: own, .. } = topic;
         let age_ms = millis(own.age.unwrap_or(retention.age));
-        let n_old =
-            spans.list().partition_point(|span| span.newest_ms.saturating_add(age_ms) <= now_ms);
+        let n_old = spans.n_older(age_ms, now_ms);
         let is_surplus = |n_spans: &usize| {
             own.bytes.is_some_and(|limit| limit <= spans.end_bytes() - spans.bytes_before(*n_spans))
         };
@@ -155,24 +154,28 @@ impl StateMachine {
         topics.iter().filter_map(Trimming::expired).collect()
     }
 
-    /// Leaves out the groups that have been idle for too long, and the topics that drop unsettled events. A
-    /// stateful group always counts, because its state would be wrong for ever without an event.
+    /// Leaves out the topics that drop unsettled events, and the events that have waited too long for a member. The
+    /// time for which a group has rested before an event does not count.
+    ///
+    /// A stateful group keeps all its events, because its state would be wrong for ever without one. So does a
+    /// paused group, whose events an operator wants to wait.
     fn floors(&self, retention: &Retention, now_ms: u64) -> Floors {
-        let mut floors = Floors::new();
+        let (mut floors, wait_ms) = (Floors::new(), millis(retention.idle_group));
         for (&id, group) in &self.groups {
-            let is_over =
-                |since_ms: u64| since_ms.saturating_add(millis(retention.idle_group)) <= now_ms;
-            if group.state.is_none() && self.idle_since_ms(id).is_some_and(is_over) {
-                continue;
-            }
+            let is_over = |since_ms: u64| since_ms.saturating_add(wait_ms) <= now_ms;
+            let is_idle = group.state.is_none()
+                && !group.is_paused
+                && self.idle_since_ms(id).is_some_and(is_over);
+            let keeps =
+                |topic: &&Topic| !topic.retention.drops || group.name.is_timer_topic(&topic.name);
             for (&topic, subscription) in &group.subscriptions {
-                if self.topics.get(topic).is_some_and(|found| !found.retention.drops) {
-                    let own = (subscription.cursor().floor(), id);
-                    floors
-                        .entry(topic)
-                        .and_modify(|lowest| *lowest = own.min(*lowest))
-                        .or_insert(own);
-                }
+                let Some(Topic { spans, .. }) = self.topics.get(topic).filter(keeps) else {
+                    continue;
+                };
+                let n_given_up = if is_idle { spans.n_older(wait_ms, now_ms) } else { 0 };
+                let given_up = spans.list().iter().take(n_given_up).map(|span| span.end);
+                let own = (given_up.fold(subscription.cursor().floor(), Offset::max), id);
+                floors.entry(topic).and_modify(|lowest| *lowest = own.min(*lowest)).or_insert(own);
             }
         }
         floors

@@ -12,6 +12,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 
+use crate::losses::LossCause;
 use crate::naive_test::records;
 use crate::state::StateMachine;
 use crate::support_test::{
@@ -158,6 +159,99 @@ fn unsettled_events_are_deleted_only_by_policy() {
     assert!(!trim(&mut state, patient).contains(&lost));
     assert!(trim(&mut state, retention).contains(&lost));
     assert_eq!((starts(&state)[0], state.groups().next().unwrap().subscriptions[0].lag), (10, 0));
+}
+
+/// Keeps nothing, except for events that have waited for less than 40 s.
+const IMPATIENT: Retention = Retention { idle_group: Duration::from_secs(40), ..Retention::NONE };
+
+fn without_member() -> StateMachine {
+    let mut state = StateMachine::new();
+    create_group(&mut state, "group", &names("topic", 1)).unwrap();
+    state
+}
+
+/// Lets time pass, and returns the first event that a trim then keeps.
+fn start_after(state: &mut StateMachine, seconds: u64) -> u64 {
+    state.ts_ms += seconds * 1_000;
+    trim(state, IMPATIENT);
+    starts(state)[0]
+}
+
+fn seek(to: u64) -> Command {
+    let (to, dead_letters) = (Offset::new(to), Default::default());
+    Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state: false }
+}
+
+/// Neither the rest before an event nor the wait of an older event may shorten its own wait.
+#[test]
+fn each_event_of_a_resting_group_waits_the_whole_time() {
+    let mut state = without_member();
+    start_after(&mut state, 42);
+    publish(&mut state, TOPIC, 1);
+    assert_eq!(start_after(&mut state, 39), 0);
+    publish(&mut state, TOPIC, 10);
+    assert_eq!([1, 38, 1].map(|seconds| start_after(&mut state, seconds)), [1, 1, 11]);
+}
+
+/// The operator starts the service only after the command.
+#[test]
+fn a_pause_keeps_events_and_the_wait_starts_anew_after_a_resume_or_a_seek() {
+    let mut state = without_member();
+    publish(&mut state, TOPIC, 10);
+    command(&mut state, Command::SetPaused { group: GROUP, is_paused: true }).unwrap();
+    assert_eq!(start_after(&mut state, 1_000), 0);
+    for change in [Command::SetPaused { group: GROUP, is_paused: false }, seek(0)] {
+        command(&mut state, change).unwrap();
+        assert_eq!(start_after(&mut state, 39), 0);
+    }
+    assert_eq!(start_after(&mut state, 1), 10);
+}
+
+/// The setting is refused for a timer topic, but the topic can be older than its group.
+#[test]
+fn fired_timers_are_never_dropped() {
+    let mut state = StateMachine::new();
+    let name = GroupName::new("group").unwrap().timer_topic().unwrap();
+    state.topics.create(name.clone());
+    state.topics.set_retention(TOPIC, TopicRetention { drops: true, ..TopicRetention::default() });
+    create_group(&mut state, "group", &[name.to_string()]).unwrap();
+    state.topics.assign_offsets(TOPIC, (1, 99), state.ts_ms);
+    assert_eq!(start_after(&mut state, 1_000), 0);
+}
+
+/// Eight of ten events are unsettled. The record must be in the checkpoint, because the log is purged.
+#[test]
+fn every_command_that_gives_up_events_records_the_loss() {
+    use LossCause::*;
+    let (group, topic) = (GROUP, TOPIC);
+    let drops = Command::SetRetention {
+        topic,
+        retention: TopicRetention { drops: true, ..Default::default() },
+    };
+    let trim = |idle_group| Command::Trim { retention: Retention { idle_group, ..IMPATIENT } };
+    let schedule = Command::Schedule { records: section(TOPIC, true) };
+    let cases = [
+        (vec![trim(FOREVER), seek(11), seek(0)], vec![]),
+        (vec![trim(Duration::ZERO)], vec![(IdleGroup, 8)]),
+        (vec![drops, trim(FOREVER)], vec![(Overrun, 8)]),
+        (vec![seek(6), seek(2)], vec![(Seek, 4)]),
+        (vec![Command::Unsubscribe { group, topic }], vec![(Unsubscribed, 8)]),
+        (
+            vec![schedule, Command::RemoveGroup { group }, Command::RemoveTopic { topic }],
+            vec![(TopicRemoved, 1), (GroupRemoved, 8)],
+        ),
+    ];
+    for (commands, expected) in cases {
+        let mut state = without_member();
+        publish(&mut state, TOPIC, 10);
+        ack(&mut state, 3, 2);
+        commands.into_iter().for_each(|it| drop(command(&mut state, it)));
+        let state = StateMachine::decode(&state.encode()).unwrap();
+        let losses: Vec<_> = state.losses().map(|it| (it.loss.cause, it.loss.n_events)).collect();
+        assert_eq!(losses, expected);
+        let end_ms = state.ts_ms() + 3_600_000;
+        assert!(state.losses().all(|it| it.is_recent(end_ms - 1) && !it.is_recent(end_ms)));
+    }
 }
 
 #[test]

@@ -59,6 +59,11 @@ impl Spans {
         self.oldest_first.partition_point(|span| span.end <= offset)
     }
 
+    /// The number of spans whose events all have this age at the cluster time `now_ms`.
+    pub(crate) fn n_older(&self, age_ms: u64, now_ms: u64) -> usize {
+        self.oldest_first.partition_point(|span| span.newest_ms.saturating_add(age_ms) <= now_ms)
+    }
+
     /// Adds a section that ends at `end`, at this cluster time.
     pub(crate) fn push(&mut self, end: Offset, n_bytes: usize, now_ms: u64) {
         let end_bytes = self.end_bytes() + n_bytes as u64;

@@ -15,6 +15,7 @@ use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use crate::ancestry::Ancestry;
 use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
+use crate::losses::{LossRecord, Losses};
 use crate::producers::Producers;
 use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
@@ -50,6 +51,7 @@ pub struct StateMachine {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) instances: Arc<BTreeMap<NodeId, Instance>>,
     pub(crate) schemas: Schemas,
+    pub(crate) losses: Losses,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,
     #[serde(skip)]
@@ -126,6 +128,11 @@ impl StateMachine {
     /// The first event of a topic that every replica must have. `None` if the topic does not exist.
     pub fn retained_start(&self, topic: TopicId) -> Option<Offset> {
         self.topics.get(topic).map(|found| found.start)
+    }
+
+    /// The last losses of unhandled events, the newest first.
+    pub fn losses(&self) -> impl Iterator<Item = &LossRecord> {
+        self.losses.newest_first()
     }
 
     /// The last id that a topic has got. Ids are never used again.

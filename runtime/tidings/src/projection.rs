@@ -54,7 +54,8 @@
 //! A projection is some milliseconds behind its topics. A route that has to read its own write waits
 //! with [`Publisher::wait_for`](crate::publish::Publisher::wait_for).
 //!
-//! To rebuild a projection, stop the node, delete the file, start the node, and move the group to
+//! A rebuilt projection has only the retained events, and its handlers run again with all their effects. To rebuild
+//! it, stop the node, move the file away, start the node, and move the group to
 //! the start of its topics: `tidings group seek GROUP --topic TOPIC --to start`.
 
 use std::fmt;
@@ -107,7 +108,8 @@ pub struct Projection {
 
 type CreateTable = fn(&WriteTransaction, &str) -> Result<(), TableError>;
 
-const REBUILD: &str = "to rebuild it, delete the file and seek its group to the start";
+const REBUILD: &str =
+    "keep the file; the documentation of `tidings::projection` says how to rebuild it";
 
 /// Why a projection cannot be read or changed.
 #[derive(Debug, Error)]

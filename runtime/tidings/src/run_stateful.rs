@@ -170,7 +170,7 @@ fn unreadable(
 ) -> DeliveryResult {
     let message = format!(
         "{error}; the state is kept, and the key waits for a deploy that can read it or for \
-         `tidings state set`"
+         `tidings state set --help`"
     );
     let after = UNREADABLE.delay_after(delivery.attempt - 1);
     let result = DeliveryResult::Retry { after, class: FailureClass::UnreadableState, message };

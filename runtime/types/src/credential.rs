@@ -81,7 +81,7 @@ impl Permissions {
 
     /// Whether it may publish to the topic, or read the topic in one of its groups.
     pub fn may_use(&self, topic: &TopicName) -> bool {
-        self.publish.iter().chain(self.consume.values().flatten()).any(|it| it.matches(topic))
+        self.may_publish(topic) || self.consume.keys().any(|group| self.may_consume(group, topic))
     }
 
     /// The number of groups and patterns, which [`PERMISSIONS_MAX`](crate::limits::PERMISSIONS_MAX) limits.

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// An age that no event reaches.
 pub const FOREVER: Duration = Duration::MAX;
+/// How long a loss of unhandled events is a problem.
+pub const LOSS_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 /// The retention of a cluster, for topics without settings of their own. Events that a group has not
 /// settled are kept longer.
@@ -16,7 +18,7 @@ pub struct Retention {
     /// Bytes of settled events that the topics without settings share. The largest topic loses its oldest
     /// events first. 0: no limit.
     pub bytes: u64,
-    /// A group without a member for this time no longer holds back its events.
+    /// A group no longer holds back an event that has waited for a member for this time.
     pub idle_group: Duration,
 }
 

@@ -14,6 +14,8 @@ const FAILURES_MIN: u32 = 5;
 /// than `BEHIND_MS`.
 const BEHIND_EVENTS: u64 = 20;
 const BEHIND_MS: u64 = 10_000;
+/// The time that a service may take to start or to stop while an event waits for it.
+const CHANGING_MS: u64 = 60_000;
 /// Keys or tenants that a problem names.
 const NAMES_MAX: usize = 3;
 
@@ -81,17 +83,36 @@ impl GroupProblems<'_> {
                 "group show",
             ),
             ("blocked", _) => return Some(self.blocked()),
-            ("not_running", _) if self.is_behind() => {
-                let (advice, command) = match self.group.keyed_state {
-                    Some(_) => ("; until then it keeps its state and its events", "group show"),
-                    None => (", or remove the group", "group rm"),
-                };
-                let detail = format!("{pending} Start its service{advice}.");
-                (self.problem(2, "not_running", format!("No node runs {name}"), detail), command)
+            _ => (self.without_consumer()?, "group show"),
+        };
+        Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
+    }
+
+    /// A single event is enough: a nightly job has no more.
+    fn without_consumer(&self) -> Option<ProblemInfo> {
+        let GroupInfo { name, node, state, reason, lag, redriven, oldest_unsettled_ms, .. } =
+            self.group;
+        let advice = match state.as_str() {
+            "running" => return None,
+            "not_running" if BEHIND_MS < *oldest_unsettled_ms || 0 < *redriven => {
+                "Start its service: it resumes where it stopped.".to_owned()
+            }
+            _ if CHANGING_MS < *oldest_unsettled_ms => {
+                format!("Its service is still {state}: see its log.")
             }
             _ => return None,
         };
-        Some(ProblemInfo { since, command: format!("tidings {command} {name}"), ..problem })
+        let mut detail = format!(
+            "{} for a consumer. {advice}",
+            count(lag + redriven, "event waits", "events wait")
+        );
+        if let Some(owner) = node {
+            detail += &format!(
+                " The group serves only {owner}. If that is gone for good, see `tidings group rm {name} --dry-run`."
+            );
+        }
+        let problem = self.problem(2, "not_running", format!("No node runs {name}"), detail);
+        Some(ProblemInfo { error: reason.clone(), ..problem })
     }
 
     /// No node of the group can run a handler.
@@ -179,8 +200,8 @@ impl GroupProblems<'_> {
             keyed_state.as_ref()?.unreadable.as_ref()?;
         let detail = format!(
             "At least {}, for example {} with {event}. Nothing is lost, and other keys go on. Deploy a \
-             version that can read the state, or replace it with `tidings state set {name} KEY JSON --version N`, \
-             or delete it with `tidings state rm {name} KEY`.",
+             version that can read the state. If only these states are wrong, keep a copy and repair them: \
+             `tidings state set --help`.",
             count(*keys, "key waits", "keys wait"),
             key.as_deref().map_or_else(|| "the key".to_owned(), quoted),
         );
@@ -210,7 +231,7 @@ impl GroupProblems<'_> {
                 count(waiting.keys, "key", "keys"),
             );
             let title = format!("No running node of {service} handles {kind}");
-            let command = format!("tidings group forget {name} --type {}", shell_quote(&kind));
+            let command = format!("tidings group forget {name} --type {} --dry-run", shell_quote(&kind));
             ProblemInfo { command, ..self.problem(3, "no_handler", title, detail) }
         })
     }
@@ -220,7 +241,7 @@ impl GroupProblems<'_> {
         let GroupInfo { name, dead_letters, dead_letter_bytes_max, .. } = self.group;
         let detail = format!(
             "{name} has used up its quota of {} MiB with {}. {} with a failed event; all other keys go on. \
-             Redrive or discard dead letters of {name}.",
+             Fix the cause, then redrive the dead letters of {name}.",
             dead_letter_bytes_max >> 20,
             count(*dead_letters, "dead letter", "dead letters"),
             count(waiting.keys, "key waits", "keys wait"),

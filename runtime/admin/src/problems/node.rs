@@ -144,7 +144,7 @@ fn disk_full(name: &str, log: &LogReport) -> Option<ProblemInfo> {
     Some(ProblemInfo {
         detail: format!(
             "{paused} Free disk space, shorten the retention of a large topic with \
-             `tidings topic set`, or let groups settle old events so that retention can delete them."
+             `tidings topic set --help`, or let groups settle old events so that retention can delete them."
         ),
         command: "tidings topic ls".to_owned(),
         ..problem(5, "disk_full", format!("{name} is low on disk space"))
@@ -165,9 +165,8 @@ fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
         ),
         None => (
             4,
-            "Some stored events cannot be read, and no other node has a copy. Check the disk. A \
-             group that waits for these events goes on once you seek past them. `tidings restore` \
-             brings them back from a backup.",
+            "Some stored events cannot be read, and no other node has a copy. Keep the data directory and check \
+             the disk. docs/node-gone.md says how to go on, with a backup or without these events.",
             "tidings group ls".to_owned(),
         ),
     };
@@ -365,9 +364,10 @@ fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
         detail: format!(
             "{cause} Acknowledged events may now be only on {nodes}, so {name} votes again when it \
              has caught up from a leader or has heard from all voters. Start {nodes}. Go on without \
-             a node only if it is lost for good: events that only that node has are then lost."
+             a node only if it is lost for good: events that only that node has are then lost. See \
+             `tidings node continue-without --help`."
         ),
-        command: format!("tidings node continue-without {}", names.join(" ")),
+        command: "tidings node ls".to_owned(),
         ..problem(3, "tail_cut", format!("{name} waits for {nodes} before it votes"))
     }
 }

@@ -152,7 +152,7 @@ impl ClientContext for Reports {
                 "Kafka no longer had the bridge's position, so messages were deleted unread or are \
                  read again: {text}"
             );
-            self.status.set_warning("offset reset", Some(warning));
+            self.status.lost(warning);
         }
         debug!(facility, "{text}");
     }

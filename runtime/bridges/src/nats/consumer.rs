@@ -86,7 +86,9 @@ pub(super) async fn find_consumer(
         return Err(BrokerError::Unreachable(reason));
     }
     if found.filter_subject != *subjects {
-        return Err(unreachable(format!("consumer {name} reads other subjects; delete it")));
+        return Err(unreachable(format!(
+            "consumer {name} reads other subjects; set another group"
+        )));
     }
     Ok((stream, consumer))
 }

@@ -26,8 +26,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         output.next_here(&[&up]);
     } else {
         output.hint(&format!("the data stays in {dir}"));
-        output
-            .next_here(&[&cluster.command("tidings up"), &cluster.command("tidings down --wipe")]);
+        output.next_here(&[&cluster.command("tidings up")]);
     }
     Ok(())
 }

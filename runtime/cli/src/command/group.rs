@@ -184,6 +184,9 @@ async fn remove(
         let state = keys.map(|keys| format!("the state of {keys}, ")).unwrap_or_default();
         format!("group {} with {state}{lag} and {dead_letters} {}", group.name, removed(dry_run))
     })?;
+    output.hint(
+        "a service that starts with the name of a removed group gets all retained events again",
+    );
     output.next(&["tidings group ls"]);
     Ok(())
 }

@@ -137,8 +137,7 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
             },
         )?;
         warn(context, &scheduled.warnings);
-        let cancel = super::scheduled::cancel_command(&scheduled.id, &scheduled.topic);
-        context.output.next(&["tidings scheduled ls", &cancel]);
+        context.output.next(&["tidings scheduled ls"]);
         return Ok(());
     }
     let published: Published = client.post(&path, JSON, body).await?;

@@ -6,7 +6,7 @@ use tidings::api::{CancelInfo, ScheduledEventInfo};
 use tidings_client::segment;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::{count_noun, shell_quote};
+use tidings_command::output::count_noun;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -56,7 +56,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                     output.hint("no scheduled events");
                     output.next(&["tidings publish TOPIC DATA --type TYPE --deliver-at 10m"]);
                 }
-                Some(event) => output.next(&[&cancel_command(&event.id, &event.topic)]),
+                Some(_) => output.next(&["tidings scheduled cancel --help"]),
             }
         }
         Command::Cancel { id, topic, source } => {
@@ -74,10 +74,6 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
     }
     Ok(())
-}
-
-pub(crate) fn cancel_command(id: &str, topic: &str) -> String {
-    format!("tidings scheduled cancel {} --topic {topic}", shell_quote(id))
 }
 
 fn cells(event: &ScheduledEventInfo) -> Vec<String> {

@@ -139,7 +139,7 @@ async fn put(
         }
         None if topic.consumers.is_empty() => {
             output.hint(&format!(
-                "no group reads {} yet; a misspelled topic is removed with `tidings topic rm`",
+                "no group reads {} yet; check the name with `tidings topic ls`",
                 of.topic
             ));
         }

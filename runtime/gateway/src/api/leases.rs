@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
+use axum::http::header::USER_AGENT;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_api::EventInfo;
@@ -98,6 +99,10 @@ pub(crate) async fn lease(
     request: Request,
 ) -> ApiResult {
     let (name, caller) = (group(name)?, Caller::of(request.extensions()));
+    let user_agent =
+        request.headers().get(USER_AGENT).and_then(|it| it.to_str().ok()).map(str::to_owned);
+    let note =
+        |error: &_| api.admin().note_lease_error(error, caller.credential(), user_agent.as_deref());
     let body: LeaseBody = api.read_json(request).await?;
     let (terms, topics) = (body.terms()?, Vec::from_iter(body.topics.clone()));
     let interest = Interest { topics: body.topics, types: body.types };
@@ -113,7 +118,7 @@ pub(crate) async fn lease(
     check().await?;
     let leased = tokio::select! {
         biased;
-        leased = api.leases().lease(&name, &interest, terms) => leased?,
+        leased = api.leases().lease(&name, &interest, terms) => leased.inspect_err(note)?,
         problem = refusal, if matches!(caller, Caller::Service(_)) => return Err(problem),
     };
     let Some(lease) = leased else { return ok(&LeaseResponse::default()) };

@@ -158,6 +158,39 @@ fn a_client_that_lacks_a_topic_or_a_type_of_its_group_gets_no_events() {
     assert_eq!(leased(&nodes[0].post(LEASE, old)).1, (1, 1));
 }
 
+/// The canary has gone, so nothing runs the group. Its removal would deliver all settled events again.
+#[test]
+fn after_a_withdrawn_canary_the_problem_names_the_clients_and_a_remedy_that_loses_nothing() {
+    let nodes = Served::start_cluster();
+    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    let lease = |types: &[&str]| {
+        nodes[0]
+            .post(LEASE, &json!({"topics": ["users"], "types": types, "wait_ms": 0}).to_string())
+            .status
+    };
+    let problem_with = |command: &str| {
+        let problems = || nodes[1].get("/v1/status").json()["problems"].take();
+        let is_only = |all: &Value| all[0]["command"] == command && all[1].is_null();
+        let found = (0..6_000).map(|_| problems()).find(|all| is_only(all) || pause());
+        found.unwrap_or_else(|| panic!("{}", problems()))[0].to_string()
+    };
+    assert_eq!(lease(&["a.v1", "b.v1"]), 200);
+    wait_for_group(&nodes[1], "members", &json!([]));
+    publish(&nodes[0], &["ann", "bob"]);
+    assert_eq!(lease(&["a.v1"]), 409);
+    let problem = problem_with("tidings group forget mail --type b.v1");
+    assert!(problem.contains("lack the type b.v1") && problem.contains(" at n1"), "{problem}");
+
+    assert_eq!(nodes[0].post(EVENTS, r#"{"type":"b.v1","key":"cy","data":1}"#).status, 201);
+    assert!(
+        problem_with("tidings group forget mail --type b.v1 --dry-run")
+            .contains("1 pending event ")
+    );
+    let forgotten = nodes[2].post("/v1/groups/mail/forget", r#"{"type":"b.v1"}"#).json();
+    assert_eq!((&forgotten["waiting_events"], lease(&["a.v1"])), (&json!(1), 200));
+    assert!(problem_with("tidings group ls").contains("mail has lost 1 unhandled event"));
+}
+
 /// The group is deleted while the node is away from it, and the next request creates it again.
 #[test]
 fn a_node_with_clients_follows_a_group_that_is_created_again() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
+use tidings_api::shell_quote;
 use tidings_core::worker_batches::Delivery;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{GroupName, TopicName};
@@ -104,12 +105,14 @@ pub enum LeaseError {
     GroupOfService { group: GroupName },
     #[error(
         "the group {group} also reads the topic {topic}, whose events this client would skip; name it in \
-         `topics`, or run `tidings group unsubscribe {group} --topic {topic}` if no version needs it"
+         `topics`, or, if no version needs it, see `tidings group unsubscribe {group} --topic {topic} --dry-run`"
     )]
     UnknownTopic { group: GroupName, topic: TopicName },
     #[error(
         "another version or service of the group {group} handles the type {event_type:?}, which this client \
-         would skip; name it in `types`, or run `tidings group forget` if no version needs it"
+         would skip; name it in `types`, or, if no version needs it, see \
+         `tidings group forget {group} --type {} --dry-run`",
+        shell_quote(event_type)
     )]
     UnknownType { group: GroupName, event_type: String },
     #[error("{WAITING_REQUESTS_MAX} requests of the group {group} already wait at this node")]

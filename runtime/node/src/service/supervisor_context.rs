@@ -15,6 +15,7 @@ use crate::error::CommandError;
 use crate::handle::NodeHandle;
 use crate::heartbeat;
 use crate::messages::ToPubSub;
+use crate::reader::FORGET_SEARCH_BYTES;
 use crate::report_sender::ReportSender;
 use crate::service::child::Child;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
@@ -72,7 +73,7 @@ pub(crate) async fn join_group(
     // If no other process can run the group, no other version of the service can handle an event.
     let is_only_member = is_broadcast || node.shared.timeout_factor.is_none();
     if is_only_member && !node.shared.is_instance() {
-        warn_of_forgotten_types(node, &name, &kinds).await?;
+        forget_retired_types(node, &name, &kinds).await?;
     }
     let types =
         if is_only_member { DeclaredTypes::Replace(kinds) } else { DeclaredTypes::Add(kinds) };
@@ -101,8 +102,8 @@ pub(crate) async fn join_group(
     Ok(Some(group))
 }
 
-/// The pending events of a type that the group forgets are acknowledged without a handler.
-async fn warn_of_forgotten_types(
+/// The pending events of a type that the group forgets are acknowledged without a handler, which is a loss.
+async fn forget_retired_types(
     node: &NodeHandle,
     group: &GroupName,
     handled: &[String],
@@ -118,6 +119,11 @@ async fn warn_of_forgotten_types(
             event_type,
             "the service no longer handles this type; its pending and later events are skipped"
         );
+        let (group, event_type) = (known.id, event_type.clone());
+        let unsettled =
+            node.reader().unsettled_of_type(group, &event_type, FORGET_SEARCH_BYTES).await?;
+        node.run(Command::ForgetType { group, event_type, n_unsettled: unsettled.n_events })
+            .await?;
     }
     Ok(())
 }

@@ -18,28 +18,44 @@ use tidings_types::offset::Offset;
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
-use super::{apply_dead_letter, apply_reaction, dead_letters, keyed_state, purge, scheduled};
+use super::{
+    apply_dead_letter, apply_reaction, dead_letters, keyed_state, losses, purge, scheduled,
+};
 use crate::group::{Group, group_mut};
 use crate::state::StateMachine;
 use crate::subscription::Subscription;
 use crate::totals::StateTotals;
 
-/// Applies a command section that starts at `at` in its entry's data. A refused command changes
-/// nothing.
-#[expect(clippy::too_many_lines, reason = "one arm for each command")]
+/// Applies a command section that starts at `at` in the data of an entry with the wall time `stored_ms`. A refused
+/// command changes nothing.
 pub(super) fn apply(
     state: &mut StateMachine,
-    at: u32,
-    body: &Bytes,
+    (at, body): (u32, &Bytes),
+    stored_ms: u64,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let command = Command::parse(body).map_err(|_| Refused::Malformed)?;
+    let losses = losses::of_command(state, &command);
+    let reply = execute(state, command, (at, body), effects)?;
+    losses.into_iter().for_each(|loss| state.losses.add(loss, state.ts_ms, stored_ms));
+    Ok(reply)
+}
+
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
+fn execute(
+    state: &mut StateMachine,
+    command: Command,
+    (at, body): (u32, &Bytes),
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
     match command {
         Command::CreateTopic { name } => create_topic(state, name, effects),
         Command::CreateGroup { name, topics, start, types } => {
             create_group(state, name, (topics, start), types, effects).map(CommandReply::Group)
         }
-        Command::ForgetType { group, event_type } => forget_type(state, group, event_type, effects),
+        Command::ForgetType { group, event_type, .. } => {
+            forget_type(state, group, event_type, effects)
+        }
         Command::JoinGroup { group, node, incarnation } => {
             join(state, group, (node, incarnation, 0), effects).map(|()| CommandReply::Done)
         }
@@ -85,7 +101,8 @@ pub(super) fn apply(
             seek(state, group, (topic, to), dead_letters, effects).map(|()| CommandReply::Done)
         }
         Command::SetPaused { group, is_paused } => {
-            group_mut(&mut state.groups, group)?.is_paused = is_paused;
+            let found = group_mut(&mut state.groups, group)?;
+            (found.is_paused, found.idle_since_ms) = (is_paused, state.ts_ms);
             effects.push(Effect::Paused { group, is_paused });
             Ok(CommandReply::Done)
         }
@@ -431,10 +448,11 @@ fn seek(
     count: DeadLetterCount,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    let StateMachine { groups, topics, quota, applied, .. } = state;
+    let StateMachine { groups, topics, quota, applied, ts_ms, .. } = state;
     let found = group_mut(groups, group)?;
     let totals = found.dead_letters.check_count(event_ref, count)?;
     found.seek(event_ref, topics, quota)?;
+    found.idle_since_ms = *ts_ms;
     let rows = (group, &mut found.dead_letters);
     effects.extend(dead_letters::forget_from(rows, event_ref, totals, *applied));
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));

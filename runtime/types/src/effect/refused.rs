@@ -29,7 +29,7 @@ pub enum OutcomeRefused {
     #[error("event does not exist in any subscription of the group")]
     NoSuchEvent,
     /// The quota for dead letters is used up. Nothing is dropped, so the event blocks its key.
-    #[error("the group has used up its quota for dead letters; redrive or discard some")]
+    #[error("the group has used up its quota for dead letters; fix their cause and redrive them")]
     DeadLettersFull,
 }
 
@@ -81,7 +81,7 @@ pub enum Refused {
     #[error("only the payload of a dead letter can be edited")]
     NotOnlyPayload,
     /// The quota has no room for the edited payload beside the original payload.
-    #[error("the group has used up its quota for dead letters; redrive or discard some")]
+    #[error("the group has used up its quota for dead letters; fix their cause and redrive them")]
     DeadLettersFull,
     /// A seek must go to an existing event or to the end of the topic.
     #[error("offset {to} is out of range: {topic} has offsets {start} to {end}")]
@@ -109,7 +109,7 @@ pub enum Refused {
     ScheduleChanged,
     #[error(
         "event type limit reached: {GROUP_TYPES_MAX} types per group, {ALL_TYPES_MAX} over all \
-         groups; `tidings group forget` removes types that are no longer used"
+         groups; `tidings group forget --help` says how to give up types that are no longer used"
     )]
     TooManyTypes,
     #[error("group does not remember the event type {event_type:?}")]
@@ -131,8 +131,8 @@ pub enum Refused {
     )]
     TooManyInstances,
     #[error(
-        "a broadcast service can have {CREDENTIAL_INSTANCES_MAX} groups; `tidings group rm` removes the \
-         groups of data directories that no longer exist"
+        "a broadcast service can have {CREDENTIAL_INSTANCES_MAX} groups; `tidings group rm --help` says how \
+         to remove the groups of data directories that no longer exist"
     )]
     TooManyBroadcastGroups,
     #[error("the instance is closed")]
@@ -155,7 +155,7 @@ pub enum Refused {
     NotStateful,
     #[error(
         "the group keeps state per key, so only a stateful service can consume its events, and it must keep \
-         its timer topic; choose another name, or remove the group with `tidings group rm --delete-state`"
+         its timer topic; give a service without state another group name"
     )]
     Stateful,
     /// The proposer has to read the dead letters again.

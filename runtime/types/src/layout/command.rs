@@ -167,8 +167,8 @@ pub enum Command {
         key: Option<ScheduleKey>,
     },
     /// Removes an event type from the types that a group remembers. Its events then no longer wait
-    /// for a member that handles them.
-    ForgetType { group: GroupId, event_type: String },
+    /// for a member that handles them. The proposer has found at most `n_unsettled` such events.
+    ForgetType { group: GroupId, event_type: String, n_unsettled: u64 },
     /// Creates, changes or revokes a credential.
     ChangeCredential { name: CredentialName, change: CredentialChange },
     /// Gives a service instance its id. The node that proposes it has checked the instance's secret.

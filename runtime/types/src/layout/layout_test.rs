@@ -138,8 +138,11 @@ fn declarations() -> impl Strategy<Value = Command> {
         (group_name(), topics, start, declared_types()).prop_map(|(name, topics, start, types)| {
             Command::CreateGroup { name, topics, start, types }
         }),
-        (group(), "\\PC{0,20}")
-            .prop_map(|(group, event_type)| Command::ForgetType { group, event_type }),
+        (group(), "\\PC{0,20}").prop_map(|(group, event_type)| Command::ForgetType {
+            group,
+            event_type,
+            n_unsettled: 7
+        }),
     ]
 }
 

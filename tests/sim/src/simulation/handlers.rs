@@ -53,8 +53,11 @@ impl Simulation {
             if self.versions(group).all(|it| it == Version::Old) && self.forgetting.insert(group) {
                 self.stats.forgotten_types += 1;
                 let event_type = EventType::Added.name().to_owned();
-                self.admin
-                    .request(AdminRequest::Command(Command::ForgetType { group, event_type }));
+                self.admin.request(AdminRequest::Command(Command::ForgetType {
+                    group,
+                    event_type,
+                    n_unsettled: 0,
+                }));
             }
         }
     }

@@ -93,8 +93,11 @@ async fn after_a_rollback_a_plan_that_ignores_the_type_releases_its_keys() {
 async fn after_a_rollback_forgetting_the_type_releases_its_keys() {
     let calls = Calls::default();
     let cluster = rolled_back(&calls).await;
-    let forget =
-        Command::ForgetType { group: GroupId::new(1), event_type: NewType::TYPE.to_owned() };
+    let forget = Command::ForgetType {
+        group: GroupId::new(1),
+        event_type: NewType::TYPE.to_owned(),
+        n_unsettled: 0,
+    };
     cluster.node(1).core().command(forget).await.expect("the group remembers the type");
     cluster.wait_until_settled(GROUP).await;
     assert_eq!(calls.state().done[1..], [("blocked".to_owned(), 1)]);

@@ -1,0 +1,103 @@
+//! Losses of unhandled events, as problems and as incidents.
+
+use std::collections::BTreeMap;
+
+use tidings_api::{IncidentInfo, ProblemInfo, printable, time_text};
+use tidings_state::{Loss, LossCause, LossRecord};
+use tidings_types::name::service_of;
+
+use crate::problems::text::{count, problem};
+
+/// The kind of the problem and of the incident, which has its own alert.
+pub(crate) const EVENTS_LOST: &str = "events_lost";
+/// The losses that a problem describes.
+const DESCRIBED_MAX: usize = 3;
+
+/// One problem for each group whose last loss is recent at this cluster time. The newest record comes first.
+pub(crate) fn loss_problems(records: &[LossRecord], now_ms: u64) -> Vec<ProblemInfo> {
+    let mut by_group = BTreeMap::<_, Vec<_>>::new();
+    for record in records.iter().filter(|record| record.is_recent(now_ms)) {
+        by_group.entry(record.loss.group.as_ref().map(|it| it.as_str())).or_default().push(record);
+    }
+    by_group.into_iter().map(|(group, records)| of_group(group, &records)).collect()
+}
+
+pub(crate) fn loss_incident(record: &LossRecord, node: &str) -> IncidentInfo {
+    IncidentInfo {
+        time: time_text(record.first_wall_ms),
+        kind: EVENTS_LOST.to_owned(),
+        node: node.to_owned(),
+        group: record.loss.group.as_ref().map(ToString::to_string),
+        message: describe(&record.loss),
+    }
+}
+
+fn of_group(group: Option<&str>, records: &[&LossRecord]) -> ProblemInfo {
+    let losses = || records.iter().map(|record| &record.loss);
+    let n_events = count(
+        losses().map(|loss| loss.n_events).fold(0, u64::saturating_add),
+        "unhandled event",
+        "unhandled events",
+    );
+    let title = format!("{} has lost {n_events}", group.unwrap_or("The cluster"));
+    let deleted = losses().find(|it| matches!(it.cause, LossCause::Overrun | LossCause::IdleGroup));
+    let (severity, command) = match deleted {
+        Some(loss) => (3, format!("tidings topic show {}", loss.source)),
+        None => (2, "tidings group ls".to_owned()),
+    };
+    let described: Vec<_> = losses()
+        .take(DESCRIBED_MAX)
+        .map(|it| format!("{}. {}", describe(it), advice(it.cause)))
+        .collect();
+    ProblemInfo {
+        detail: format!("{} This problem ends an hour after the last loss.", described.join(" ")),
+        since: records.iter().map(|record| record.first_wall_ms).min().map(time_text),
+        service: group.map(|group| service_of(group).0.to_owned()),
+        group: group.map(str::to_owned),
+        command,
+        ..problem(severity, EVENTS_LOST, title)
+    }
+}
+
+fn describe(Loss { group, source, cause, n_events }: &Loss) -> String {
+    let group = group.as_ref().map_or("", |group| group.as_str());
+    let (events, source) = (count(*n_events, "event", "events"), printable(source));
+    match cause {
+        LossCause::Overrun | LossCause::IdleGroup => {
+            format!("Retention has deleted {events} of {source} that {group} had not handled")
+        }
+        LossCause::Seek => format!("{group} was moved past {events} of {source}"),
+        LossCause::Unsubscribed => {
+            format!("{group} was unsubscribed from {source} with {events} pending")
+        }
+        LossCause::GroupRemoved => {
+            format!("{group} was removed with {events} of {source} unhandled")
+        }
+        LossCause::TypeForgotten => {
+            format!("{group} has given up the type {source} with up to {events} pending")
+        }
+        LossCause::TopicRemoved => {
+            format!("The topic {source} was removed with {events} scheduled")
+        }
+    }
+}
+
+const fn advice(cause: LossCause) -> &'static str {
+    match cause {
+        LossCause::Overrun => {
+            "The topic has `--overrun drop`: change that, keep its events for longer, or make the service faster."
+        }
+        LossCause::IdleGroup => {
+            "They had waited for a consumer for `retention.idle_group`: run the service more often, or raise that time."
+        }
+        LossCause::Seek
+        | LossCause::Unsubscribed
+        | LossCause::GroupRemoved
+        | LossCause::TypeForgotten => {
+            "They can be read in their topic until retention deletes them."
+        }
+        LossCause::TopicRemoved => {
+            "If they are needed, their publishers have to schedule them again."
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Finds the unhandled events that a command gives up.
+//!
+//! A command that names single events, such as a discard of dead letters, loses nothing that its caller has not
+//! chosen. Nor does the end of an instance: its broadcast groups have served only that process.
+
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::name::TopicSource;
+use tidings_types::offset::Offset;
+use tidings_types::retention::Retention;
+
+use crate::group::Group;
+use crate::losses::{Loss, LossCause};
+use crate::state::StateMachine;
+
+/// The losses that a command causes if it is applied next, and is not refused.
+pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
+    let found = |group: GroupId| state.groups.get(&group);
+    let below = |group, place, cause| {
+        Vec::from_iter(found(group).and_then(|it| unsettled(state, it, place, cause)))
+    };
+    let mut losses = match *command {
+        Command::Trim { ref retention } => of_trim(state, retention),
+        Command::Seek { group, topic, to, .. } => below(group, (topic, to), LossCause::Seek),
+        Command::Unsubscribe { group, topic } => {
+            below(group, (topic, state.topics.end(topic)), LossCause::Unsubscribed)
+        }
+        Command::RemoveGroup { group } => {
+            found(group).map(|it| of_group(state, it)).unwrap_or_default()
+        }
+        Command::ForgetType { group, ref event_type, n_unsettled } => vec![Loss {
+            group: found(group).map(|it| it.name.clone()),
+            source: event_type.clone(),
+            cause: LossCause::TypeForgotten,
+            n_events: n_unsettled,
+        }],
+        Command::RemoveTopic { topic } => Vec::from_iter(scheduled(state, topic)),
+        _ => Vec::new(),
+    };
+    losses.retain(|loss| 0 < loss.n_events);
+    losses
+}
+
+fn of_trim(state: &StateMachine, retention: &Retention) -> Vec<Loss> {
+    let (expired, mut losses) = (state.expired(retention, state.ts_ms), Vec::new());
+    for group in state.groups.values() {
+        for (topic, start) in group.behind(|topic| Some(expired.get(&topic)?.end)) {
+            let drops = state.topics.get(topic).is_some_and(|it| it.retention.drops);
+            let cause = if drops { LossCause::Overrun } else { LossCause::IdleGroup };
+            losses.extend(unsettled(state, group, (topic, start), cause));
+        }
+    }
+    losses
+}
+
+fn of_group(state: &StateMachine, group: &Group) -> Vec<Loss> {
+    let of_topic = |&topic: &TopicId| {
+        let mut loss =
+            unsettled(state, group, (topic, state.topics.end(topic)), LossCause::GroupRemoved)?;
+        loss.n_events += group.dead_letters.stored_of(topic).n_rows;
+        loss.n_events += group.dead_letters.n_redriven_from(topic, Offset::ZERO) as u64;
+        Some(loss)
+    };
+    group.subscriptions.keys().filter_map(of_topic).collect()
+}
+
+/// The unsettled events of a group below `end`. `None` for a copy, because the broker still has its events.
+fn unsettled(
+    state: &StateMachine,
+    group: &Group,
+    (topic, end): (TopicId, Offset),
+    cause: LossCause,
+) -> Option<Loss> {
+    let found = state.topics.get(topic).filter(|it| it.name.source() == TopicSource::Publishers)?;
+    let n_events =
+        group.unsettled(topic, end.min(found.end)).iter().map(|range| u64::from(range.len)).sum();
+    Some(Loss { group: Some(group.name.clone()), source: found.name.to_string(), cause, n_events })
+}
+
+fn scheduled(state: &StateMachine, topic: TopicId) -> Option<Loss> {
+    let (source, n_events) =
+        (state.topics.get(topic)?.name.to_string(), state.scheduled().get(&topic)?.n_events);
+    Some(Loss { group: None, source, cause: LossCause::TopicRemoved, n_events })
+}
