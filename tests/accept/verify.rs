@@ -147,6 +147,18 @@ fn guarantees_hold_during_rolling_restarts() {
     relaxed("--nodes 3 --for 20s --rate 300 --kill-every 0s --restart-rolling 5s").text();
 }
 
+/// A busy machine can delay the faults until the load has ended, which makes the run inconclusive.
+#[test]
+#[ignore = "acceptance"]
+fn good_events_outlast_a_broken_instance_and_an_outage() {
+    let faults = "--kill-every 0s --break-every 6s --outage-every 7s --seed 1";
+    let output = relaxed(&format!("--instances 2 --for 13s --rate 60 {faults}")).output().unwrap();
+    let report: Value =
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert_ne!(report["verdict"], "fail", "{report}");
+    assert!(0 < n_faults(&report, &["broken"]) && 0 < n_faults(&report, &["outage"]), "{report}");
+}
+
 #[test]
 #[ignore = "acceptance"]
 fn the_bank_survives_kills_and_a_restore() {
@@ -173,7 +185,8 @@ mod alone {
         println!("{report}");
         assert_ne!(report["verdict"], "fail");
         for reason in report["inconclusive"].as_array().unwrap() {
-            assert_contains(reason.as_str().unwrap(), "acknowledged");
+            let reason = reason.as_str().unwrap();
+            assert!(reason.contains("acknowledged") || reason.contains("got no event"), "{reason}");
         }
         assert!(0 < number(&report["delivered"]) && project.has_run_second_version());
         for parts in [["kill", "instance"].as_slice(), &["cut"], &["scaling"]] {

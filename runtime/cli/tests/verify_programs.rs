@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "helpers of tests")]
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
@@ -130,6 +131,41 @@ impl Cache {
     }
 }
 
+/// A saga whose timer sets itself again, so that its work never ends.
+struct Reminders;
+
+impl Service for Reminders {
+    const GROUP: &'static str = "reminders";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        match std::env::var_os("IGNORES_BOOKINGS") {
+            None => plan.on(Self::booked).on(Self::due),
+            Some(_) => plan.on(Self::weighed).ignore("parcel.booked.v1").ignore("tidings.timer.v1"),
+        }
+    }
+}
+
+impl Stateful for Reminders {
+    type State = u64;
+}
+
+impl Reminders {
+    async fn booked(&mut self, _: &mut u64, _: Booked, cx: &mut Cx) -> Handled {
+        cx.set_timer("remind", Duration::from_millis(1));
+        Ok(())
+    }
+
+    async fn weighed(&mut self, _: &mut u64, _: Weighed, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+
+    async fn due(&mut self, n_reminders: &mut u64, _: Timer, cx: &mut Cx) -> Handled {
+        *n_reminders += 1;
+        cx.set_timer("remind", Duration::from_secs(1));
+        Ok(())
+    }
+}
+
 fn serve(add: impl FnOnce(Node) -> Node) {
     if std::env::var_os("TIDINGS_LOG__HANDLERS").is_some() {
         let node = add(Node::from_env().unwrap());
@@ -153,6 +189,12 @@ fn archive() {
 #[ignore = "not a test: a program that the tests verify"]
 fn billing_and_refunds() {
     serve(|node| node.service(|| Billing).service(|| Refunds));
+}
+
+#[test]
+#[ignore = "not a test: a program that the tests verify"]
+fn reminders() {
+    serve(|node| node.service(|| Reminders));
 }
 
 const GOOD: &str = r#"{"parcel":"{key}","n":{n}}"#;
@@ -263,4 +305,77 @@ fn dead_letters_fail_unless_the_file_allows_them() {
     let report = verify("billing", &(file + "[group]\nbilling.dead_letters = 40"), BRIEFLY);
     assert_eq!(report["verdict"], "pass", "{report:#}");
     assert!(0 < report["dead_letters"].as_u64().unwrap(), "{report:#}");
+}
+
+/// Runs a project with the saga and two programs that cannot be verified. `./ignoring` is a version of the saga that
+/// starts well and handles nothing. Returns the exit code, all output, and the report of the recorded history.
+fn verify_project(flags: &str) -> (i32, String, Value) {
+    let (dir, own) = (tempfile::tempdir().unwrap(), std::env::current_exe().unwrap());
+    let own = own.display();
+    let project = format!(
+        "nodes = 1
+        [services.reminders]
+        command = ['{own}', '--ignored', '--exact', 'reminders']
+        consume = {{ reminders = ['parcels'] }}
+        [services.catalog]
+        command = ['true']
+        protocol = 'http'
+        consume = {{ catalog = ['parcels'] }}
+        [services.nightly]
+        command = ['true']
+        instances = 0
+        consume = {{ nightly = ['parcels'] }}"
+    );
+    let files = [
+        ("project.toml", project),
+        ("verify.toml", publish("parcel.booked.v1", 20, GOOD)),
+        ("ignoring", format!("#!/bin/sh\nIGNORES_BOOKINGS=1 exec '{own}' \"$@\"\n")),
+        ("exiting", "#!/bin/sh\nexit 1\n".to_owned()),
+    ];
+    for (name, text) in files {
+        fs::write(dir.path().join(name), text).unwrap();
+        fs::set_permissions(dir.path().join(name), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let run = |flags: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidings"));
+        command.current_dir(dir.path()).env("TIDINGS_REPLICA__TIMEOUTS", "relaxed");
+        command.arg("verify").args(flags.split_whitespace()).output().unwrap()
+    };
+    let output = run(&format!("--project project.toml --seed 7 --for 3s -o table {flags}"));
+    let again = run("--history .tidings/verify/7.jsonl -o json").stdout;
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code().unwrap(), text, serde_json::from_slice(&again).unwrap_or_default())
+}
+
+#[test]
+fn a_saga_with_timers_passes_and_the_verdict_names_the_programs_that_did_not_run() {
+    let (code, text, report) = verify_project("");
+    assert_eq!(code, 0, "{text}");
+    for part in [
+        "\nPASS without catalog, nightly ",
+        "on tidings.timers.reminders",
+        "faults of --kill-every",
+    ] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    assert!(!text.contains("never ran"), "{text}");
+    let left_out = report["programs_left_out"].as_object().unwrap();
+    assert_eq!(left_out.keys().collect::<Vec<_>>(), ["catalog", "nightly"]);
+}
+
+#[test]
+fn a_deploy_that_is_broken_or_is_not_carried_out_does_not_pass() {
+    for (deploy, words) in [
+        ("catalog=./exiting", "cannot be verified: it uses HTTP"),
+        ("nightly=./exiting", "gives it no instance"),
+        ("reminders=./exiting --deploy reminders=./ignoring", "named twice"),
+        ("reminders=./exiting", "reminders.1 exited unexpectedly"),
+        ("reminders=./ignoring", "the deployed version"),
+    ] {
+        let (code, text, report) = verify_project(&format!("--deploy {deploy}"));
+        assert!(
+            code != 0 && report["verdict"] != "pass" && text.contains(words),
+            "{deploy}: {text}"
+        );
+    }
 }

@@ -11,6 +11,8 @@ pub mod key_class;
 
 pub mod handler_script;
 
+pub mod database;
+
 pub mod workload;
 
 pub mod schedule;

@@ -1,5 +1,7 @@
 //! `tidings verify`: kills, pauses and cuts off nodes and instances under load, and checks that no acknowledged event was lost.
 
+mod good_events;
+
 mod outages;
 
 mod publishers;
@@ -56,6 +58,8 @@ const FOLDER: &str = ".tidings/verify";
 /// The publish file of a project, beside its project file.
 const PUBLISH_FILE: &str = "verify.toml";
 const KILL_INTERVAL: Duration = Duration::from_secs(15);
+const BREAK_INTERVAL: Duration = Duration::from_secs(20);
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(30);
 /// Longer than brokers wait for a process.
 const BROKER_PAUSE: Duration = Duration::from_secs(10);
 /// Handlers must end well within the time that a node waits for them when it stops.
@@ -73,8 +77,11 @@ receives the start and end of every handler over a socket before the node can ac
 the load it waits until all events are settled, reads all topics and dead letters from every node, \
 and checks the recorded history: .tidings/verify/SEED.jsonl
 
+The third service needs a database, which fails for one process (--break-every) or for all (--outage-every). \
+None of its events may become a dead letter, and it must recover by itself.
+
 With --project, the programs of a project file run as instances instead, and are also scaled and \
-deployed. --partition-every cuts and delays links through proxies in this process, without root.
+deployed. Programs that use HTTP are left out, and the verdict names them. --partition-every cuts and delays links through proxies in this process, without root.
 
 With --workload bank, one stateful service moves money between accounts instead. A debit emits its \
 credit, and a hold expires by a timer unless it is captured. Afterwards the total must be unchanged, and \
@@ -163,6 +170,12 @@ pub struct Args {
     /// Interval at which the links of one process are cut or delayed for up to 8 s; 0s disables that
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     partition_every: Duration,
+    /// Interval at which each call of a test service fails in one process, for up to 5 s; by default 20s if several processes run it and no flag names a fault
+    #[arg(long, conflicts_with_all = ["own_services", "workload", "broker"], value_parser = parse_duration, value_name = "DURATION")]
+    break_every: Option<Duration>,
+    /// Interval at which the database of a test service is down for up to 5 s, so that its handlers and its constructor fail; by default 30s if no flag names a fault
+    #[arg(long, conflicts_with_all = ["own_services", "workload", "broker"], value_parser = parse_duration, value_name = "DURATION")]
+    outage_every: Option<Duration>,
     /// Interval at which a service gets another number of instances, from none to two more than at the start
     #[arg(long, default_value = "0s", requires = "with_instances", value_parser = parse_duration, value_name = "DURATION")]
     scale_every: Duration,
@@ -190,7 +203,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", requires = "own_services")]
     publish: Option<PathBuf>,
     /// Check this recorded history instead of running nodes
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "data"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "data", "own_services", "deploy"])]
     history: Option<PathBuf>,
     /// Program with your own services, which each node runs, built on Node::from_env()
     #[arg(last = true, value_name = "PROGRAM", requires = "publish")]
@@ -210,6 +223,16 @@ impl Args {
             || self.broker.is_some() && !self.pause_every.is_zero()
             || self.grow_to.is_some();
         if is_changing { Duration::ZERO } else { KILL_INTERVAL }
+    }
+
+    /// The interval of a fault of the database. Only a run of the test services that names no fault has it unasked.
+    fn database_interval(&self, asked: Option<Duration>, usual: Duration) -> Duration {
+        let is_usual = self.kill_every.or(self.break_every).or(self.outage_every).is_none()
+            && (self.kill_all_every + self.pause_every + self.partition_every).is_zero()
+            && !self.usual_kill_interval().is_zero();
+        let has_database =
+            self.publish_file().is_none() && self.workload.is_none() && self.broker.is_none();
+        asked.unwrap_or(if is_usual && has_database { usual } else { Duration::ZERO })
     }
 
     const fn has_instances(&self) -> bool {
@@ -232,6 +255,23 @@ impl Args {
     /// Refuses faults that would hit nothing.
     fn check(&self, n_nodes: u16) -> Result<(), CliError> {
         let usage = |what: &str, help| Err(CliError::Usage { what: what.to_owned(), help });
+        if self.break_every.is_some_and(|it| !it.is_zero())
+            && self.instances.unwrap_or(n_nodes) == 1
+        {
+            return usage(
+                "a broken process needs a healthy process beside it",
+                "add --nodes 3 or --instances 3",
+            );
+        }
+        if self.grow_to.is_some_and(|n_grown| n_grown <= n_nodes) {
+            return usage(
+                "the cluster already has that many nodes",
+                "raise --grow-to, or lower --nodes",
+            );
+        }
+        if self.kill == Victims::Follower && self.grow_to.unwrap_or(n_nodes) == 1 {
+            return usage("a lone node has no follower to kill", "add --nodes 3");
+        }
         if self.has_instances() {
             return Ok(());
         }
@@ -261,6 +301,11 @@ impl Args {
             n_joining: self.grow_to.unwrap_or_default().saturating_sub(n_nodes),
             partition_interval: self.partition_every,
             scale_interval: self.scale_every,
+            break_interval: match self.instances.unwrap_or(n_nodes) {
+                1 => Duration::ZERO,
+                _ => self.database_interval(self.break_every, BREAK_INTERVAL),
+            },
+            outage_interval: self.database_interval(self.outage_every, OUTAGE_INTERVAL),
             n_deployed: deployed.map(|it| u32::from(it.n_instances_max)).sum(),
             role: match self.kill {
                 Victims::Leader => Role::Leader,
@@ -364,7 +409,8 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
     let workload = Workload { seed, wall, streams };
     let n_first = if args.broker.is_some() { args.processes } else { n_nodes };
     let (program, deployments) = programs(args, project.as_ref(), &workload)?;
-    let planned = schedule::plan(seed, args.wall, args.faults(n_first, &deployments));
+    let faults = args.faults(n_first, &deployments);
+    let planned = schedule::plan(seed, args.wall, faults);
     let attempts_max = if allowed.is_none() { ATTEMPTS_MAX } else { 0 };
     let joins = |planned: &&ScheduledFault| matches!(planned.fault, Fault::Join | Fault::Replace);
     let n_later = planned.iter().filter(joins).count() as u16;
@@ -392,7 +438,17 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
     let builder = Builder { dir: &dir, log: &log, has_proxies, nodes: &nodes, system };
     let system = builder.build(deployments)?;
     let history = folder.join(format!("{name}.jsonl"));
-    let plan = RunPlan { workload, planned, system, attempts_max, allowed, history, dead_letters };
+    let plan = RunPlan {
+        programs_left_out: project.as_ref().map(project::left_out).unwrap_or_default(),
+        flags_without_effect: schedule::flags_without_effect(faults, &planned),
+        workload,
+        planned,
+        system,
+        attempts_max,
+        allowed,
+        history,
+        dead_letters,
+    };
     Ok((plan, dir, held))
 }
 
@@ -470,9 +526,10 @@ fn conclude(verdict: VerifyResult, what: String, failure_help: &str) -> Result<(
     let (exit, help) = match verdict {
         VerifyResult::Pass => return Ok(()),
         VerifyResult::Fail => (1, failure_help),
-        VerifyResult::Inconclusive => {
-            (4, "the run was inconclusive; repeat it with a longer --for")
-        }
+        VerifyResult::Inconclusive => (
+            4,
+            "the run was inconclusive; if too little has happened, repeat it with a longer --for",
+        ),
     };
     Err(CliError::Node { exit, code: "T0611", what, help: help.to_owned() })
 }
@@ -481,7 +538,7 @@ fn conclude(verdict: VerifyResult, what: String, failure_help: &str) -> Result<(
 fn command(args: &Args, seed: u64) -> String {
     let victims = args.kill.to_possible_value().expect("no value is skipped");
     let path = |path: &Path| path.display().to_string();
-    let usual_kills = if args.usual_kill_interval().is_zero() { "" } else { "15s" };
+    let interval = |asked: Option<Duration>| asked.map(show_duration).unwrap_or_default();
     let asked = [
         (
             "workload",
@@ -503,11 +560,13 @@ fn command(args: &Args, seed: u64) -> String {
         ("size", args.size.to_string(), "256"),
         ("handler-time", show_duration(args.handler_time), "200ms"),
         ("workers", args.workers.to_string(), "16"),
-        ("kill-every", show_duration(args.kill_interval()), usual_kills),
+        ("kill-every", interval(args.kill_every), ""),
         ("kill", victims.get_name().to_owned(), "any"),
         ("kill-all-every", show_duration(args.kill_all_every), "0s"),
         ("pause-every", show_duration(args.pause_every), "0s"),
         ("partition-every", show_duration(args.partition_every), "0s"),
+        ("break-every", interval(args.break_every), ""),
+        ("outage-every", interval(args.outage_every), ""),
         ("scale-every", show_duration(args.scale_every), "0s"),
         ("restart-rolling", show_duration(args.restart_rolling), "0s"),
         ("replace-every", show_duration(args.replace_every), "0s"),
@@ -564,6 +623,26 @@ mod tests {
     fn asked(flags: &[&str]) -> String {
         let line = [&["verify"], flags].concat();
         command(&Line::try_parse_from(line).unwrap().args, 8_123)
+    }
+
+    /// A run that measures one kind of fault must get no other kind.
+    #[test]
+    fn the_database_fails_unless_other_faults_or_services_are_chosen() {
+        let seconds = |flags: &str| {
+            let args =
+                Line::try_parse_from(format!("verify {flags}").split_whitespace()).unwrap().args;
+            let faults = args.faults(1, &[]);
+            (faults.break_interval.as_secs(), faults.outage_interval.as_secs())
+        };
+        assert_eq!(
+            ["", "--instances 3", "--instances 3 --outage-every 9s"].map(seconds),
+            [(0, 30), (20, 30), (0, 9)]
+        );
+        for flags in
+            ["--kill-every 15s", "--restart-rolling 5s", "--workload bank", "--project p.toml"]
+        {
+            assert_eq!(seconds(flags), (0, 0), "{flags}");
+        }
     }
 
     /// The printed command works in a shell and repeats the run.

@@ -3,6 +3,8 @@
 //! The history is written by one process with one monotonic clock, and never to a disk of the
 //! system under test. Names are numbers, so that a simulator can write millions of lines.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::program::ProgramSummary;
@@ -256,6 +258,15 @@ pub struct RunInfo {
     /// attempt whose handler never started. `None` if no attempt is hidden in this way.
     #[serde(default)]
     pub first_instance: Option<u32>,
+    /// The group whose handler fails only while its database does, so that all its events are good.
+    #[serde(default)]
+    pub dependent_group: Option<u32>,
+    /// The programs of the project that are not started, each with the reason.
+    #[serde(default)]
+    pub programs_left_out: BTreeMap<String, String>,
+    /// The flags that ask for faults, and have got none.
+    #[serde(default)]
+    pub flags_without_effect: Vec<String>,
     /// Most events that are redelivered after a crash of one worker.
     pub worker_in_flight_max: u64,
     /// Acknowledged publishes below which the run is inconclusive.

@@ -3,7 +3,7 @@
 //! The invariants hold also if every event is ignored or becomes a dead letter. Such a run shows
 //! nothing about the program, so it must not pass.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +38,16 @@ pub struct GroupSummary {
     pub replays: bool,
     /// Handlers that started.
     pub n_started: u64,
+    /// Handlers that succeeded.
+    pub n_succeeded: u64,
+    /// The topics on whose events handlers have started.
+    pub topics_started: BTreeSet<String>,
+    /// The topics with deliveries that are not in the history, such as emitted events and timers.
+    pub topics_unrecorded: BTreeSet<String>,
+    /// Timers that had not fired at the end.
+    pub n_timers: u64,
+    /// Set if its program was replaced during the run.
+    pub new_version: Option<VersionSummary>,
     /// Without dead letters that only the kills of the run have caused.
     pub n_dead_letters: u64,
     /// Type, reason and error of the first of them.
@@ -46,6 +56,14 @@ pub struct GroupSummary {
     pub n_unsettled: u64,
     /// State and last error of the group at that time.
     pub last_state: Option<String>,
+}
+
+/// The work of the version of a program that a run has deployed, in one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionSummary {
+    /// Events that it has started or ignored.
+    pub n_delivered: u64,
+    pub n_succeeded: u64,
 }
 
 /// The allowances of a `[group.NAME]` section of the publish file.
@@ -80,7 +98,51 @@ impl ProgramSummary {
         let stuck = groups().filter_map(|(name, group)| unsettled(name, group));
         let unhandled = self.types.iter().filter_map(|it| self.unhandled_type(it));
         let idle = groups().filter_map(|(name, group)| self.idle_group(name, group));
-        dead.chain(stuck).chain(unhandled).chain(idle).collect()
+        let useless = groups().filter_map(|(name, group)| self.without_success(name, group));
+        dead.chain(stuck).chain(unhandled).chain(idle).chain(useless).collect()
+    }
+
+    /// Why the run says nothing about a deploy.
+    pub fn doubts(&self) -> Vec<String> {
+        let untried = self.groups.iter().filter(|(name, group)| {
+            !self.allowance(name).idle && group.new_version.is_some_and(|it| it.n_delivered == 0)
+        });
+        untried
+            .map(|(name, _)| format!("the deployed version got no event of group {name}"))
+            .collect()
+    }
+
+    /// The parts of the program about which a pass says nothing, each as a phrase.
+    pub fn not_checked(&self) -> Vec<String> {
+        let mut parts = Vec::new();
+        for (name, group) in &self.groups {
+            if group.replays {
+                parts.push(format!("deliveries to {name}, which replays at each start"));
+            } else if !group.topics_unrecorded.is_empty() {
+                let topics = Vec::from_iter(group.topics_unrecorded.iter().cloned()).join(", ");
+                parts.push(format!(
+                    "order and repeats of the events that {name} got from programs and timers, on {topics}"
+                ));
+            }
+            // The timer topic of a group has the name of the group after the topic of its handler.
+            let has_run = |topic: &String| {
+                group.topics_started.contains(topic)
+                    || group.topics_started.contains(&format!("{topic}.{name}"))
+            };
+            let idle = list(group.handlers.iter().filter(|(topic, _)| !has_run(topic)));
+            parts.extend(
+                (!idle.is_empty()).then(|| format!("handlers of {name} that never ran: {idle}")),
+            );
+            let n_timers = group.n_timers;
+            parts.extend(
+                (0 < n_timers)
+                    .then(|| format!("timers of {name} that were not due yet: {n_timers}")),
+            );
+            if group.new_version.is_some_and(|it| it.n_succeeded == 0) {
+                parts.push(format!("the deployed version of {name}, which has handled no event"));
+            }
+        }
+        parts
     }
 
     /// Topics and groups of the publish file that the program does not have.
@@ -143,6 +205,22 @@ impl ProgramSummary {
         })
     }
 
+    /// Allowed dead letters, and the work of the old version, must not hide a program that handles nothing.
+    fn without_success(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
+        let is_useless = |it: VersionSummary| 0 < it.n_delivered && it.n_succeeded == 0;
+        let version = match group.new_version {
+            _ if self.allowance(name).idle => return None,
+            _ if 0 < group.n_started && group.n_succeeded == 0 => "",
+            Some(version) if is_useless(version) => " in the deployed version",
+            _ => return None,
+        };
+        Some(ProgramFailure {
+            what: format!("no handler of group {name} succeeded{version}"),
+            help: "it has failed or ignored all its events; its log is beside the history"
+                .to_owned(),
+        })
+    }
+
     fn allowance(&self, group: &str) -> Allowance {
         self.allowed.get(group).copied().unwrap_or_default()
     }
@@ -188,7 +266,8 @@ mod tests {
     fn healthy() -> ProgramSummary {
         let (topic, kind) = ("parcels".to_owned(), "parcel.booked.v1".to_owned());
         let handlers = vec![(topic.clone(), kind.clone())];
-        let billing = GroupSummary { handlers, n_started: 9, ..GroupSummary::default() };
+        let billing =
+            GroupSummary { handlers, n_started: 9, n_succeeded: 9, ..GroupSummary::default() };
         ProgramSummary {
             types: vec![TypeSummary { topic, kind, n_started: 9 }],
             groups: [("billing".to_owned(), billing)].into(),
@@ -218,6 +297,20 @@ mod tests {
     fn allowed_dead_letters_do_not_excuse_a_group_without_a_handler_call() {
         let all_dead = |group: &mut GroupSummary| (group.n_started, group.n_dead_letters) = (0, 9);
         assert_eq!(failures(all_dead, ("billing", 9)), ["no handler of group billing ran"]);
+    }
+
+    #[test]
+    fn each_version_must_handle_an_event() {
+        let deployed = |n_delivered, n_succeeded| {
+            let mut summary = healthy();
+            summary.groups.get_mut("billing").unwrap().new_version =
+                Some(VersionSummary { n_delivered, n_succeeded });
+            (summary.failures().len(), summary.doubts().len())
+        };
+        assert_eq!([deployed(5, 1), deployed(5, 0), deployed(0, 0)], [(0, 0), (1, 0), (0, 1)]);
+        let all_dead =
+            |group: &mut GroupSummary| (group.n_succeeded, group.n_dead_letters) = (0, 9);
+        assert_eq!(failures(all_dead, ("billing", 9)), ["no handler of group billing succeeded"]);
     }
 
     #[test]

@@ -355,6 +355,7 @@ impl Plan {
             has_broker: false,
             has_batches: self.workload.batching.is_some(),
             first_instance: (0 < self.n_instances).then(|| NodeId::instance(1).get()),
+            ..RunInfo::default()
         }
     }
 

@@ -22,6 +22,9 @@ use crate::harness::workload::Workload;
 
 /// Interval of the queries.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Repeating timers never end. So the drain does not wait for events that are stored this long after its last
+/// progress, unless they fail.
+const FOLLOW_UP: Duration = Duration::from_secs(5);
 pub(super) const PAGE_EVENTS: u64 = 5_000;
 
 /// Queries one node and records the responses.
@@ -70,10 +73,19 @@ impl Inspector {
         groups.retain(|group| !group.name.starts_with("bridge."));
         // The group of a broadcast service ends with its instance, and the next instance starts again.
         for group in groups.extract_if(.., |group| is_of_one_instance(&group.name)) {
-            self.journal.update_group(&group.name, |summary| summary.replays = true);
+            self.journal.update_group(&group.name, |summary| {
+                summary.replays = true;
+                if summary.n_dead_letters < group.dead_letters {
+                    summary.n_dead_letters = group.dead_letters;
+                    summary.first_dead_letter.get_or_insert_with(|| format!("in {}", group.name));
+                }
+            });
         }
         let names = self.journal.names();
         for group in &groups {
+            if let Some(state) = &group.keyed_state {
+                self.journal.update_group(&group.name, |summary| summary.n_timers = state.timers);
+            }
             for subscription in &group.subscriptions {
                 let place = names.group(&group.name).zip(names.topic(&subscription.topic));
                 let Some(place) = place else { continue };
@@ -126,6 +138,11 @@ impl Inspector {
                 (n_before, n_finished) = (n_unsettled, self.journal.n_finished());
                 progress_at = Instant::now();
             }
+            let keeps_up = |group: &GroupInfo| {
+                let oldest = Duration::from_millis(group.oldest_unsettled_ms);
+                group.retrying == 0 && oldest + FOLLOW_UP < progress_at.elapsed()
+            };
+            groups.retain(|group| !keeps_up(group));
             if groups.is_empty() || timeout < progress_at.elapsed() {
                 return Ok(groups);
             }

@@ -81,6 +81,10 @@ struct NodeJournal {
     /// Handler calls of the current process.
     n_started: u64,
     pause: Option<Pause>,
+    /// The groups for which its processes have handlers.
+    groups: BTreeSet<String>,
+    /// Whether its program was replaced.
+    has_new_version: bool,
 }
 
 /// The last time that a process was stopped and continued.
@@ -147,6 +151,7 @@ impl Journal {
                 Some(JournalLine::Entry(entry)) => inner.record(node, process, &entry),
                 Some(JournalLine::Replay { group }) => inner.service(&group).replays = true,
                 Some(JournalLine::Handler { group, topic, kind }) => {
+                    inner.node(node).groups.insert(group.clone());
                     let (service, handler) = (inner.service(&group), (topic, kind));
                     if !service.handlers.contains(&handler) {
                         service.handlers.push(handler);
@@ -177,6 +182,16 @@ impl Journal {
             of_node.incarnation
         });
         self.set_address(node, Address { incarnation, port: None });
+    }
+
+    /// The next processes of this instance run the new version of its program.
+    pub(super) fn deployed(&self, node: u32) {
+        self.lock(|inner| {
+            inner.node(node).has_new_version = true;
+            for group in inner.node(node).groups.clone() {
+                inner.service(&group).new_version.get_or_insert_default();
+            }
+        });
     }
 
     /// The node is ready, at this HTTP port.
@@ -305,17 +320,39 @@ impl Inner {
         (self.in_flight.end_process(node), (n_before - self.running.len()) as u64)
     }
 
+    /// Counts a step in the summary of its service.
+    fn count(
+        &mut self,
+        node: u32,
+        JournalEntry { group, topic, step, .. }: &JournalEntry,
+        is_of_run: bool,
+    ) {
+        let is_new = self.node(node).has_new_version;
+        let (service, n_succeeded) = (self.service(group), u64::from(*step == HandlerStep::Done));
+        service.n_succeeded += n_succeeded;
+        if is_new {
+            let version = service.new_version.get_or_insert_default();
+            version.n_delivered +=
+                u64::from(matches!(step, HandlerStep::Start { .. } | HandlerStep::Ignored { .. }));
+            version.n_succeeded += n_succeeded;
+        }
+        let HandlerStep::Start { id, .. } = step else { return };
+        service.n_started += 1;
+        service.topics_started.insert(topic.clone());
+        if !is_of_run || number_of(id).is_none() {
+            service.topics_unrecorded.insert(topic.clone());
+        }
+        if let Some(event) = number_of(id) {
+            *self.n_started_by_stream.entry(self.workload.place(event).0).or_default() += 1;
+        }
+    }
+
     /// Adds a line to the history. Groups that joined later, and events that other publishers have
     /// published, are left out.
     fn record(&mut self, node: u32, process: u64, entry: &JournalEntry) {
         let JournalEntry { at_us, worker: number, offset, .. } = *entry;
-        if let HandlerStep::Start { id, .. } = &entry.step {
-            self.service(&entry.group).n_started += 1;
-            if let Some(event) = number_of(id) {
-                *self.n_started_by_stream.entry(self.workload.place(event).0).or_default() += 1;
-            }
-        }
         let place = self.names.group(&entry.group).zip(self.names.topic(&entry.topic));
+        self.count(node, entry, place.is_some());
         let Some((group, topic)) = place else { return };
         let worker = process * WORKERS_OF_PROCESS + number;
         let decided_us = self.node(node).decided_at(number, at_us);

@@ -1,6 +1,7 @@
 //! Injects the scheduled faults into the nodes and instances, and restarts them after each.
 
 mod changes;
+mod dependency;
 mod instances;
 mod partitions;
 
@@ -84,6 +85,10 @@ pub(super) enum NodeFailure {
     Refused { name: String, reason: String },
     #[error("{0} was still running {TERMINATE_TIMEOUT:?} after SIGTERM")]
     NotStopped(String),
+    #[error(
+        "{group} did not work again in all processes within {waited:?} after the outage of its database"
+    )]
+    NotResumed { group: &'static str, waited: Duration },
 }
 
 /// Controls the nodes and instances under test: starts, kills, pauses and restarts them.
@@ -210,8 +215,10 @@ impl Nemesis {
                 return Ok(format!("{name}  {}", self.partition(node, kind, lasts).await?));
             }
             Fault::Scale { choice } => return self.scale(choice).await,
+            Fault::Break { choice, lasts } => return self.break_process(choice, lasts).await,
+            Fault::Outage { lasts } => return self.outage(lasts).await,
             Fault::Deploy => return self.deploy_next().await,
-            Fault::Restart { down } => ("SIGTERM", self.restart(node, down, "restart").await?),
+            Fault::Restart { down } => ("SIGTERM", self.restart(node, down).await?),
             Fault::Join => {
                 let (node, took) = self.join(None).await?;
                 return Ok(format!("n{node}  joins within {took:.0?}"));

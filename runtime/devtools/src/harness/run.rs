@@ -26,6 +26,7 @@ use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup, System};
 use crate::harness::publish::{self, Acks};
 use crate::harness::recorder::Recorder;
 use crate::harness::schedule::ScheduledFault;
+use crate::harness::services::DEPENDENT_GROUP;
 use crate::harness::workload::Workload;
 
 /// Shortest time that the drain waits for progress; longer runs get their own duration.
@@ -50,6 +51,10 @@ pub struct RunPlan {
     /// Set if the services belong to a user: the allowances that the publish file gives their
     /// groups.
     pub allowed: Option<BTreeMap<String, Allowance>>,
+    /// The programs of the project that are not started, each with the reason.
+    pub programs_left_out: BTreeMap<String, String>,
+    /// The flags that ask for faults, and have got none.
+    pub flags_without_effect: Vec<String>,
     pub history: PathBuf,
     /// Set if a broker stores the topics: a process that copies the dead letters back from there.
     pub dead_letters: Option<NodeSetup>,
@@ -110,13 +115,16 @@ pub(super) fn expected(plan: &RunPlan) -> RunInfo {
         attempts_max: *attempts_max,
         // A worker that panics loses only the event that it was handling.
         worker_in_flight_max: 0,
-        acknowledged_min: workload.n_events() / 10,
+        acknowledged_min: (workload.n_events() / 10).max(1),
         faults_min: (planned.len() as u64).div_ceil(2),
         shows_removals_by_epoch: true,
         has_broker: plan.dead_letters.is_some(),
         // Only users' services.
         has_batches: *attempts_max == 0,
         first_instance: system.services.first().map(|service| service.processes.start),
+        dependent_group: None,
+        programs_left_out: plan.programs_left_out.clone(),
+        flags_without_effect: plan.flags_without_effect.clone(),
     }
 }
 
@@ -151,10 +159,15 @@ async fn all(
         Err(error) => return doubts.push(format!("{error}; {}", last_line(&logs))),
     };
     if let Some(summary) = summary().filter(|summary| !summary.mistakes_in_file().is_empty()) {
-        recorder.record_first(HistoryEvent::Run(RunInfo { seed: info.seed, ..RunInfo::default() }));
+        recorder.record_first(HistoryEvent::Run(RunInfo {
+            acknowledged_min: 0,
+            faults_min: 0,
+            ..info
+        }));
         return recorder.record(HistoryEvent::Program(summary));
     }
-    recorder.record_first(HistoryEvent::Run(RunInfo { groups, ..info }));
+    let dependent_group = journal.names().group(DEPENDENT_GROUP);
+    recorder.record_first(HistoryEvent::Run(RunInfo { groups, dependent_group, ..info }));
     let mut watches = JoinSet::new();
     if dead_letters.is_none() {
         inspectors().for_each(|inspector| drop(watches.spawn(inspector.watch())));
@@ -185,9 +198,8 @@ async fn all(
         doubts.push("a process did not come back, so its events could not be read".to_owned());
     }
     (1..).zip(&logs).for_each(|(node, log)| tell_panics(node, log, &recorder));
-    match journal.n_garbled() {
-        0 => {}
-        n => doubts.push(format!("{n} lines of the journals cannot be read")),
+    if let n @ 1.. = journal.n_garbled() {
+        doubts.push(format!("{n} lines of the journals cannot be read"));
     }
 }
 

@@ -20,6 +20,13 @@ const PARTITION_MAX: Duration = Duration::from_secs(8);
 const DELAY_MIN: Duration = Duration::from_millis(10);
 /// A round trip can then take longer than a lease.
 const DELAY_MAX: Duration = Duration::from_millis(400);
+/// Long enough for all attempts of an event, and for many restarts of a worker.
+const DATABASE_FAULT_MAX: Duration = Duration::from_secs(5);
+
+/// The name of [`Fault::Break`] in a history.
+pub const BROKEN_PROCESS: &str = "broken process";
+/// The name of [`Fault::Outage`] in a history.
+pub const OUTAGE: &str = "outage of the database";
 
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +57,10 @@ pub enum Fault {
     Scale { choice: u64 },
     /// The next instance gets the new version of its program.
     Deploy,
+    /// Each call to the database fails in one process, which the choice decides.
+    Break { choice: u64, lasts: Duration },
+    /// The database is down for all processes: handlers and constructors fail.
+    Outage { lasts: Duration },
 }
 
 /// How the links of a process are disturbed.
@@ -117,6 +128,8 @@ pub struct Faults {
     pub n_joining: u16,
     pub partition_interval: Duration,
     pub scale_interval: Duration,
+    pub break_interval: Duration,
+    pub outage_interval: Duration,
     /// Number of instances that get a new version, one at a time, in the second third of the load.
     pub n_deployed: u32,
     pub role: Role,
@@ -163,8 +176,61 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
         let fault = partition(&mut rng, faults.partition_interval);
         planned.push(ScheduledFault { at, fault, victim: victim(&mut rng, role) });
     }
+    let broken = |choice, lasts| Fault::Break { choice, lasts };
+    planned.extend(of_database(&mut rng, wall, faults.break_interval, broken));
+    planned.extend(of_database(&mut rng, wall, faults.outage_interval, |_, lasts| Fault::Outage {
+        lasts,
+    }));
     planned.sort_by_key(|planned| planned.at);
     planned
+}
+
+/// The flags whose faults are not in a schedule, because the load is too short for their interval.
+pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<String> {
+    let flag = |fault| match fault {
+        Fault::Kill { .. } | Fault::KillAfterAck { .. } | Fault::KillInStart { .. } => {
+            "--kill-every"
+        }
+        Fault::KillAll | Fault::KillAllInstances { .. } => "--kill-all-every",
+        Fault::Pause { .. } | Fault::KillInPause { .. } => "--pause-every",
+        Fault::Restart { down: Duration::ZERO } => "--restart-rolling",
+        Fault::Restart { .. } => "--join-every",
+        Fault::Join => "--grow-to",
+        Fault::Replace => "--replace-every",
+        Fault::Partition { .. } => "--partition-every",
+        Fault::Scale { .. } => "--scale-every",
+        Fault::Deploy => "--deploy",
+        Fault::Break { .. } => "--break-every",
+        Fault::Outage { .. } => "--outage-every",
+    };
+    let asked = [
+        (faults.kill_interval, "--kill-every"),
+        (faults.kill_all_interval, "--kill-all-every"),
+        (faults.pause_interval, "--pause-every"),
+        (faults.restart_interval, flag(Fault::Restart { down: faults.restart_down })),
+        (faults.replace_interval, "--replace-every"),
+        (faults.partition_interval, "--partition-every"),
+        (faults.scale_interval, "--scale-every"),
+        (faults.break_interval, "--break-every"),
+        (faults.outage_interval, "--outage-every"),
+    ];
+    let asked = asked.into_iter().filter(|(interval, _)| !interval.is_zero()).map(|(_, name)| name);
+    asked
+        .filter(|name| planned.iter().all(|it| flag(it.fault) != *name))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Faults of the database, which end within the load. `fault` gets a random number and a duration.
+fn of_database(
+    rng: &mut SplitMix,
+    wall: Duration,
+    interval: Duration,
+    fault: fn(u64, Duration) -> Fault,
+) -> Vec<ScheduledFault> {
+    let (lasts, victim) = (DATABASE_FAULT_MAX.min(interval / 2), Victim::Any(0));
+    let moments = moments(rng, wall.saturating_sub(lasts), interval).into_iter();
+    moments.map(|at| ScheduledFault { at, fault: fault(rng.next_u64(), lasts), victim }).collect()
 }
 
 /// The changes that an operator makes.
@@ -263,6 +329,8 @@ mod tests {
         n_joining: 0,
         partition_interval: Duration::ZERO,
         scale_interval: Duration::ZERO,
+        break_interval: Duration::ZERO,
+        outage_interval: Duration::ZERO,
         n_deployed: 0,
         role: Role::Any,
     };
@@ -310,6 +378,12 @@ mod tests {
         let planned = plan(1, 90 * SECOND, Faults { n_deployed: 3, ..NONE });
         let steps: Vec<_> = planned.iter().map(|it| (it.fault, it.at.as_secs())).collect();
         assert_eq!(steps, [30, 40, 50].map(|at| (Fault::Deploy, at)));
+    }
+
+    #[test]
+    fn an_interval_that_is_too_long_for_the_load_is_named() {
+        let faults = Faults { break_interval: 9 * SECOND, outage_interval: 99 * SECOND, ..MANY };
+        assert_eq!(flags_without_effect(faults, &plan(1, 30 * SECOND, faults)), ["--outage-every"]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The services of a run: one succeeds, one fails on purpose, one is slow.
+//! The services of a run: one needs a database, one fails on purpose, one is slow.
 
 use std::fmt::Display;
 use std::panic::resume_unwind;
@@ -14,6 +14,7 @@ use tidings::retry::Retry;
 use tidings::service::Service;
 use tidings::units::Units;
 
+use crate::harness::database::{Database, Health};
 use crate::harness::handler_script::{ATTEMPTS_MAX, HandlerScript, ScriptedOutcome};
 use crate::harness::key_class::KeyClass;
 use crate::harness::payload::is_whole;
@@ -22,13 +23,25 @@ use crate::harness::workload::{KIND, TOPIC, number_of};
 /// The groups of the services.
 pub const GROUPS: [&str; 3] = [Plain::GROUP, Flaky::GROUP, Slow::GROUP];
 
+/// The group that fails only while its database does.
+pub(super) const DEPENDENT_GROUP: &str = Plain::GROUP;
+/// While the database is down, one event in this many crashes its worker, which then has to connect again.
+const CRASH_EVERY: u64 = 8;
+
 /// A plan has no arguments, and a process runs one node.
 static N_SLOW_WORKERS: AtomicUsize = AtomicUsize::new(0);
 
 /// Adds the services to a node. The slow one gets this many workers.
-pub fn add_to(node: Node, script: HandlerScript, n_slow_workers: usize) -> Node {
+pub fn add_to(
+    node: Node,
+    script: HandlerScript,
+    n_slow_workers: usize,
+    database: Database,
+) -> Node {
     N_SLOW_WORKERS.store(n_slow_workers, Ordering::Relaxed);
-    node.service(|| Plain).service(move || Flaky(script)).service(move || Slow(script))
+    node.service_with(move |_| Plain::connect(database.clone()))
+        .service(move || Flaky(script))
+        .service(move || Slow(script))
 }
 
 /// An event of the run. Its number is in its id.
@@ -57,7 +70,7 @@ fn number(cx: &Cx) -> u64 {
     number_of(cx.event_id()).unwrap_or(u64::MAX)
 }
 
-struct Plain;
+struct Plain(Database);
 
 struct Flaky(HandlerScript);
 
@@ -71,7 +84,9 @@ impl Service for Plain {
     const GROUP: &'static str = "verify-plain";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(4).on(Self::probe).retry(retry())
+        // These attempts are used up long before a fault of the database ends.
+        let retry = Retry::exponential(200.millis()..=400.millis()).attempts(ATTEMPTS_MAX);
+        plan.workers(4).on(Self::probe).retry(retry)
     }
 }
 
@@ -92,8 +107,23 @@ impl Service for Slow {
 }
 
 impl Plain {
-    async fn probe(&mut self, _: Probe, _: &mut Cx) -> Handled {
-        Ok(())
+    async fn connect(database: Database) -> Result<Self, Failure> {
+        match database.health() {
+            Health::Down => Err(Failure::retryable("the database is down on purpose")),
+            Health::Up | Health::Refusing => Ok(Self(database)),
+        }
+    }
+
+    async fn probe(&mut self, _: Probe, cx: &mut Cx) -> Handled {
+        match self.0.health() {
+            Health::Up => Ok(()),
+            Health::Down if number(cx).is_multiple_of(CRASH_EVERY) => {
+                resume_unwind(Box::new("lost its connection on purpose"))
+            }
+            Health::Down | Health::Refusing => {
+                Err(Failure::retryable("the database fails on purpose"))
+            }
+        }
     }
 }
 

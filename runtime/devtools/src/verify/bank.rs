@@ -11,7 +11,7 @@ use tidings_verify::history::{HistoryEvent, Line, RunInfo};
 
 use crate::harness::bank::audit::{Audit, audit};
 use crate::harness::bank::books::Books;
-use crate::verify::report::{VerifyResult, faults, last_lines};
+use crate::verify::report::{VerifyResult, faults, last_lines, left_out};
 use crate::verify::setup::file_failed;
 
 /// Report of a run. Scripts rely on the names: fields are added and never renamed.
@@ -28,6 +28,8 @@ pub(super) struct BankReport {
     violations: Vec<String>,
     /// Why the run is inconclusive.
     inconclusive: Vec<String>,
+    /// The faults that were asked for, and that the run does not have.
+    left_out: Vec<String>,
     history: String,
     /// Command that repeats the run; absent if a history was checked again.
     pub(super) repeat_command: Option<String>,
@@ -85,6 +87,7 @@ impl BankReport {
             audits,
             violations,
             inconclusive: doubts,
+            left_out: left_out(run).collect(),
             history: history.display().to_string(),
             repeat_command: None,
         }
@@ -112,8 +115,13 @@ impl BankReport {
             text += &row("  holds captured", audit.holds_captured, "their timers were cancelled");
             text += &row("  holds expired", audit.holds_expired, "");
         }
-        let reasons = (self.violations.as_slice(), self.inconclusive.as_slice());
-        text + &last_lines(self.verdict, reasons, &self.history, self.repeat_command.as_deref())
+        let reasons = [&*self.left_out, &self.violations, &self.inconclusive];
+        text + &last_lines(
+            (self.verdict, &[]),
+            reasons,
+            &self.history,
+            self.repeat_command.as_deref(),
+        )
     }
 }
 

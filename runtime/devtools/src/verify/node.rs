@@ -9,6 +9,7 @@ use tidings_command::process;
 use tidings_config::config::BrokerConfig;
 
 use crate::harness::bank::service::{add_route, add_service};
+use crate::harness::database::Database;
 use crate::harness::handler_script::HandlerScript;
 use crate::harness::services::add_to;
 
@@ -52,11 +53,12 @@ pub fn run(args: Args) -> Result<(), CliError> {
         if !matches!(args.services, Services::Events { broker: true, .. }) {
             config.broker = BrokerConfig::default();
         }
+        let database = Database::beside(&config.log.handlers);
         let node = Node::with(config).bridges().map_err(process::not_started)?;
         let node = match args.services {
             Services::Events { seed, dead_every, handler_ms, workers, .. } => {
                 let slow_key_time = Duration::from_millis(handler_ms);
-                add_to(node, HandlerScript::new(seed, dead_every, slow_key_time), workers)
+                add_to(node, HandlerScript::new(seed, dead_every, slow_key_time), workers, database)
             }
             Services::Bank => add_route(add_service(node)),
             Services::Accounts => add_route(node),

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use tidings_verify::history::{HistoryEvent, Installed, Line};
 
+use crate::verify::good_events::is_database_fault;
+
 /// A pause that begins later than this after a kill has another cause.
 const WINDOW_US: u64 = 15_000_000;
 
@@ -26,15 +28,19 @@ impl Outages {
     pub(super) fn of(lines: &[Line]) -> Option<Self> {
         let (mut kills, mut published) = (Vec::new(), Vec::new());
         let mut started: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
+        // A service whose database fails has another reason to stand still.
+        let (has_database_faults, mut left_out) =
+            (lines.iter().any(|it| is_database_fault(&it.seen)), None);
         for line in lines {
             match &line.seen {
+                HistoryEvent::Run(run) if has_database_faults => left_out = run.dependent_group,
                 HistoryEvent::Fault { what, installed: Installed::Yes, .. }
                     if what.starts_with("kill") =>
                 {
                     kills.push(line.at_us);
                 }
                 HistoryEvent::Published { .. } => published.push(line.at_us),
-                HistoryEvent::Started { group, .. } => {
+                HistoryEvent::Started { group, .. } if left_out != Some(*group) => {
                     started.entry(*group).or_default().push(line.at_us);
                 }
                 _ => {}

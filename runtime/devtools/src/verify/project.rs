@@ -28,15 +28,27 @@ pub(super) fn parse_new_version(text: &str) -> Result<NewVersion, String> {
     Ok(NewVersion { service: service.to_owned(), program: program.into() })
 }
 
-/// The services of a project. All their programs must exist.
+/// The programs of a project that a run does not start, each with the reason.
+pub(super) fn left_out(project: &Project) -> BTreeMap<String, String> {
+    let named = |it: &ProjectService| Some((it.name.to_string(), why_left_out(it)?.to_owned()));
+    project.services.iter().filter_map(named).collect()
+}
+
+fn why_left_out(service: &ProjectService) -> Option<&'static str> {
+    if service.protocol != Protocol::Instance {
+        return Some("it uses HTTP, so its handlers cannot be observed");
+    }
+    (service.n_instances == 0).then_some("the project file gives it no instance")
+}
+
+/// The other services of a project. All their programs must exist.
 pub(super) fn deployments(
     project: &Project,
     new_versions: &[NewVersion],
     is_scaled: bool,
 ) -> Result<Vec<Deployment>, CliError> {
-    // Only instances tell the journal of their handlers.
-    let services = project.services.iter().filter(|it| it.protocol == Protocol::Instance);
-    if services.clone().all(|service| service.n_instances == 0) {
+    let services = project.services.iter().filter(|it| why_left_out(it).is_none());
+    if services.clone().next().is_none() {
         let reason = "it needs a service with at least one instance, and not over HTTP".to_owned();
         return Err(CliError::File { path: project.file.clone(), reason });
     }
@@ -45,6 +57,11 @@ pub(super) fn deployments(
         // Instances start in the directory of the project file.
         let program = std::path::absolute(program)?;
         let new = ProjectService { program, ..project.service(service)?.clone() };
+        let is_repeated = new_programs.contains_key(&new.name);
+        if let Some(why) = why_left_out(&new).or(is_repeated.then_some("it is named twice")) {
+            let what = format!("a deploy of {service} cannot be verified: {why}");
+            return Err(CliError::Usage { what, help: "leave out this --deploy; nothing was run" });
+        }
         new.check_program()?;
         new_programs.insert(new.name, new.program);
     }

@@ -9,8 +9,9 @@ use tidings_command::output::{count, count_noun, shell_quote};
 use tidings_verify::history::{HistoryEvent, Installed, Line, RunInfo};
 use tidings_verify::program::{ProgramFailure, ProgramSummary};
 use tidings_verify::stats::HistoryStats;
-use tidings_verify::verdict::{Judgement, Verdict};
+use tidings_verify::verdict::Verdict;
 
+use crate::verify::good_events::GoodEvents;
 use crate::verify::outages::Outages;
 
 /// Result of a run: the first word of the last line.
@@ -49,6 +50,11 @@ pub(super) struct VerifyReport {
     replaying_groups: Vec<String>,
     /// Why the run is inconclusive.
     inconclusive: Vec<String>,
+    /// The programs of the project that were not started, by name, each with the reason.
+    programs_left_out: BTreeMap<String, String>,
+    /// Everything that a user may expect of this run, and about which its verdict says nothing.
+    left_out: Vec<String>,
+    /// The invariants for which the history has too little.
     not_checked: Vec<String>,
     history: String,
     /// Command that repeats the run; absent for histories recorded by another program.
@@ -61,31 +67,40 @@ impl VerifyReport {
             HistoryEvent::Run(run) => Some(run.clone()),
             _ => None,
         });
-        let RunInfo { seed, groups, .. } = run.unwrap_or_default();
+        let run = run.unwrap_or_default();
         let program = lines.iter().rev().find_map(|line| match &line.seen {
             HistoryEvent::Program(program) => Some(program),
             _ => None,
         });
         let program_failures = program.map(ProgramSummary::failures).unwrap_or_default();
         let replaying = program.iter().flat_map(|it| &it.groups).filter(|(_, group)| group.replays);
+        let good =
+            run.dependent_group.map(|group| GoodEvents::of(lines, group)).unwrap_or_default();
+        let violations: Vec<_> =
+            verdict.violations.iter().map(ToString::to_string).chain(good.violation()).collect();
+        let doubts = program.into_iter().flat_map(ProgramSummary::doubts).chain(good.doubt());
+        let inconclusive: Vec<_> = verdict.doubts.iter().cloned().chain(doubts).collect();
         Self {
-            verdict: match verdict.judgement {
-                _ if !program_failures.is_empty() => VerifyResult::Fail,
-                Judgement::Valid => VerifyResult::Pass,
-                Judgement::Invalid => VerifyResult::Fail,
-                Judgement::Unknown => VerifyResult::Inconclusive,
+            verdict: match (violations.len() + program_failures.len(), inconclusive.len()) {
+                (0, 0) => VerifyResult::Pass,
+                (0, _) => VerifyResult::Inconclusive,
+                _ => VerifyResult::Fail,
             },
-            seed,
-            groups: groups.len() as u64,
+            seed: run.seed,
+            groups: run.groups.len() as u64,
+            left_out: left_out(&run)
+                .chain(program.into_iter().flat_map(ProgramSummary::not_checked))
+                .collect(),
+            programs_left_out: run.programs_left_out,
             tally: verdict.stats.clone(),
             faults: faults(lines),
             slowest_recovery_ms: slowest_recovery_us(lines).map(|us| us as f64 / 1e3),
             outages: Outages::of(lines),
-            violations: verdict.violations.iter().map(ToString::to_string).collect(),
+            violations,
             program_failures,
             replaying_groups: replaying.map(|(name, _)| name.clone()).collect(),
             has_program: program.is_some(),
-            inconclusive: verdict.doubts.clone(),
+            inconclusive,
             not_checked: verdict
                 .not_checked
                 .iter()
@@ -176,25 +191,42 @@ impl VerifyReport {
     }
 
     fn put_verdict(&self, text: &mut String) {
-        for group in &self.replaying_groups {
-            *text += &format!("not checked  deliveries to {group}, which replays at each start\n");
-        }
         for ProgramFailure { what, help } in &self.program_failures {
             *text += &format!("failed    {what}\n          {help}\n");
         }
-        let reasons = (self.violations.as_slice(), self.inconclusive.as_slice());
-        *text += &last_lines(self.verdict, reasons, &self.history, self.repeat_command.as_deref());
+        let reasons = [&*self.left_out, &self.violations, &self.inconclusive];
+        let without: Vec<_> = self.programs_left_out.keys().map(String::as_str).collect();
+        *text += &last_lines(
+            (self.verdict, &without),
+            reasons,
+            &self.history,
+            self.repeat_command.as_deref(),
+        );
     }
 }
 
-/// The end of every report: its reasons, and the line with its verdict.
+/// The programs and the faults that a run does not have.
+pub(super) fn left_out(run: &RunInfo) -> impl Iterator<Item = String> {
+    let programs = run
+        .programs_left_out
+        .iter()
+        .map(|(name, why)| format!("the program {name}, which was not started: {why}"));
+    let flags = run.flags_without_effect.iter();
+    programs
+        .chain(flags.map(|flag| format!("the faults of {flag}, for which the run is too short")))
+}
+
+/// The end of every report: its reasons, and the line with its verdict and the programs that it does not cover.
 pub(super) fn last_lines(
-    verdict: VerifyResult,
-    (violations, inconclusive): (&[String], &[String]),
+    (verdict, without): (VerifyResult, &[&str]),
+    [left_out, violations, inconclusive]: [&[String]; 3],
     history: &str,
     repeat_command: Option<&str>,
 ) -> String {
     let mut text = String::new();
+    for part in left_out {
+        text += &format!("not checked  {part}\n");
+    }
     for violation in violations {
         text += &format!("violated  {}\n", violation.trim_end());
     }
@@ -206,7 +238,11 @@ pub(super) fn last_lines(
         VerifyResult::Fail => "FAIL",
         VerifyResult::Inconclusive => "INCONCLUSIVE",
     };
-    text += &format!("{verdict}   history {}", shell_quote(history));
+    text += verdict;
+    if !without.is_empty() {
+        text += &format!(" without {}", without.join(", "));
+    }
+    text += &format!("   history {}", shell_quote(history));
     if let Some(command) = repeat_command {
         text += &format!("   repeat with: {command}");
     }
@@ -259,6 +295,8 @@ fn slowest_recovery_us(lines: &[Line]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use tidings_verify::verdict::Judgement;
+
     use super::*;
 
     fn lines() -> Vec<Line> {

@@ -49,7 +49,7 @@ impl Story {
             shows_removals_by_epoch: false,
             has_broker: false,
             has_batches: false,
-            first_instance: None,
+            ..RunInfo::default()
         };
         let up = (1..=n_voters).map(|node| HistoryEvent::Up { node });
         Self { seen: [HistoryEvent::Run(run)].into_iter().chain(up).collect(), log: Vec::new() }

@@ -82,7 +82,7 @@ impl Model {
             shows_removals_by_epoch: false,
             has_broker: false,
             has_batches: false,
-            first_instance: None,
+            ..RunInfo::default()
         };
         let keys = GROUPS.into_iter().flat_map(|group| (0..KEYS).map(move |key| (group, key)));
         let owner = keys.map(|(group, key)| ((group, key), (NODES[key as usize % 3], 1)));

@@ -16,10 +16,9 @@ impl Nemesis {
         &mut self,
         node: u32,
         down: Duration,
-        what: &str,
     ) -> Result<String, NodeFailure> {
         let began = Instant::now();
-        self.fault(node, what);
+        self.fault(node, "restart");
         self.stop(node).await?;
         let stopped = began.elapsed();
         self.idle_until(Instant::now() + down).await?;

@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use tidings_client::NodeClient;
 use tidings_client::launcher::credentials;
 use tidings_client::launcher::project::ProjectService;
 use tidings_config::config::Config;
+use tokio::time::Instant;
 
 use super::{Nemesis, NodeFailure};
 use crate::harness::NoAnswer;
@@ -80,9 +80,15 @@ impl Nemesis {
         self.node(process).setup.command = command;
         let name = self.name(process);
         if !self.node(process).should_run {
+            self.journal.deployed(process);
             return Ok(format!("{name}  gets the new version for its next start"));
         }
-        let returned = self.restart(process, Duration::ZERO, "deploy").await?;
+        let began = Instant::now();
+        self.fault(process, "deploy");
+        self.stop(process).await?;
+        self.journal.deployed(process);
+        self.start_all().await?;
+        let returned = format!("ready again after {:.0?}", began.elapsed());
         Ok(format!("{name}  {:<32}  {returned}", "SIGTERM, then the new version"))
     }
 }

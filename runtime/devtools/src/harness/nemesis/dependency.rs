@@ -1,0 +1,96 @@
+//! Lets the database of a test service fail for one process or for all, and waits until the service works again.
+
+use std::time::Duration;
+
+use tidings::api::GroupInfo;
+use tidings_client::Connection;
+use tokio::time::Instant;
+
+use super::{Nemesis, NodeFailure, nth};
+use crate::harness::database::{Database, Health};
+use crate::harness::schedule::{BROKEN_PROCESS, OUTAGE};
+use crate::harness::services::DEPENDENT_GROUP;
+
+/// The longest back-off of a supervisor, and time for the news to arrive.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Nemesis {
+    /// Every call fails in the process that `choice` decides. Returns a description for the user.
+    pub(super) async fn break_process(
+        &mut self,
+        choice: u64,
+        lasts: Duration,
+    ) -> Result<String, NodeFailure> {
+        let Some(process) = nth(&self.hosts(), choice) else {
+            return Ok("no instance runs, so a fault is skipped".to_owned());
+        };
+        self.fault(process, BROKEN_PROCESS);
+        self.fail_database(&[process], Health::Refusing, lasts).await?;
+        Ok(format!(
+            "{}  broken: each call to its database fails for {lasts:.1?}",
+            self.name(process)
+        ))
+    }
+
+    /// The database is down for all processes. The next fault waits until the service has recovered, because a
+    /// restart would hide a service that has given up.
+    pub(super) async fn outage(&mut self, lasts: Duration) -> Result<String, NodeFailure> {
+        let hosts = self.hosts();
+        if hosts.is_empty() {
+            return Ok("no instance runs, so a fault is skipped".to_owned());
+        }
+        self.record_fault(None, OUTAGE.to_owned());
+        self.fail_database(&hosts, Health::Down, lasts).await?;
+        let (ended, n_before) = (Instant::now(), self.n_succeeded());
+        while ended.elapsed() < RESUME_TIMEOUT {
+            self.idle_until(Instant::now() + POLL_INTERVAL).await?;
+            let Some(group) = self.dependent_group().await else { continue };
+            let complete = group
+                .workers_by_node
+                .iter()
+                .filter(|it| it.state == "running" && it.running == it.workers);
+            if hosts.len() <= complete.count() && (group.lag == 0 || n_before < self.n_succeeded())
+            {
+                return Ok(format!(
+                    "the database is down for {lasts:.1?}; all workers are back {:.1?} later",
+                    ended.elapsed()
+                ));
+            }
+        }
+        Err(NodeFailure::NotResumed { group: DEPENDENT_GROUP, waited: RESUME_TIMEOUT })
+    }
+
+    /// The processes that run the test services.
+    fn hosts(&self) -> Vec<u32> {
+        if self.services.is_empty() { self.members() } else { self.instances() }
+    }
+
+    async fn fail_database(
+        &mut self,
+        processes: &[u32],
+        health: Health,
+        lasts: Duration,
+    ) -> Result<(), NodeFailure> {
+        let databases: Vec<_> =
+            processes.iter().map(|it| Database::beside(&self.node(*it).setup.journal)).collect();
+        databases.iter().try_for_each(|database| database.set_health(health))?;
+        let waited = self.idle_until(Instant::now() + lasts).await;
+        databases.iter().try_for_each(|database| database.set_health(Health::Up))?;
+        waited
+    }
+
+    fn n_succeeded(&self) -> u64 {
+        self.journal.summary().groups.get(DEPENDENT_GROUP).map_or(0, |group| group.n_succeeded)
+    }
+
+    async fn dependent_group(&self) -> Option<GroupInfo> {
+        let port = self.journal.address(*self.members().first()?).port?;
+        Connection::local(port)
+            .get(&format!("/v1/groups/{DEPENDENT_GROUP}"))
+            .await
+            .ok()?
+            .json()
+            .ok()
+    }
+}
