@@ -102,7 +102,7 @@ pub enum Note {
 /// Information for logs, metrics and the delivery history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The outcomes of a worker's report, without the events that its handlers emitted.
+    /// The outcomes of a worker's report, with the events that its handlers emitted.
     Outcomes { group: GroupId, member: NodeId, worker: WorkerId, outcomes: Vec<Outcome> },
     /// Delivery to a group is paused, completely or in part.
     Paused { group: GroupId, reason: PauseReason },

@@ -548,7 +548,7 @@ impl GroupDispatcher {
         let Self { scheduler, outcome_queue, .. } = self;
         match result {
             DeliveryResult::DoneEmitting(emitted) if !emitted.is_empty() => {
-                outcome_queue.succeed_emitting(id, mem::take(emitted), scheduler, step);
+                outcome_queue.succeed_emitting(id, emitted.clone(), scheduler, step);
             }
             DeliveryResult::Done
             | DeliveryResult::DoneEmitting(_)
@@ -573,7 +573,7 @@ impl GroupDispatcher {
                 match scheduler.get(id).history().and_then(EventHistory::final_error) {
                     Some(error) => {
                         let why = (error.reason, error.message.as_str());
-                        outcome_queue.dead_letter(id, why, mem::take(emitted), scheduler, step);
+                        outcome_queue.dead_letter(id, why, emitted.clone(), scheduler, step);
                     }
                     None => scheduler.requeue(id),
                 }

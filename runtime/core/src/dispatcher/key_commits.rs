@@ -302,19 +302,14 @@ pub(super) struct Rest {
 }
 
 impl KeyCommits {
-    /// Keeps the outcome of an event in flight until it can be validated. Takes its emitted events and its change.
+    /// Keeps the outcome of an event in flight until it can be validated. Takes its change.
     pub(super) fn add_outcome(
         &mut self,
         (id, batch): (TrackedId, (MemberIdx, BatchId)),
         outcome: &mut Outcome,
         scheduler: &mut Scheduler,
     ) {
-        let result = match &mut outcome.result {
-            DeliveryResult::DoneEmitting(emitted) => {
-                DeliveryResult::DoneEmitting(mem::take(emitted))
-            }
-            other => other.clone(),
-        };
+        let result = outcome.result.clone();
         let (delivery_id, change) = (scheduler.get(id).delivery_id, outcome.change.take());
         let held = HeldResult { id, delivery_id, batch, result, change };
         self.n_bytes += held.n_bytes();

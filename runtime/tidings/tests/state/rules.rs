@@ -45,7 +45,7 @@ async fn key_has_a_row_only_while_it_needs_one() {
     assert_eq!(totals(&node).await, StateTotals::default());
     let timer = Step::SetTimer("later".to_owned(), 1.mins());
     assert_eq!(node.ask::<Accounts>(told("ann", [note("a"), timer])).await, lines(&["a"]));
-    assert!(matches!(totals(&node).await, StateTotals { n_keys: 1, n_timers: 1, n_bytes: 31 }));
+    assert!(matches!(totals(&node).await, StateTotals { n_keys: 1, n_timers: 1, n_bytes: 35 }));
 
     assert_eq!(node.ask::<Accounts>(told("ann", [Step::Delete, note("b")])).await, None);
     assert_eq!(totals(&node).await, StateTotals::default());
