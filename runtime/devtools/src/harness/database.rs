@@ -7,6 +7,8 @@ use std::{fs, io};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Health {
     Up,
+    /// Calls succeed after a delay.
+    Slow,
     /// Each call fails at once, as with a wrong password.
     Refusing,
     /// Calls fail, and so do new connections.
@@ -27,6 +29,7 @@ impl Database {
 
     pub(super) fn health(&self) -> Health {
         match fs::read(&self.file).as_deref() {
+            Ok(b"slow") => Health::Slow,
             Ok(b"refusing") => Health::Refusing,
             Ok(b"down") => Health::Down,
             _ => Health::Up,
@@ -36,6 +39,7 @@ impl Database {
     pub(super) fn set_health(&self, health: Health) -> io::Result<()> {
         match health {
             Health::Up => fs::remove_file(&self.file),
+            Health::Slow => fs::write(&self.file, "slow"),
             Health::Refusing => fs::write(&self.file, "refusing"),
             Health::Down => fs::write(&self.file, "down"),
         }

@@ -110,13 +110,17 @@ impl Plain {
     async fn connect(database: Database) -> Result<Self, Failure> {
         match database.health() {
             Health::Down => Err(Failure::retryable("the database is down on purpose")),
-            Health::Up | Health::Refusing => Ok(Self(database)),
+            Health::Up | Health::Slow | Health::Refusing => Ok(Self(database)),
         }
     }
 
     async fn probe(&mut self, _: Probe, cx: &mut Cx) -> Handled {
         match self.0.health() {
             Health::Up => Ok(()),
+            Health::Slow => {
+                tokio::time::sleep(100.millis()).await;
+                Ok(())
+            }
             Health::Down if number(cx).is_multiple_of(CRASH_EVERY) => {
                 resume_unwind(Box::new("lost its connection on purpose"))
             }

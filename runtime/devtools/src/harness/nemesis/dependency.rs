@@ -16,7 +16,8 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Nemesis {
-    /// Every call fails in the process that `choice` decides. Returns a description for the user.
+    /// Every call fails in the process that `choice` decides. Calls take time in the other processes, so the broken
+    /// process always looks the least busy. Returns a description for the user.
     pub(super) async fn break_process(
         &mut self,
         choice: u64,
@@ -26,7 +27,8 @@ impl Nemesis {
             return Ok("no instance runs, so a fault is skipped".to_owned());
         };
         self.fault(process, BROKEN_PROCESS);
-        self.fail_database(&[process], Health::Refusing, lasts).await?;
+        let health = |host| if host == process { Health::Refusing } else { Health::Slow };
+        self.fail_database(health, lasts).await?;
         Ok(format!(
             "{}  broken: each call to its database fails for {lasts:.1?}",
             self.name(process)
@@ -41,7 +43,7 @@ impl Nemesis {
             return Ok("no instance runs, so a fault is skipped".to_owned());
         }
         self.record_fault(None, OUTAGE.to_owned());
-        self.fail_database(&hosts, Health::Down, lasts).await?;
+        self.fail_database(|_| Health::Down, lasts).await?;
         let (ended, n_before) = (Instant::now(), self.n_succeeded());
         while ended.elapsed() < RESUME_TIMEOUT {
             self.idle_until(Instant::now() + POLL_INTERVAL).await?;
@@ -68,13 +70,15 @@ impl Nemesis {
 
     async fn fail_database(
         &mut self,
-        processes: &[u32],
-        health: Health,
+        health: impl Fn(u32) -> Health,
         lasts: Duration,
     ) -> Result<(), NodeFailure> {
-        let databases: Vec<_> =
-            processes.iter().map(|it| Database::beside(&self.node(*it).setup.journal)).collect();
-        databases.iter().try_for_each(|database| database.set_health(health))?;
+        let mut databases = Vec::new();
+        for host in self.hosts() {
+            let database = Database::beside(&self.node(host).setup.journal);
+            database.set_health(health(host))?;
+            databases.push(database);
+        }
         let waited = self.idle_until(Instant::now() + lasts).await;
         databases.iter().try_for_each(|database| database.set_health(Health::Up))?;
         waited
