@@ -120,7 +120,6 @@ fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
     if let Some(disk) = &disk {
         // The services may need some space for their own files. A segment and the reserve need more.
         disk.fill(20 << 20);
-        // The node notices that when it prepares the next segment.
         node.run("topic create t");
         eventually(secs(30), || node.publish_megabytes(1).err().ok_or("the disk is not full yet"));
     }
@@ -139,7 +138,6 @@ fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
     assert_nothing_is_lost(node, &requests);
 }
 
-/// A node notices a full disk when it prepares a segment: in a small log, after every 8 MiB.
 #[test]
 #[ignore = "acceptance"]
 fn three_nodes_store_events_with_one_full_disk_and_refuse_them_with_two() {
@@ -159,7 +157,16 @@ fn three_nodes_store_events_with_one_full_disk_and_refuse_them_with_two() {
     assert_eq!(cluster.members().iter().filter(is_paused).count(), 1);
     assert!(cluster.try_run("node safe-to-stop n1").is_err());
 
+    // The full node cannot know the latest credentials, and must send their clients to another node.
+    let secret = cluster.at(&["n1"]).run("credential create shop --publish t")["secret"].take();
+    let mut publish = cluster.at(&["n3"]).command("publish t 1 --type a.v1");
+    assert_contains(
+        &publish.env("TIDINGS_CLIENT__TOKEN", secret.as_str().unwrap()).try_text().unwrap_err(),
+        "T0305",
+    );
+
     second.fill(0);
+    wait_until(secs(30), || cluster.publish(0).is_err_and(|error| error.contains(DISK_IS_FULL)));
     assert_contains(&cluster.publish_megabytes(30).unwrap_err(), DISK_IS_FULL);
 
     second.free();

@@ -30,6 +30,7 @@ mod cluster;
 mod consumers;
 mod deployment;
 mod disk_faults;
+mod disk_space;
 mod duplicates;
 mod handlers;
 mod history;

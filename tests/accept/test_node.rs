@@ -39,9 +39,8 @@ async fn main() -> tidings::Result<()> {
         }
         "reminders" => node.service(move || Reminders(handled.clone())),
         "alarms" => node.service(move || Alarms(handled.clone())),
-        "profiles" => node.service(|| Profiles).routes(|publisher| {
-            Router::new().route("/profiles/{user}", post(visit)).with_state(publisher)
-        }),
+        "profiles" => node.service(|| Profiles).routes(profile_routes),
+        "hoard" => node.service(|| Hoard).service(|| Profiles).routes(profile_routes),
         "archive" => node.service(move || Archive(handled.clone())),
         "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),
         other => panic!("there are no services {other}"),
@@ -261,6 +260,49 @@ impl Profiles {
         profile.text = format!("{:010}", visit.user).repeat(100);
         Ok(())
     }
+}
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "loads", type = "load.added.v1", key = number)]
+struct LoadAdded {
+    number: u64,
+    /// A load with a text becomes a dead letter.
+    text: String,
+}
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "t", type = "load.due.v1", key = number)]
+struct LoadDue {
+    number: u64,
+}
+
+/// Keeps 100 kB for each load. For load 0, it also schedules an event.
+struct Hoard;
+
+impl Service for Hoard {
+    const GROUP: &'static str = "hoard";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::added).retry(Retry::exponential(10.millis()..=50.millis()).attempts(1))
+    }
+}
+
+impl Stateful for Hoard {
+    type State = String;
+}
+
+impl Hoard {
+    async fn added(&mut self, state: &mut String, load: LoadAdded, cx: &mut Cx) -> Handled {
+        if load.number == 0 {
+            cx.emit_in(60.mins(), LoadDue { number: 0 });
+        }
+        *state = "a".repeat(100_000);
+        if load.text.is_empty() { Ok(()) } else { Err(Failure::fatal("the load has a text")) }
+    }
+}
+
+fn profile_routes(publisher: Publisher) -> Router {
+    Router::new().route("/profiles/{user}", post(visit)).with_state(publisher)
 }
 
 /// Answers with the number of visits, once this visit is committed.

@@ -84,6 +84,7 @@ pub(crate) fn wait_info(reason: &backlog::WaitReason) -> WaitInfo {
         Found::CircuitBreaker { event_type } => (WaitReason::CircuitBreaker, Some(event_type)),
         Found::NoHandler { event_type } => (WaitReason::NoHandler, Some(event_type)),
         Found::DeadLetterQuota => (WaitReason::DeadLetterQuota, None),
+        Found::StateLimit => (WaitReason::StateLimit, None),
         Found::PoisonEvent => (WaitReason::PoisonEvent, None),
         Found::Read => (WaitReason::Read, None),
     };

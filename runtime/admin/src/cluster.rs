@@ -16,7 +16,7 @@ use crate::admin::Admin;
 use crate::backlog::backlog_info;
 use crate::error::{FindError, MembershipError};
 use crate::lock::lock;
-use crate::problems::node::{HistoryFindings, node_problems};
+use crate::problems::node::{ReplicaFindings, node_problems};
 use crate::question::Question;
 use crate::view::instance::{InstanceView, OpenInstance};
 use crate::view::leader::judge;
@@ -34,7 +34,7 @@ const SILENT_MAX: Duration = Duration::from_secs(3);
 struct ReplicaReport {
     status: ReplicaStatus,
     members: Vec<MemberStatus>,
-    findings: HistoryFindings,
+    findings: ReplicaFindings,
 }
 
 impl ReplicaReport {
@@ -42,7 +42,7 @@ impl ReplicaReport {
         Self {
             status: replica.status(),
             members: replica.member_statuses(),
-            findings: HistoryFindings::of(replica),
+            findings: ReplicaFindings::of(replica),
         }
     }
 }

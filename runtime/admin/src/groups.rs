@@ -14,6 +14,7 @@ use tidings_state::{GroupView, StateMachine, StateTotals, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
+use tidings_types::limits::GROUP_DEAD_LETTER_BYTES_DEFAULT;
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::seam::millis;
 use tidings_types::timer::EXPIRY_TYPE;
@@ -83,6 +84,37 @@ impl Admin {
         let group = self.find_group(name).await?.id;
         self.node.run(Command::SetPaused { group, is_paused }).await?;
         self.group(name).await
+    }
+
+    /// Replaces the limit of a stateful group for its keyed state, in bytes. With `None`, only its share of the
+    /// disk limits it. A lower limit deletes no state.
+    ///
+    /// # Errors
+    /// If the group does not exist or is not stateful, or the command fails.
+    pub async fn limit_state(
+        &self,
+        name: &GroupName,
+        n_bytes: Option<u64>,
+    ) -> Result<(), FindError> {
+        let group = self.find_group(name).await?.id;
+        self.node.run(Command::SetStateLimit { group, n_bytes }).await?;
+        Ok(())
+    }
+
+    /// Replaces the quota of a group for its dead letters, in bytes; `None` for the default. A lower quota deletes
+    /// no dead letter.
+    ///
+    /// # Errors
+    /// If the group does not exist, or the command fails.
+    pub async fn limit_dead_letters(
+        &self,
+        name: &GroupName,
+        n_bytes: Option<u64>,
+    ) -> Result<(), FindError> {
+        let group = self.find_group(name).await?.id;
+        let n_bytes = n_bytes.unwrap_or(GROUP_DEAD_LETTER_BYTES_DEFAULT);
+        self.node.run(Command::SetDeadLetterQuota { group, n_bytes }).await?;
+        Ok(())
     }
 
     /// Removes a group with its positions and dead letters. Returns its last description.
@@ -260,7 +292,7 @@ impl Admin {
             Some(summary) if has_failed => Some(self.unreadable_info(summary).await),
             _ => None,
         };
-        Some(KeyedStateInfo { keys, bytes, timers, unreadable })
+        Some(KeyedStateInfo { keys, bytes, bytes_max: group.state_bytes_max, timers, unreadable })
     }
 
     async fn unreadable_info(&self, summary: UnreadableSummary) -> UnreadableStateInfo {

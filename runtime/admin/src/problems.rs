@@ -20,6 +20,7 @@ use crate::problems::text::{count, problem};
 
 pub(crate) mod clients;
 pub(crate) mod cycle;
+pub(crate) mod disk;
 pub(crate) mod duplicates;
 mod group;
 mod instance;

@@ -25,7 +25,7 @@ use crate::lock::lock;
 use crate::problems::cycle::event_cycle;
 use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::schedule::schedule_full;
-use crate::problems::{drop_explained, duplicates, problems, retention, sort};
+use crate::problems::{disk, drop_explained, duplicates, problems, retention, sort};
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
 use crate::view::{ClusterView, VIEW_TIMEOUT, role_text, space_text};
@@ -128,6 +128,7 @@ impl Admin {
             problems.extend(self.client_problems(group, &view).await?);
         }
         drop_explained(&mut problems);
+        problems.extend(self.node.read_state(disk::used_up_shares).await?);
         let full = self.node.read_state(|state| state.full_schedules().clone()).await?;
         problems
             .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));

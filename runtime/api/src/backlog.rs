@@ -61,6 +61,8 @@ pub enum WaitReason {
     NoHandler,
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
+    /// The event makes the state of its key larger, and the group has reached its limit or its share of the disk.
+    StateLimit,
     /// The event is a possible poison event: a process crashed while it handled the event. It waits
     /// for its turn among such events.
     PoisonEvent,
@@ -138,6 +140,7 @@ impl WaitReason {
             Self::CircuitBreaker => "circuit_breaker",
             Self::NoHandler => "no_handler",
             Self::DeadLetterQuota => "dead_letter_quota",
+            Self::StateLimit => "state_limit",
             Self::PoisonEvent => "poison_event",
             Self::Read => "read",
         }
@@ -159,6 +162,7 @@ impl WaitInfo {
             WaitReason::CircuitBreaker => &format!("the circuit breaker of {shown}"),
             WaitReason::NoHandler => &format!("a node that handles {shown}"),
             WaitReason::DeadLetterQuota => "room for a dead letter",
+            WaitReason::StateLimit => "room for a larger state",
             WaitReason::PoisonEvent => {
                 "a turn to run alone with all nodes up, after a process crashed"
             }

@@ -16,6 +16,8 @@ pub struct KeyedStateInfo {
     pub keys: u64,
     /// Bytes of these keys, their states and their timers.
     pub bytes: u64,
+    /// The limit that an operator has set for these bytes. The share of the disk applies in any case.
+    pub bytes_max: Option<u64>,
     /// Timers that are set, including expiries and timers whose handler has not succeeded yet.
     pub timers: u64,
     /// Set while some keys have waited for seconds because the service cannot read their state.

@@ -35,6 +35,7 @@ mod event;
 mod group_forget;
 
 mod group_seek;
+mod group_set;
 
 mod group_text;
 

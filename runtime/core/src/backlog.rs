@@ -56,6 +56,8 @@ pub enum WaitReason {
     NoHandler { event_type: String },
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
+    /// The event makes the state of its key larger, and the group has reached its limit or its share of the disk.
+    StateLimit,
     /// The event is a possible poison event: a process crashed while it handled the event. It waits
     /// for its turn among such events, or for a node to restart.
     PoisonEvent,

@@ -60,6 +60,7 @@ mod poison_turns;
 mod promises_test;
 mod resume;
 mod scheduler;
+mod state_room;
 mod step;
 mod store_reader;
 mod tenants;
@@ -274,7 +275,10 @@ impl Dispatcher {
                 Some(found) if !found.is_stateful() => {
                     CommandFailure::Refused(Refused::NotStateful)
                 }
-                Some(found) if !found.commits.has_room() => CommandFailure::NotProposed,
+                // A removal may be the only way to get room.
+                Some(found) if edit.state.is_some() && !found.commits.has_room() => {
+                    CommandFailure::NotProposed
+                }
                 Some(_) => {
                     return this.with_group(group, |group, _| {
                         group.commits.add_edit(token, edit, &mut group.scheduler);
@@ -283,6 +287,31 @@ impl Dispatcher {
             };
             this.outbox.replies.push((token, Err(failure)));
         });
+    }
+
+    /// Tells a group by how many bytes its state may grow. Until the first call, it has no limit.
+    pub(crate) fn set_state_room(&mut self, group: GroupId, n_bytes: impl FnOnce() -> u64) {
+        if let Some(found) = self.groups.get_mut(&group).filter(|it| it.is_stateful()) {
+            found.commits.room.set(n_bytes());
+        }
+    }
+
+    /// The groups with keys that wait for room.
+    pub(crate) fn waiting_for_room(&self) -> impl Iterator<Item = GroupId> {
+        self.groups.iter().filter(|(_, it)| it.scheduler.waits_for_room()).map(|(&group, _)| group)
+    }
+
+    /// Lets the keys of such a group start again for which there is room now.
+    pub(crate) fn offer_state_room(&mut self, now: Clocks, group: GroupId) {
+        let offer = self.groups.get_mut(&group).and_then(|it| it.commits.room.offer(now.mono_ms));
+        if let Some(n_bytes) = offer {
+            self.step(now, |this| this.with_group(group, |it, _| it.scheduler.offer_room(n_bytes)));
+        }
+    }
+
+    /// The group that has made a proposal without a reply.
+    pub(crate) fn proposer(&self, token: Token) -> Option<GroupId> {
+        self.proposals.group_of(token)
     }
 
     /// Stops delivery to a group until it is released, moved by a seek, or a new term starts. Used

@@ -167,6 +167,7 @@ enum Work {
     ProposalLost(Token),
     EventsRead(EventRead, ReadResult),
     StoreRead(StoreResult),
+    OfferStateRoom,
     EditState(Token, GroupId, StateEdit),
     /// A message from the member of another process.
     FromMember(NodeId, SessionId, ToLeader),
@@ -375,6 +376,8 @@ impl<R> Process<R> {
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.refuse_expired(now, out);
+            self.work
+                .extend(self.dispatcher.waiting_for_room().next().map(|_| Work::OfferStateRoom));
         } else if replica_at.is_some_and(|at| at <= now.mono) {
             self.step_replica(now, ReplicaInput::Wake, out);
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::headers::of_emitted;
 use tidings_node::leases::LeasedEvent;
@@ -101,9 +102,10 @@ impl Emitted {
         let mut sealed = Vec::new();
         for ((name, is_scheduled), section) in self.sections {
             let topic = publisher.topic(&name).await?;
-            if is_scheduled && let Err(refused) = publisher.check_schedule(topic) {
-                let detail = format!("cannot schedule an event of {name}: {refused}");
-                return Err(Problem::new(error_codes::PUBLISH_REFUSED, detail));
+            if let Err(refused) = publisher.check_room(topic, is_scheduled) {
+                let detail = format!("cannot emit an event to {name}: {refused}");
+                let code = error_codes::find(PublishError::from(refused).code());
+                return Err(Problem::new(code.unwrap_or(error_codes::PUBLISH_REFUSED), detail));
             }
             publisher.add_publisher(topic, group.as_str());
             sealed.push(section.finish(topic, ProducerId::NONE, Sequence::new(0)));

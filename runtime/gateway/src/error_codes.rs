@@ -72,6 +72,8 @@ codes! {
     SCHEMA_MISMATCH = "T0129" 422 Never "event does not match its schema"
         "correct the fields that the errors name; `tidings schema ls` lists the schemas; nothing was \
          stored";
+    DISK_SHARE_USED_UP = "T0135" 503 SameRequest "topic has used up its share of the disk"
+        "`tidings status` says how to free space; then send the same request again; nothing was stored";
 
     // T014: ids and positions.
     AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"

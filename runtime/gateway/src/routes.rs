@@ -45,7 +45,11 @@ fn general_routes() -> Vec<Route> {
             get(topics::show).put(topics::change).delete(topics::remove),
         ),
         ("/v1/groups", Leader, get(groups::list)),
-        ("/v1/groups/{group}", Leader, get(groups::show).delete(groups::remove)),
+        (
+            "/v1/groups/{group}",
+            Leader,
+            get(groups::show).put(groups::change).delete(groups::remove),
+        ),
         ("/v1/groups/{group}/topics/{topic}", Leader, delete(groups::unsubscribe)),
         ("/v1/groups/{group}/dead", UpToDateNode, get(dead_letters::list_of)),
         ("/v1/groups/{group}/dead/redrive", UpToDateNode, post(dead_letters::redrive)),

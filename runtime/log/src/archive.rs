@@ -15,7 +15,7 @@ use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::archive_file::ArchiveFile;
-use crate::archive_index::{DIR, TopicStarts};
+use crate::archive_index::{self, DIR, TopicStarts};
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
 use crate::error::ReadError;
@@ -169,10 +169,11 @@ impl Archive {
 
     pub(crate) fn write(&self, file: &ArchiveFile) -> Result<(), ReadError> {
         let (disk, name) = (&*self.reader.shared.disk, file.name());
+        let file_name = archive_index::file_name(self.reader.cluster(), name);
         let written = check_free_space(disk, name.n_bytes)
             .and_then(|()| disk.make_dir(DIR))
-            .and_then(|()| small_file::replace(disk, DIR, &name.to_string(), &[file.bytes()]));
-        written.map_err(failed("writing", &name.to_string()))?;
+            .and_then(|()| small_file::replace(disk, DIR, &file_name, &[file.bytes()]));
+        written.map_err(failed("writing", &file_name))?;
         self.reader.shared.events().archive.add(name);
         Ok(())
     }
@@ -181,8 +182,9 @@ impl Archive {
     fn remove_obsolete(&self) -> Result<(), ReadError> {
         let obsolete = self.reader.shared.events().archive.obsolete.clone();
         for name in obsolete {
-            let removed = small_file::remove(&*self.reader.shared.disk, &format!("{DIR}/{name}"));
-            removed.map_err(failed("removing", &name))?;
+            let file_name = archive_index::file_name(self.reader.cluster(), &name);
+            let removed = small_file::remove(self.reader.disk(), &format!("{DIR}/{file_name}"));
+            removed.map_err(failed("removing", &file_name))?;
             self.reader.shared.events().archive.obsolete.remove(&name);
         }
         Ok(())

@@ -1,9 +1,10 @@
 //! The files of a node's archive, and the starts of the topics that decide which files are needed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::io;
 
-use tidings_types::id::TopicId;
+use tidings_types::id::{ClusterId, TopicId};
 use tidings_types::offset::Offset;
 
 use crate::archive_name::ArchiveName;
@@ -14,9 +15,25 @@ use crate::small_file;
 /// Directory of the archive files.
 pub(crate) const DIR: &str = "archive";
 
+/// The content of a file is the same in a backup and in each cluster that was restored from it. So only its name
+/// in a data directory says to which cluster it belongs.
+fn prefix(cluster: ClusterId) -> String {
+    format!("{:08x}-", crc32c::crc32c(&cluster.get()))
+}
+
+/// Name of an archive file in its directory.
+pub(crate) fn file_name(cluster: ClusterId, name: impl Display) -> String {
+    format!("{}{name}", prefix(cluster))
+}
+
 /// Path of an archive file.
-pub(crate) fn path(name: &ArchiveName) -> String {
-    format!("{DIR}/{name}")
+pub(crate) fn path(cluster: ClusterId, name: impl Display) -> String {
+    format!("{DIR}/{}", file_name(cluster, name))
+}
+
+/// Whether this is the name of an archive file from another cluster or from a backup.
+pub(crate) fn is_foreign(cluster: ClusterId, file_name: &str) -> bool {
+    file_name.ends_with(".events") && !file_name.starts_with(&prefix(cluster))
 }
 
 /// The first retained offset of each topic.
@@ -40,19 +57,19 @@ pub(crate) struct ArchiveIndex {
     /// Each of them is durable.
     pub(crate) files: ArchiveSet,
     pub(crate) starts: TopicStarts,
-    /// The names of files that wait for their removal.
+    /// The names of files that wait for their removal, without the prefix of the cluster.
     pub(crate) obsolete: BTreeSet<String>,
 }
 
 impl ArchiveIndex {
     /// Reads only the names of the files.
-    pub(crate) fn read(disk: &dyn Disk) -> io::Result<Self> {
-        let mut index = Self::default();
-        for name in disk.list(DIR)? {
+    pub(crate) fn read(disk: &dyn Disk, cluster: ClusterId) -> io::Result<Self> {
+        let (mut index, prefix) = (Self::default(), prefix(cluster));
+        for name in disk.list(DIR)?.iter().filter_map(|name| name.strip_prefix(&prefix)) {
             match name.parse() {
                 Ok(name) => index.add(name),
                 Err(_) => {
-                    index.obsolete.extend(small_file::final_name(&name).map(|_| name.clone()))
+                    index.obsolete.extend(small_file::final_name(name).map(|_| name.to_owned()))
                 }
             }
         }

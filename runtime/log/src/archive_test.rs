@@ -1,15 +1,20 @@
 //! Events that outlive their entries, and the damage that scrubbing finds.
 
 use std::ops::Range;
+use std::sync::Arc;
 
-use tidings_types::id::TopicId;
+use tidings_types::id::{ClusterId, TopicId};
 use tidings_types::offset::Offset;
 
 use crate::archive_file::ArchiveFile;
 use crate::archive_index::{DIR, TopicStarts};
+use crate::check::check;
 use crate::disk::{Disk, MemoryDisk};
 use crate::error::ReadError;
+use crate::identity::Identity;
 use crate::log::Log;
+use crate::open::open;
+use crate::options::LogOptions;
 use crate::scrub::Scrubber;
 use crate::support_test::{Model, events, hard_state, stored_ms_of, write};
 use crate::writer::Writer;
@@ -86,7 +91,7 @@ fn retained_events_stay_readable_after_purges_and_restarts() {
     node.publish(400..420);
     node.model.check(&node.log, false);
     assert!(node.disk.list("log").unwrap().len() <= 5, "the segments are gone");
-    let of_quiet = |name: &&String| name.starts_with("0001-");
+    let of_quiet = |name: &&String| name.contains("-0001-");
     assert_eq!(
         node.disk.list(DIR).unwrap().iter().filter(of_quiet).count(),
         1,
@@ -228,4 +233,38 @@ fn file_that_was_deleted_before_the_start_is_damage() {
         "{:?}",
         reader.damage()
     );
+}
+
+#[test]
+fn running_node_notices_each_missing_file() {
+    let mut before = Node::with_entries(1..100);
+    before.purge().unwrap();
+    for (dir, suffix) in [(DIR, ".events"), ("log", ".seg"), ("ckpt/0", ".ckpt"), ("", "IDENTITY")]
+    {
+        let node = Node::start(&before.disk.durable_copy());
+        let reader = node.log.reader();
+        reader.check_inventory().unwrap();
+        let name = node.disk.list(dir).unwrap().into_iter().find(|name| name.ends_with(suffix));
+        let path = format!("{dir}/{}", name.unwrap()).trim_start_matches('/').to_owned();
+        node.disk.lose(&path);
+        assert!(reader.check_inventory().is_err());
+        assert_eq!(reader.damage(), [format!("{path} cannot be used: it is missing")]);
+    }
+}
+
+/// A restored cluster has the topics and the offsets of its predecessor, so these files would look valid.
+#[test]
+fn file_of_another_cluster_is_noticed_by_a_running_node_and_by_a_start() {
+    let mut other = Node::with_entries(1..100);
+    other.purge().unwrap();
+    let owner = Identity { cluster: ClusterId::new([99; 16]), ..other.log.reader().shared.owner };
+    for dir in [DIR, "ckpt/0", "log"] {
+        let disk = MemoryDisk::new();
+        let start = || open(Arc::new(disk.clone()), LogOptions::small(64 << 10), owner);
+        let reader = start().unwrap().log.reader();
+        let path = format!("{dir}/{}", other.disk.list(dir).unwrap().pop().unwrap());
+        disk.put(&path, 0, &other.disk.bytes(&path).unwrap());
+        assert!(reader.check_inventory().unwrap_err().to_string().contains(&path));
+        assert!(start().is_err() && !check(&disk).diagnosis.is_sound(), "{path}");
+    }
 }

@@ -43,13 +43,14 @@ pub enum TailRead {
 
 /// Whether the disk has space for more segments. Without a file descriptor for the next segment, the
 /// log pauses in the same way.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum DiskSpace {
     /// There is enough disk space.
+    #[default]
     Available,
-    /// Disk full: no further segment can be prepared. Publishing pauses; the prepared segments are
-    /// reserved for acks, transactions, dead letters, purges and hard state.
+    /// Disk full: only its reserve is left. Publishing pauses; the prepared segments are
+    /// reserved for acks, transactions, commands and hard state.
     PublishPaused,
     /// Disk full and no prepared segment is left: delivery pauses too.
     DeliveryPaused,

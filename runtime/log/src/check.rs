@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tidings_types::id::Incarnation;
+use tidings_types::id::{ClusterId, Incarnation};
 use tidings_types::offset::{LogIndex, Position};
 
 use crate::archive_file::ArchiveFile;
@@ -123,13 +123,14 @@ fn inspect(disk: &dyn Disk, report: &mut LogReport) -> Result<(), OpenError> {
     let result = read_segments(disk, &scan, &log_end, &mut report.segments);
     let plan = plan_recovery(disk, &scan.used, &log_end)?;
     report.checkpoint = plan.start.checkpoint.map(|checkpoint| checkpoint.index);
-    result.and_then(|()| read_archive(disk))
+    result?;
+    report.identity.map_or(Ok(()), |owner| read_archive(disk, owner.cluster))
 }
 
-fn read_archive(disk: &dyn Disk) -> Result<(), OpenError> {
+fn read_archive(disk: &dyn Disk, cluster: ClusterId) -> Result<(), OpenError> {
     let failed = |source| OpenError::Io { what: "reading the archive".to_owned(), source };
-    for name in ArchiveIndex::read(disk).map_err(failed)?.files.iter() {
-        let file = archive_index::path(&name);
+    for name in ArchiveIndex::read(disk, cluster).map_err(failed)?.files.iter() {
+        let file = archive_index::path(cluster, name);
         let bytes = small_file::read(disk, &file).map_err(failed)?.unwrap_or_default();
         ArchiveFile::verify(name, bytes.into())
             .map_err(|it| OpenError::DamagedFile { file, why: it.why })?;

@@ -110,6 +110,20 @@ impl Reader {
         pages.read_at(buffer, at).inspect_err(|error| self.shared.failed_reads.add(read, error))
     }
 
+    /// Checks that the directory has all files of the log, and no file of another node. Blocks on the disk.
+    ///
+    /// # Errors
+    /// Names the first such file.
+    pub fn check_inventory(&self) -> Result<(), ReadError> {
+        self.checked(Read::Inventory, || self.verify_inventory())
+    }
+
+    /// Notes as damage why the store's file is not the file that the store has open. `None` ends that damage.
+    pub fn report_store_file(&self, why: Option<String>) {
+        self.shared.failed_reads.set_store_file(why);
+        let _ = self.checked(Read::StoreFile, || self.repeat(Read::StoreFile));
+    }
+
     /// Whether a read has failed and has not succeeded since. Does not block.
     pub fn is_damaged(&self) -> bool {
         self.shared.failed_reads.is_damaged()
@@ -149,6 +163,8 @@ impl Reader {
             Read::Frames { from } => self.verify_frames(from).map(drop),
             Read::Retained { topic, end } => self.verify_retained(topic, end),
             Read::Store { at, n_bytes } => page_file::verify(self.disk(), at, n_bytes),
+            Read::Inventory => self.verify_inventory(),
+            Read::StoreFile => self.shared.failed_reads.store_file(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Checkpoint files of the state machine, and which of them are kept.
 //!
 //! ```text
-//!    0 magic u32       4 format u32      8 xxh3 u64 over the rest   16 shard u32   20 0 u32
+//!    0 magic u32       4 format u32      8 xxh3 u64 over the rest   16 hash of cluster and node u64
 //!   24 index u64      32 term u64       40 consensus length u64     48 state length u64
 //!   56 local length u64                 64 consensus · state · local
 //! ```
@@ -13,7 +13,7 @@ use tidings_types::offset::{LogIndex, Term};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::Disk;
-use crate::identity::FORMAT;
+use crate::identity::{FORMAT, Identity};
 use crate::small_file;
 
 /// Directory of the checkpoints.
@@ -74,6 +74,22 @@ fn digest(parts: &[&[u8]]) -> u64 {
     hasher.digest()
 }
 
+/// The local part of a checkpoint describes the segments of one node.
+fn owner_hash(owner: Identity) -> [u8; 8] {
+    digest(&[&owner.cluster.get(), &owner.node.get().to_le_bytes()]).to_le_bytes()
+}
+
+/// Whether the file is an intact checkpoint that another node has written.
+pub(crate) fn is_foreign(disk: &dyn Disk, path: &str, owner: Identity) -> io::Result<bool> {
+    let mut hash = [0; 8];
+    match disk.open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        opened => opened?.read_at(&mut hash, 16)?,
+    };
+    Ok(hash != owner_hash(owner)
+        && small_file::read(disk, path)?.and_then(|it| decode(&it)).is_some())
+}
+
 /// Writes a checkpoint durably and removes old checkpoints. If it fails, the older checkpoints are
 /// unchanged.
 pub fn write(disk: &dyn Disk, checkpoint: &Checkpoint) -> io::Result<()> {
@@ -106,9 +122,11 @@ pub fn write_installed(disk: &dyn Disk, checkpoint: &Checkpoint) -> io::Result<u
 }
 
 fn write_as(disk: &dyn Disk, checkpoint: &Checkpoint, origin: Origin) -> io::Result<u64> {
+    let owner = Identity::read(disk).map_err(io::Error::other)?;
+    let owner = owner.ok_or_else(|| io::Error::other("IDENTITY is missing"))?;
     disk.make_dir(DIR)?;
     let mut fields = Vec::with_capacity(HEADER_BYTES);
-    fields.extend([0; 8]);
+    fields.extend(owner_hash(owner));
     fields.extend(checkpoint.index.get().to_le_bytes());
     fields.extend(checkpoint.term.get().to_le_bytes());
     let content = [&checkpoint.consensus, &checkpoint.state, &checkpoint.local];

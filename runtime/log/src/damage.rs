@@ -34,6 +34,8 @@ pub(crate) enum Read {
     Frames { from: Position },
     Retained { topic: TopicId, end: Offset },
     Store { at: u64, n_bytes: usize },
+    Inventory,
+    StoreFile,
 }
 
 impl fmt::Display for Read {
@@ -49,6 +51,8 @@ impl fmt::Display for Read {
             Self::Frames { from } => write!(f, "frames {from}"),
             Self::Retained { topic, end } => write!(f, "retained {} {end}", topic.get()),
             Self::Store { at, n_bytes } => write!(f, "store {at} {n_bytes}"),
+            Self::Inventory => write!(f, "inventory"),
+            Self::StoreFile => write!(f, "store"),
         }
     }
 }
@@ -79,6 +83,8 @@ impl Read {
             ["store", at, n_bytes] => {
                 Self::Store { at: at.parse().ok()?, n_bytes: n_bytes.parse().ok()? }
             }
+            ["inventory"] => Self::Inventory,
+            ["store"] => Self::StoreFile,
             _ => return None,
         })
     }
@@ -93,6 +99,8 @@ pub(crate) struct FailedReads {
     is_damaged: AtomicBool,
     /// The contents of the file; `None` until it is loaded. Held during I/O.
     saved: Mutex<Option<String>>,
+    /// Why the file of the store is not the file that the store has open. Only the store can check that.
+    store_file: Mutex<Option<String>>,
     /// Damaged files that the start has dropped, because it could do without them.
     pub(crate) repaired: OnceLock<Vec<String>>,
 }
@@ -104,6 +112,14 @@ impl FailedReads {
 
     pub(crate) fn errors(&self) -> Vec<String> {
         lock(&self.reads).keys().cloned().collect()
+    }
+
+    pub(crate) fn set_store_file(&self, why: Option<String>) {
+        *lock(&self.store_file) = why;
+    }
+
+    pub(crate) fn store_file(&self) -> Result<(), ReadError> {
+        lock(&self.store_file).clone().map_or(Ok(()), |why| Err(ReadError::DamagedStore { why }))
     }
 
     /// Remembers a failed read and logs it, unless its error is known or is no damage.
@@ -164,6 +180,7 @@ fn is_damage(error: &ReadError) -> bool {
         | ReadError::DamagedCheckpoint { .. }
         | ReadError::DamagedArchive { .. }
         | ReadError::DamagedStore { .. }
+        | ReadError::WrongFile { .. }
         | ReadError::Missing { .. } => true,
         ReadError::Purged { .. } => false,
         ReadError::Io { source, .. } => !matches!(

@@ -28,6 +28,8 @@ use crate::disk::{Disk, File};
 use crate::error::OpenError;
 use crate::frames::{Frame, Frames, SCAN_STEP_BYTES};
 use crate::identity::{self, Identity, IdentityFile, KnownEnd};
+use crate::inventory::find_foreign;
+use crate::page_file::STORE_DIR;
 use crate::segment::{self, HeaderRead, Segment};
 use crate::segment_entries::{SegmentEntries, add_frame};
 use crate::segment_head::SegmentHead;
@@ -122,6 +124,10 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
     for number in numbers {
         segment_file.push((number, read_segment_file(disk, number, &known)?));
     }
+    let listing = |source| OpenError::Io { what: "listing the files".to_owned(), source };
+    if let Some(file) = find_foreign(disk, known).map_err(listing)? {
+        return Err(OpenError::ForeignFile { file });
+    }
     let (mut spare, mut stale) = (Vec::new(), Vec::new());
     let used = split_used(disk, segment_file, &mut spare, &mut stale)?;
     let log_end = match used.last() {
@@ -150,7 +156,7 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
 /// mean that it was lost. A new node next to an old checkpoint would acknowledge entries and then
 /// be refused at its next start.
 fn check_fresh(disk: &dyn Disk) -> Result<(), OpenError> {
-    for beside in [segment::DIR, checkpoint::DIR, archive_index::DIR] {
+    for beside in [segment::DIR, checkpoint::DIR, archive_index::DIR, STORE_DIR] {
         let reading = |source| OpenError::Io { what: format!("reading {beside}"), source };
         if !disk.list(beside).map_err(reading)?.is_empty() {
             return Err(OpenError::MissingFile { file: identity::FILE.to_owned(), beside });

@@ -47,6 +47,10 @@ pub enum OpenError {
          that were copied into the directory to another place"
     )]
     Foreign { segment: u64, found: NodeId },
+    #[error(
+        "{file} belongs to another cluster or node; move files that were copied into the directory out of it"
+    )]
+    ForeignFile { file: String },
     #[error("segment {segment} is damaged at position {position}: {why}; {REPLACE}")]
     Damaged { segment: u64, position: Position, why: &'static str },
     #[error("segment {segment} is missing or truncated; {REPLACE}")]
@@ -95,6 +99,7 @@ impl OpenError {
             | Self::OtherCluster { .. }
             | Self::OtherNode { .. }
             | Self::Foreign { .. }
+            | Self::ForeignFile { .. }
             | Self::Damaged { .. }
             | Self::MissingSegment { .. }
             | Self::EndLost { .. }
@@ -118,10 +123,12 @@ pub enum ReadError {
     DamagedIndex { segment: u64, why: &'static str },
     #[error("checkpoint {index} is damaged: {why}")]
     DamagedCheckpoint { index: LogIndex, why: &'static str },
-    #[error("archive/{name} is damaged: {why}")]
+    #[error("archive/*-{name} is damaged: {why}")]
     DamagedArchive { name: ArchiveName, why: String },
     #[error("store/rows.redb is damaged: {why}")]
     DamagedStore { why: String },
+    #[error("{file} cannot be used: {why}")]
+    WrongFile { file: String, why: &'static str },
     #[error("the archive lacks the events of {topic} from offset {first} to before {end}")]
     Missing { topic: TopicId, first: Offset, end: Offset },
     #[error("offset {offset} was purged; the topic starts at {start}")]
@@ -139,6 +146,7 @@ impl ReadError {
             | Self::DamagedCheckpoint { .. }
             | Self::DamagedArchive { .. }
             | Self::DamagedStore { .. }
+            | Self::WrongFile { .. }
             | Self::Missing { .. } => RetryClass::Never,
             Self::Purged { .. } => RetryClass::AfterRefresh,
             Self::Io { .. } => RetryClass::SameRequest,

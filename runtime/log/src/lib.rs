@@ -62,11 +62,15 @@ mod event_tail;
 
 mod damage;
 
+mod spare_space;
+
 mod shared;
 
 pub mod reader;
 
 mod entry_reader;
+
+mod inventory;
 
 mod verify;
 

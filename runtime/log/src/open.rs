@@ -33,6 +33,7 @@ use crate::segment_entries::SegmentEntries;
 use crate::segment_head::SegmentHead;
 use crate::segment_writer::SegmentWriter;
 use crate::shared::Shared;
+use crate::spare_space::drop_ballast_if_needed;
 use crate::terms::Terms;
 use crate::writer::{RetainedSegment, Writer, WriterStart};
 
@@ -111,10 +112,11 @@ pub(crate) fn open_unmarked(
     fresh: Identity,
 ) -> Result<OpenedLog, OpenError> {
     let free = disk.free_bytes().map_err(io_failed("reading the free disk space"))?;
-    if free < options.free_bytes_min {
+    let mut scan = scan(&*disk)?;
+    // A node with data starts on a full disk, because only a running node can delete data.
+    if scan.log_end.is_none() && free < options.free_bytes_min {
         return Err(OpenError::NotEnoughSpace { free, needed: options.free_bytes_min });
     }
-    let mut scan = scan(&*disk)?;
     let file = scan.identity.take().unwrap_or_else(|| IdentityFile {
         identity: Identity { incarnation: Incarnation::new(0), ..fresh },
         known: KnownEnd::default(),
@@ -130,6 +132,7 @@ pub(crate) fn open_unmarked(
     if identity.node != fresh.node {
         return Err(OpenError::OtherNode { found: identity.node, expected: fresh.node });
     }
+    drop_ballast_if_needed(&*disk, free);
     match scan.log_end.take() {
         Some(log_end) => reopen(disk, &options, file, &scan, log_end),
         None if identity.incarnation == Incarnation::new(0) => create(disk, &options, file, &scan),
@@ -205,7 +208,7 @@ fn create(
         node: identity.node,
     };
     let file = segment.prepare(&*disk, &FillThrottle::Off).map_err(failed("preparing", 0))?;
-    let shared = Arc::new(Shared::new(disk.clone()));
+    let shared = Arc::new(Shared::new(disk.clone(), identity, options));
     shared.events().index.add_segment(segment, SectionIndex::default());
     let head = SegmentHead { incarnation: identity.incarnation, ..SegmentHead::default() };
     let mut writer = Writer::new(WriterStart {
@@ -312,11 +315,11 @@ fn load(
     (scan, log_end): (&DirectoryScan, &LogEnd),
     RecoveryPlan { earlier, mut start, terms, entries }: RecoveryPlan,
 ) -> Result<Loaded, OpenError> {
-    let shared = Arc::new(Shared::new(disk.clone()));
+    let shared = Arc::new(Shared::new(disk.clone(), identity_file.identity, options));
     shared.set_durable(log_end.cut);
     shared.failed_reads.repaired.get_or_init(|| repaired_files(&**disk, &earlier, &start));
-    shared.events().archive =
-        ArchiveIndex::read(&**disk).map_err(io_failed("listing the archive"))?;
+    shared.events().archive = ArchiveIndex::read(&**disk, shared.owner.cluster)
+        .map_err(io_failed("listing the archive"))?;
     let segments: Vec<Segment> = scan.used.iter().map(|used| used.segment).collect();
     let (mut retained, mut closed) = (VecDeque::new(), VecDeque::new());
     for (segment, earlier) in segments.iter().zip(earlier) {

@@ -17,9 +17,10 @@ pub struct LogOptions {
     pub tail_bytes_max: usize,
     /// Bytes that recovery zeroes after the end of the log. No single write may be larger.
     pub zero_bytes: u64,
-    /// The log does not open with less free disk space.
+    /// A new log is not created with less free disk space.
     pub free_bytes_min: u64,
-    /// Disk space that must remain free after preparing a segment. Unless it is 0, a large log keeps more.
+    /// Disk space that must remain free after preparing a segment. A large log keeps more, and so does
+    /// a node with rows to flush. 0: the log keeps no reserve at all.
     pub free_bytes_kept: u64,
     /// If set, a directory of another cluster is rejected.
     pub expect_cluster: Option<ClusterId>,

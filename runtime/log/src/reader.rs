@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use tidings_types::effect::OffsetRange;
-use tidings_types::id::TopicId;
+use tidings_types::id::{ClusterId, TopicId};
 use tidings_types::layout::entry::stored_ms;
 use tidings_types::layout::frame::FrameKind;
 use tidings_types::layout::records::Records;
@@ -37,6 +37,11 @@ pub(crate) fn failed(what: &'static str, number: u64) -> impl FnOnce(io::Error) 
 impl Reader {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
+    }
+
+    /// The cluster to which the data directory belongs.
+    pub fn cluster(&self) -> ClusterId {
+        self.shared.owner.cluster
     }
 
     /// The data directory.
@@ -124,7 +129,7 @@ impl Reader {
         from: ReadFrom,
         max_bytes: usize,
     ) -> Result<Vec<Block>, ReadError> {
-        let path = archive_index::path(&name);
+        let path = archive_index::path(self.cluster(), name);
         let blocks = self
             .shared
             .disk
@@ -232,6 +237,26 @@ impl Reader {
     /// Whether the disk has space for more segments.
     pub fn space(&self) -> DiskSpace {
         self.shared.space()
+    }
+
+    /// The free bytes of the disk beyond the reserve of this node. 0 if and only if the disk counts as full.
+    pub fn spare_bytes(&self) -> u64 {
+        if self.space() == DiskSpace::Available { self.shared.spare.n_bytes() } else { 0 }
+    }
+
+    /// Reads the free space again, after files have changed. Blocks on the disk.
+    pub fn measure_space(&self) {
+        self.shared.spare.measure(self.disk());
+    }
+
+    /// Keeps this many bytes of the disk free for the next flushes of the store.
+    pub fn reserve_for_flush(&self, n_bytes: u64) {
+        self.shared.spare.reserve_for_flush(n_bytes);
+    }
+
+    /// Keeps this many bytes of the disk free for the next checkpoint.
+    pub fn reserve_for_checkpoint(&self, n_bytes: u64) {
+        self.shared.spare.reserve_for_checkpoint(n_bytes);
     }
 
     /// Whether [`Reader::space`] is paused for lack of a file descriptor, and not of disk space.

@@ -417,6 +417,7 @@ fn checkpoint_that_a_start_found_survives_a_power_failure() {
 #[test]
 fn checkpoint_keeps_the_partial_snapshot_of_a_newer_entry() {
     let disk = MemoryDisk::new();
+    log_of(&disk, &[9]);
     let half = |number: u64| format!("ckpt/0/{number:016x}.snap.tmp");
     disk.make_dir("ckpt/0").unwrap();
     for number in [3, 9] {

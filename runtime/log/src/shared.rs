@@ -17,7 +17,10 @@ use crate::error::ReadError;
 use crate::event_index::EventIndex;
 use crate::event_tail::EventTail;
 use crate::fill_throttle::WriterGauge;
+use crate::identity::Identity;
+use crate::options::LogOptions;
 use crate::segment_entries::{ClosedSegment, SegmentScan};
+use crate::spare_space::SpareSpace;
 
 /// Finds events by topic and offset.
 #[derive(Default)]
@@ -48,6 +51,8 @@ impl EventLookup {
 /// State shared by the log, its writer and its readers.
 pub(crate) struct Shared {
     pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) owner: Identity,
+    pub(crate) spare: SpareSpace,
     events: Mutex<EventLookup>,
     /// Closed segments whose entries are all applied, so that their index files can be written.
     index_queue: Mutex<Vec<ClosedSegment>>,
@@ -73,9 +78,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, owner: Identity, options: &LogOptions) -> Self {
         Self {
             disk,
+            owner,
+            spare: SpareSpace::new(options.free_bytes_kept != 0),
             events: Mutex::default(),
             index_queue: Mutex::default(),
             scans: Mutex::default(),
@@ -137,8 +144,8 @@ impl Shared {
 
     pub(crate) fn space(&self) -> DiskSpace {
         match self.space.load(Ordering::Relaxed) {
-            0 => DiskSpace::Available,
-            1 => DiskSpace::PublishPaused,
+            0 if 0 < self.spare.n_bytes() => DiskSpace::Available,
+            0 | 1 => DiskSpace::PublishPaused,
             _ => DiskSpace::DeliveryPaused,
         }
     }

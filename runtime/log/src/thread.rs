@@ -28,11 +28,14 @@ use crate::block::DiskSpace;
 use crate::error::WriteError;
 use crate::fill_throttle::FillThrottle;
 use crate::maintenance::{MaintenanceResult, MaintenanceTask};
+use crate::shared::Shared;
 use crate::write_job::{Persisted, WriteJob};
 use crate::writer::Writer;
 
 /// Delay before maintenance is retried on a full disk.
 const FULL_RETRY: Duration = Duration::from_secs(1);
+/// How often an idle log reads the free space of its disk.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) type OnPersisted = Box<dyn Fn(Persisted) + Send>;
 pub(crate) type OnFatal = Box<dyn FnOnce(&WriteError) + Send>;
@@ -81,7 +84,7 @@ pub(crate) fn spawn(
     let shared = writer.shared().clone();
     let results = sender.clone();
     let maintenance_thread = Builder::new().name("tidings-maint".to_owned()).spawn(move || {
-        for task in task_queue {
+        while let Some(task) = next_task(&task_queue, &shared) {
             let run = || task.run(&shared, &FillThrottle::background(&shared.gauge));
             let message = match fail_on_panic(run) {
                 Ok(done) => Message::Done(done),
@@ -106,6 +109,18 @@ pub(crate) fn spawn(
     })?;
     let threads = Arc::new(Threads { sender, thread: Mutex::new(Some(thread)) });
     Ok(WriterHandle { threads })
+}
+
+/// Waits for a task. Meanwhile it watches the free space, which other programs change too.
+fn next_task(tasks: &Receiver<MaintenanceTask>, shared: &Shared) -> Option<MaintenanceTask> {
+    loop {
+        shared.spare.measure(&*shared.disk);
+        shared.spare.adjust_ballast(&*shared.disk);
+        match tasks.recv_timeout(MEASURE_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {}
+            received => return received.ok(),
+        }
+    }
 }
 
 /// Jobs and messages that are not processed yet.

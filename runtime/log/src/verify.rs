@@ -65,7 +65,7 @@ impl Reader {
 
     /// Verifies an archive file, unless it is no longer needed.
     pub(crate) fn verify_archive_file(&self, name: ArchiveName) -> Result<(), ReadError> {
-        let path = archive_index::path(&name);
+        let path = archive_index::path(self.cluster(), name);
         let read = self.read_uncached(&path);
         if !self.shared.events().archive.files.of_topic(name.topic).contains(&name) {
             return Ok(());
@@ -93,7 +93,10 @@ impl Reader {
     }
 
     /// Verifies that the archive has the retained events before the first events in the log, up to `end`.
-    pub(crate) fn verify_retained(&self, topic: TopicId, end: Offset) -> Result<(), ReadError> {
+    ///
+    /// # Errors
+    /// Names the first missing events.
+    pub fn verify_retained(&self, topic: TopicId, end: Offset) -> Result<(), ReadError> {
         let events = self.shared.events();
         let first = events.archive.files.first_missing(topic, events.archive.starts.of(topic));
         let end = events.index.next_start(topic, None).map_or(end, |in_log| in_log.min(end));

@@ -34,6 +34,9 @@ use crate::segment_writer::{NewFrame, SegmentWriter};
 use crate::shared::Shared;
 use crate::write_job::{Persisted, WriteJob};
 
+/// The free space of the disk is read again after this many bytes of log.
+const MEASURE_EVERY_BYTES: u64 = 1 << 20;
+
 /// Initial state of a [`Writer`].
 pub(crate) struct WriterStart {
     pub(crate) shared: Arc<Shared>,
@@ -82,6 +85,8 @@ pub struct Writer {
     retained: VecDeque<RetainedSegment>,
     to_remove: VecDeque<u64>,
     is_removing: bool,
+    /// The end of the log when the free space was read.
+    measured_at: Position,
 }
 
 impl Writer {
@@ -104,6 +109,7 @@ impl Writer {
             retained: start.retained,
             to_remove: VecDeque::new(),
             is_removing: false,
+            measured_at: Position::ZERO,
         };
         writer.drop_purged();
         // Otherwise a node would accept entries until its first attempt to prepare a segment.
@@ -111,7 +117,7 @@ impl Writer {
         let needed = options.next_segment_bytes(log_bytes) + options.reserved_bytes(log_bytes);
         writer.is_full =
             writer.prepared.is_empty() && check_free_space(&*writer.shared.disk, needed).is_err();
-        writer.update_shared();
+        writer.measure_space();
         writer
     }
 
@@ -152,6 +158,9 @@ impl Writer {
         }
         self.drop_purged();
         self.update_shared();
+        if self.measured_at.plus(MEASURE_EVERY_BYTES) <= self.writer.durable() {
+            self.measure_space();
+        }
         Ok(Persisted {
             job: last,
             durable: self.writer.durable(),
@@ -268,6 +277,7 @@ impl Writer {
     /// As [`Writer::write`]. A full disk is not an error, see [`Writer::space`].
     pub fn prepare(&mut self) -> Result<(), WriteError> {
         self.has_to_wait = false;
+        self.measure_space();
         let mut has_progress = true;
         while has_progress {
             has_progress = false;
@@ -305,8 +315,10 @@ impl Writer {
                 cluster: before.cluster,
                 node: before.node,
             };
-            let free_bytes_kept = self.options.reserved_bytes(self.log_bytes());
+            let free_bytes_kept = self.options.reserved_bytes(self.log_bytes())
+                + self.shared.spare.reserved_beside_log();
             tasks.push(MaintenanceTask::Prepare { segment, free_bytes_kept });
+            self.reserve_space();
         }
         if !self.has_to_wait {
             tasks.extend(
@@ -329,6 +341,7 @@ impl Writer {
             MaintenanceResult::Prepared(segment, file) => {
                 self.is_preparing = false;
                 self.prepared.push_back((segment, file));
+                self.shared.set_lacks_descriptor(false);
                 // A single segment is not enough: it is reserved for writes that are allowed on a
                 // full disk.
                 self.is_full &= self.prepared.len() < SEGMENTS_PREPARED;
@@ -344,7 +357,23 @@ impl Writer {
             MaintenanceResult::Removed => (self.is_removing, self.has_to_wait) = (false, false),
             MaintenanceResult::Done => {}
         }
+        self.measure_space();
+    }
+
+    fn measure_space(&mut self) {
+        self.measured_at = self.writer.durable();
         self.update_shared();
+        self.shared.spare.measure(&*self.shared.disk);
+    }
+
+    /// Reserves the space that the open and the prepared segments lack, so that the spare space shrinks with each
+    /// write, and not with each segment. A segment that is being prepared has taken its space already.
+    fn reserve_space(&self) {
+        let log_bytes = self.log_bytes();
+        let n_segments = (1 + SEGMENTS_PREPARED - usize::from(self.is_preparing)) as u64;
+        let wanted = n_segments * self.options.next_segment_bytes(log_bytes);
+        let lacking = wanted.saturating_sub(self.shared.gauge.space_left());
+        self.shared.spare.reserve_for_log(lacking + self.options.reserved_bytes(log_bytes));
     }
 
     /// Lets [`Writer::tasks`] return tasks again that failed for lack of disk space. Only a
@@ -389,6 +418,7 @@ impl Writer {
         self.shared.set_log_bytes(self.log_bytes());
         let prepared: u64 = self.prepared.iter().map(|(segment, _)| segment.size).sum();
         self.shared.gauge.set_space_left(self.writer.space_left() + prepared);
+        self.reserve_space();
         let space = match self.prepared.len() {
             _ if !self.is_full => DiskSpace::Available,
             0 => DiskSpace::DeliveryPaused,

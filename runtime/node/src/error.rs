@@ -37,7 +37,9 @@ pub enum CommandError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// The command was never proposed, so nothing was changed.
-    #[error("no leader, or the leader is busy or out of disk space; nothing was changed")]
+    #[error(
+        "no leader, or the leader is busy, or a node is out of disk space; nothing was changed"
+    )]
     NotProposed,
     /// Leadership changed while the command was in flight.
     #[error("leadership changed before the reply; the command may or may not have been applied")]

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tidings_replica::Replica;
 use tidings_state::StateMachine;
 use tidings_types::credential::Permissions;
+use tidings_types::disk_share::Holder;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{GroupName, TopicName};
 
@@ -81,10 +82,15 @@ fn view(
     };
     let may_publish =
         |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_publish(name));
+    let mut disk_shares = state.disk_shares().clone();
+    disk_shares
+        .used_up
+        .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_publish(id)));
     ClusterView {
         nodes: replica.members().into_keys().collect(),
         n_scheduled: state.n_scheduled(),
         full_schedules: state.full_schedules().iter().copied().filter(may_publish).collect(),
+        disk_shares,
         topics: topics.into_iter().filter_map(describe).collect(),
     }
 }

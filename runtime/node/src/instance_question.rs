@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use tidings_types::disk_share::DiskShares;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -47,6 +48,8 @@ pub(crate) struct ClusterView {
     pub(crate) n_scheduled: u64,
     /// The topics whose scheduled events have used up their quota, if the instance may publish to them.
     pub(crate) full_schedules: BTreeSet<TopicId>,
+    /// Of the holders, it has only topics to which the instance may publish.
+    pub(crate) disk_shares: DiskShares,
     /// The topics of the question that exist and that the instance may use.
     pub(crate) topics: Vec<VisibleTopic>,
 }

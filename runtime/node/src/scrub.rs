@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use crate::handle::NodeHandle;
 
-/// How often the node looks for missing files, and whether a pass is due.
+/// How often the node looks for missing and foreign files, and whether a pass is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The rows that one step reads. A flush waits for the step.
@@ -24,15 +24,23 @@ const STORE_STEP_BYTES: u64 = 4 << 20;
 /// Begins a pass over all files whenever the last pass is `interval` ago. It ends with the node's threads.
 pub(crate) async fn scrub(node: NodeHandle, interval: Duration) {
     let (reader, mut has_failed) = (node.shared.storage().reader.clone(), false);
+    check_inventory(&node, &reader).await;
     loop {
         sleep(CHECK_INTERVAL.min(interval)).await;
-        check_retained(&node, &reader).await;
+        check_inventory(&node, &reader).await;
         let result = run_due_pass(&node, reader.clone(), interval).await;
         if let (Err(error), false) = (&result, has_failed) {
             warn!(%error, "cannot load or save the progress of scrubbing; trying again");
         }
         has_failed = result.is_err();
     }
+}
+
+/// Looks for missing and foreign files. The log remembers them as damage, and other errors can wait for the next check.
+async fn check_inventory(node: &NodeHandle, reader: &Reader) {
+    let (log, store) = (reader.clone(), node.store());
+    let _ = node.core().spawn_blocking(move || (log.check_inventory(), store.check_file())).await;
+    check_retained(node, reader).await;
 }
 
 /// A file that was deleted while the node was stopped has left no name that could be checked.

@@ -3,8 +3,11 @@
 //! A read-write lock, because every publish reads the table and only a new topic changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
+use tidings_types::disk_share::DiskShares;
+use tidings_types::effect::Refused;
 use tidings_types::id::TopicId;
 use tidings_types::name::TopicName;
 
@@ -16,8 +19,10 @@ pub(crate) struct TopicTable {
     inner: RwLock<Inner>,
     /// Services of this process that have published to each topic, and `http` for clients.
     publishers: RwLock<BTreeMap<TopicId, BTreeSet<String>>>,
-    /// The topics whose scheduled events have used up their quota.
-    full_schedules: RwLock<BTreeSet<TopicId>>,
+    /// The topics whose scheduled events have used up their quota, and the shares of the disk.
+    limits: RwLock<(BTreeSet<TopicId>, DiskShares)>,
+    /// Spares each publish that lock.
+    is_any_share_used_up: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -86,14 +91,26 @@ impl TopicTable {
         self.publishers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
-    pub(crate) fn is_schedule_full(&self, topic: TopicId) -> bool {
-        self.full_schedules.read().unwrap_or_else(PoisonError::into_inner).contains(&topic)
+    /// Checks that a topic takes further events, or further scheduled events.
+    pub(crate) fn check_room(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
+        if !is_scheduled && !self.is_any_share_used_up.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (full_schedules, shares) = &*self.limits.read().unwrap_or_else(PoisonError::into_inner);
+        if is_scheduled && full_schedules.contains(&topic) {
+            return Err(Refused::ScheduleFull);
+        }
+        shares.check_topic(topic, is_scheduled)
     }
 
     /// This is cheap if nothing has changed.
-    pub(crate) fn set_full_schedules(&self, topics: &BTreeSet<TopicId>) {
-        if *self.full_schedules.read().unwrap_or_else(PoisonError::into_inner) != *topics {
-            self.full_schedules.write().unwrap_or_else(PoisonError::into_inner).clone_from(topics);
+    pub(crate) fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, shares: &DiskShares) {
+        let known = self.limits.read().unwrap_or_else(PoisonError::into_inner);
+        if (&known.0, &known.1) != (full_schedules, shares) {
+            drop(known);
+            *self.limits.write().unwrap_or_else(PoisonError::into_inner) =
+                (full_schedules.clone(), shares.clone());
+            self.is_any_share_used_up.store(!shares.used_up.is_empty(), Ordering::Relaxed);
         }
     }
 

@@ -4,7 +4,7 @@
 //! the effects differs.
 
 use bytes::Bytes;
-use tidings_log::Log;
+use tidings_log::{Log, TopicStarts};
 use tidings_state::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::Effect;
@@ -93,6 +93,12 @@ impl Applier {
     pub(crate) const fn changed(&self) -> LogIndex {
         self.changed
     }
+}
+
+/// The events that the archive must keep for a state.
+pub(crate) fn topic_starts(state: &StateMachine) -> TopicStarts {
+    let starts = state.retained().map(|(topic, events)| (topic, events.start)).collect();
+    TopicStarts { starts, last_topic: state.last_topic_id() }
 }
 
 pub(crate) const fn as_write(effect: &Effect) -> Option<&StoreWrite> {

@@ -26,6 +26,7 @@ impl DiskTask {
         match self {
             Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
                 let made = Checkpoint { index, term, consensus, state: state.encode(), local };
+                reader.reserve_for_checkpoint((made.state.len() + made.local.len()) as u64);
                 let written = checkpoint::write_keeping(disk, &made, &keep);
                 let input = match written {
                     Ok(()) => Input::CheckpointWritten { index },

@@ -11,18 +11,24 @@
 use std::time::Duration;
 
 use tidings_store::Store;
+use tidings_types::limits::DISK_LOW_BYTES;
 use tidings_types::offset::LogIndex;
 
 use crate::interface::{DiskTask, Output};
 use crate::ready::Consensus;
 
-/// The pause after a flush that has failed.
+/// The pause after a flush that has failed, and between the flushes of a small buffer on a disk that is low.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// With little spare disk space, smaller buffers are flushed, down to this size.
+const FLUSH_BYTES_MIN: u64 = 1 << 20;
+/// Pages of the file may be half empty.
+const FILE_BYTES_FACTOR: u64 = 2;
 
 /// The flushes of one replica. One flush runs at a time.
 pub(crate) struct FlushSchedule {
     flush_bytes: usize,
     phase: Phase,
+    frozen_at: Duration,
     /// A checkpoint that is written as soon as the store has flushed this entry.
     checkpoint: Option<(LogIndex, DiskTask)>,
 }
@@ -43,7 +49,7 @@ enum Phase {
 
 impl FlushSchedule {
     pub(crate) const fn new(flush_bytes: usize) -> Self {
-        Self { flush_bytes, phase: Phase::Idle, checkpoint: None }
+        Self { flush_bytes, phase: Phase::Idle, frozen_at: Duration::ZERO, checkpoint: None }
     }
 
     /// Starts the task that writes a checkpoint, as soon as the store has flushed the entry `last_write`.
@@ -71,14 +77,28 @@ impl FlushSchedule {
     ) {
         let store = consensus.store();
         self.release_checkpoint(store, out);
-        let is_wanted = || self.checkpoint.is_some() || self.flush_bytes <= store.buffer_bytes();
-        if self.phase == Phase::Idle && is_wanted() {
+        let (reader, n_bytes) = (consensus.log().reader(), store.buffer_bytes() as u64);
+        reader.reserve_for_flush(FILE_BYTES_FACTOR * n_bytes);
+        let spare_bytes = reader.spare_bytes();
+        let flush_bytes = (spare_bytes / 8).max(FLUSH_BYTES_MIN).min(self.flush_bytes as u64);
+        // The buffer may have deletions, which free space only in the file.
+        let is_urgent = || spare_bytes < DISK_LOW_BYTES && 0 < n_bytes || store.needs_compaction();
+        let is_wanted = match self.phase {
+            Phase::Idle => {
+                self.checkpoint.is_some()
+                    || flush_bytes <= n_bytes
+                    || self.frozen_at + RETRY_AFTER <= now && is_urgent()
+            }
+            Phase::Failed { retry_at } => retry_at <= now,
+            Phase::Frozen { .. } | Phase::Due | Phase::Running => false,
+        };
+        if is_wanted {
             store.freeze();
+            self.frozen_at = now;
             self.phase =
                 consensus.write_hard_state(out).map_or(Phase::Due, |job| Phase::Frozen { job });
         }
-        let is_retry_due = matches!(self.phase, Phase::Failed { retry_at } if retry_at <= now);
-        if self.phase == Phase::Due || is_retry_due {
+        if self.phase == Phase::Due {
             self.phase = Phase::Running;
             out.push(Output::Run(DiskTask::FlushStore));
         }

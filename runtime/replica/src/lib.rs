@@ -17,6 +17,8 @@ mod disk_task;
 
 mod cluster_clock;
 
+mod disk_health;
+
 mod wire;
 
 mod snapshot_wire;
@@ -59,6 +61,8 @@ mod snapshot_receiver;
 
 mod snapshot_transfers;
 
+mod admission;
+
 mod proposal_queue;
 
 mod checkpoint_schedule;
@@ -73,6 +77,8 @@ mod open;
 
 mod new_cluster;
 
+mod directory_check;
+
 mod status;
 
 mod state_export;
@@ -82,13 +88,14 @@ mod replica;
 #[cfg(test)]
 mod support_test;
 
+pub use directory_check::check_directory;
 pub use disk_task::Written;
 pub use followers::MemberStatus;
 pub use interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
 pub use membership::{MembershipChange, MembershipStep};
 pub use membership_plan::RemovalRefused;
 pub use new_cluster::{apply_whole_log, first_checkpoint};
-pub use open::{OpenError, RecoveredLog, check_store};
+pub use open::{OpenError, RecoveredLog};
 pub use options::{ReplicaOptions, TimeoutProfile};
 pub use replica::Replica;
 pub use state_export::{EntriesExport, StateExport};

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use raft::eraftpb::EntryType;
 use thiserror::Error;
-use tidings_log::{Checkpoint, Entry, HardState, Log, ReadError, ReadOnlyLog, Replay};
+use tidings_log::{Checkpoint, Entry, HardState, Log, ReadError, Replay};
 use tidings_state::StateMachine;
 use tidings_store::{Store, StoreError};
 use tidings_types::id::NodeId;
@@ -48,6 +48,11 @@ pub enum OpenError {
     /// The entries cannot be read.
     #[error("cannot replay the log: {0}")]
     Read(#[from] ReadError),
+    /// A file is missing that a start does not read.
+    #[error(
+        "{0}; bring the file back, or replace this node. A lone node needs a backup: `tidings restore`"
+    )]
+    Incomplete(ReadError),
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -90,6 +95,7 @@ impl OpenError {
             Self::Read(error) => error.retry(),
             Self::Store(error) => error.retry(),
             Self::State(_)
+            | Self::Incomplete(_)
             | Self::StoreBehind { .. }
             | Self::Damaged(_)
             | Self::Malformed(_)
@@ -172,16 +178,6 @@ pub(crate) fn open(
     let hard_state = storage::hard_state(term, vote, commit);
     let state = ConsensusState { conf, removed, history, last_write };
     Ok((RaftStorage::new(log, state, hard_state), applier))
-}
-
-/// Checks that the store of a stopped node fits its checkpoint, and reads all its rows. No file is changed.
-///
-/// # Errors
-/// If the checkpoint is invalid, or the store's file is missing, old or damaged.
-pub fn check_store(stopped: &ReadOnlyLog) -> Result<(), OpenError> {
-    let store = Store::open_read_only(stopped.log.reader())?;
-    start(stopped.log.first_voters(), stopped.checkpoint.as_ref(), &store)?;
-    Ok(store.scrub(Bytes::new(), usize::MAX).map(drop)?)
 }
 
 fn start(

@@ -10,6 +10,8 @@ use tidings_types::retention::Retention;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 /// Messages with entries that raft-rs may send to one follower in one step.
 pub(crate) const MESSAGES_AT_ONCE: usize = 4;
+/// On a full disk, these last bytes of the log are only for commands that free space.
+pub(crate) const LAST_LOG_BYTES: u64 = 2 << 20;
 /// Maximum size of the entries that are applied at once, so that a step stays short.
 const APPLY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
@@ -30,8 +32,8 @@ pub struct ReplicaOptions {
     pub retention: Retention,
     /// The write buffer of the store is flushed at this size.
     pub flush_bytes: usize,
-    /// With this many bytes in the write buffer, a leader refuses proposals and a follower refuses entries.
-    /// At least `flush_bytes`.
+    /// With this many bytes in the write buffer, a follower refuses entries. From half of it on, a leader slows
+    /// down the writers of many rows. At least twice `flush_bytes`.
     pub buffer_bytes_max: usize,
 }
 

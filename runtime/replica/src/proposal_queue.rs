@@ -15,7 +15,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use tidings_log::DiskSpace;
 use tidings_types::effect::Effect;
 use tidings_types::id::Token;
 use tidings_types::layout::command::Command;
@@ -111,6 +110,11 @@ impl ProposalQueue {
         self.n_bytes_max
     }
 
+    /// The bytes that wait or are in flight.
+    pub(crate) const fn n_bytes(&self) -> usize {
+        self.queue_bytes + self.in_flight_bytes
+    }
+
     /// Accepted events get at most half of the prepared space. If the disk becomes full, the rest is for the
     /// entries that free space.
     pub(crate) fn fit_into(&mut self, prepared_bytes: u64) {
@@ -122,7 +126,6 @@ impl ProposalQueue {
     pub(crate) fn admit(
         &mut self,
         proposal: Proposal,
-        space: DiskSpace,
         now: Duration,
     ) -> Result<(), ProposeRefused> {
         let n_bytes = section_bytes(&proposal);
@@ -131,13 +134,9 @@ impl ProposalQueue {
         }
         let is_records = proposal.kind == SectionKind::Records;
         let others_bytes_max = if is_records { 0 } else { SHARD_OUTCOMES_BYTES_MAX };
-        if self.n_bytes_max.min(self.n_bytes_prepared) + others_bytes_max
-            < self.queue_bytes + self.in_flight_bytes + n_bytes
+        if self.n_bytes_max.min(self.n_bytes_prepared) + others_bytes_max < self.n_bytes() + n_bytes
         {
             return Err(ProposeRefused::Busy);
-        }
-        if !has_disk_space(&proposal, space) {
-            return Err(ProposeRefused::StorageFull);
         }
         let reply_to = match proposal.kind {
             SectionKind::Records => ReplyTo::Records(proposal.token),
@@ -239,37 +238,6 @@ fn section_bytes(proposal: &Proposal) -> usize {
     SECTION_HEADER_BYTES + proposal.body.len()
 }
 
-/// Events need free disk space. Other sections may use the prepared segments, except for the last
-/// segment, which is reserved for commands that free space.
-fn has_disk_space(proposal: &Proposal, space: DiskSpace) -> bool {
-    match space {
-        DiskSpace::Available => true,
-        // These can be as large as an event.
-        DiskSpace::PublishPaused => match proposal.kind {
-            SectionKind::Records => false,
-            SectionKind::Command => !matches!(
-                Command::parse(&proposal.body),
-                Ok(Command::Redrive { .. }
-                    | Command::EditDeadLetter { .. }
-                    | Command::Schedule { .. })
-            ),
-            _ => true,
-        },
-        DiskSpace::DeliveryPaused => {
-            let command = Command::parse(&proposal.body);
-            proposal.kind == SectionKind::Command
-                && matches!(
-                    command,
-                    Ok(Command::Purge { .. }
-                        | Command::Trim { .. }
-                        | Command::SetRetention { .. }
-                        | Command::RemoveTopic { .. }
-                        | Command::Checkpoint)
-                )
-        }
-    }
-}
-
 fn is_dead_letter(proposal: &Proposal) -> bool {
     matches!(
         Command::parse(&proposal.body),
@@ -350,10 +318,10 @@ mod tests {
         let mut proposals = ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX);
         for token in 1..=3 {
             let batch = proposal(token, SectionKind::Records, ENTRY_BYTES_MAX / 2, false);
-            proposals.admit(batch, DiskSpace::Available, NOW).unwrap();
+            proposals.admit(batch, NOW).unwrap();
         }
         let acks = proposal(4, SectionKind::Acks, 40, true);
-        proposals.admit(acks, DiskSpace::Available, NOW).unwrap();
+        proposals.admit(acks, NOW).unwrap();
         // Two halves and their headers exceed an entry, so each goes alone.
         assert_eq!(append(&mut proposals, 1), [ReplyTo::Records(Token::new(1))]);
         assert_eq!(append(&mut proposals, 2), [ReplyTo::Records(Token::new(2))]);
@@ -361,9 +329,7 @@ mod tests {
         assert_eq!(first, [ReplyTo::Records(Token::new(1))]);
         let both = [ReplyTo::Records(Token::new(3)), ReplyTo::Outcome(Token::new(4))];
         assert_eq!(append(&mut proposals, 3), both);
-        proposals
-            .admit(proposal(5, SectionKind::Acks, 9, true), DiskSpace::Available, NOW)
-            .unwrap();
+        proposals.admit(proposal(5, SectionKind::Acks, 9, true), NOW).unwrap();
         let lost = proposals.clear();
         assert_eq!(lost.unknown.len(), 3);
         assert_eq!(lost.refused, [ReplyTo::Outcome(Token::new(5))]);
@@ -375,7 +341,7 @@ mod tests {
         let (mut proposals, mut now) = (ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX), NOW);
         for number in 0..=ENTRIES_IN_FLIGHT_MAX {
             let batch = proposal(number as u64, SectionKind::Records, 99, false);
-            proposals.admit(batch, DiskSpace::Available, now).unwrap();
+            proposals.admit(batch, now).unwrap();
             now += if number < ENTRIES_IN_FLIGHT { Duration::ZERO } else { PIPELINE_INTERVAL };
             assert_eq!(proposals.ready_at(), (number < ENTRIES_IN_FLIGHT_MAX).then_some(now));
             if let Some(sealed) = proposals.seal(now) {
@@ -392,15 +358,13 @@ mod tests {
     fn acks_alone_wait_for_other_sections() {
         let mut proposals = ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX);
         let acks = |token| proposal(token, SectionKind::Acks, 40, true);
-        proposals.admit(acks(1), DiskSpace::Available, NOW).unwrap();
+        proposals.admit(acks(1), NOW).unwrap();
         assert!(proposals.seal(NOW).is_none());
         assert_eq!(proposals.ready_at(), Some(NOW + OUTCOMES_DELAY_MAX));
         let sealed = proposals.seal(NOW + OUTCOMES_DELAY_MAX).unwrap();
         assert_eq!(sealed.recipients.len(), 1);
-        proposals.admit(acks(2), DiskSpace::Available, NOW).unwrap();
-        proposals
-            .admit(proposal(3, SectionKind::Transaction, 9, false), DiskSpace::Available, NOW)
-            .unwrap();
+        proposals.admit(acks(2), NOW).unwrap();
+        proposals.admit(proposal(3, SectionKind::Transaction, 9, false), NOW).unwrap();
         assert_eq!(proposals.seal(NOW).unwrap().recipients.len(), 2);
     }
 
@@ -409,31 +373,13 @@ mod tests {
     fn proposals_over_the_limit_are_refused() {
         let mut proposals = ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX);
         let batch = |token| proposal(token, SectionKind::Records, ENTRY_BYTES_MAX / 2, false);
-        let n_taken = (0..100)
-            .take_while(|&token| proposals.admit(batch(token), DiskSpace::Available, NOW).is_ok())
-            .count();
+        let n_taken =
+            (0..100).take_while(|&token| proposals.admit(batch(token), NOW).is_ok()).count();
         assert_eq!(n_taken, 2 * SHARD_UNCOMMITTED_BYTES_MAX / ENTRY_BYTES_MAX);
-        assert_eq!(proposals.admit(batch(0), DiskSpace::Available, NOW), Err(ProposeRefused::Busy));
-        proposals
-            .admit(proposal(0, SectionKind::Acks, 99, true), DiskSpace::Available, NOW)
-            .unwrap();
+        assert_eq!(proposals.admit(batch(0), NOW), Err(ProposeRefused::Busy));
+        proposals.admit(proposal(0, SectionKind::Acks, 99, true), NOW).unwrap();
         let huge = proposal(0, SectionKind::Transaction, ENTRY_BYTES_MAX, false);
-        let refused = proposals.admit(huge, DiskSpace::Available, NOW);
+        let refused = proposals.admit(huge, NOW);
         assert!(matches!(refused, Err(ProposeRefused::TooLarge { .. })));
-    }
-
-    #[test]
-    fn full_disk_refuses_events_first() {
-        let mut proposals = ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX);
-        let mut admit = |kind, body: Vec<u8>, space| {
-            let proposal =
-                Proposal { token: Token::new(1), kind, body: body.into(), may_wait: false };
-            proposals.admit(proposal, space, NOW).is_ok()
-        };
-        assert!(!admit(SectionKind::Records, vec![1], DiskSpace::PublishPaused));
-        assert!(admit(SectionKind::Acks, vec![1], DiskSpace::PublishPaused));
-        assert!(!admit(SectionKind::Acks, vec![1], DiskSpace::DeliveryPaused));
-        let purge = Command::Purge { index: LogIndex::new(3) };
-        assert!(admit(SectionKind::Command, purge.encode(), DiskSpace::DeliveryPaused));
     }
 }

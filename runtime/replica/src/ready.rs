@@ -28,6 +28,7 @@ use tidings_store::Store;
 use tidings_types::id::NodeId;
 use tidings_types::offset::{LogIndex, Term};
 
+use crate::disk_health::DiskHealth;
 use crate::election_timeouts::ElectionTimeouts;
 use crate::first_election::FirstElection;
 use crate::followers::Followers;
@@ -35,12 +36,12 @@ use crate::history::{History, checksum_after};
 use crate::interface::{DiskTask, Output};
 use crate::leader_lease::LeaderLease;
 use crate::membership::is_lone_voter;
-use crate::options::{ReplicaOptions, TimeoutProfile};
+use crate::options::{LAST_LOG_BYTES, ReplicaOptions, TimeoutProfile};
 use crate::ready::pending_writes::{PendingWrite, PendingWrites};
 use crate::send_window::SendWindow;
 use crate::storage::{ConsensusState, RaftStorage};
 use crate::tail_recovery::{LogEnd, TailRecovery};
-use crate::wire::{self, DiskHealth};
+use crate::wire;
 
 mod disk;
 
@@ -79,8 +80,8 @@ pub(crate) struct Consensus {
     last_heartbeat: Option<(u64, u64, Duration)>,
     /// The last committed entry that each follower has acknowledged to this node.
     acked: BTreeMap<u64, u64>,
-    /// The latest report of each follower about its disk.
-    disks: BTreeMap<u64, DiskHealth>,
+    /// The latest report of each follower about its disk, and when it last reported a low buffer.
+    disks: BTreeMap<u64, (DiskHealth, Duration)>,
     followers: Followers,
     windows: BTreeMap<u64, SendWindow>,
     /// Ticks for which a damaged replica has put off its election.
@@ -194,9 +195,9 @@ impl Consensus {
         }
     }
 
-    /// Writes the hard state by itself, unless the disk is full. Returns the id of the job.
+    /// Writes the hard state by itself, unless the log is about to run out of space. Returns the id of the job.
     pub(crate) fn write_hard_state(&mut self, out: &mut Vec<Output>) -> Option<u64> {
-        if self.bytes_left().is_some() {
+        if self.bytes_left().is_some_and(|n_left| n_left < LAST_LOG_BYTES) {
             return None;
         }
         let job = self.raft.mut_store().append(Vec::new());

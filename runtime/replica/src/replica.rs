@@ -20,23 +20,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
-use tidings_log::{DiskSpace, Reader, TailCut, TopicStarts};
+use tidings_log::{DiskSpace, Reader, TailCut};
 use tidings_state::StateMachine;
 use tidings_store::Store;
+use tidings_types::disk_share::DiskShares;
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{NodeId, Token};
-use tidings_types::layout::command::Command;
 use tidings_types::limits::TICK;
 use tidings_types::offset::{LogIndex, Term};
 use tidings_types::retention::Retention;
 
-use crate::apply::Applier;
+use crate::admission::BufferShares;
+use crate::apply::{Applier, topic_starts};
 use crate::archive_schedule::ArchiveSchedule;
 use crate::checkpoint_schedule::CheckpointSchedule;
 use crate::cluster_clock::ClusterClock;
+use crate::disk_health::DiskHealth;
 use crate::flush_schedule::FlushSchedule;
 use crate::followers::MemberStatus;
-use crate::interface::{Damage, DiskTask, Input, Output, Proposal, ProposeRefused, StepTime};
+use crate::interface::{Damage, DiskTask, Input, Output, ProposeRefused, StepTime};
 use crate::membership::{MembershipChange, is_member};
 use crate::membership_plan::RemovalRefused;
 use crate::open::{OpenError, RecoveredLog, open};
@@ -50,8 +52,7 @@ use crate::snapshot_wire::{self, SnapshotPayload};
 use crate::status::{CommitMark, ReplicaStatus, Role};
 use crate::wire;
 
-/// On a full disk, a checkpoint is proposed after this many bytes of log.
-const FULL_DISK_CHECKPOINT_BYTES: u64 = 4 << 20;
+mod space;
 
 /// One replica of the log and its state machine.
 pub struct Replica {
@@ -59,6 +60,13 @@ pub struct Replica {
     consensus: Consensus,
     applier: Applier,
     proposals: ProposalQueue,
+    buffer_shares: BufferShares,
+    /// The disks on which a commit depends, as of the last tick as leader or later.
+    majority: DiskHealth,
+    /// The shares of the disk are checked at this time, or when this many bytes of log are applied.
+    shares_due: (Duration, u64),
+    /// No other shares are proposed until these are applied or lost.
+    proposed_shares: Option<DiskShares>,
     checkpoints: CheckpointSchedule,
     flushes: FlushSchedule,
     archive: ArchiveSchedule,
@@ -99,6 +107,10 @@ impl Replica {
             retention: options.retention,
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max),
+            buffer_shares: BufferShares::new(options.buffer_bytes_max),
+            majority: DiskHealth::default(),
+            shares_due: Default::default(),
+            proposed_shares: None,
             checkpoints,
             flushes: FlushSchedule::new(options.flush_bytes),
             archive: ArchiveSchedule::default(),
@@ -138,7 +150,9 @@ impl Replica {
             }
             Input::Propose(proposals) => {
                 for proposal in proposals {
-                    self.propose(proposal, now, out);
+                    let token = proposal.token;
+                    let refused = self.admit(proposal, now.mono).err();
+                    out.extend(refused.map(|reason| Output::ProposalRefused { token, reason }));
                 }
             }
             Input::ChangeMembership { token, change } => self.change(token, &change, out),
@@ -305,35 +319,10 @@ impl Replica {
         self.ticked_at = Some(now.mono);
         self.consensus.tick(out);
         if self.is_leader {
+            self.majority = self.consensus.majority_health();
             self.consensus.hand_over_from_bad_disk(self.flushes.has_failed());
         }
         self.snapshots.tick(&mut self.consensus, out);
-    }
-
-    fn propose(&mut self, proposal: Proposal, now: StepTime, out: &mut Vec<Output>) {
-        let token = proposal.token;
-        let result = if self.is_leader && self.consensus.is_buffer_full() {
-            Err(ProposeRefused::Busy)
-        } else if self.is_leader {
-            let space = match self.reader.space() {
-                // A majority could not store the events.
-                DiskSpace::Available if !self.consensus.has_space() => DiskSpace::PublishPaused,
-                space => space,
-            };
-            self.proposals.fit_into(self.reader.prepared_bytes());
-            match self.proposals.admit(proposal, space, now.mono) {
-                // Another node is about to lead.
-                Err(ProposeRefused::StorageFull) if self.consensus.has_space() => {
-                    Err(ProposeRefused::Busy)
-                }
-                result => result,
-            }
-        } else {
-            Err(ProposeRefused::NotLeader)
-        };
-        if let Err(reason) = result {
-            out.push(Output::ProposalRefused { token, reason });
-        }
     }
 
     /// Repeats until nothing more can be done without the disk or another replica.
@@ -425,17 +414,7 @@ impl Replica {
         if !self.is_leader {
             return false;
         }
-        let n_bytes = match self.consensus.log().bytes_since_checkpoint() {
-            // A purge needs a checkpoint, and the log of a small disk is too short for a regular one.
-            n_bytes if FULL_DISK_CHECKPOINT_BYTES <= n_bytes && self.is_disk_full() => u64::MAX,
-            n_bytes => n_bytes,
-        };
-        if self.checkpoints.is_due(self.applier.changed(), n_bytes, now.mono) {
-            self.proposals.admit_own(Command::Checkpoint, now.mono);
-        }
-        if self.checkpoints.must_check_retention(now.mono) {
-            self.apply_retention(now);
-        }
+        self.manage_space(now);
         let mut has_proposed = false;
         while let Some(sealed) = self.proposals.seal(now.mono) {
             let data = sealed.entry.finish(self.node, self.clock.read_ms(now), now.wall_ms);
@@ -444,6 +423,7 @@ impl Replica {
                 // Leadership is being transferred.
                 report_refused(sealed.recipients, ProposeRefused::Busy, out);
                 self.checkpoints.leadership_lost();
+                self.proposed_shares = None;
                 break;
             };
             self.proposals.appended(position, n_bytes, sealed.recipients);
@@ -507,6 +487,7 @@ impl Replica {
     /// Leadership has ended, or another term has started without a step in between.
     fn leadership_lost(&mut self, out: &mut Vec<Output>) {
         report_lost(self.proposals.clear(), out);
+        (self.shares_due, self.proposed_shares) = Default::default();
         self.checkpoints.leadership_lost();
         if let Some((_, _, token)) = self.change_in_flight.take() {
             out.push(Output::ProposalUnknown { token });
@@ -558,10 +539,7 @@ impl Replica {
 
     /// Tells the archive which events it need not keep.
     fn trim_archive(&mut self) {
-        let starts = self.state().retained().map(|(topic, events)| (topic, events.start)).collect();
-        self.reader
-            .archive()
-            .trim(TopicStarts { starts, last_topic: self.state().last_topic_id() });
+        self.reader.archive().trim(topic_starts(self.state()));
     }
 
     /// Takes the next step towards the purge that the state allows.
@@ -579,22 +557,6 @@ impl Replica {
         }
         let has_obsolete_files = self.reader.archive().has_obsolete_files();
         out.extend(self.archive.start(next, has_obsolete_files, now.mono).map(Output::Run));
-    }
-
-    fn is_disk_full(&self) -> bool {
-        self.reader.space() != DiskSpace::Available || !self.consensus.has_space()
-    }
-
-    /// Proposes the trim and the purge that are due.
-    fn apply_retention(&mut self, now: StepTime) {
-        let (state, retention, now_ms) =
-            (self.applier.state(), self.retention, self.clock.read_ms(now));
-        if !state.expired(&retention, now_ms).is_empty() {
-            self.proposals.admit_own(Command::Trim { retention }, now.mono);
-        }
-        if let Some(index) = state.due_purge(&retention, now_ms, self.is_disk_full()) {
-            self.proposals.admit_own(Command::Purge { index }, now.mono);
-        }
     }
 
     /// Whether this replica is a voter or learner, as far as it knows.

@@ -1,13 +1,15 @@
 //! Raft messages between replicas, laid out by hand: no protobuf is ever parsed from a peer.
 //!
 //! ```text
-//!    0 version u8   1 kind u8   2 flags u8   3 0 u8   4 from u32   8 to u32   12 shard u32
+//!    0 version u8   1 kind u8   2 flags u8   3 disk u8   4 from u32   8 to u32   12 shard u32
 //!   16 term u64    24 log term u64   32 index u64    40 commit u64   48 commit term u64
-//!   56 hint u64    64 n_entries u32  68 0 u32
+//!   56 hint u64    64 n_entries u32  68 disk, continued u32
 //!   72 committed u64   80 its timeline u64   88 timeline of the index u64
 //!   96 entries, each:
 //!        kind u8 · 0 u8 · 0 u16 · len u32 · term u64 · body
 //! ```
+//!
+//! Disk: the [`DiskHealth`] of the sender in the reply to a heartbeat, otherwise 0.
 //!
 //! Hint: in a refused append, where the follower's log ends. In an append and in a vote request,
 //! the last entry that the receiver has acknowledged. In a heartbeat, its reply and a leadership
@@ -30,6 +32,8 @@ use tidings_types::limits::FRAME_BYTES_MAX;
 
 use crate::membership::MembershipChange;
 
+use crate::disk_health::DiskHealth;
+
 pub(crate) const VERSION: u8 = 1;
 pub(crate) const SHARD: u32 = 0;
 const HEADER_BYTES: usize = 96;
@@ -38,10 +42,6 @@ const FLAG_REJECT: u8 = 1;
 const FLAG_TRANSFER: u8 = 2;
 /// The leader counts the receiver as a voter.
 pub(crate) const FLAG_VOTER: u8 = 4;
-/// The disk of a follower that replies to a heartbeat is full.
-const FLAG_FULL: u8 = 8;
-/// A follower that replies to a heartbeat has found damage in its data.
-const FLAG_DAMAGED: u8 = 16;
 /// See [`Lineage::is_forked`].
 const FLAG_FORKED: u8 = 32;
 /// See [`Lineage::is_lone`].
@@ -89,11 +89,11 @@ pub(crate) fn encode(message: &Message, lineage: &Lineage) -> Option<Bytes> {
     let mut bytes = BytesMut::with_capacity(n_bytes);
     let voter =
         if is_from_leader(message.get_msg_type()) && message.priority > 0 { FLAG_VOTER } else { 0 };
-    let disk = disk_health(message).flags();
+    let disk = disk_health(message).to_bits();
     let forked = if lineage.is_forked { FLAG_FORKED } else { 0 };
     let lone = if lineage.is_lone { FLAG_LONE } else { 0 };
     let hint = stamp(message).map_or(message.reject_hint, micros);
-    bytes.put_slice(&[VERSION, kind, reject | transfer | voter | disk | forked | lone, 0]);
+    bytes.put_slice(&[VERSION, kind, reject | transfer | voter | forked | lone, disk as u8]);
     bytes.put_u32_le(node_number(message.from));
     bytes.put_u32_le(node_number(message.to));
     bytes.put_u32_le(SHARD);
@@ -104,7 +104,7 @@ pub(crate) fn encode(message: &Message, lineage: &Lineage) -> Option<Bytes> {
     bytes.put_u64_le(message.commit_term);
     bytes.put_u64_le(hint);
     bytes.put_u32_le(u32::try_from(message.entries.len()).expect("a message is below 2 MiB"));
-    bytes.put_u32_le(0);
+    bytes.put_u32_le((disk >> 8) as u32);
     bytes.put_u64_le(lineage.committed);
     for timeline in [lineage.committed_timeline, lineage.index_timeline] {
         bytes.put_u64_le(timeline.unwrap_or_default().get());
@@ -141,7 +141,7 @@ pub(crate) fn decode(bytes: Bytes) -> Result<(Message, Lineage), Malformed> {
     if flags & FLAG_TRANSFER != 0 && kind == MessageType::MsgRequestVote {
         message.context = Bytes::from_static(raft::CAMPAIGN_TRANSFER);
     }
-    reader.u8()?;
+    let disk = u64::from(reader.u8()?);
     message.from = take_node(&mut reader)?;
     message.to = take_node(&mut reader)?;
     if reader.u32()? != SHARD {
@@ -161,9 +161,6 @@ pub(crate) fn decode(bytes: Bytes) -> Result<(Message, Lineage), Malformed> {
     if flags & FLAG_VOTER != 0 && is_from_leader(kind) {
         put_voter(&mut message, true);
     }
-    if kind == MessageType::MsgHeartbeatResponse {
-        put_disk_health(&mut message, DiskHealth::of_flags(flags));
-    }
     if message.term == 0 {
         return Err(reader.malformed("there is no term 0"));
     }
@@ -171,7 +168,10 @@ pub(crate) fn decode(bytes: Bytes) -> Result<(Message, Lineage), Malformed> {
         return Err(reader.malformed("only the index before the first entry has no term"));
     }
     let n_entries = reader.u32()?;
-    reader.u32()?;
+    let disk = disk | u64::from(reader.u32()?) << 8;
+    if kind == MessageType::MsgHeartbeatResponse {
+        put_disk_health(&mut message, DiskHealth::of_bits(disk));
+    }
     let lineage = Lineage {
         committed: take_count(&mut reader)?,
         committed_timeline: take_timeline(&mut reader)?,
@@ -216,32 +216,14 @@ pub(crate) fn put_voter(message: &mut Message, is_voter: bool) {
     message.priority = i64::from(is_voter);
 }
 
-/// A follower's report about its disk when it replies to a heartbeat.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DiskHealth {
-    pub(crate) is_full: bool,
-    pub(crate) is_damaged: bool,
-}
-
-impl DiskHealth {
-    const fn of_flags(flags: u8) -> Self {
-        Self { is_full: flags & FLAG_FULL != 0, is_damaged: flags & FLAG_DAMAGED != 0 }
-    }
-
-    const fn flags(self) -> u8 {
-        let full = if self.is_full { FLAG_FULL } else { 0 };
-        full | if self.is_damaged { FLAG_DAMAGED } else { 0 }
-    }
-}
-
 /// Adds the health of the sender's disk to the reply to a heartbeat.
 pub(crate) fn put_disk_health(message: &mut Message, health: DiskHealth) {
-    message.priority = i64::from(health.flags());
+    message.priority = health.to_bits().cast_signed();
 }
 
 pub(crate) fn disk_health(message: &Message) -> DiskHealth {
     match message.get_msg_type() {
-        MessageType::MsgHeartbeatResponse => DiskHealth::of_flags(message.priority as u8),
+        MessageType::MsgHeartbeatResponse => DiskHealth::of_bits(message.priority.cast_unsigned()),
         _ => DiskHealth::default(),
     }
 }

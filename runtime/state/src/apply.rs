@@ -20,6 +20,7 @@ mod scheduled;
 
 use bytes::Bytes;
 use tidings_types::credential::Forbidden;
+use tidings_types::disk_share::Holder;
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, OffsetRange, OutcomeRefused, Refused,
@@ -123,7 +124,8 @@ fn apply_records(
             Ok((offsets, duplicates.ok_or(Refused::ResultExpired { sequence })?))
         }),
         SequenceCheck::Next => {
-            let answer = accept_records(state, at, &records, body, effects);
+            let room = state.disk_shares.check_topic(records.topic, false);
+            let answer = room.and_then(|()| accept_records(state, at, &records, body, effects));
             let kept = answer.as_ref().map(|&(offsets, _)| offsets).map_err(Refused::clone);
             state.producers.record((producer, sequence), kept, state.ts_ms);
             answer
@@ -358,10 +360,14 @@ fn apply_dead_letter(
         records,
         original: None,
     };
-    let StateMachine { groups, topics, quota, .. } = state;
+    let StateMachine { groups, topics, quota, disk_shares, .. } = state;
     let found = group_mut(groups, group)?;
     let epoch = (!is_forced).then_some(epoch);
-    match found.add_dead_letter(dead_letter, epoch, topics, quota) {
+    // A redriven event still holds its space.
+    let has_room = disk_shares.may_grow(Holder::DeadLetters(group))
+        || found.dead_letters.is_redriven(topic, offset);
+    let room = has_room.then_some(()).ok_or(OutcomeRefused::DeadLettersFull);
+    match room.and_then(|()| found.add_dead_letter(dead_letter, epoch, topics, quota)) {
         Ok(row) => {
             effects.extend([settled(group, topic, offset, true), dead_letters::put(group, &row)])
         }

@@ -179,7 +179,7 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 201]);
+        assert_eq!(StateMachine::new().encode(), [0; 218]);
         assert_eq!(sample().digest(), 0xf91d7004e2fc04c7);
     }
 

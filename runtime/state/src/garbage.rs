@@ -29,10 +29,10 @@ impl StateMachine {
         &self,
         retention: &Retention,
         now_ms: u64,
-        is_disk_full: bool,
+        is_disk_low: bool,
     ) -> Option<LogIndex> {
         let (garbage_min, tolerated_share) = match retention.bytes {
-            _ if is_disk_full => (0, 16),
+            _ if is_disk_low => (0, 16),
             0 => (CHECKPOINT_EVERY_BYTES, 4),
             limit => (CHECKPOINT_EVERY_BYTES.min(limit / 2), 4),
         };

@@ -56,6 +56,8 @@ pub(crate) struct Group {
     pub(crate) idle_since_ms: u64,
     /// `None` unless the group is stateful.
     pub(crate) state: Option<StateTotals>,
+    /// The limit that an operator has set for the state. The leader enforces it.
+    pub(crate) state_bytes_max: Option<u64>,
     /// The topics that a stateful group no longer reads, each with its end at that time. A new subscription
     /// continues there, because earlier events may have changed the state.
     pub(crate) left_topics: BTreeMap<TopicId, Offset>,
@@ -79,6 +81,7 @@ impl Group {
             poison_events: PoisonEvents::new(),
             idle_since_ms: now_ms,
             state: None,
+            state_bytes_max: None,
             left_topics: BTreeMap::new(),
             handles_own_events: false,
         }

@@ -58,6 +58,8 @@ mod retention;
 
 mod garbage;
 
+mod disk_usage;
+
 mod apply;
 
 mod view;
@@ -93,6 +95,9 @@ mod keyed_state_test;
 
 #[cfg(test)]
 mod schemas_test;
+
+#[cfg(test)]
+mod disk_usage_test;
 
 pub use checkpoint::DecodeError;
 pub use instances::Instance;

@@ -557,6 +557,9 @@ impl Model {
                 self.remove_scheduled((read_at, events), released, at + body.len() as u32)
             }
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
+            Command::SetStateLimit { .. } | Command::SetDiskShares(_) => {
+                unreachable!("`disk_usage_test` covers the shares of the disk")
+            }
             Command::RegisterSchema { .. } | Command::RemoveSchemas { .. } => {
                 unreachable!("`schemas_test` covers schemas")
             }
@@ -1211,6 +1214,7 @@ impl Model {
             n_redriven: group.redriven.len(),
             dead_letter_bytes: group.dead_letter_bytes(),
             dead_letter_bytes_max: group.dead_letter_bytes_max,
+            state_bytes_max: None,
             is_paused: group.is_paused,
             idle_since_ms: group.members.is_empty().then_some(group.idle_since_ms),
             state: None,

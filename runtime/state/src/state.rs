@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::credential::Permissions;
+use tidings_types::disk_share::DiskShares;
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::name::GroupName;
@@ -52,6 +53,7 @@ pub struct StateMachine {
     pub(crate) instances: Arc<BTreeMap<NodeId, Instance>>,
     pub(crate) schemas: Schemas,
     pub(crate) losses: Losses,
+    pub(crate) disk_shares: DiskShares,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,
     #[serde(skip)]
@@ -67,6 +69,11 @@ impl StateMachine {
     /// The last applied entry.
     pub const fn applied(&self) -> LogIndex {
         self.applied
+    }
+
+    /// Bytes of all entries that were ever applied.
+    pub const fn log_bytes(&self) -> u64 {
+        self.log_bytes
     }
 
     /// Cluster time of the last entry, in milliseconds. Never decreases.

@@ -57,6 +57,8 @@ pub struct GroupView {
     pub idle_since_ms: Option<u64>,
     /// The size of its keyed state; `None` unless it is stateful.
     pub state: Option<StateTotals>,
+    /// The limit that an operator has set for that size.
+    pub state_bytes_max: Option<u64>,
 }
 
 /// A group's position on one topic.
@@ -318,6 +320,7 @@ impl StateMachine {
             is_paused: group.is_paused,
             idle_since_ms: self.idle_since_ms(id),
             state: group.state,
+            state_bytes_max: group.state_bytes_max,
         }
     }
 

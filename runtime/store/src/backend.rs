@@ -1,11 +1,12 @@
 //! The storage backend through which redb uses a file of the node's disk.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{fmt, io};
 
 use tidings_log::page_file::PageFile;
 use tidings_log::{ReadError, Reader};
+use tidings_types::id::ClusterId;
 
 /// A flush syncs after this many bytes. One large sync would delay the syncs of the log on the same device.
 const SYNC_EVERY_BYTES: usize = 1 << 20;
@@ -19,6 +20,9 @@ struct Shared {
     /// Remembers the reads that fail.
     reader: Reader,
     is_writable: AtomicBool,
+    is_readable: AtomicBool,
+    defers_header: AtomicBool,
+    deferred_header: Mutex<Option<Vec<u8>>>,
     unsynced_bytes: AtomicUsize,
     /// Shared by all uses of the file.
     sync_error: Arc<OnceLock<String>>,
@@ -35,6 +39,9 @@ impl Backend {
             pages,
             reader,
             is_writable: true.into(),
+            is_readable: true.into(),
+            defers_header: false.into(),
+            deferred_header: Mutex::default(),
             unsynced_bytes,
             sync_error,
         }))
@@ -43,6 +50,10 @@ impl Backend {
     /// Another use of the same file.
     pub(crate) fn reopen(&self) -> Self {
         Self::with(self.0.pages.clone(), self.0.reader.clone(), Arc::clone(&self.0.sync_error))
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.0.reader.cluster()
     }
 
     pub(crate) fn drop_cache(&self) {
@@ -54,9 +65,35 @@ impl Backend {
         self.0.is_writable.store(false, Relaxed);
     }
 
+    /// From now on, reads fail too, because another use moves the pages.
+    pub(crate) fn stop_using(&self) {
+        self.stop_writing();
+        self.0.is_readable.store(false, Relaxed);
+    }
+
     /// Why a sync has failed. Nothing is written after that.
     pub(crate) fn sync_error(&self) -> Option<&String> {
         self.0.sync_error.get()
+    }
+
+    /// While this is set, a header is written only after the pages of its commit are durable. A compaction commits
+    /// in one phase. After a crash, redb would read its unfinished pages, which look like damage.
+    pub(crate) fn defer_header(&self, defers_header: bool) {
+        self.0.defers_header.store(defers_header, Relaxed);
+    }
+
+    fn deferred_header(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
+        self.0.deferred_header.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn sync_pages(&self) -> io::Result<()> {
+        if !self.is_writable() {
+            return Ok(());
+        }
+        self.0.unsynced_bytes.store(0, Relaxed);
+        self.writable()?.sync().inspect_err(|error| {
+            self.0.sync_error.get_or_init(|| error.to_string());
+        })
     }
 
     fn is_writable(&self) -> bool {
@@ -77,6 +114,9 @@ impl redb::StorageBackend for Backend {
     }
 
     fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if !self.0.is_readable.load(Relaxed) {
+            return Err(io::Error::other("its compaction has failed"));
+        }
         self.0.reader.read_store(&self.0.pages, buffer, at).map_err(|error| match error {
             ReadError::DamagedStore { why } => io::Error::new(io::ErrorKind::InvalidData, why),
             error => io::Error::other(error),
@@ -86,17 +126,14 @@ impl redb::StorageBackend for Backend {
     fn set_len(&self, n_bytes: u64) -> io::Result<()> {
         self.writable()?.set_len(n_bytes)?;
         // Otherwise a crash could leave any length between the old and the new length.
-        self.sync_data()
+        self.sync_pages()
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if !self.is_writable() {
-            return Ok(());
-        }
-        self.0.unsynced_bytes.store(0, Relaxed);
-        self.writable()?.sync().inspect_err(|error| {
-            self.0.sync_error.get_or_init(|| error.to_string());
-        })
+        self.sync_pages()?;
+        let Some(header) = self.deferred_header().take() else { return Ok(()) };
+        self.writable()?.write_at(&header, 0)?;
+        self.sync_pages()
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
@@ -104,9 +141,13 @@ impl redb::StorageBackend for Backend {
         if at == 0 && !self.is_writable() {
             return Ok(());
         }
+        if at == 0 && self.0.defers_header.load(Relaxed) {
+            *self.deferred_header() = Some(bytes.to_vec());
+            return Ok(());
+        }
         self.writable()?.write_at(bytes, at)?;
         let n_unsynced = self.0.unsynced_bytes.fetch_add(bytes.len(), Relaxed) + bytes.len();
-        if SYNC_EVERY_BYTES <= n_unsynced { self.sync_data() } else { Ok(()) }
+        if SYNC_EVERY_BYTES <= n_unsynced { self.sync_pages() } else { Ok(()) }
     }
 }
 

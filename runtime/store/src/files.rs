@@ -22,7 +22,7 @@ pub(crate) const INCOMING_PATH: &str = "store/incoming.redb";
 /// The right to open and to write the files.
 pub(crate) struct Files {
     /// The log of the same node, for its disk and for its list of damage.
-    reader: Reader,
+    pub(crate) reader: Reader,
     /// The file at [`INCOMING_PATH`], if it is open.
     pub(crate) incoming: Option<RowFile>,
 }

@@ -20,7 +20,7 @@ pub(crate) struct Layers {
     pub(crate) generation: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Buffer {
     pub(crate) batch: WriteBatch,
     /// The last entry whose writes are in the batch.

@@ -39,6 +39,7 @@ impl Store {
         keys: &[Bytes],
     ) -> Result<Read<Vec<Option<Bytes>>>, StoreError> {
         let keys: Vec<_> = keys.iter().map(|key| key::full(table, key)).collect();
+        let _pinned = self.pin_pages();
         let (base, buffered) =
             self.base_with(|buffer| keys.iter().map(|key| buffer.get(key)).collect::<Vec<_>>())?;
         let values = self.read(&base, None, |view| {
@@ -75,6 +76,7 @@ impl Store {
         if keys.is_empty() {
             return Ok((self.layers().base()?, Page::default()));
         }
+        let _pinned = self.pin_pages();
         let mut n_copied = limits.0.min(EXCERPT_ROWS_MAX) + EXCERPT_SPARE_ROWS;
         loop {
             let (base, (excerpt, end)) =

@@ -2,6 +2,7 @@
 //!
 //! The file is never closed. Each commit saves the data for a quick repair, so every start takes the
 //! same short way, and a store that is dropped late cannot write into the file of its successor.
+//! Only after a crash during a compaction does a start read the whole file.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
+use tidings_types::id::ClusterId;
 use tidings_types::offset::{LogIndex, Term};
 
 use crate::backend::Backend;
@@ -16,8 +18,9 @@ use crate::error::{StoreError, failed};
 use crate::write_batch::WriteBatch;
 
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
-/// The numbers of [`Coverage`].
-const COVERAGE: TableDefinition<'_, (), (u64, u64, u64)> = TableDefinition::new("coverage");
+/// The cluster, the numbers of [`Coverage`], and [`RowFile::unused_bytes`].
+const HEAD: TableDefinition<'_, (), Head> = TableDefinition::new("head");
+type Head = ([u8; 16], u64, u64, u64, u64);
 
 /// Memory for pages that were read, and for the pages of the current flush. The kernel caches the file too. The
 /// process keeps several times this much, because the allocator has an arena for each thread that fills the cache.
@@ -44,6 +47,8 @@ impl Coverage {
 pub(crate) struct RowFile {
     rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
     pub(crate) coverage: Coverage,
+    /// The bytes of deleted rows whose space no new rows have taken. A compaction frees at least about as much.
+    pub(crate) unused_bytes: u64,
     database: Arc<Database>,
 }
 
@@ -59,7 +64,7 @@ impl RowFile {
         batch: &WriteBatch,
         coverage: Coverage,
     ) -> Result<Self, StoreError> {
-        guarded(backend, || Database::open(backend)?.commit(batch, coverage))
+        guarded(backend, || Database::open(backend)?.commit(batch, coverage, 0))
     }
 
     pub(crate) fn open(backend: &Backend) -> Result<Self, StoreError> {
@@ -79,6 +84,21 @@ impl RowFile {
         Self::open(&backend.reopen())
     }
 
+    /// Moves the rows to the start of the file, and cuts off the rest. From then on, reads of this commit and of
+    /// earlier commits fail unless the cache has their pages.
+    pub(crate) fn compact(&self) -> Result<Self, StoreError> {
+        self.database.backend.stop_using();
+        let backend = self.database.backend.reopen();
+        guarded(&backend, || {
+            let mut database = Database::open(&backend)?;
+            let unshared = Arc::get_mut(&mut database).expect("it was just opened");
+            backend.defer_header(true);
+            unshared.redb.compact().map_err(failed)?;
+            backend.defer_header(false);
+            database.commit(&WriteBatch::default(), self.coverage, 0)
+        })
+    }
+
     /// Whether a failure of the other commit has affected this commit too.
     pub(crate) fn has_failed_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.database, &other.database)
@@ -86,7 +106,9 @@ impl RowFile {
 
     /// Commits a batch durably, and returns the rows after it.
     pub(crate) fn write(&self, batch: &WriteBatch, coverage: Coverage) -> Result<Self, StoreError> {
-        guarded(&self.database.backend, || Arc::clone(&self.database).commit(batch, coverage))
+        guarded(&self.database.backend, || {
+            Arc::clone(&self.database).commit(batch, coverage, self.unused_bytes)
+        })
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
@@ -123,23 +145,32 @@ impl Database {
         self: Arc<Self>,
         batch: &WriteBatch,
         coverage: Coverage,
+        unused_bytes: u64,
     ) -> Result<RowFile, StoreError> {
         let mut transaction = self.redb.begin_write().map_err(failed)?;
         transaction.set_quick_repair(true);
-        write(&transaction, batch, coverage).map_err(failed)?;
+        write(&transaction, batch, coverage, (self.backend.cluster(), unused_bytes))
+            .map_err(failed)?;
         transaction.commit().map_err(failed)?;
         self.newest()
     }
 
     fn newest(self: Arc<Self>) -> Result<RowFile, StoreError> {
         let transaction = self.redb.begin_read().map_err(failed)?;
-        let numbers = transaction.open_table(COVERAGE).map_err(failed)?.get(()).map_err(failed)?;
-        let (complete, newest, term) = numbers.map(|it| it.value()).unwrap_or_default();
+        let head = transaction.open_table(HEAD).map_err(failed)?.get(()).map_err(failed)?;
+        let (cluster, complete, newest, term, unused_bytes) =
+            head.map(|it| it.value()).unwrap_or_default();
+        let (found, expected) = (ClusterId::new(cluster), self.backend.cluster());
+        if found != expected {
+            let why = format!("it belongs to cluster {found}, not to {expected}");
+            return Err(StoreError::Damaged { why });
+        }
         let newest = (LogIndex::new(newest), Term::new(term));
         let coverage = Coverage { complete: LogIndex::new(complete), newest };
         Ok(RowFile {
             rows: transaction.open_table(ROWS).map_err(failed)?,
             coverage,
+            unused_bytes,
             database: self,
         })
     }
@@ -155,18 +186,27 @@ fn write(
     transaction: &redb::WriteTransaction,
     batch: &WriteBatch,
     Coverage { complete, newest: (newest, term) }: Coverage,
+    (cluster, unused_bytes): (ClusterId, u64),
 ) -> Result<(), redb::Error> {
     let mut rows = transaction.open_table(ROWS)?;
+    let (mut added_bytes, mut removed_bytes) = (0, 0);
     for keys in batch.deleted().iter() {
-        rows.retain_in(&keys.start[..]..&keys.end[..], |_, _| false)?;
+        rows.retain_in(&keys.start[..]..&keys.end[..], |key, value| {
+            removed_bytes += key.len() + value.len();
+            false
+        })?;
     }
     for (key, value) in batch.rows() {
-        match value {
+        let old = match value {
             Some(value) => rows.insert(&key[..], &value[..])?,
             None => rows.remove(&key[..])?,
         };
+        added_bytes += value.as_ref().map_or(0, |value| key.len() + value.len());
+        removed_bytes += old.map_or(0, |old| key.len() + old.value().len());
     }
-    transaction.open_table(COVERAGE)?.insert((), (complete.get(), newest.get(), term.get()))?;
+    let unused_bytes = (unused_bytes + removed_bytes as u64).saturating_sub(added_bytes as u64);
+    let head = (cluster.get(), complete.get(), newest.get(), term.get(), unused_bytes);
+    transaction.open_table(HEAD)?.insert((), head)?;
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The applier and the readers share one lock, which nobody holds during I/O.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use tidings_log::Reader;
@@ -15,6 +15,12 @@ use crate::files::{Files, NEW_PATH};
 use crate::key;
 use crate::layers::{Buffer, Layers};
 use crate::row_file::{Coverage, RowFile};
+use crate::write_batch::WriteBatch;
+
+/// A file with fewer unused bytes is never compacted.
+const COMPACTION_BYTES_MIN: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
+/// The disk space that one transaction may take, however little is free.
+const STEP_BYTES_MIN: u64 = 1 << 20;
 
 /// The tables of one replica. Clones share them.
 #[derive(Clone)]
@@ -24,6 +30,9 @@ struct Shared {
     layers: Mutex<Layers>,
     /// Held during I/O, and taken before `layers`.
     files: Mutex<Files>,
+    /// Reads share it, and a compaction holds it alone. Taken before `files`.
+    pages: RwLock<()>,
+    reader: Reader,
 }
 
 /// Opening, flushing and scrubbing block on the disk. The other calls do not.
@@ -49,7 +58,13 @@ impl Store {
 
     fn new(file: Option<RowFile>, files: Files) -> Self {
         let layers = Layers { file: file.map(Arc::new), ..Layers::default() };
-        Self(Arc::new(Shared { layers: Mutex::new(layers), files: Mutex::new(files) }))
+        let (reader, pages) = (files.reader.clone(), RwLock::default());
+        Self(Arc::new(Shared {
+            layers: Mutex::new(layers),
+            files: Mutex::new(files),
+            pages,
+            reader,
+        }))
     }
 
     /// Takes the writes of the next applied entry, unless the file has them already.
@@ -84,44 +99,115 @@ impl Store {
         layers.buffer.batch.n_bytes() + layers.frozen.as_ref().map_or(0, |it| it.batch.n_bytes())
     }
 
-    /// Sets the writes so far aside for the next flush, unless an earlier flush has not succeeded yet.
+    /// Whether the next flush compacts the file. That stops all reads for a while, so it is done only if it adds at
+    /// least half to the spare space of the disk. Otherwise new rows reuse the space of deleted rows.
+    pub fn needs_compaction(&self) -> bool {
+        let unused_bytes = self.layers().file.as_ref().map_or(0, |file| file.unused_bytes);
+        COMPACTION_BYTES_MIN.max(self.0.reader.spare_bytes() / 2) <= unused_bytes
+    }
+
+    /// Sets the writes so far aside for the next flush. They join the writes of a flush that has failed, because
+    /// they may delete the rows that did not fit. No flush may be running.
     pub fn freeze(&self) {
         let mut layers = self.layers();
-        if layers.frozen.is_none() {
-            layers.frozen = Some(Arc::new(std::mem::take(&mut layers.buffer)));
-            layers.generation += 1;
+        let buffer = std::mem::take(&mut layers.buffer);
+        layers.generation += 1;
+        match layers.frozen.as_mut().map(Arc::make_mut) {
+            Some(frozen) => {
+                frozen.batch.append(buffer.batch);
+                frozen.last = buffer.last.or(frozen.last);
+            }
+            None => layers.frozen = Some(Arc::new(buffer)),
         }
     }
 
-    /// Writes the frozen buffer to the file durably, in one transaction.
+    /// Writes the frozen buffer to the file durably, and compacts the file if the disk needs its space.
     ///
     /// # Errors
-    /// The buffer stays frozen, and the call can be repeated, except after [`StoreError::SyncFailed`].
+    /// No write is lost, and the call can be repeated, except after [`StoreError::SyncFailed`].
     pub fn flush(&self) -> Result<(), StoreError> {
+        let frozen = self.write_frozen()?;
+        // The reserve for these rows ends with their buffer.
+        self.0.reader.measure_space();
+        self.layers().frozen = None;
+        // Their memory is freed after the lock is released.
+        drop(frozen);
+        if self.needs_compaction() { self.compact() } else { Ok(()) }
+    }
+
+    /// A transaction copies each page that it changes. So if space is short, there are several transactions, of
+    /// which the later ones reuse the pages that the earlier ones have freed.
+    fn write_frozen(&self) -> Result<Option<Arc<Buffer>>, StoreError> {
         let mut files = self.files();
-        let (frozen, file, coverage) = {
+        let (frozen, before) = {
             let layers = self.layers();
-            (layers.frozen.clone(), layers.file.clone(), layers.coverage())
+            (layers.frozen.clone(), layers.coverage())
         };
-        let mut written = file.clone();
-        if let Some(Buffer { batch, last: Some(last) }) = frozen.as_deref() {
-            let coverage = Coverage { complete: last.0, newest: coverage.newest.max(*last) };
-            written = Some(Arc::new(match &file {
-                Some(file) => {
-                    file.write(batch, coverage).inspect_err(|_| self.reopen(&files, file))?
-                }
-                None => {
-                    let file = files.create(NEW_PATH, batch, coverage)?;
-                    files.rename_into_place(NEW_PATH)?;
-                    file
-                }
-            }));
-            files.flushed(coverage.complete);
+        let Some(Buffer { batch, last: Some(last) }) = frozen.as_deref() else { return Ok(frozen) };
+        let after = Coverage { complete: last.0, newest: before.newest.max(*last) };
+        let step_bytes = STEP_BYTES_MIN.max(self.0.reader.disk().free_bytes()? / 4);
+        if batch.disk_bytes_max() <= step_bytes {
+            self.commit(&files, batch, after)?;
+        } else {
+            for part in batch.split(step_bytes) {
+                self.commit(&files, &part, Coverage { complete: before.complete, ..after })?;
+            }
+            self.commit(&files, &WriteBatch::default(), after)?;
         }
-        // The memory of the old layers is freed after the lock is released.
-        let mut layers = self.layers();
-        (layers.frozen, layers.file) = (None, written);
+        files.flushed(after.complete);
+        Ok(frozen)
+    }
+
+    fn commit(
+        &self,
+        files: &Files,
+        batch: &WriteBatch,
+        coverage: Coverage,
+    ) -> Result<(), StoreError> {
+        let before = self.layers().file.clone();
+        let written = match &before {
+            Some(file) => file.write(batch, coverage).inspect_err(|_| self.reopen(files, file))?,
+            None => {
+                let file = files.create(NEW_PATH, batch, coverage)?;
+                files.rename_into_place(NEW_PATH)?;
+                file
+            }
+        };
+        self.layers().file = Some(Arc::new(written));
         Ok(())
+    }
+
+    fn compact(&self) -> Result<(), StoreError> {
+        let _no_reads = self.0.pages.write().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files();
+        let Some(file) = self.layers().file.clone() else { return Ok(()) };
+        let compacted = file.compact().inspect_err(|_| self.reopen(&files, &file))?;
+        self.layers().file = Some(Arc::new(compacted));
+        Ok(())
+    }
+
+    /// Checks that the file in the directory is the file that this store has open.
+    ///
+    /// # Errors
+    /// If it was deleted or replaced. The log remembers that like its own damage, until a later check succeeds.
+    pub fn check_file(&self) -> Result<(), StoreError> {
+        self.open_again(&self.files()).map(drop)
+    }
+
+    fn open_again(&self, files: &Files) -> Result<Option<RowFile>, StoreError> {
+        let own = self.layers().file.as_ref().map(|file| file.coverage.complete);
+        let damaged = |why: &str| Err(StoreError::Damaged { why: why.to_owned() });
+        let opened = files.open_read_only().and_then(|found| match &found {
+            None if own.is_some() => damaged("it is missing"),
+            Some(found) if Some(found.coverage.complete) < own => damaged("it is an old copy"),
+            _ => Ok(found),
+        });
+        match &opened {
+            Ok(_) => self.0.reader.report_store_file(None),
+            Err(StoreError::Damaged { why }) => self.0.reader.report_store_file(Some(why.clone())),
+            Err(_) => {}
+        }
+        opened
     }
 
     /// Reads about `n_bytes` of the file's rows past all caches, only to find damage. A pass starts at the empty
@@ -134,7 +220,7 @@ impl Store {
         if start.is_empty() {
             files.backend(STORE_PATH)?.inspect(|backend| backend.drop_cache());
         }
-        let Some(file) = files.open_read_only()? else { return Ok(None) };
+        let Some(file) = self.open_again(&files)? else { return Ok(None) };
         let mut n_read = 0;
         for row in file.range(&(start..key::END)) {
             let (key, value) = row?;
@@ -153,6 +239,11 @@ impl Store {
         if let Some(Ok(file)) = current.as_ref().map(|it| it.reopen()) {
             self.layers().file = Some(Arc::new(file));
         }
+    }
+
+    /// Keeps the pages of the file in their places.
+    pub(crate) fn pin_pages(&self) -> RwLockReadGuard<'_, ()> {
+        self.0.pages.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn layers(&self) -> MutexGuard<'_, Layers> {

@@ -17,10 +17,11 @@ use crate::{ExportedPage, Page, Store, StoreError};
 const TABLE: Table = Table::State(GroupId::new(255));
 const TABLES: [Table; 3] = [TABLE, Table::State(GroupId::new(256)), Table::Timers(GroupId::new(1))];
 
-fn reader(disk: Arc<dyn Disk>) -> Reader {
-    let (cluster, node) = (ClusterId::new([1; 16]), NodeId::new(1));
+fn reader(disk: Arc<dyn Disk>, cluster: u8) -> Reader {
+    let (cluster, node) = (ClusterId::new([cluster; 16]), NodeId::new(1));
     let identity = Identity { cluster, node, incarnation: Incarnation::default() };
-    tidings_log::open(disk, LogOptions::small(64 << 10), identity).unwrap().log.reader()
+    let options = LogOptions { free_bytes_kept: 1, ..LogOptions::small(64 << 10) };
+    tidings_log::open(disk, options, identity).unwrap().log.reader()
 }
 
 fn key(number: u64) -> Bytes {
@@ -53,7 +54,7 @@ struct Subject {
 impl Subject {
     fn new() -> Self {
         let disk = MemoryDisk::new();
-        let reader = reader(Arc::new(disk.clone()));
+        let reader = reader(Arc::new(disk.clone()), 1);
         let store = Store::open(reader.clone()).unwrap();
         Self { disk, reader, store, log: Vec::new(), rows: BTreeMap::new() }
     }
@@ -386,4 +387,87 @@ fn scrubbing_finds_damage_behind_the_cache() {
     subject.disk.flip(STORE_PATH, 8 * file.windows(9).position(|it| it == [29; 9]).unwrap() as u64);
     assert!(matches!(subject.scrub(), Err(StoreError::Damaged { .. })));
     assert!(subject.reader.is_damaged());
+}
+
+/// A store with 120 kB of rows that are deleted in its buffer, and with a row behind them, on a disk that is low.
+fn with_deleted_rows() -> Subject {
+    let mut subject = Subject::new();
+    for rows in [0..10, 10..11] {
+        subject.apply(rows.map(|it| put(it, vec![it as u8; 12_000])).collect());
+        subject.flush().unwrap();
+    }
+    subject.disk.set_free_bytes(400 << 10);
+    subject.apply(vec![put(0, vec![2; 1 << 20])]);
+    assert!(subject.flush().is_err());
+    let keys = KeyRange { start: key(0), end: Some(key(10)) };
+    subject.apply(vec![StoreWrite::DeleteRange { table: TABLE, keys }]);
+    subject
+}
+
+#[test]
+fn deletion_after_a_failed_flush_gives_the_space_back() {
+    let subject = with_deleted_rows();
+    let file_bytes = || subject.disk.bytes(STORE_PATH).unwrap().len();
+    let n_before = file_bytes();
+    subject.flush().unwrap();
+    subject.check_all();
+    assert!(file_bytes() + 120_000 < n_before, "{} of {n_before}", file_bytes());
+    assert!(!subject.store.needs_compaction());
+}
+
+/// The power fails during a compaction, or during a flush in several transactions.
+#[test]
+fn crash_on_a_low_disk_loses_no_row() {
+    for n_changes in (0..).step_by(11) {
+        let mut subject = with_deleted_rows();
+        subject.apply((20..150).map(|it| put(it, "small")).collect());
+        subject.disk.fail_after_torn(n_changes, n_changes * 97);
+        let is_complete = subject.flush().is_ok();
+        subject.restart(CrashOutcome {
+            bytes: Survivors::Torn,
+            names: Survivors::Some,
+            seed: n_changes,
+        });
+        subject.replay(0);
+        subject.flush().unwrap();
+        subject.check_all();
+        assert!(!subject.reader.is_damaged(), "{n_changes}");
+        if is_complete {
+            return;
+        }
+    }
+}
+
+#[test]
+fn file_that_is_deleted_or_replaced_while_it_is_open_is_damage() {
+    let mut subject = Subject::new();
+    let copies = [1, 2].map(|number| {
+        subject.apply(vec![put(number, "value")]);
+        subject.flush().unwrap();
+        subject.disk.bytes(STORE_PATH).unwrap()
+    });
+    subject.disk.lose(STORE_PATH);
+    assert!(subject.scrub().is_err());
+    subject.reader.recheck_damage().unwrap();
+    assert_eq!(subject.reader.damage(), ["store/rows.redb is damaged: it is missing"]);
+    subject.check_all();
+    for (copy, is_damaged) in copies.iter().zip([true, false]) {
+        subject.disk.put(STORE_PATH, 0, copy);
+        assert_eq!(subject.store.check_file().is_err(), is_damaged);
+        subject.reader.recheck_damage().unwrap();
+        assert_eq!(subject.reader.is_damaged(), is_damaged);
+        subject.disk.lose(STORE_PATH);
+    }
+}
+
+#[test]
+fn file_of_another_cluster_is_refused() {
+    let (mut subject, disk) = (Subject::new(), MemoryDisk::new());
+    subject.apply(vec![put(1, "value")]);
+    subject.flush().unwrap();
+    let other = reader(Arc::new(disk.clone()), 2);
+    disk.put(STORE_PATH, 0, &subject.disk.bytes(STORE_PATH).unwrap());
+    for opened in [Store::open_read_only(other.clone()), Store::open(other)] {
+        assert!(opened.err().unwrap().to_string().contains("it belongs to cluster"));
+    }
 }

@@ -17,6 +17,8 @@ use crate::range_set::RangeSet;
 
 /// The memory that a row or a range takes besides its bytes.
 const OVERHEAD_BYTES: usize = 144;
+/// The smallest page of the file.
+const PAGE_BYTES: usize = 4096;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -43,6 +45,38 @@ impl WriteBatch {
                 self.delete_range(key::range(*table, keys), |_| true);
             }
         }
+    }
+
+    /// Adds the writes of a later batch.
+    pub(crate) fn append(&mut self, later: Self) {
+        for keys in later.deleted.iter() {
+            self.delete_range(keys.start.clone()..keys.end.clone(), |_| true);
+        }
+        later.rows.into_iter().for_each(|(key, value)| self.set(key, value));
+    }
+
+    /// The disk space that writing it can take at most: each row may copy a page and split it.
+    pub(crate) fn disk_bytes_max(&self) -> u64 {
+        2 * (self.n_bytes + self.rows.len() * PAGE_BYTES) as u64
+    }
+
+    /// The same writes as batches that each take about this much disk space at most. Deletions come first, and
+    /// share no batch with new rows.
+    pub(crate) fn split(&self, disk_bytes_max: u64) -> Vec<Self> {
+        let (mut parts, mut part) = (Vec::new(), Self::default());
+        for keys in self.deleted.iter() {
+            part.delete_range(keys.start.clone()..keys.end.clone(), |_| true);
+        }
+        for are_tombstones in [true, false] {
+            for (key, value) in self.rows.iter().filter(|it| it.1.is_none() == are_tombstones) {
+                if disk_bytes_max <= part.disk_bytes_max() {
+                    parts.push(std::mem::take(&mut part));
+                }
+                part.set(key.clone(), value.clone());
+            }
+            parts.push(std::mem::take(&mut part));
+        }
+        parts
     }
 
     /// The size in memory.

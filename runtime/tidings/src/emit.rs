@@ -130,6 +130,19 @@ impl Emitted {
 
     /// Finishes the sections. Creates topics that do not exist, and registers the schemas of new types.
     pub(crate) async fn seal(self, publisher: &Publisher) -> Result<Vec<Bytes>, Failure> {
+        self.seal_checking(publisher, true).await
+    }
+
+    /// As [`Emitted::seal`], also for topics without room: a reaction is not repeated, so its events would be lost.
+    pub(crate) async fn seal_reaction(self, publisher: &Publisher) -> Result<Vec<Bytes>, Failure> {
+        self.seal_checking(publisher, false).await
+    }
+
+    async fn seal_checking(
+        self,
+        publisher: &Publisher,
+        needs_room: bool,
+    ) -> Result<Vec<Bytes>, Failure> {
         if let Some(problem) = self.problem {
             return Err(Failure::fatal(problem));
         }
@@ -139,12 +152,10 @@ impl Emitted {
             for other in &section.other_types {
                 publisher.topic_of(other).await?;
             }
-            if section.is_scheduled
-                && let Err(refused) = publisher.check_schedule(topic)
-            {
+            if needs_room && let Err(refused) = publisher.check_room(topic, section.is_scheduled) {
                 let why =
-                    format!("cannot schedule an event of {}: {refused}", section.first_type.topic);
-                return Err(Failure::retryable(why));
+                    format!("cannot emit an event to {}: {refused}", section.first_type.topic);
+                return Err(Failure::without_room(why));
             }
             sealed.push(section.builder.finish(topic, ProducerId::NONE, Sequence::new(0)));
         }

@@ -59,6 +59,8 @@ pub struct Failure {
 pub(crate) enum FailureAction {
     Retry,
     RetryIn(Duration),
+    /// A topic takes no more events for now. That is no fault of the event, so it waits without a limit.
+    WaitForRoom,
     Fatal,
     Skip,
 }
@@ -73,6 +75,10 @@ impl Failure {
     /// later events with the same key, and uses no attempt: see [`FailureExt::retry_in`].
     pub fn retryable_in<K>(delay: Duration, reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::RetryIn(delay), message: reason.into_message() }
+    }
+
+    pub(crate) const fn without_room(message: String) -> Self {
+        Self { action: FailureAction::WaitForRoom, message }
     }
 
     /// The event becomes a dead letter at once, because no retry can succeed.
@@ -157,6 +163,7 @@ impl fmt::Debug for Failure {
         match self.action {
             FailureAction::Retry => write!(f, "retry: {self}"),
             FailureAction::RetryIn(delay) => write!(f, "retry in {delay:?}: {self}"),
+            FailureAction::WaitForRoom => write!(f, "wait for room: {self}"),
             FailureAction::Fatal => write!(f, "fatal: {self}"),
             FailureAction::Skip => write!(f, "skip: {self}"),
         }

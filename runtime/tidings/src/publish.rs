@@ -289,8 +289,8 @@ impl Publisher {
         self.node.wall_ms()
     }
 
-    pub(crate) fn check_schedule(&self, topic: TopicId) -> Result<(), Refused> {
-        self.node.check_schedule(topic)
+    pub(crate) fn check_room(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
+        self.node.check_room(topic, is_scheduled)
     }
 
     async fn topic<E: Event>(&self) -> Result<TopicId, PublishError> {

@@ -18,6 +18,8 @@ pub mod schema;
 
 pub mod retention;
 
+pub mod disk_share;
+
 pub mod retry;
 
 pub mod backoff;

@@ -132,7 +132,8 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 pub const CHECKPOINT_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// The write buffer of the store is flushed at this size.
 pub const STORE_FLUSH_BYTES: usize = 32 << 20;
-/// With this many bytes in the write buffer of its store, a replica takes no more entries.
+/// With this many bytes in the write buffer of its store, a follower takes no more entries. From half
+/// of it on, the leader slows down the writers of many rows.
 pub const STORE_BUFFER_BYTES_MAX: usize = 128 << 20;
 /// Number of the newest checkpoints that are kept on disk.
 pub const CHECKPOINTS_KEPT: usize = 4;
@@ -153,7 +154,11 @@ pub const CHECKPOINT_BYTES_MAX: usize = 512 * MIB;
 /// No segment is prepared if less disk space would remain free. Checkpoints, index files and other
 /// programs need some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
-/// A node does not start with less free disk space.
+/// Size of the ballast file, which a node deletes when another program has taken all free space.
+pub const BALLAST_BYTES: u64 = 8 * MIB as u64;
+/// With less spare disk space, a node flushes and purges as early as it can.
+pub const DISK_LOW_BYTES: u64 = 2 * CHECKPOINT_EVERY_BYTES;
+/// A new node does not start with less free disk space.
 pub const DISK_FREE_BYTES_MIN: u64 = 64 * MIB as u64;
 
 const _: () = assert!(
@@ -161,7 +166,8 @@ const _: () = assert!(
     "uncommitted entries are pinned in the tail"
 );
 const _: () = assert!(
-    (1 + SEGMENTS_PREPARED as u64) * FIRST_SEGMENT_BYTES + FREE_BYTES_KEPT <= DISK_FREE_BYTES_MIN,
+    (1 + SEGMENTS_PREPARED as u64) * FIRST_SEGMENT_BYTES + FREE_BYTES_KEPT + BALLAST_BYTES
+        < DISK_FREE_BYTES_MIN,
     "a new node needs disk space for the segments that it prepares"
 );
 const _: () = assert!(

@@ -80,7 +80,7 @@ impl Strace {
     }
 }
 
-/// A file system of 1 GiB. Mounting needs root, so a process holds it in a namespace in which this
+/// A small file system. Mounting needs root, so a process holds it in a namespace in which this
 /// user is root. Other processes reach it through the working directory of that process.
 pub(crate) struct SmallDisk {
     holder: Process,
@@ -88,14 +88,19 @@ pub(crate) struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Reports the current test as skipped if there are no namespaces.
     pub(crate) fn mount() -> Option<Self> {
+        Self::with_mib(1024)
+    }
+
+    /// Reports the current test as skipped if there are no namespaces.
+    pub(crate) fn with_mib(size_mib: u64) -> Option<Self> {
         if Command::new("sh").args(["-c", "unshare -rm true"]).try_text().is_err() {
             skip("there is no namespace to mount a small disk in");
             return None;
         }
         let (folder, mut command) = (Folder::new(), Command::new("unshare"));
-        let script = r#"mount -t tmpfs -o size=1g small "$0" && cd "$0" && echo mounted"#;
+        let script =
+            format!(r#"mount -t tmpfs -o size={size_mib}m small "$0" && cd "$0" && echo mounted"#);
         command.args(["-rm", "sh", "-c", &format!("{script} && exec sleep 1h")]).arg(folder.path());
         let log = folder.join("mount.log");
         let mut holder = Process::start(command, log.clone());

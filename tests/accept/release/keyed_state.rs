@@ -164,3 +164,54 @@ fn timers_are_on_time_among_a_million_pending_timers() {
     wait_until(secs(120), || n_due <= journal().lines().count() as u64);
     assert_on_time(&journal(), n_due);
 }
+
+/// A publisher at each node sends single events to another topic, while the stores flush as fast as they can.
+#[test]
+#[ignore = "release"]
+fn building_much_state_does_not_block_other_publishers() {
+    let n_keys = by_profile(4_000, 400_000);
+    let cluster = Cluster::of_test_nodes("profiles");
+    cluster.run("topic create t");
+    cluster.run("group pause profiles");
+    // Scattered keys make each flush copy many pages.
+    let visits = (0..n_keys).map(|n: u64| n * 7_919 % n_keys).map(|key| {
+        format!(r#"{{"type":"profile.visited.v1","key":"{key}","data":{{"user":{key}}}}}"#)
+    });
+    cluster.publish_all("visits", visits).unwrap();
+
+    let publish = |port, is_building: &dyn Fn() -> bool| {
+        let (mut connection, mut waits, mut n_failed) = (Connection::local(port), Vec::new(), 0);
+        while is_building() {
+            let (began, event) = (Instant::now(), r#"{"type":"a.v1","data":1}"#);
+            let response = RUNTIME.block_on(connection.post("/v1/topics/t/events", JSON, event));
+            n_failed += u64::from(!response.is_ok_and(|it| it.status == 201));
+            waits.push(began.elapsed());
+            sleep(millis(10));
+        }
+        (waits, n_failed)
+    };
+    let (ports, began) = (NODES.map(|node| cluster.port(node)), Instant::now());
+    let results = meanwhile(ports, publish, || {
+        cluster.run("group resume profiles");
+        wait_until_settled(&cluster, "profiles");
+    });
+    let duration = began.elapsed();
+    println!("{n_keys} rows of 1 KiB after {duration:.2?}");
+    let figures = results.map(|(waits, n_failed)| {
+        let blocked: Duration = waits.iter().filter(|&&wait| millis(250) < wait).sum();
+        let percent = 100.0 * blocked.div_duration_f64(duration);
+        println!(
+            "{n_failed} of {} publishes failed (target: 0); waits above 250 ms fill {percent:.1} % of the time \
+             (target: 10); the longest took {:.2?}",
+            waits.len(),
+            waits.iter().max().unwrap()
+        );
+        (n_failed, percent)
+    });
+    assert_eq!(cluster.run("group show profiles")["keyed_state"]["keys"], n_keys);
+    assert!(
+        figures
+            .iter()
+            .all(|&(n_failed, percent)| n_failed == 0 && by_profile(true, percent <= 10.0))
+    );
+}

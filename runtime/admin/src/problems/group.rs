@@ -4,6 +4,7 @@ use tidings_api::{
     BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, UnreadableStateInfo, WaitReason,
     printable, shell_quote,
 };
+use tidings_config::quantity::show_size;
 
 use crate::problems::text::{count, quoted};
 
@@ -37,6 +38,7 @@ impl GroupProblems<'_> {
             problems.extend(self.unreadable_state());
             problems.extend(self.without_handler());
             problems.extend(self.dead_letters_full());
+            problems.extend(self.state_full());
         }
         if problems.is_empty() {
             problems.extend(self.behind());
@@ -240,7 +242,7 @@ impl GroupProblems<'_> {
         let waiting = self.backlog.waiting_for(WaitReason::DeadLetterQuota).next()?;
         let GroupInfo { name, dead_letters, dead_letter_bytes_max, .. } = self.group;
         let detail = format!(
-            "{name} has used up its quota of {} MiB with {}. {} with a failed event; all other keys go on. \
+            "{name} has used up its quota of {} MiB, or its share of the disk, with {}. {} with a failed event; all other keys go on. \
              Fix the cause, then redrive the dead letters of {name}.",
             dead_letter_bytes_max >> 20,
             count(*dead_letters, "dead letter", "dead letters"),
@@ -249,6 +251,29 @@ impl GroupProblems<'_> {
         let title = format!("{} has no room for dead letters", self.group.service);
         let command = format!("tidings dead ls {name}");
         Some(ProblemInfo { command, ..self.problem(3, "dead_letters_full", title, detail) })
+    }
+
+    fn state_full(&self) -> Option<ProblemInfo> {
+        let waiting = self.backlog.waiting_for(WaitReason::StateLimit).next()?;
+        let (name, state) = (&self.group.name, self.group.keyed_state.as_ref()?);
+        let (limit, remedy) = match state.bytes_max.filter(|&n_bytes| n_bytes <= state.bytes) {
+            Some(n_bytes) => (
+                format!("its limit of {}", show_size(n_bytes)),
+                format!("Raise the limit with `tidings group set {name} --state-bytes SIZE`"),
+            ),
+            None => ("its share of the disk".to_owned(), "Add disk space".to_owned()),
+        };
+        let detail = format!(
+            "{name} has reached {limit}. {} with an event that makes its state larger. Nothing is lost, and all \
+             other keys go on. {remedy}, or let the service delete or expire states.",
+            count(waiting.keys, "key waits", "keys wait"),
+        );
+        Some(self.problem(
+            3,
+            "state_full",
+            format!("{} has no room for more state", self.group.service),
+            detail,
+        ))
     }
 
     /// One problem for each event type, with the nodes that cannot decode it.

@@ -9,7 +9,6 @@ use jiff::SignedDuration;
 use tidings_api::{ProblemInfo, time_text};
 use tidings_link::CertificateStatus;
 use tidings_link::certs::{AUTHORITY, CERTIFICATE};
-use tidings_log::DiskSpace;
 use tidings_node::reports::{
     BlockedThreads, ClockStatus, JUMP_WAIT, LogReport, NodeReport, TOLERANCE_MS,
 };
@@ -20,6 +19,7 @@ use tidings_types::id::NodeId;
 use tidings_types::name::service_of;
 use tidings_types::offset::LogIndex;
 
+use crate::problems::disk::{Holding, disk_full};
 use crate::problems::schemas::schema_problems;
 use crate::problems::service::Trouble;
 use crate::problems::text::problem;
@@ -30,31 +30,39 @@ const EXPIRY_WARNING_DAYS: u64 = 30;
 /// How long after a start the files that it has repaired are reported.
 const REPAIRED_FOR: Duration = Duration::from_millis(DAY_MS);
 
-/// The replica's findings about the history of its log.
+/// The replica's findings about the history of its log, and about its disk.
 #[derive(Debug)]
-pub(crate) struct HistoryFindings {
+pub(crate) struct ReplicaFindings {
     /// See [`Replica::awaited`].
     awaited: Option<Vec<NodeId>>,
     /// See [`Replica::forks`]. Nodes that were removed are left out.
     forks: Vec<(NodeId, LogIndex)>,
+    /// Empty unless the disk is full.
+    largest: Vec<Holding>,
 }
 
-impl HistoryFindings {
+impl ReplicaFindings {
     pub(crate) fn of(replica: &Replica) -> Self {
         let is_current = |(peer, _): &(NodeId, _)| replica.removed().all(|it| it != *peer);
-        Self { awaited: replica.awaited(), forks: replica.forks().filter(is_current).collect() }
+        let is_full = replica.reader().spare_bytes() == 0;
+        let largest = if is_full { Holding::largest(replica.state()) } else { Vec::new() };
+        Self {
+            awaited: replica.awaited(),
+            largest,
+            forks: replica.forks().filter(is_current).collect(),
+        }
     }
 }
 
 /// The current problems of a node, at the wall time `now_ms`.
 pub(crate) fn node_problems(
     node: &NodeReport,
-    findings: &HistoryFindings,
+    findings: &ReplicaFindings,
     now_ms: u64,
 ) -> Vec<ProblemInfo> {
     let name = &node.identity.node.to_string();
     let mut problems = Vec::new();
-    problems.extend(disk_full(name, &node.log));
+    problems.extend(disk_full(name, &node.log, &findings.largest));
     problems.extend(clocks_differ(name, node.clock));
     problems.extend(shortages(name, node));
     problems.extend(node.services.iter().filter_map(|(group, it)| {
@@ -134,23 +142,6 @@ fn offset_text(ahead_ms: i64) -> String {
     format!("{:#} {direction}", SignedDuration::from_secs(seconds))
 }
 
-fn disk_full(name: &str, log: &LogReport) -> Option<ProblemInfo> {
-    let paused = match log.space {
-        DiskSpace::Available => return None,
-        _ if log.lacks_descriptor => return None,
-        DiskSpace::PublishPaused => "Publishing is paused there.",
-        DiskSpace::DeliveryPaused => "Publishing and delivery are paused there.",
-    };
-    Some(ProblemInfo {
-        detail: format!(
-            "{paused} Free disk space, shorten the retention of a large topic with \
-             `tidings topic set --help`, or let groups settle old events so that retention can delete them."
-        ),
-        command: "tidings topic ls".to_owned(),
-        ..problem(5, "disk_full", format!("{name} is low on disk space"))
-    })
-}
-
 fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
     let errors = &node.log.damage;
     if errors.is_empty() {
@@ -165,8 +156,9 @@ fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
         ),
         None => (
             4,
-            "Some stored events cannot be read, and no other node has a copy. Keep the data directory and check \
-             the disk. docs/node-gone.md says how to go on, with a backup or without these events.",
+            "No other node has a copy. Keep this node running, because it may not start again, and try a backup \
+             now: it still reads a store whose file was deleted. Keep the data directory and check the disk. \
+             docs/node-gone.md says how to go on, with a backup or without the damaged events.",
             "tidings group ls".to_owned(),
         ),
     };
@@ -215,8 +207,8 @@ fn archive_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
 
 fn store_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
     Some(ProblemInfo {
-        detail: "Until it can, it keeps new rows in memory and writes no checkpoint. At 128 MiB it takes no more \
-                 entries. No row is lost. Free some disk space, or check the directory store in its data directory."
+        detail: "Until it can, it keeps new rows in memory and writes no checkpoint. Near 128 MiB it takes no more \
+                 rows. No row is lost. Free some disk space, or check the directory store in its data directory."
             .to_owned(),
         error: Some(log.store_error.clone()?),
         command: "tidings node ls".to_owned(),

@@ -10,7 +10,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, removed, table};
 
 use crate::command::event_ref::{EventArgs, EventRef};
-use crate::command::{group_forget, group_seek, group_text};
+use crate::command::{group_forget, group_seek, group_set, group_text};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -21,6 +21,8 @@ pub(crate) enum Command {
         /// Name of the group
         group: String,
     },
+    /// Change how much state and how many dead letters a group may keep; a lower limit deletes nothing
+    Set(group_set::Args),
     /// Stop delivery to a group until it is resumed; new events queue up
     Pause {
         /// Name of the group
@@ -143,6 +145,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.one(&resumed, show)?;
             output.next(&[&format!("tidings group show {group}")]);
         }
+        Command::Set(args) => group_set::run(&client, output, args).await?,
         Command::Forget(args) => group_forget::run(&client, output, args).await?,
         Command::Unsubscribe { group, topic, dry_run } => {
             unsubscribe(&client, output, (&group, &topic), dry_run).await?

@@ -4,6 +4,7 @@ use tidings::api::{
     BacklogInfo, EventTypeInfo, GroupInfo, KeyedStateInfo, UnreadableStateInfo, printable,
 };
 use tidings_command::output::{count, count_noun, table};
+use tidings_config::quantity::show_size;
 
 /// Paragraphs on the keyed state, on the waiting events, on the workers of each node and instance, and on the event
 /// types. Empty paragraphs are left out.
@@ -36,12 +37,18 @@ pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
     paragraphs
 }
 
-fn keyed_state(KeyedStateInfo { keys, bytes, timers, unreadable }: &KeyedStateInfo) -> String {
+pub(crate) fn state_limit(state: &KeyedStateInfo) -> String {
+    state.bytes_max.map_or_else(|| "its share of the disk".to_owned(), show_size)
+}
+
+fn keyed_state(state: &KeyedStateInfo) -> String {
+    let KeyedStateInfo { keys, bytes, timers, unreadable, .. } = state;
     let mut text = format!(
-        "state: {}, {}, {}",
+        "state: {}, {}, {}; limit: {}",
         count_noun(*keys, "key"),
         count_noun(*bytes, "byte"),
-        count_noun(*timers, "timer")
+        count_noun(*timers, "timer"),
+        state_limit(state)
     );
     if let Some(UnreadableStateInfo { keys, key, event, error }) = unreadable {
         let example = key.as_deref().unwrap_or(event);

@@ -11,7 +11,7 @@ use tidings_command::output::{count, count_noun, shell_quote, table};
 use tidings_config::error::ConfigError;
 use tidings_log::RealDisk;
 use tidings_log::check::{Diagnosis, LogReport, SegmentReport, check};
-use tidings_replica::check_store;
+use tidings_replica::check_directory;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -68,7 +68,7 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let disk = RealDisk::open_read_only(&dir).map_err(|error| refused(error.to_string()))?;
     let mut report = check(&disk);
     if matches!(report.diagnosis, Diagnosis::Sound | Diagnosis::Torn { .. })
-        && let Err(why) = check_rows(disk)
+        && let Err(why) = check_with_state(disk)
     {
         report.diagnosis = Diagnosis::Refused { why };
     }
@@ -85,9 +85,9 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
 }
 
 /// The error is the reason.
-fn check_rows(disk: RealDisk) -> Result<(), String> {
+fn check_with_state(disk: RealDisk) -> Result<(), String> {
     let stopped = tidings_log::open_read_only(Arc::new(disk)).map_err(|error| error.to_string())?;
-    check_store(&stopped).map_err(|error| error.to_string())
+    check_directory(stopped).map_err(|error| error.to_string())
 }
 
 fn checked(data_dir: String, report: &LogReport) -> Checked {

@@ -12,9 +12,10 @@ use crate::launcher::node_lock;
 /// The file that makes a directory a data directory.
 pub(crate) const IDENTITY: &str = "IDENTITY";
 /// Everything that a node writes. The file that marks a data directory comes last.
-const PARTS: [&str; 14] = [
+const PARTS: [&str; 15] = [
     "log",
     "archive",
+    "BALLAST",
     "ckpt",
     "store",
     "services",

@@ -7,6 +7,7 @@
 //! - Its events are the next unsettled events of the key.
 //! - The committed row is the row that the first handler has seen.
 //! - The key has no other proposal.
+//! - Its row does not grow, or the group has [room](super::state_room).
 //!
 //! Otherwise its events are delivered again, which uses no attempt. These rules do not depend on where and
 //! when the events were delivered. So they also hold for the outcomes that a member reports to a new leader,
@@ -35,6 +36,7 @@ use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::outcome_queue::{LOST_PAUSE_MS, OutcomeQueue};
 use crate::dispatcher::pending_proposals::{PendingProposal, Proposed};
 use crate::dispatcher::scheduler::Scheduler;
+use crate::dispatcher::state_room::StateRoom;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::input::StateEdit;
@@ -43,6 +45,8 @@ use crate::worker_batches::{BatchId, DeliveryResult, Outcome, StateChange};
 
 /// Proposed sections of one group. Further outcomes wait, and share the next section.
 const SECTIONS_IN_FLIGHT_MAX: usize = 3;
+/// The pause grows with each lost section up to this time, because each try reads and encodes its rows again.
+const LOST_PAUSE_MAX_MS: u64 = 160;
 /// Bytes of the transactions in one section.
 const TRANSACTIONS_BYTES_MAX: usize = SECTION_BYTES_MAX - KEY_TRANSACTIONS_HEADER_BYTES;
 
@@ -58,6 +62,9 @@ pub(super) struct KeyCommits {
     n_sections_in_flight: usize,
     /// Nothing is proposed before this time.
     propose_after_ms: u64,
+    /// Sections that were lost since a section was applied.
+    n_lost: u64,
+    pub(super) room: StateRoom,
 }
 
 #[derive(Debug, Default)]
@@ -225,7 +232,8 @@ impl HeldKey {
             return Verdict::Redeliver { n_events };
         }
         transaction_of(run, (change, row), scheduler).map_or(Verdict::Reject { n_events }, |it| {
-            Verdict::Propose(it, Proposed::Run { n_events })
+            let growth_bytes = it.growth_bytes();
+            Verdict::Propose(it, Proposed::Run { n_events, growth_bytes })
         })
     }
 }
@@ -281,8 +289,13 @@ struct OpenSection {
 }
 
 impl OpenSection {
+    /// Edits share no section with outcomes, because a full disk still takes removals.
     fn has_room_for(&self, transaction: &KeyTransaction) -> bool {
         self.n_bytes + transaction.encoded_bytes() <= TRANSACTIONS_BYTES_MAX
+            && self
+                .transactions
+                .first()
+                .is_none_or(|it| it.events.is_empty() == transaction.events.is_empty())
     }
 
     fn add(&mut self, key: (u64, Proposed), transaction: KeyTransaction) {
@@ -331,7 +344,13 @@ impl KeyCommits {
         {
             self.forget_settled(hash, scheduler);
             match self.held(hash).verdict(hash, scheduler) {
+                Verdict::Propose(_, Proposed::Run { n_events, growth_bytes })
+                    if !self.room.allows(growth_bytes) =>
+                {
+                    self.wait_for_room((hash, n_events), growth_bytes, scheduler);
+                }
                 Verdict::Propose(transaction, proposed) if section.has_room_for(&transaction) => {
+                    self.room.proposed(proposed.growth_bytes());
                     section.add((hash, proposed), transaction);
                     continue;
                 }
@@ -372,6 +391,18 @@ impl KeyCommits {
         self.due.extend(waiting);
         self.propose_section(section, outcome_queue.epoch(), step);
         rest
+    }
+
+    /// Drops the first results of a key. Their events are delivered again when its row may grow.
+    fn wait_for_room(
+        &mut self,
+        (hash, n_events): (u64, usize),
+        n_bytes: u64,
+        scheduler: &mut Scheduler,
+    ) {
+        let first = self.held(hash).results.front().expect("the verdict has counted it").id;
+        scheduler.wait_for_room(first, n_bytes);
+        (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
     }
 
     /// Delivers the first events of a key again, each alone, which shows the event that is at fault.
@@ -419,11 +450,13 @@ impl KeyCommits {
         step: &mut StepContext<'_>,
     ) {
         self.n_sections_in_flight -= 1;
+        self.n_lost = 0;
         let is_current = epoch == outcome_queue.epoch();
         for (hash, proposed) in keys {
+            self.room.ended(proposed.growth_bytes());
             let has_settled = self.forget_settled(hash, scheduler);
             match proposed {
-                Proposed::Run { n_events } if is_current && !has_settled => {
+                Proposed::Run { n_events, .. } if is_current && !has_settled => {
                     self.reject((hash, n_events), (scheduler, outcome_queue), step);
                 }
                 Proposed::Edit { had_row } if is_current => {
@@ -452,8 +485,10 @@ impl KeyCommits {
         now_ms: u64,
     ) {
         self.n_sections_in_flight -= 1;
-        self.propose_after_ms = now_ms + LOST_PAUSE_MS;
-        for &(hash, _) in keys {
+        self.n_lost += 1;
+        self.propose_after_ms = now_ms + LOST_PAUSE_MAX_MS.min(self.n_lost * LOST_PAUSE_MS);
+        for &(hash, proposed) in keys {
+            self.room.ended(proposed.growth_bytes());
             scheduler.forget_row(hash);
             self.due.push_back(hash);
         }

@@ -394,6 +394,8 @@ pub(super) enum Queue {
     Load(AttemptKind),
     /// The row of the key, in a stateful group; with the type of the event if that is restricted.
     Row(Option<TypeId>),
+    /// Room for a larger row.
+    StateLimit,
     /// The end of its back-off.
     BackOff,
     /// An operator.

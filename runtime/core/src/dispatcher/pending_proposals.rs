@@ -55,8 +55,8 @@ pub(super) enum PendingOutcomes {
 /// The content of a proposed key transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Proposed {
-    /// The first results of the key.
-    Run { n_events: usize },
+    /// The first results of the key, and the bytes by which they make its row larger.
+    Run { n_events: usize, growth_bytes: u64 },
     /// The first edit of the key.
     Edit { had_row: bool },
 }
@@ -91,6 +91,16 @@ pub(super) struct PendingTransaction {
     pub(super) transaction: Transaction,
 }
 
+impl Proposed {
+    /// The edit of an operator needs no room.
+    pub(super) const fn growth_bytes(self) -> u64 {
+        match self {
+            Self::Run { growth_bytes, .. } => growth_bytes,
+            Self::Edit { .. } => 0,
+        }
+    }
+}
+
 impl PendingDeadLetter {
     /// The command that stores it, at this wall time.
     pub(super) fn command(&self, wall_ms: u64) -> Command {
@@ -111,6 +121,10 @@ impl PendingProposals {
     /// Takes the proposal that a reply belongs to; `None` if the proposal already had a reply.
     pub(super) fn take(&mut self, token: Token) -> Option<(GroupId, PendingProposal)> {
         self.in_flight.remove(&token)
+    }
+
+    pub(super) fn group_of(&self, token: Token) -> Option<GroupId> {
+        self.in_flight.get(&token).map(|&(group, _)| group)
     }
 
     pub(super) fn clear(&mut self) {

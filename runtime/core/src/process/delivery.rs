@@ -26,6 +26,10 @@ impl<R> Process<R> {
         match work {
             Work::Effects(effects, first) => self.deliver_effects(now, effects, first),
             Work::ProposalApplied(token) => {
+                self.dispatcher
+                    .proposer(token)
+                    .into_iter()
+                    .for_each(|it| self.update_state_room(it));
                 self.dispatch(now, |dispatcher, now| dispatcher.proposal_applied(now, token));
             }
             Work::ProposalLost(token) => {
@@ -34,7 +38,11 @@ impl<R> Process<R> {
             Work::EventsRead(read, result) => {
                 self.dispatch(now, |dispatcher, now| dispatcher.end_read(now, read, result));
             }
-            Work::StoreRead(result) => self.dispatch(now, |it, now| it.end_store_read(now, result)),
+            Work::StoreRead(result) => {
+                self.update_state_room(result.group);
+                self.dispatch(now, |it, now| it.end_store_read(now, result));
+            }
+            Work::OfferStateRoom => self.offer_state_room(now),
             Work::EditState(token, group, edit) => {
                 self.dispatch(now, |it, now| it.edit_state(now, token, (group, edit)));
             }
@@ -67,6 +75,19 @@ impl<R> Process<R> {
         self.exchange_delivery_messages(now, out);
         self.exchange_messages(now, out);
         true
+    }
+
+    fn update_state_room(&mut self, group: GroupId) {
+        if let Some(replica) = &self.replica {
+            self.dispatcher.set_state_room(group, || replica.state_room_bytes(group));
+        }
+    }
+
+    fn offer_state_room(&mut self, now: StepTime) {
+        for group in self.dispatcher.waiting_for_room().collect::<Vec<_>>() {
+            self.update_state_room(group);
+            self.dispatch(now, |dispatcher, now| dispatcher.offer_state_room(now, group));
+        }
     }
 
     /// Queues an input of a service or worker, after the effects that came before it.

@@ -8,6 +8,7 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::{EventPosition, Offset};
 
 use crate::api::dead_letters::{EventRef, event_positions, wrong_shape};
+use crate::api::topics::parse_bytes;
 use crate::api::{Api, ApiResult, ok};
 use crate::error_codes;
 use crate::limits::DEAD_LETTERS_MAX;
@@ -24,6 +25,32 @@ pub(crate) async fn show(
     PathParams(name): PathParams<String>,
 ) -> ApiResult {
     ok(&api.admin().group(&group(name)?).await?)
+}
+
+/// Limits that are missing stay as they are.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Limits {
+    state_bytes: Option<String>,
+    dead_letter_bytes: Option<String>,
+}
+
+/// Changes the limits of a group.
+pub(crate) async fn change(
+    State(api): State<Api>,
+    PathParams(name): PathParams<String>,
+    request: Request,
+) -> ApiResult {
+    let (name, limits): (_, Limits) = (group(name)?, api.read_json(request).await?);
+    let parse = |field, text: Option<String>| text.map(|it| parse_bytes(field, &it)).transpose();
+    let dead_letter_bytes = parse("dead_letter_bytes", limits.dead_letter_bytes)?;
+    if let Some(n_bytes) = parse("state_bytes", limits.state_bytes)? {
+        api.admin().limit_state(&name, n_bytes).await?;
+    }
+    if let Some(n_bytes) = dead_letter_bytes {
+        api.admin().limit_dead_letters(&name, n_bytes).await?;
+    }
+    ok(&api.admin().group(&name).await?)
 }
 
 #[derive(Deserialize)]

@@ -71,9 +71,9 @@ fn parse_age(text: &str) -> Result<Option<Duration>, Problem> {
 }
 
 /// `None` for `default`.
-fn parse_bytes(text: &str) -> Result<Option<u64>, Problem> {
+pub(super) fn parse_bytes(field: &str, text: &str) -> Result<Option<u64>, Problem> {
     let invalid = |why: String| {
-        Problem::new(error_codes::WRONG_SHAPE, format!("bytes takes a size or `default`: {why}"))
+        Problem::new(error_codes::WRONG_SHAPE, format!("{field} takes a size or `default`: {why}"))
     };
     match text {
         "default" => Ok(None),
@@ -102,7 +102,7 @@ pub(crate) async fn change(
 ) -> ApiResult {
     let (name, Change { age, bytes, overrun }) = (topic(name)?, api.read_json(request).await?);
     let age = age.as_deref().map(parse_age).transpose()?;
-    let bytes = bytes.as_deref().map(parse_bytes).transpose()?;
+    let bytes = bytes.as_deref().map(|text| parse_bytes("bytes", text)).transpose()?;
     let change = |retention: &mut TopicRetention| {
         retention.age = age.unwrap_or(retention.age);
         retention.bytes = bytes.unwrap_or(retention.bytes);

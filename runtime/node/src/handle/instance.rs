@@ -21,7 +21,7 @@ impl NodeHandle {
         let question = Question::View { topics: Clone::clone(&topics), groups };
         let view: ClusterView = self.ask(&question).await?;
         shared.topics.renew(&topics, view.topics);
-        shared.topics.set_full_schedules(&view.full_schedules);
+        shared.topics.set_limits(&view.full_schedules, &view.disk_shares);
         shared.metrics.scheduled_events.set(i64::try_from(view.n_scheduled).unwrap_or(i64::MAX));
         shared.uplink.iter().for_each(|uplink| uplink.set_nodes(view.nodes.clone()));
         Ok(())

@@ -5,12 +5,15 @@ use std::time::Duration;
 use raft::eraftpb::Message;
 use tidings_types::limits::TICK;
 
-use crate::membership::is_majority;
+use crate::disk_health::{BufferLevel, DiskHealth};
+use crate::followers::MemberStatus;
 use crate::ready::Consensus;
-use crate::wire::{self, DiskHealth};
+use crate::wire;
 
 /// Room for the header of an entry.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
+/// How long the writers of many rows wait for the flush of a follower that no commit needs.
+const FLUSH_WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl Consensus {
     /// Bytes that the log can still take if the disk is full.
@@ -19,7 +22,7 @@ impl Consensus {
     }
 
     /// Whether the store cannot flush as fast as entries write to it.
-    pub(crate) fn is_buffer_full(&self) -> bool {
+    fn is_buffer_full(&self) -> bool {
         self.buffer_bytes_max <= self.store.buffer_bytes()
     }
 
@@ -39,26 +42,70 @@ impl Consensus {
     /// The health of this node's disk, or a follower's latest report about its disk.
     pub(super) fn disk_health(&self, node: u64) -> DiskHealth {
         if node != self.raft.raft.id {
-            return self.disks.get(&node).copied().unwrap_or_default();
+            return self.disks.get(&node).map(|&(health, _)| health).unwrap_or_default();
         }
         let reader = self.log().reader();
-        DiskHealth { is_full: reader.bytes_left().is_some(), is_damaged: reader.is_damaged() }
+        DiskHealth {
+            space: reader.space(),
+            spare_bytes: reader.spare_bytes(),
+            buffer: self.buffer_level(),
+            is_damaged: reader.is_damaged(),
+        }
     }
 
-    /// Whether there is a majority of voters whose disks are not full.
-    pub(crate) fn has_space(&self) -> bool {
-        is_majority(self.conf(), |node| !self.disk_health(node).is_full)
+    pub(super) fn disk_reported(&mut self, node: u64, health: DiskHealth) {
+        let before = self.disks.get(&node).filter(|_| health.buffer != BufferLevel::Low);
+        self.disks.insert(node, (health, before.map_or(self.now, |&(_, low_at)| low_at)));
+    }
+
+    /// The health on which this leader can count for a commit: each value is the best that a majority of the
+    /// voters has, among the voters that respond.
+    pub(crate) fn majority_health(&self) -> DiskHealth {
+        let voters = &self.conf().voters;
+        let is_known = |node: &u64| {
+            *node == self.raft.raft.id
+                || self.disks.contains_key(node) && self.follows(*node, |it| it.responds)
+        };
+        let known: Vec<_> =
+            voters.iter().copied().filter(is_known).map(|it| self.disk_health(it)).collect();
+        let own = self.disk_health(self.raft.raft.id);
+        let last_needed = |rank: fn(&DiskHealth) -> (u8, u64)| {
+            let mut sorted = known.clone();
+            sorted.sort_by_key(rank);
+            sorted.get(voters.len() / 2).or(sorted.last()).copied().unwrap_or(own)
+        };
+        let buffer = last_needed(|it| (it.buffer as u8, 0)).buffer.max(self.minority_buffer());
+        DiskHealth { buffer, ..last_needed(|it| (it.space as u8, u64::MAX - it.spare_bytes)) }
+    }
+
+    /// A follower that no commit needs still has clients, which wait while it takes no entries. So it slows the
+    /// writers of many rows down too, unless its flush takes too long.
+    fn minority_buffer(&self) -> BufferLevel {
+        let is_flushing = |(&node, &(health, low_at)): (&u64, &(DiskHealth, Duration))| {
+            health.buffer != BufferLevel::Low
+                && self.now < low_at + FLUSH_WAIT_MAX
+                && self.follows(node, |it| it.responds && it.is_caught_up && !it.is_full)
+        };
+        if self.disks.iter().any(is_flushing) { BufferLevel::High } else { BufferLevel::Low }
+    }
+
+    fn follows(&self, node: u64, how: fn(MemberStatus) -> bool) -> bool {
+        self.member(wire::node(node)).is_some_and(how)
+    }
+
+    pub(crate) fn buffer_level(&self) -> BufferLevel {
+        BufferLevel::of(self.store.buffer_bytes(), self.buffer_bytes_max)
     }
 
     /// Passes leadership on if the disk of this leader is full, is damaged, or has not completed a
-    /// write for longer than two elections take. Likewise if the buffer of the store is full and cannot be flushed.
+    /// write for longer than two elections take. Likewise if the buffer of the store fills up and cannot be flushed.
     pub(crate) fn hand_over_from_bad_disk(&mut self, has_flush_failed: bool) {
         let stalled_max = 2 * TICK * self.timeouts.election_ticks_min() as u32;
         let is_stalled = |since: Duration| stalled_max < self.now.saturating_sub(since);
         let own = self.disk_health(self.raft.raft.id);
-        let cannot_write = own.is_full
+        let cannot_write = own.is_full()
             || self.writes.since().is_some_and(is_stalled)
-            || has_flush_failed && self.is_buffer_full();
+            || has_flush_failed && own.buffer != BufferLevel::Low;
         if !(cannot_write || own.is_damaged) || self.raft.raft.lead_transferee.is_some() {
             return;
         }

@@ -121,7 +121,7 @@ impl Consensus {
             }
             MessageType::MsgAppend if !self.has_space_for(&message) => return,
             MessageType::MsgHeartbeatResponse => {
-                self.disks.insert(from, wire::disk_health(&message));
+                self.disk_reported(from, wire::disk_health(&message));
                 message.context = Bytes::new();
                 if let Some(sent) = sent.filter(|_| self.is_leader() && self.term().get() == term) {
                     self.leader_lease.replied(term, from, sent);

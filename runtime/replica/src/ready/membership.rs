@@ -13,7 +13,6 @@ use crate::followers::MemberStatus;
 use crate::membership::{MembershipChange, MembershipStep, is_majority, is_member};
 use crate::membership_plan::Nodes;
 use crate::ready::Consensus;
-use crate::wire::DiskHealth;
 use crate::{storage, wire};
 
 impl Consensus {
@@ -122,7 +121,8 @@ impl Consensus {
     pub(super) fn member(&self, node: NodeId) -> Option<MemberStatus> {
         let raft = &self.raft.raft;
         let progress = raft.prs().get(node.get().into())?;
-        let DiskHealth { is_full, is_damaged } = self.disk_health(node.get().into());
+        let disk = self.disk_health(node.get().into());
+        let (is_full, is_damaged) = (disk.is_full(), disk.is_damaged);
         if node == self.node {
             return Some(MemberStatus { is_full, is_damaged, ..MemberStatus::healthy(node) });
         }
@@ -169,7 +169,8 @@ impl Consensus {
     pub(crate) fn successor(&self, except: &[NodeId]) -> Option<NodeId> {
         let raft = &self.raft.raft;
         let rank = |&&node: &&u64| {
-            let DiskHealth { is_full, is_damaged } = self.disk_health(node);
+            let disk = self.disk_health(node);
+            let (is_full, is_damaged) = (disk.is_full(), disk.is_damaged);
             (!is_full, !is_damaged, raft.prs().get(node).map(|progress| progress.matched))
         };
         let others =

@@ -5,7 +5,7 @@
 //! - Vote requests: the same, from the time when this node was leader.
 //! - Heartbeats and leadership offers: when they were sent.
 //! - All messages of a leader: whether the receiver is a voter.
-//! - Replies to heartbeats: whether the disk is full or damaged.
+//! - Replies to heartbeats: the health of the disk.
 //! - All messages: the [`Lineage`] of this log.
 
 use raft::eraftpb::{Message, MessageType};

@@ -94,6 +94,16 @@ fn execute(
             effects.push(Effect::Discarded { group });
             Ok(CommandReply::Done)
         }
+        Command::SetStateLimit { group, n_bytes } => {
+            let found = group_mut(&mut state.groups, group)?;
+            found.state.ok_or(Refused::NotStateful)?;
+            found.state_bytes_max = n_bytes;
+            Ok(CommandReply::Done)
+        }
+        Command::SetDiskShares(shares) => {
+            state.disk_shares = shares;
+            Ok(CommandReply::Done)
+        }
         Command::Seek { group, topic, to, dead_letters, keeps_state } => {
             if !keeps_state {
                 keyed_state::check_seek(state, group, (topic, to))?;

@@ -27,6 +27,7 @@ pub(super) fn add(
     let records = records.ok_or(Refused::Malformed)?;
     check_topic_records(state, &records)?;
     state.schedule.check_room(&records, false)?;
+    state.disk_shares.check_topic(records.topic, true)?;
     Ok(CommandReply::Scheduled(add_without_duplicates(state, (&records, None), section, effects)))
 }
 

@@ -3,6 +3,7 @@
 use thiserror::Error;
 
 use crate::credential::Forbidden;
+use crate::disk_share::{DiskShares, Holder};
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
     ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX,
@@ -182,6 +183,27 @@ pub enum Refused {
         ALL_SCHEMA_BYTES_MAX >> 20
     )]
     TooManySchemas,
+    #[error(
+        "the topic has used up its share of the disk, which is {} MiB for its events and as much for its \
+         scheduled events; `tidings status` says how to free space",
+        .share_bytes >> 20
+    )]
+    DiskShareUsedUp { share_bytes: u64 },
+    #[error("the disk is full; `tidings status` says how to free space")]
+    DiskFull,
+}
+
+impl DiskShares {
+    /// Checks that a topic may get further events, or further scheduled events.
+    pub fn check_topic(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
+        // Scheduled events end up in their topic.
+        let may_schedule = !is_scheduled || self.may_grow(Holder::Scheduled(topic));
+        match may_schedule && self.may_grow(Holder::Events(topic)) {
+            true => Ok(()),
+            false if self.is_disk_full => Err(Refused::DiskFull),
+            false => Err(Refused::DiskShareUsedUp { share_bytes: self.share_bytes }),
+        }
+    }
 }
 
 impl From<Forbidden> for Refused {
@@ -197,6 +219,8 @@ impl Refused {
             Self::ResultExpired { .. } | Self::ProducerExpired => RetryClass::Unknown,
             Self::SequenceGap { .. }
             | Self::ScheduleFull
+            | Self::DiskShareUsedUp { .. }
+            | Self::DiskFull
             | Self::TooManyInstances
             | Self::DeadLettersFull
             | Self::DeadLettersChanged

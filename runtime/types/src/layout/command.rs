@@ -10,6 +10,7 @@ use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
 use super::scheduled::{ScheduleKey, ScheduledRef};
 use crate::codec;
 use crate::credential::{Credential, Permissions, Verifier};
+use crate::disk_share::DiskShares;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
@@ -219,6 +220,14 @@ pub enum Command {
         /// Whether each owner keeps its newest version.
         keeps_newest: bool,
     },
+    /// Replaces the limit of a stateful group for its keyed state. A lower limit deletes no state.
+    SetStateLimit {
+        group: GroupId,
+        /// `None`: only the share of the disk limits the state.
+        n_bytes: Option<u64>,
+    },
+    /// Replaces the holders that may not grow. The leader proposes it whenever they change.
+    SetDiskShares(DiskShares),
 }
 
 /// A change to one credential. The order is persisted.

@@ -67,6 +67,14 @@ impl RowWrite {
 }
 
 impl KeyTransaction {
+    /// The bytes by which it makes the state of its group larger; 0 if it does not.
+    pub fn growth_bytes(&self) -> u64 {
+        let with_key = |n_bytes: usize| if n_bytes == 0 { 0 } else { self.key.len() + n_bytes };
+        self.write.as_ref().map_or(0, |write| {
+            with_key(write.row.len()).saturating_sub(with_key(write.old_bytes as usize)) as u64
+        })
+    }
+
     /// Its size in a section. The emitted events are its last bytes.
     pub fn encoded_bytes(&self) -> usize {
         let of_write = |write: &RowWrite| 8 + timers_bytes(&write.old_timers) + write.row.len();

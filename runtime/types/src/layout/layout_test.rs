@@ -16,6 +16,7 @@ use super::records::{Records, RecordsBuilder};
 use super::scheduled::{ScheduleKey, ScheduledRef};
 use super::transaction::Transaction;
 use crate::credential::Verifier;
+use crate::disk_share::{DiskShares, Holder};
 use crate::event::NewEvent;
 use crate::id::InstanceNonce;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
@@ -249,6 +250,12 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
         }),
         (group(), any::<u64>())
             .prop_map(|(group, n_bytes)| Command::SetDeadLetterQuota { group, n_bytes }),
+        (group(), any::<Option<u64>>())
+            .prop_map(|(group, n_bytes)| Command::SetStateLimit { group, n_bytes }),
+        (group(), any::<(u64, bool)>()).prop_map(|(group, (share_bytes, is_disk_full))| {
+            let used_up = [Holder::State(group)].into();
+            Command::SetDiskShares(DiskShares { share_bytes, used_up, is_disk_full })
+        }),
     ]
 }
 
@@ -370,6 +377,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::SetDeadLetterQuota { .. } => 30,
         Command::RegisterSchema { .. } => 31,
         Command::RemoveSchemas { .. } => 32,
+        Command::SetStateLimit { .. } => 33,
+        Command::SetDiskShares(_) => 34,
     }
 }
 

@@ -42,6 +42,7 @@ impl Scheduler {
         match queue {
             Queue::BackOff => WaitReason::Retry,
             Queue::Paused => WaitReason::Operator,
+            Queue::StateLimit => WaitReason::StateLimit,
             Queue::GivenUp if is_quota_full => WaitReason::DeadLetterQuota,
             Queue::PoisonEvent => WaitReason::PoisonEvent,
             Queue::Breaker(it) => WaitReason::CircuitBreaker { event_type: name(it) },

@@ -53,6 +53,9 @@ impl Scheduler {
         }
         let tracked = self.get(id);
         let order = tracked.order.filter(|_| tracked.stage() == Stage::Waiting)?.get();
+        if self.rows.as_ref().is_some_and(|rows| rows.needs_room(self.table.key(key).hash, order)) {
+            return at(Queue::StateLimit, order);
+        }
         let kind = if tracked.has_failed() { AttemptKind::Retry } else { AttemptKind::First };
         let needs_type = tracked.history().is_some_and(|history| history.event_type.is_none());
         let needs_tenant =

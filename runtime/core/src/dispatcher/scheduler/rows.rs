@@ -14,7 +14,7 @@ use std::collections::{HashMap, HashSet};
 use std::mem;
 
 use bytes::Bytes;
-use tidings_types::limits::{ROW_READ_KEYS_MAX, ROWS_BYTES_MAX};
+use tidings_types::limits::{GROUP_IN_FLIGHT_EVENTS_MAX, ROW_READ_KEYS_MAX, ROWS_BYTES_MAX};
 
 use super::Scheduler;
 use crate::dispatcher::key_table::{AttemptKind, Queue};
@@ -30,6 +30,8 @@ pub(super) struct Rows {
     loaded: HashMap<u64, (Bytes, Bytes)>,
     n_bytes: usize,
     locked: HashSet<u64>,
+    /// The keys whose rows could not grow: the order of the event that has tried it, and the bytes that it needs.
+    growths: HashMap<u64, (u64, u64)>,
     reader: StoreReader,
     /// The keys of the current read.
     reading: Vec<u64>,
@@ -38,6 +40,10 @@ pub(super) struct Rows {
 impl Rows {
     pub(super) fn is_locked(&self, hash: u64) -> bool {
         self.locked.contains(&hash)
+    }
+
+    pub(super) fn needs_room(&self, hash: u64, order: u64) -> bool {
+        self.growths.get(&hash).is_some_and(|&(of_event, _)| of_event == order)
     }
 
     pub(super) fn get(&self, hash: u64, key: &[u8]) -> Option<&Bytes> {
@@ -83,6 +89,30 @@ impl Scheduler {
     pub(in crate::dispatcher) fn lock_key(&mut self, hash: u64) {
         self.rows.iter_mut().for_each(|rows| _ = rows.locked.insert(hash));
         self.place_hash(hash);
+    }
+
+    /// The first event of a locked key does not start again until the state of the group has room for these bytes.
+    pub(in crate::dispatcher) fn wait_for_room(&mut self, id: TrackedId, n_bytes: u64) {
+        let (hash, order) = (self.key_hash(id), self.get(id).order);
+        if let Some((rows, order)) = self.rows.as_mut().zip(order) {
+            rows.growths.insert(hash, (order.get(), n_bytes));
+        }
+    }
+
+    pub(in crate::dispatcher) fn waits_for_room(&self) -> bool {
+        self.rows.is_some() && !self.table.queues().is_empty(Queue::StateLimit)
+    }
+
+    /// Lets the oldest keys that wait for room start again, as far as their rows fit into these bytes.
+    pub(in crate::dispatcher) fn offer_room(&mut self, mut n_bytes: u64) {
+        for _ in 0..GROUP_IN_FLIGHT_EVENTS_MAX {
+            let oldest = self.table.queues().keys(Queue::StateLimit).next().filter(|_| 0 < n_bytes);
+            let Some((key, rows)) = oldest.zip(self.rows.as_mut()) else { return };
+            let (_, growth_bytes) =
+                rows.growths.remove(&self.table.key(key).hash).unwrap_or_default();
+            n_bytes = n_bytes.saturating_sub(growth_bytes);
+            self.place(key);
+        }
     }
 
     /// The row of a locked key may have changed.

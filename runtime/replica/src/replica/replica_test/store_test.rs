@@ -6,7 +6,7 @@ use tidings_store::WriteBatch;
 
 use super::snapshot_test::purge;
 use super::*;
-use crate::open::check_store;
+use crate::directory_check::check_directory;
 
 fn world_with_topic(n_nodes: u32, voters: &[u32]) -> (World, usize) {
     let mut world = World::new(1, n_nodes, voters);
@@ -84,7 +84,7 @@ fn start_from_an_older_checkpoint_has_the_same_rows_and_start_without_the_file_i
     world.run_for(100 * MS);
     assert_eq!(rows(&world, 0), expected);
     world.crash(0);
-    let check = || check_store(&tidings_log::open_read_only(Arc::new(disk.clone())).unwrap());
+    let check = || check_directory(tidings_log::open_read_only(Arc::new(disk.clone())).unwrap());
     check().unwrap();
     disk.lose(STORE_PATH);
     assert!(matches!(check(), Err(OpenError::StoreBehind { .. })));
@@ -107,7 +107,7 @@ fn leader_whose_store_is_ahead_of_its_log_halts() {
 
 /// The buffer of a leader and of a follower must stay bounded, and no checkpoint may lack its rows.
 #[test]
-fn replica_that_cannot_flush_takes_no_more_entries_until_it_can() {
+fn replica_that_cannot_flush_takes_no_more_rows_until_it_can() {
     for voters in [&[1][..], &[1, 2, 3]] {
         let (mut world, leader) = world_with_topic(voters.len() as u32, voters);
         let stuck = (leader + 1) % voters.len();
@@ -115,9 +115,16 @@ fn replica_that_cannot_flush_takes_no_more_entries_until_it_can() {
         disk.plan(Fault::on(DiskCall::Write).of("store/").for_ever());
         schedule(&mut world, 100..103);
         world.step(leader, Input::Propose(vec![command(Token::new(2), Command::Checkpoint)]));
-        schedule(&mut world, 103..150);
+        schedule(&mut world, 103..125);
+        // That long, the leader waits for a follower that no commit needs.
+        assert!(!world.results[&124]);
+        world.run_for(5_000 * MS);
+        schedule(&mut world, 125..150);
+        world.step(leader, Input::Propose(vec![create_topic(Token::new(3))]));
+        world.run_for(100 * MS);
+        assert!(world.results[&3], "a proposal without rows must not wait");
         let n_bytes = world.replica(stuck).store().buffer_bytes();
-        assert!((BUFFER_BYTES_MAX..2 * BUFFER_BYTES_MAX).contains(&n_bytes), "{n_bytes}");
+        assert!((BUFFER_BYTES_MAX / 2..2 * BUFFER_BYTES_MAX).contains(&n_bytes), "{n_bytes}");
         assert_eq!((world.results[&149], disk.list("ckpt/0").unwrap().len()), (stuck != leader, 0));
         disk.heal();
         world.run_for(3_000 * MS);
@@ -125,4 +132,20 @@ fn replica_that_cannot_flush_takes_no_more_entries_until_it_can() {
         world.run_for(500 * MS);
         assert_eq!((world.results[&150], rows(&world, stuck)), (true, rows(&world, leader)));
     }
+}
+
+#[test]
+fn check_of_a_stopped_node_notices_a_missing_archive_file() {
+    let (mut world, _) = world_with_topic(1, &[1]);
+    world.after(0, SimEvent::Publish(0));
+    let disk = world.nodes[0].disk.clone();
+    for _ in (0..50).take_while(|_| disk.bytes("log/0000000000000000.seg").is_some()) {
+        world.run_for(5_000 * MS);
+        purge(&mut world);
+    }
+    world.crash(0);
+    let check = || check_directory(tidings_log::open_read_only(Arc::new(disk.clone())).unwrap());
+    check().unwrap();
+    disk.list("archive").unwrap().iter().for_each(|name| disk.lose(&format!("archive/{name}")));
+    assert!(check().unwrap_err().to_string().contains("the archive lacks the events"));
 }

@@ -1,0 +1,154 @@
+//! Problems with disk space: who holds it, and which commands free it.
+//!
+//! The command of each problem only shows data. The commands that delete data are in its text, with their effect.
+
+use std::cmp::Reverse;
+
+use tidings_api::ProblemInfo;
+use tidings_config::quantity::show_rounded_size;
+use tidings_log::DiskSpace;
+use tidings_node::reports::LogReport;
+use tidings_state::StateMachine;
+use tidings_types::disk_share::Holder;
+use tidings_types::name::service_of;
+
+use crate::problems::text::problem;
+
+/// Holders that the problem of a full disk names.
+const HOLDERS_MAX: usize = 3;
+
+/// The data of one holder.
+#[derive(Debug)]
+pub(crate) struct Holding {
+    holder: Holder,
+    /// The name of its topic or group.
+    name: String,
+    n_bytes: u64,
+}
+
+impl Holding {
+    /// The largest first.
+    pub(crate) fn largest(state: &StateMachine) -> Vec<Self> {
+        let mut usage: Vec<_> = state.disk_usage().collect();
+        usage.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
+        usage.into_iter().filter_map(|it| Self::new(state, it)).take(HOLDERS_MAX).collect()
+    }
+
+    fn new(state: &StateMachine, (holder, n_bytes): (Holder, u64)) -> Option<Self> {
+        let name = match holder {
+            Holder::Events(topic) | Holder::Scheduled(topic) => {
+                state.topic_name(topic)?.to_string()
+            }
+            Holder::State(group) | Holder::DeadLetters(group) => {
+                state.group_topics(group)?.0.to_string()
+            }
+        };
+        Some(Self { holder, name, n_bytes })
+    }
+
+    /// Such as `the state of the group ledger`.
+    fn subject(&self) -> String {
+        let data = match self.holder {
+            Holder::Events(_) => "events of the topic",
+            Holder::Scheduled(_) => "scheduled events of the topic",
+            Holder::State(_) => "state of the group",
+            Holder::DeadLetters(_) => "dead letters of the group",
+        };
+        format!("the {data} {}", self.name)
+    }
+
+    fn command(&self) -> String {
+        let command = match self.holder {
+            Holder::Events(_) => "topic show",
+            Holder::Scheduled(_) => "scheduled ls --topic",
+            Holder::State(_) => "group show",
+            Holder::DeadLetters(_) => "dead ls",
+        };
+        format!("tidings {command} {}", self.name)
+    }
+
+    fn remedy(&self) -> String {
+        let name = &self.name;
+        let deletions = match self.holder {
+            Holder::Events(_) => format!(
+                "`tidings topic set {name} --bytes SIZE` deletes the oldest events that all groups have settled"
+            ),
+            Holder::Scheduled(_) => format!(
+                "`tidings scheduled cancel ID` deletes one event, and `tidings topic rm {name}` deletes the topic \
+                 with all its events"
+            ),
+            Holder::State(_) => format!(
+                "`tidings state rm {name} KEY` deletes the state of one key, and `tidings group rm {name} \
+                 --delete-state` deletes the group with all its state, once its service is stopped"
+            ),
+            Holder::DeadLetters(_) => {
+                format!("`tidings dead discard {name} --all` deletes the dead letters")
+            }
+        };
+        format!(
+            "With more disk space, everything continues and nothing is lost. Only if that data is no longer \
+             needed: {deletions}."
+        )
+    }
+}
+
+/// `largest` are the largest holders.
+pub(crate) fn disk_full(node: &str, log: &LogReport, largest: &[Holding]) -> Option<ProblemInfo> {
+    let mut detail = match log.space {
+        DiskSpace::Available => return None,
+        _ if log.lacks_descriptor => return None,
+        DiskSpace::PublishPaused => "Publishing is paused there.",
+        DiskSpace::DeliveryPaused => "Publishing and delivery are paused there.",
+    }
+    .to_owned();
+    let describe = |it: &Holding| format!("{} for {}", show_rounded_size(it.n_bytes), it.subject());
+    let sizes = largest.iter().map(describe).collect::<Vec<_>>().join(", ");
+    detail += &largest.first().map_or_else(
+        || " Free some disk space.".to_owned(),
+        |first| format!(" Its largest data is {sizes}. {}", first.remedy()),
+    );
+    let command = largest.first().map_or_else(|| "tidings node ls".to_owned(), Holding::command);
+    Some(ProblemInfo {
+        detail,
+        command,
+        ..problem(5, "disk_full", format!("{node} is low on disk space"))
+    })
+}
+
+/// One problem for each holder that has used up its share. The problem of a full disk replaces them.
+pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
+    let shares = state.disk_shares();
+    let used_up =
+        state.disk_usage().filter(|(it, _)| !shares.is_disk_full && shares.used_up.contains(it));
+    used_up
+        .filter_map(|it| Some(used_up_share(&Holding::new(state, it)?, shares.share_bytes)))
+        .collect()
+}
+
+fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
+    let (consequence, group) = match holding.holder {
+        Holder::Events(_) | Holder::Scheduled(_) => {
+            ("Publishers of such events get an error, and handlers that emit them wait", None)
+        }
+        Holder::State(_) => ("Events wait if they make a state larger", Some(&holding.name)),
+        Holder::DeadLetters(_) => {
+            ("Events wait instead of becoming dead letters", Some(&holding.name))
+        }
+    };
+    ProblemInfo {
+        detail: format!(
+            "The size is {}, and the free space allows a share of {}. {consequence}; other topics and groups go on. {}",
+            show_rounded_size(holding.n_bytes),
+            show_rounded_size(share_bytes),
+            holding.remedy()
+        ),
+        service: group.map(|name| service_of(name).0.to_owned()),
+        group: group.cloned(),
+        command: holding.command(),
+        ..problem(
+            4,
+            "disk_share_used_up",
+            format!("No disk space is left for {}", holding.subject()),
+        )
+    }
+}

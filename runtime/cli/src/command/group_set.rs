@@ -1,0 +1,41 @@
+//! `tidings group set`: changes the limits of a group.
+
+use clap::ArgGroup;
+use serde_json::json;
+use tidings::api::GroupInfo;
+use tidings_client::{JSON, NodeClient, segment};
+use tidings_command::error::CliError;
+use tidings_command::output::Output;
+use tidings_config::quantity::show_size;
+
+use crate::command::group_text::state_limit;
+
+#[derive(Debug, clap::Args)]
+#[command(group = ArgGroup::new("limits").required(true).multiple(true))]
+pub(crate) struct Args {
+    /// Name of the group
+    group: String,
+    /// From this size on, events wait if they make a state larger: a size such as 10GiB, or `default` for only
+    /// the share of the disk
+    #[arg(long, group = "limits", value_name = "SIZE")]
+    state_bytes: Option<String>,
+    /// From this size on, events wait instead of becoming dead letters: a size, or `default` for 4GiB
+    #[arg(long, group = "limits", value_name = "SIZE")]
+    dead_letter_bytes: Option<String>,
+}
+
+pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
+    let body =
+        json!({ "state_bytes": args.state_bytes, "dead_letter_bytes": args.dead_letter_bytes });
+    let path = format!("/v1/groups/{}", segment(&args.group));
+    let group: GroupInfo = client.put(&path, JSON, body.to_string()).await?;
+    output.one(&group, |group| {
+        let state =
+            group.keyed_state.as_ref().map(|it| format!("state up to {}, and ", state_limit(it)));
+        let (state, dead_letters) =
+            (state.unwrap_or_default(), show_size(group.dead_letter_bytes_max));
+        format!("group {} keeps {state}dead letters up to {dead_letters}", group.name)
+    })?;
+    output.next(&[&format!("tidings group show {}", group.name)]);
+    Ok(())
+}

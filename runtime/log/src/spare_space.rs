@@ -1,0 +1,84 @@
+//! Spare space: the free space of the disk, without the reserve that a node needs to free space again.
+//!
+//! The reserve is for the next segments, the copies of a purge, a flush of the store and a checkpoint. A disk
+//! without spare space counts as full. Other programs do not respect the reserve, so a ballast file holds a part
+//! of it.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use tidings_types::limits::BALLAST_BYTES;
+
+use crate::disk::Disk;
+use crate::small_file;
+
+/// Located next to IDENTITY.
+const BALLAST_FILE: &str = "BALLAST";
+
+/// Each number is in bytes, and is independent of the others.
+#[derive(Default)]
+pub(crate) struct SpareSpace {
+    /// `false` for a log that keeps no reserve.
+    is_watched: bool,
+    free: AtomicU64,
+    for_log: AtomicU64,
+    for_flush: AtomicU64,
+    for_checkpoint: AtomicU64,
+    has_ballast: AtomicBool,
+}
+
+impl SpareSpace {
+    pub(crate) fn new(is_watched: bool) -> Self {
+        Self { is_watched, ..Self::default() }
+    }
+
+    /// As of the last [`SpareSpace::measure`].
+    pub(crate) fn n_bytes(&self) -> u64 {
+        let reserved = self.for_log.load(Relaxed) + self.reserved_beside_log();
+        if self.is_watched { self.free.load(Relaxed).saturating_sub(reserved) } else { u64::MAX }
+    }
+
+    /// The bytes that a new segment must not take.
+    pub(crate) fn reserved_beside_log(&self) -> u64 {
+        let n_bytes = self.for_flush.load(Relaxed) + self.for_checkpoint.load(Relaxed);
+        if self.is_watched { n_bytes } else { 0 }
+    }
+
+    pub(crate) fn reserve_for_log(&self, n_bytes: u64) {
+        self.for_log.store(n_bytes, Relaxed);
+    }
+
+    pub(crate) fn reserve_for_flush(&self, n_bytes: u64) {
+        self.for_flush.store(n_bytes, Relaxed);
+    }
+
+    pub(crate) fn reserve_for_checkpoint(&self, n_bytes: u64) {
+        self.for_checkpoint.store(n_bytes, Relaxed);
+    }
+
+    /// Reads the free space. If that fails, the last result stays.
+    pub(crate) fn measure(&self, disk: &dyn Disk) {
+        if self.is_watched
+            && let Ok(free) = disk.free_bytes()
+        {
+            self.free.store(free, Relaxed);
+        }
+    }
+
+    /// Deletes the ballast if its space is needed, and creates it if there is space for it.
+    pub(crate) fn adjust_ballast(&self, disk: &dyn Disk) {
+        if !self.is_watched {
+            return;
+        }
+        if drop_ballast_if_needed(disk, self.free.load(Relaxed)) {
+            self.has_ballast.store(false, Relaxed);
+        } else if 2 * BALLAST_BYTES < self.n_bytes() && !self.has_ballast.load(Relaxed) {
+            let created = disk.create(BALLAST_FILE).and_then(|file| file.allocate(BALLAST_BYTES));
+            self.has_ballast.store(created.is_ok(), Relaxed);
+        }
+    }
+}
+
+/// Returns whether the ballast was deleted.
+pub(crate) fn drop_ballast_if_needed(disk: &dyn Disk, free_bytes: u64) -> bool {
+    free_bytes < BALLAST_BYTES / 2 && small_file::remove(disk, BALLAST_FILE).unwrap_or(false)
+}

@@ -1,0 +1,227 @@
+//! Admission: which proposals a leader takes while disks are full, or while stores cannot flush fast enough.
+//!
+//! Only the proposals that need the missing resource wait, so the commands that free it always pass.
+
+use std::collections::BTreeMap;
+
+use tidings_log::DiskSpace;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::acks::Acks;
+use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
+use tidings_types::layout::records::Records;
+use tidings_types::layout::transaction::Transaction;
+
+use crate::disk_health::BufferLevel;
+use crate::interface::Proposal;
+use crate::options::LAST_LOG_BYTES;
+
+/// While the buffer is high, each writer may add this fraction of its size.
+const ALLOWANCE_FRACTION: usize = 32;
+
+/// The disk space that a proposal needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// It adds data that stays.
+    Growth,
+    /// It lets groups go on, so that retention can delete their events.
+    Delivery,
+    /// It lets processes start and join their groups.
+    Control,
+    /// It frees space, or must come before a command that frees space.
+    Relief,
+}
+
+/// Whether a proposal may use a log that can take `n_left` bytes without a new segment.
+pub(crate) fn has_disk_space(proposal: &Proposal, space: DiskSpace, n_left: u64) -> bool {
+    space == DiskSpace::Available
+        || match need(proposal) {
+            Need::Growth => false,
+            Need::Delivery => space == DiskSpace::PublishPaused,
+            Need::Control => space == DiskSpace::PublishPaused || LAST_LOG_BYTES < n_left,
+            Need::Relief => true,
+        }
+}
+
+/// Whether the proposal is a command that adds rows or events.
+pub(crate) fn is_growing_command(proposal: &Proposal) -> bool {
+    proposal.kind == SectionKind::Command && need(proposal) == Need::Growth
+}
+
+fn need(proposal: &Proposal) -> Need {
+    let is_removal = |it: &KeyTransaction| {
+        it.events.is_empty() && it.write.as_ref().is_some_and(|write| write.row.is_empty())
+    };
+    match proposal.kind {
+        SectionKind::Records => Need::Growth,
+        SectionKind::Acks | SectionKind::Transaction => Need::Delivery,
+        // The dispatcher proposes no larger row on a full disk.
+        SectionKind::KeyTransactions => match KeyTransactions::parse(proposal.body.clone()) {
+            Ok(section) if section.transactions.iter().all(is_removal) => Need::Relief,
+            _ => Need::Delivery,
+        },
+        SectionKind::Command => {
+            Command::parse(&proposal.body).map_or(Need::Control, |it| need_of(&it))
+        }
+    }
+}
+
+fn need_of(command: &Command) -> Need {
+    match command {
+        Command::Schedule { .. }
+        | Command::AddDeadLetter { .. }
+        | Command::AddDeadLetterEmitting { .. }
+        | Command::EditDeadLetter { .. }
+        | Command::Redrive { .. } => Need::Growth,
+        Command::RemoveScheduled { released, .. } if !released.is_empty() => Need::Delivery,
+        Command::FireTimers { .. } => Need::Delivery,
+        Command::Checkpoint
+        | Command::Trim { .. }
+        | Command::Purge { .. }
+        | Command::SetRetention { .. }
+        | Command::RemoveTopic { .. }
+        | Command::RemoveScheduled { .. }
+        | Command::ChangeCredential { .. }
+        | Command::SetPaused { .. }
+        | Command::SetStateLimit { .. }
+        | Command::SetDeadLetterQuota { .. }
+        | Command::LeaveGroup { .. }
+        | Command::CloseInstance { .. }
+        | Command::RemoveGroup { .. }
+        | Command::Unsubscribe { .. }
+        | Command::Seek { .. }
+        | Command::ResetState { .. }
+        | Command::DiscardDeadLetters { .. } => Need::Relief,
+        _ => Need::Control,
+    }
+}
+
+/// The party that waits if it writes many rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Writer {
+    Group(GroupId),
+    /// The publishers that schedule events of a topic.
+    Topic(TopicId),
+    /// The leader, which removes due and cancelled events of all topics.
+    Scheduler,
+}
+
+/// Shares the write buffers of the stores among the writers of rows.
+#[derive(Debug)]
+pub(crate) struct BufferShares {
+    allowance_bytes: usize,
+    /// The bytes of each writer since the buffers were last low.
+    written: BTreeMap<Writer, usize>,
+}
+
+impl BufferShares {
+    pub(crate) const fn new(buffer_bytes_max: usize) -> Self {
+        Self { allowance_bytes: buffer_bytes_max / ALLOWANCE_FRACTION, written: BTreeMap::new() }
+    }
+
+    /// Whether a proposal may pass now. Once a group has to wait, all its outcomes wait, which keeps their order.
+    pub(crate) fn admit(&mut self, proposal: &Proposal, level: BufferLevel) -> bool {
+        if level == BufferLevel::Low {
+            self.written.clear();
+            return true;
+        }
+        let Some((writer, has_rows)) = writer_of(proposal) else { return true };
+        if !has_rows && !self.written.contains_key(&writer) {
+            return true;
+        }
+        let n_bytes = self.written.entry(writer).or_default();
+        let is_admitted = level == BufferLevel::High && *n_bytes < self.allowance_bytes;
+        *n_bytes += if is_admitted && has_rows { proposal.body.len() } else { 0 };
+        is_admitted
+    }
+}
+
+/// The writer of a proposal, and whether it writes rows. Deleting a whole table takes no room in the buffer.
+fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
+    let body = proposal.body.clone();
+    let (group, has_rows) = match proposal.kind {
+        SectionKind::Records => return None,
+        SectionKind::Acks => (Acks::parse(body).ok()?.group, false),
+        SectionKind::Transaction => {
+            let transaction = Transaction::parse(body).ok()?;
+            (transaction.group, transaction.records().ok()?.iter().any(Records::is_scheduled))
+        }
+        SectionKind::KeyTransactions => (KeyTransactions::parse(body).ok()?.group, true),
+        SectionKind::Command => match Command::parse(&body).ok()? {
+            Command::Schedule { records } => {
+                return Some((Writer::Topic(Records::parse(records.into()).ok()?.topic), true));
+            }
+            Command::RemoveScheduled { .. } => return Some((Writer::Scheduler, true)),
+            Command::AddDeadLetter { dead_letter, .. }
+            | Command::AddDeadLetterEmitting { dead_letter, .. } => (dead_letter.group, true),
+            Command::FireTimers { group, .. }
+            | Command::Redrive { group, .. }
+            | Command::EditDeadLetter { group, .. }
+            | Command::DiscardDeadLetters { group, .. } => (group, true),
+            _ => return None,
+        },
+    };
+    Some((Writer::Group(group), has_rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::id::{Incarnation, NodeId, Token};
+    use tidings_types::layout::command::CredentialChange;
+    use tidings_types::layout::key_transactions::RowWrite;
+    use tidings_types::name::CredentialName;
+    use tidings_types::offset::{GroupEpoch, LogIndex};
+
+    use super::*;
+
+    fn proposal(kind: SectionKind, body: Vec<u8>) -> Proposal {
+        Proposal { token: Token::new(1), kind, body: body.into(), may_wait: false }
+    }
+
+    fn row(group: u32, n_bytes: usize) -> Proposal {
+        let write =
+            Some(RowWrite { old_bytes: 9, old_timers: vec![], row: vec![0; n_bytes].into() });
+        let transactions =
+            vec![KeyTransaction { key: "k".into(), events: vec![], write, emitted: vec![] }];
+        let section =
+            KeyTransactions { group: GroupId::new(group), epoch: GroupEpoch::FIRST, transactions };
+        proposal(SectionKind::KeyTransactions, section.encode().into())
+    }
+
+    #[test]
+    fn full_disk_refuses_events_first_and_never_the_way_out() {
+        let admitted = |proposal: Proposal| {
+            [DiskSpace::PublishPaused, DiskSpace::DeliveryPaused]
+                .map(|it| has_disk_space(&proposal, it, 0))
+        };
+        assert_eq!(admitted(proposal(SectionKind::Records, vec![1])), [false, false]);
+        assert_eq!(admitted(proposal(SectionKind::Acks, vec![1])), [true, false]);
+        assert_eq!((admitted(row(1, 9)), admitted(row(1, 0))), ([true, false], [true, true]));
+        let (group, read_at) = (GroupId::new(1), LogIndex::ZERO);
+        let name = CredentialName::new("ledger").unwrap();
+        for command in [
+            Command::ChangeCredential { name, change: CredentialChange::Revoke },
+            Command::SetPaused { group, is_paused: true },
+            Command::LeaveGroup { group, node: NodeId::new(1), incarnation: Incarnation::new(1) },
+            Command::RemoveGroup { group },
+            Command::ResetState { group },
+            Command::DiscardDeadLetters { group, read_at, dead_letters: vec![] },
+            Command::Purge { index: read_at },
+        ] {
+            assert_eq!(admitted(proposal(SectionKind::Command, command.encode())), [true, true]);
+        }
+    }
+
+    #[test]
+    fn high_buffer_stops_only_the_writer_of_many_rows() {
+        let mut shares = BufferShares::new(ALLOWANCE_FRACTION * 1_000);
+        let admitted = [(1, 1_000), (1, 9), (2, 9), (2, 9)]
+            .map(|(group, n_bytes)| shares.admit(&row(group, n_bytes), BufferLevel::High));
+        assert_eq!(admitted, [true, false, true, true]);
+        assert!(!shares.admit(&row(2, 9), BufferLevel::Critical));
+        assert!(shares.admit(&proposal(SectionKind::Records, vec![1]), BufferLevel::Critical));
+        assert!(shares.admit(&row(1, 9), BufferLevel::Low));
+        assert!(shares.admit(&row(1, 9), BufferLevel::High));
+    }
+}

@@ -1,0 +1,104 @@
+//! The leader's care for disk space: admission, the shares of topics and groups, checkpoints and retention.
+
+use std::time::Duration;
+
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::Command;
+use tidings_types::limits::DISK_LOW_BYTES;
+
+use super::Replica;
+use crate::admission::{has_disk_space, is_growing_command};
+use crate::interface::{Proposal, ProposeRefused, StepTime};
+
+/// On a full disk, a checkpoint is proposed after this many bytes of log.
+const FULL_DISK_CHECKPOINT_BYTES: u64 = 4 << 20;
+/// The shares are checked after this time, and after this many bytes of log.
+const SHARES_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const SHARES_CHECK_BYTES: u64 = 1 << 20;
+/// Rows take several times their size in the log and the store, and the spare space does not show them before they
+/// are applied. So commands that add rows wait while this fraction of the spare space is not committed.
+const UNCOMMITTED_FRACTION: u64 = 16;
+
+impl Replica {
+    /// The bytes by which the state of a group may grow. Only a leader knows that.
+    pub fn state_room_bytes(&self, group: GroupId) -> u64 {
+        self.state().state_room_bytes(group, self.majority.spare_bytes)
+    }
+
+    /// Queues a proposal, or refuses it.
+    pub(super) fn admit(
+        &mut self,
+        proposal: Proposal,
+        now: Duration,
+    ) -> Result<(), ProposeRefused> {
+        if !self.is_leader {
+            return Err(ProposeRefused::NotLeader);
+        }
+        let (space, n_left) =
+            (self.reader.space().max(self.majority.space), self.reader.prepared_bytes());
+        if !has_disk_space(&proposal, space, n_left) {
+            // If only this disk is full, another node is about to lead.
+            let is_full = self.majority.is_full();
+            return Err(if is_full { ProposeRefused::StorageFull } else { ProposeRefused::Busy });
+        }
+        let is_ahead =
+            self.majority.spare_bytes / UNCOMMITTED_FRACTION < self.proposals.n_bytes() as u64;
+        let buffer = self.consensus.buffer_level().max(self.majority.buffer);
+        if is_ahead && is_growing_command(&proposal) || !self.buffer_shares.admit(&proposal, buffer)
+        {
+            return Err(ProposeRefused::Busy);
+        }
+        self.proposals.fit_into(n_left);
+        self.proposals.admit(proposal, now)
+    }
+
+    /// Queues the commands of the leader itself that are due.
+    pub(super) fn manage_space(&mut self, now: StepTime) {
+        self.check_shares(now.mono);
+        // A purge needs a checkpoint, and room for the events that it copies from the entries before it.
+        let early_bytes = FULL_DISK_CHECKPOINT_BYTES.max(self.spare_bytes() / 4);
+        let n_bytes = self.consensus.log().bytes_since_checkpoint();
+        let n_bytes = if early_bytes <= n_bytes { u64::MAX } else { n_bytes };
+        if self.checkpoints.is_due(self.applier.changed(), n_bytes, now.mono) {
+            self.proposals.admit_own(Command::Checkpoint, now.mono);
+        }
+        if self.checkpoints.must_check_retention(now.mono) {
+            self.apply_retention(now);
+        }
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        self.reader.spare_bytes().min(self.majority.spare_bytes)
+    }
+
+    fn check_shares(&mut self, now: Duration) {
+        let ((due_at, due_bytes), log_bytes) = (self.shares_due, self.state().log_bytes());
+        if now < due_at && log_bytes < due_bytes {
+            return;
+        }
+        self.shares_due = (now + SHARES_CHECK_INTERVAL, log_bytes + SHARES_CHECK_BYTES);
+        self.majority = self.consensus.majority_health();
+        if self.proposed_shares.as_ref().is_none_or(|it| it == self.state().disk_shares()) {
+            self.proposed_shares = self.state().due_disk_shares(self.majority.spare_bytes);
+            if let Some(shares) = self.proposed_shares.clone() {
+                self.proposals.admit_own(Command::SetDiskShares(shares), now);
+            }
+        }
+    }
+
+    /// Proposes the trim and the purge that are due.
+    fn apply_retention(&mut self, now: StepTime) {
+        let (state, retention, now_ms) =
+            (self.applier.state(), self.retention, self.clock.read_ms(now));
+        if !state.expired(&retention, now_ms).is_empty() {
+            self.proposals.admit_own(Command::Trim { retention }, now.mono);
+        }
+        // Otherwise a quarter of the log may be garbage.
+        let is_low = self.spare_bytes() < DISK_LOW_BYTES.max(self.reader.log_bytes() / 4);
+        if let Some(index) = state.due_purge(&retention, now_ms, is_low) {
+            self.proposals.admit_own(Command::Purge { index }, now.mono);
+        } else if is_low && self.proposals.n_bytes() == 0 {
+            self.checkpoints.check_retention_soon();
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! The disk space that topics and groups hold, and how much more they may take.
+
+use tidings_types::disk_share::{DiskShares, Holder, share_bytes};
+use tidings_types::id::GroupId;
+
+use crate::state::StateMachine;
+
+impl StateMachine {
+    /// Each holder that has data, with its bytes. Files take more space, because of indexes and garbage.
+    pub fn disk_usage(&self) -> impl Iterator<Item = (Holder, u64)> {
+        let events = self.topics.iter().map(|(id, it)| (Holder::Events(id), it.spans.n_bytes()));
+        let scheduled =
+            self.scheduled().iter().map(|(&id, it)| (Holder::Scheduled(id), it.n_bytes));
+        let of_groups = self.groups.iter().flat_map(|(&id, group)| {
+            [
+                (Holder::State(id), group.state.map_or(0, |totals| totals.n_bytes)),
+                (Holder::DeadLetters(id), group.dead_letters.held_bytes()),
+            ]
+        });
+        events.chain(scheduled).chain(of_groups).filter(|&(_, n_bytes)| 0 < n_bytes)
+    }
+
+    pub const fn disk_shares(&self) -> &DiskShares {
+        &self.disk_shares
+    }
+
+    /// The decision for a disk with these spare bytes, if it differs from the current decision. A holder that was
+    /// stopped continues at seven eighths of its share, so that the decision does not flap.
+    pub fn due_disk_shares(&self, spare_bytes: u64) -> Option<DiskShares> {
+        let (current, share_bytes) = (&self.disk_shares, share_bytes(spare_bytes));
+        let used_up = self.disk_usage().filter_map(|(holder, n_bytes)| {
+            let slack = if current.used_up.contains(&holder) { share_bytes / 8 } else { 0 };
+            (share_bytes - slack <= n_bytes).then_some(holder)
+        });
+        let due =
+            DiskShares { share_bytes, used_up: used_up.collect(), is_disk_full: spare_bytes == 0 };
+        // Errors name the share, so it must not be far from the truth.
+        let has_moved = current.share_bytes / 4 < current.share_bytes.abs_diff(share_bytes);
+        let differs = (&due.used_up, due.is_disk_full) != (&current.used_up, current.is_disk_full);
+        (differs || has_moved && !due.used_up.is_empty()).then_some(due)
+    }
+
+    /// The bytes by which the state of a group may grow, within its limit and its share of a disk with these
+    /// spare bytes.
+    pub fn state_room_bytes(&self, group: GroupId, spare_bytes: u64) -> u64 {
+        let found = self.groups.get(&group);
+        let Some(found) = found.filter(|_| self.disk_shares.may_grow(Holder::State(group))) else {
+            return 0;
+        };
+        let bytes_max = share_bytes(spare_bytes).min(found.state_bytes_max.unwrap_or(u64::MAX));
+        bytes_max.saturating_sub(found.state.map_or(0, |totals| totals.n_bytes))
+    }
+}

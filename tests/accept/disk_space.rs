@@ -1,0 +1,167 @@
+//! One service takes all the disk space that it can get, and then another program takes the rest.
+//!
+//! At first the other services must go on. Afterwards the node must start again, and the command that its status
+//! names must lead out.
+
+use serde_json::{Value, json};
+
+use crate::harness::*;
+
+/// A lone node with the services `hoard` and `profiles`, and with the topic `t`.
+struct SmallNode {
+    node: Node,
+    disk: SmallDisk,
+    size_mib: u64,
+}
+
+impl SmallNode {
+    fn of_each_size() -> impl Iterator<Item = Self> {
+        sized(&[150][..], &[150, 230, 400, 1_000]).iter().filter_map(|&size_mib| {
+            let (disk, mut node) = (SmallDisk::with_mib(size_mib)?, Node::new());
+            node.data = disk.join("data");
+            node.start(test_node("hoard", node.folder.path()));
+            node.run("topic create t");
+            node.run("credential create hog --publish t");
+            Some(Self { node, disk, size_mib })
+        })
+    }
+
+    fn problem(&self, kind: &str) -> Option<String> {
+        let status: Value = self.node.get("/v1/status").ok()?.json().ok()?;
+        status["problems"].as_array()?.iter().find(|it| it["kind"] == kind).map(Value::to_string)
+    }
+
+    /// Repeats a step, each time with the next number, until a holder has used up its share. The other service
+    /// must work after each step.
+    fn grow(&self, holder: &str, step: impl Fn(u64)) {
+        let mut numbers = 0..;
+        let problem = eventually(secs(300), || {
+            let number = numbers.next().unwrap();
+            step(number);
+            self.visit(number).unwrap();
+            self.problem("disk_share_used_up").filter(|it| it.contains(holder)).ok_or(number)
+        });
+        println!("{} MiB: {problem}", self.size_mib);
+        self.visit(u64::MAX).unwrap();
+    }
+
+    /// Publishes an event, and waits until it has changed a state.
+    fn visit(&self, user: u64) -> Result<(), String> {
+        let response = self.node.post(&format!("/profiles/{user}"), "application/json", "");
+        let response = response.map_err(|error| error.to_string())?;
+        (response.status == 200)
+            .then_some(())
+            .ok_or_else(|| String::from_utf8_lossy(&response.body).into())
+    }
+
+    /// Starts the node without `hoard` and without a free byte.
+    fn assert_way_out(mut self, holder: &str, command: &str) {
+        self.node.kill();
+        self.disk.fill(0);
+        self.node.spawn(test_node("profiles", self.node.folder.path()));
+        let problem = eventually(secs(60), || self.problem("disk_full").ok_or("it is not full"));
+        assert_contains(&problem, holder);
+        for words in ["credential revoke hog", "group pause hoard", command] {
+            eventually(secs(60), || self.node.try_run(words));
+        }
+        eventually(secs(60), || self.visit(u64::MAX - 1));
+    }
+}
+
+fn load(number: u64, text_bytes: usize) -> Value {
+    let data = json!({ "number": number, "text": "a".repeat(text_bytes) });
+    json!({ "type": "load.added.v1", "key": number.to_string(), "data": data })
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn state_stops_at_its_share_and_can_be_deleted() {
+    for has_backlog in sized(&[true][..], &[true, false]) {
+        for small in SmallNode::of_each_size() {
+            let n_events = if *has_backlog { sized(5, 10) * small.size_mib } else { 50 };
+            small.grow("the state of the group hoard", |step| {
+                if small.node.json("/v1/groups/hoard")["lag"] == 0 {
+                    small
+                        .node
+                        .post_events("loads", (0..n_events).map(|n| load(step * n_events + n, 0)))
+                        .unwrap();
+                }
+            });
+            assert_eq!(small.node.run("group show hoard")["dead_letters"], 0);
+            small.assert_way_out(
+                "`tidings group rm hoard --delete-state`",
+                "group rm hoard --delete-state",
+            );
+        }
+    }
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn events_and_scheduled_events_stop_at_their_share_and_can_be_deleted() {
+    for (holder, time, command) in [
+        ("the scheduled events of the topic t", r#""deliver_at":"7d","#, "topic rm t"),
+        ("the events of the topic t", "", "topic set t --bytes 1MiB"),
+    ] {
+        let event = format!(r#"{{"type":"a.v1",{time}"data":"{}"}}"#, "a".repeat(1_000_000));
+        for small in SmallNode::of_each_size() {
+            small.grow(holder, |_| drop(small.node.post_events("t", [&event])));
+            let refused =
+                eventually(secs(60), || small.node.publish_all("t", [&event]).err().ok_or(()));
+            assert_contains(&refused, "T0135");
+            // The handler has a single attempt, and must not use it. A purge may still free some space.
+            eventually(secs(60), || {
+                drop(small.node.post_events("t", [&event]));
+                small.node.post_events("loads", [load(0, 0)]).unwrap();
+                let group = small.node.json("/v1/groups/hoard");
+                assert_eq!(group["dead_letters"], 0);
+                group["last_error"]
+                    .to_string()
+                    .contains("its share of the disk")
+                    .then_some(())
+                    .ok_or(group)
+            });
+            small.assert_way_out(holder, command);
+        }
+    }
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn dead_letters_stop_at_their_share_and_can_be_deleted() {
+    for small in SmallNode::of_each_size() {
+        small.node.run("topic set loads --bytes 1MiB");
+        let holder = "the dead letters of the group hoard";
+        small.grow(holder, |step| drop(small.node.post_events("loads", [load(step, 900_000)])));
+        small.assert_way_out(holder, "dead discard hoard --all");
+    }
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
+    let mut node = Node::new();
+    node.start(test_node("hoard", node.folder.path()));
+    let group = || node.json("/v1/groups/hoard");
+    assert_eq!(node.run("group set hoard --state-bytes 1MiB")["keyed_state"]["bytes_max"], 1 << 20);
+    node.post_events("loads", (0..20).map(|n| load(n, 0))).unwrap();
+    let expected = "hoard has reached its limit of 1 MiB. 9 keys wait";
+    eventually(secs(30), || {
+        let problems = node.status()["problems"].to_string();
+        problems.contains(expected).then_some(()).ok_or(problems)
+    });
+
+    // A state that keeps its size needs no room, and a deletion makes room for one other key.
+    let key = node.list("state ls hoard")[0]["key"].as_str().unwrap().parse().unwrap();
+    node.post_events("loads", [load(key, 0)]).unwrap();
+    becomes(secs(30), 9, || number(&group()["lag"]));
+    node.run(&format!("state rm hoard {key}"));
+    becomes(secs(30), 8, || number(&group()["lag"]));
+
+    node.run("group set hoard --state-bytes default");
+    node.wait_until_settled();
+    assert_eq!(
+        (number(&group()["keyed_state"]["keys"]), number(&group()["dead_letters"])),
+        (19, 0)
+    );
+}
