@@ -1,8 +1,8 @@
 //! Converts the dispatcher's backlog of a group into the types of the API.
 
 use tidings_api::{
-    BacklogInfo, CircuitBreakerInfo, GroupInfo, WaitInfo, WaitReason, WaitingCountInfo,
-    WaitingKeyInfo, WaitingTenantInfo, time_text,
+    BacklogInfo, CircuitBreakerInfo, GroupInfo, UnhealthyMemberInfo, WaitInfo, WaitReason,
+    WaitingCountInfo, WaitingKeyInfo, WaitingTenantInfo, time_text,
 };
 use tidings_core::backlog;
 use tidings_core::backlog::Backlog;
@@ -29,11 +29,12 @@ pub(crate) fn backlog_info(backlog: Backlog, reader: &EventReader) -> BacklogInf
         events: tenant.n_events,
         running: tenant.n_running,
     });
-    let breakers = backlog.breakers.into_iter().map(|breaker| CircuitBreakerInfo {
-        kind: breaker.event_type,
-        last_error: breaker.last_error,
-        since: time_text(breaker.since_ms),
-    });
+    let unhealthy_members =
+        backlog.unhealthy_members.into_iter().map(|member| UnhealthyMemberInfo {
+            node: member.node.to_string(),
+            failing: member.ejections.into_iter().map(breaker_info).collect(),
+            removals: member.n_removals,
+        });
     BacklogInfo {
         // It also depends on the replicated state of the group.
         runnable: 0,
@@ -48,8 +49,14 @@ pub(crate) fn backlog_info(backlog: Backlog, reader: &EventReader) -> BacklogInf
         reasons: reasons.collect(),
         keys: keys.collect(),
         tenants: tenants.collect(),
-        circuit_breakers: breakers.collect(),
+        circuit_breakers: backlog.breakers.into_iter().map(breaker_info).collect(),
+        unhealthy_members: unhealthy_members.collect(),
     }
+}
+
+fn breaker_info(breaker: backlog::OpenBreaker) -> CircuitBreakerInfo {
+    let backlog::OpenBreaker { event_type: kind, last_error, since_ms } = breaker;
+    CircuitBreakerInfo { kind, last_error, since: time_text(since_ms) }
 }
 
 /// The value of [`BacklogInfo::runnable`].

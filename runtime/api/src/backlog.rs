@@ -35,6 +35,8 @@ pub struct BacklogInfo {
     pub tenants: Vec<WaitingTenantInfo>,
     /// The circuit breakers that are open.
     pub circuit_breakers: Vec<CircuitBreakerInfo>,
+    /// The members that fail while other members succeed, or that are removed again and again.
+    pub unhealthy_members: Vec<UnhealthyMemberInfo>,
 }
 
 /// Why the next event of a key does not start.
@@ -124,6 +126,18 @@ pub struct CircuitBreakerInfo {
     pub last_error: String,
     /// When it opened, RFC 3339.
     pub since: String,
+}
+
+/// A node or an instance that does not serve its group well.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnhealthyMemberInfo {
+    /// The name of the node or the instance, such as `i2`.
+    pub node: String,
+    /// The event types that fail there and succeed elsewhere, ten at most. It gets only probes of them.
+    pub failing: Vec<CircuitBreakerInfo>,
+    /// How often it was removed for its silence, with less than ten minutes between two removals. It is 0 before
+    /// the third removal.
+    pub removals: u32,
 }
 
 impl WaitReason {

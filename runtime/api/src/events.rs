@@ -146,7 +146,7 @@ pub struct RetryingEventInfo {
     pub id: Option<String>,
     pub failed_attempts: u32,
     /// The number of `failed_attempts` that do not count against the retry policy, because the
-    /// handler asked to wait or a circuit breaker was open.
+    /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
     #[serde(default)]
     pub uncounted_attempts: u32,
     /// Earliest time of the next attempt, in cluster time, RFC 3339; `null` while it is paused.
@@ -235,7 +235,7 @@ pub struct GroupDeliveryInfo {
     /// As recorded in the log.
     pub failed_attempts: u32,
     /// The number of `failed_attempts` that do not count against the retry policy, because the
-    /// handler asked to wait or a circuit breaker was open.
+    /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
     #[serde(default)]
     pub uncounted_attempts: u32,
     /// Error text of a dead letter.

@@ -19,8 +19,8 @@ mod text;
 mod topics;
 
 pub use backlog::{
-    BacklogInfo, CircuitBreakerInfo, WaitInfo, WaitReason, WaitingCountInfo, WaitingKeyInfo,
-    WaitingTenantInfo,
+    BacklogInfo, CircuitBreakerInfo, UnhealthyMemberInfo, WaitInfo, WaitReason, WaitingCountInfo,
+    WaitingKeyInfo, WaitingTenantInfo,
 };
 pub use bridges::BridgeInfo;
 pub use chain::{CauseInfo, ChainEventInfo, ChainInfo};

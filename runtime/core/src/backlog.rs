@@ -31,6 +31,8 @@ pub struct Backlog {
     pub tenants: Vec<WaitingTenant>,
     /// The circuit breakers that are open.
     pub breakers: Vec<OpenBreaker>,
+    /// The members that fail while other members succeed, or that are removed again and again.
+    pub unhealthy_members: Vec<UnhealthyMember>,
 }
 
 /// Why the next event of a key does not start.
@@ -104,6 +106,17 @@ pub struct MemberLoad {
     pub node: NodeId,
     pub n_workers: u32,
     pub n_busy: u32,
+}
+
+/// A member that needs the attention of an operator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnhealthyMember {
+    pub node: NodeId,
+    /// The event types of which it gets only probes; ten at most.
+    pub ejections: Vec<OpenBreaker>,
+    /// How often it was removed for its silence, with less than ten minutes between two removals. 0 before the
+    /// third removal.
+    pub n_removals: u32,
 }
 
 /// An open circuit breaker.

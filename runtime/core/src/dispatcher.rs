@@ -33,6 +33,7 @@
 #[cfg(test)]
 mod bounds_test;
 mod breaker;
+mod breaker_names;
 mod budget;
 #[cfg(test)]
 mod driver_test;
@@ -48,6 +49,7 @@ mod in_flight;
 mod key_commits;
 mod key_table;
 mod log_scan;
+mod member_health;
 mod member_messages;
 #[cfg(test)]
 mod members_test;
@@ -371,13 +373,15 @@ impl Dispatcher {
 
     /// Which events of a group wait, and why; `None` if the group is unknown.
     pub(crate) fn backlog(&self, group: GroupId) -> Option<Backlog> {
-        self.groups.get(&group).map(GroupDispatcher::backlog)
+        self.groups.get(&group).map(|found| found.backlog(self.now.cluster_ms))
     }
 
-    /// The events of a group that a member has got and not reported.
-    pub(crate) fn unreported_events(&self, group: GroupId, member: NodeId) -> Vec<PoisonEvent> {
+    /// The events of a group that a member has got and not reported. There are none if its service was stopping:
+    /// then the end of a grace period has probably killed the process.
+    pub(crate) fn crash_suspects(&self, group: GroupId, member: NodeId) -> Vec<PoisonEvent> {
         let Some(found) = self.groups.get(&group) else { return Vec::new() };
-        let member_idx = found.members.find(member);
+        let member_idx =
+            found.members.find(member).filter(|&it| found.members.get(it).declaration.is_some());
         let ids = member_idx.into_iter().flat_map(|idx| found.scheduler.batches().unreported(idx));
         let describe = |id| {
             let tracked = found.scheduler.get(id);

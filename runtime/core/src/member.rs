@@ -17,6 +17,7 @@
 //!
 //! The lease: a worker starts an event only before its lease ends. The leader removes a
 //! silent member only when that lease has long expired.
+//! A removed member finishes its running events. When it has joined again, the leader decides whether they count.
 //!
 //! Invariant: a batch is kept until its worker has reported all of it and every outcome is
 //! confirmed. The leader limits how much that can be: by the number of workers, and by the
@@ -31,7 +32,7 @@ mod worker_pool;
 #[cfg(test)]
 mod member_test;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, Incarnation, WorkerId};
@@ -97,16 +98,14 @@ struct Service {
     drains_since: Option<Duration>,
     pool: WorkerPool,
     batches: BTreeMap<BatchId, HeldBatch>,
-    /// The member was removed from the group, so workers may run batches that no longer count.
-    has_void_batches: bool,
+    /// The workers whose batches no longer count.
+    void_workers: BTreeSet<WorkerId>,
 }
 
 impl Service {
     /// The workers that the leader can use.
     fn n_workers(&self) -> u32 {
-        let batches = self.batches.values().take_while(|_| self.has_void_batches);
-        let n_void = batches.filter(|held| held.is_void && held.worker.is_some()).count();
-        self.pool.n_workers().saturating_sub(n_void) as u32
+        self.pool.n_workers().saturating_sub(self.void_workers.len()) as u32
     }
 }
 
@@ -230,6 +229,10 @@ impl Member {
     fn drain<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
         self.groups.entry(group).or_default().drains_since = Some(now);
         self.send(ToLeader::ServiceDraining { group });
+        // The service will not join again. A leader that has just let it keep a batch must learn of this.
+        if self.void_all(now, group, |held| held.is_in_doubt, out) && self.session.is_some() {
+            self.start_session(now);
+        }
         self.recall_all(now, group, out);
         self.ping_soon(now);
     }
@@ -270,13 +273,13 @@ impl Member {
         }
     }
 
-    /// Gives up all events, as after a removal, if no link could carry the resume. That takes many emitted
+    /// Gives up all events if no link could carry the resume. That takes many emitted
     /// events and a log that has not committed for long. Returns whether it has given them up.
     pub(crate) fn shrink_resume<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) -> bool {
         let is_too_large = RESUME_BYTES_MAX < self.resume().iter().map(Resume::n_bytes).sum();
         if is_too_large {
             for group in self.groups.keys().copied().collect::<Vec<_>>() {
-                self.removed(now, group, out);
+                self.void_all(now, group, |_| true, out);
             }
         }
         is_too_large
@@ -367,8 +370,14 @@ impl Member {
                 self.recall(now, (group, batch), Recall::Always, out)
             }
             ToMember::Removed { group, n_removals } => {
-                self.removed(now, group, out);
+                self.removed(now, (group, n_removals), out);
                 return Some((group, n_removals));
+            }
+            ToMember::Decided { group, batch, is_kept: true } => {
+                self.held(group, batch)?.is_in_doubt = false;
+            }
+            ToMember::Decided { group, batch, is_kept: false } => {
+                self.void(now, (group, batch), out);
             }
             // A reply to a ping from the future is ignored: this process has not sent it.
             ToMember::Pong { sent } if sent <= now => {
@@ -379,14 +388,52 @@ impl Member {
         None
     }
 
-    /// This process was removed from a group. The events that it holds no longer count.
-    pub(crate) fn removed<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
+    /// This process was removed from a group for the n-th time; 0 if the group is deleted. It starts none of the
+    /// events that it holds.
+    pub(crate) fn removed<R>(
+        &mut self,
+        now: Duration,
+        (group, n_removals): (GroupId, u32),
+        out: &mut Vec<Output<R>>,
+    ) {
         let service = self.groups.entry(group).or_default();
-        service.batches.values_mut().for_each(HeldBatch::void);
-        service.batches.retain(|_, held| !held.is_finished());
-        service.has_void_batches = !service.batches.is_empty();
-        if service.has_void_batches {
+        if n_removals == 0 || service.drains_since.is_some() {
+            self.void_all(now, group, |_| true, out);
+        } else {
+            service.batches.values_mut().for_each(|held| held.is_in_doubt = !held.is_void);
             self.recall_all(now, group, out);
+        }
+    }
+
+    /// The chosen batches of a group no longer count. Returns whether there were any.
+    fn void_all<R>(
+        &mut self,
+        now: Duration,
+        group: GroupId,
+        is_chosen: impl Fn(&HeldBatch) -> bool,
+        out: &mut Vec<Output<R>>,
+    ) -> bool {
+        let batches = self.groups.get(&group).into_iter().flat_map(|service| &service.batches);
+        let chosen: Vec<_> =
+            batches.filter(|(_, held)| is_chosen(held)).map(|(&id, _)| id).collect();
+        chosen.iter().for_each(|&batch| self.void(now, (group, batch), out));
+        !chosen.is_empty()
+    }
+
+    fn void<R>(
+        &mut self,
+        now: Duration,
+        (group, batch): (GroupId, BatchId),
+        out: &mut Vec<Output<R>>,
+    ) {
+        let Some(service) = self.groups.get_mut(&group) else { return };
+        let Some(held) = service.batches.get_mut(&batch) else { return };
+        held.void();
+        if held.is_finished() {
+            service.batches.remove(&batch);
+        } else {
+            service.void_workers.extend(held.worker);
+            self.recall(now, (group, batch), Recall::Always, out);
             self.send_workers(group);
         }
     }
@@ -514,6 +561,7 @@ impl Member {
         let (is_void, is_last) = (held.is_void, report.is_last);
         if let Some(worker) = held.worker.filter(|_| is_last) {
             service.pool.release(worker);
+            service.void_workers.remove(&worker);
         }
         if held.is_finished() {
             service.batches.remove(&report.batch);

@@ -87,7 +87,7 @@ pub enum ToMember {
     Confirmed { group: GroupId, batches: Vec<(BatchId, Positions)> },
     /// The worker must not start the remaining events of a batch: they are delivered elsewhere.
     Recall { group: GroupId, batch: BatchId },
-    /// The member was removed from the group. Nothing that it holds for this group counts any more.
+    /// The member was removed from the group. The batches that it holds for this group are in doubt.
     /// If its service is still running, the process joins again.
     Removed {
         group: GroupId,
@@ -99,6 +99,8 @@ pub enum ToMember {
         /// When the ping was sent, by the member's clock.
         sent: Duration,
     },
+    /// Says whether a resumed batch that was [in doubt](ResumeBatch::is_in_doubt) counts.
+    Decided { group: GroupId, batch: BatchId, is_kept: bool },
 }
 
 /// The state of a member, in one or more parts.
@@ -139,6 +141,8 @@ pub struct ResumeBatch {
     pub n_events: u32,
     /// The first `n_reported` events have an outcome. The other events are in flight.
     pub n_reported: u32,
+    /// The member was removed while it held the batch, so another member may have got its events.
+    pub is_in_doubt: bool,
     /// Events in flight and events with an unconfirmed outcome, by position.
     pub events: Vec<ResumeEvent>,
 }

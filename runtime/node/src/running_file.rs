@@ -5,7 +5,7 @@
 //! and then no event counts as a possible poison event.
 //!
 //! ```text
-//!   header   magic u64
+//!   header   magic u64; 0 once the process is stopping
 //!   slot     (group u32 · topic u32 · offset u64 · crashes u32) × capacity      group 0: no event
 //! ```
 //!
@@ -63,6 +63,16 @@ impl RunningFile {
         let Some(file) = &self.file else { return };
         let written = file.set_len(0).and_then(|()| file.write_all_at(&MAGIC, 0));
         if let Err(error) = written {
+            self.failed(&error);
+        }
+    }
+
+    /// The process is stopping. If it is killed now, as at the end of a grace period, no event is the cause.
+    pub(crate) fn blame_no_event(&self) {
+        // Before the first batch, the file may still have the events of the last process.
+        if let Some(file) = self.file.as_ref().filter(|_| 0 < self.n_bytes.load(Ordering::Relaxed))
+            && let Err(error) = file.write_all_at(&[0; MAGIC.len()], 0)
+        {
             self.failed(&error);
         }
     }
@@ -181,6 +191,19 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
+
+    #[test]
+    fn process_that_is_killed_while_it_stops_blames_no_event() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || RunningFile::open(folder.path()).unwrap();
+        let file = Arc::new(open().0);
+        file.reset();
+        file.slot(GroupId::new(1)).write(&[1; EVENT_BYTES]);
+        open().0.blame_no_event();
+        assert_eq!(open().1.len(), 1, "the crash of an earlier process still counts");
+        file.blame_no_event();
+        assert_eq!(open().1, []);
+    }
 
     /// The events that were running when a process crashed must be found, and nothing else:
     /// finished batches, cleared slots and damaged files yield no possible poison events.

@@ -232,10 +232,7 @@ impl Group {
     ) -> Option<(u32, FailureRecord)> {
         let &PoisonEvent { topic, offset, n_crashes: n_known, .. } = poison_event;
         self.check_open(topic, offset, topics).ok()?;
-        let failed = self.subscriptions.get(&topic).and_then(|it| it.failed(offset));
-        let failures = failed.map(|failed| failed.failures);
-        let failures =
-            failures.or_else(|| self.dead_letters.failures(topic, offset)).unwrap_or_default();
+        let failures = self.failures_of(topic, offset);
         if let Some(n_crashes) = self.poison_events.get_mut(&(topic, offset)) {
             if n_known < *n_crashes {
                 return None;
@@ -259,6 +256,28 @@ impl Group {
         }
         self.poison_events.insert((topic, offset), 1);
         Some((1, failures))
+    }
+
+    /// Takes back the last crash of an event, if this report has counted it. Returns the same as
+    /// [`count_crash`](Self::count_crash).
+    pub(crate) fn retract_crash(
+        &mut self,
+        poison_event: &PoisonEvent,
+        quota: &mut Quota,
+    ) -> Option<(u32, FailureRecord)> {
+        let &PoisonEvent { topic, offset, n_crashes: n_before, .. } = poison_event;
+        let n_crashes = self.poison_events.get_mut(&(topic, offset));
+        *n_crashes.filter(|it| it.checked_sub(1) == Some(n_before))? = n_before;
+        if n_before == 0 {
+            self.clear_poison_events(topic, offset..offset.next(), quota);
+        }
+        Some((n_before, self.failures_of(topic, offset)))
+    }
+
+    fn failures_of(&self, topic: TopicId, offset: Offset) -> FailureRecord {
+        let failed = self.subscriptions.get(&topic).and_then(|it| it.failed(offset));
+        let failures = failed.map(|failed| failed.failures);
+        failures.or_else(|| self.dead_letters.failures(topic, offset)).unwrap_or_default()
     }
 
     fn clear_poison_events(&mut self, topic: TopicId, events: Range<Offset>, quota: &mut Quota) {

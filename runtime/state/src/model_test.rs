@@ -534,6 +534,9 @@ fn command(op: Op, model: &Model) -> Command {
             node: NodeId::new(node),
             incarnation: Incarnation::new(incarnation),
         },
+        Op::ReportCrash { events } if events.len() == 7 => {
+            Command::RetractCrash { events: events.into_iter().map(poison_event).collect() }
+        }
         Op::ReportCrash { events } => {
             Command::ReportCrash { events: events.into_iter().map(poison_event).collect() }
         }

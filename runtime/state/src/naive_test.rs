@@ -566,6 +566,7 @@ impl Model {
             Command::Redrive { group, read_at, dead_letters } => {
                 self.redrive(group, read_at, dead_letters)
             }
+            Command::RetractCrash { events } => Ok(self.retract_crash(&events)),
             Command::ReportCrash { events } => {
                 self.report_crash(&events);
                 Ok(CommandReply::Done)
@@ -674,6 +675,24 @@ impl Model {
         let n_retried = effects.len() as u32;
         self.effects.extend(effects);
         Ok(CommandReply::Retried(n_retried))
+    }
+
+    fn retract_crash(&mut self, events: &[PoisonEvent]) -> CommandReply {
+        for &PoisonEvent { group, topic, offset, n_crashes } in events {
+            let event_ref = (topic, offset.get());
+            let Some(found) = self.group(group) else { continue };
+            if found.poison_events.get(&event_ref) != Some(&(n_crashes + 1)) {
+                continue;
+            }
+            found.poison_events.insert(event_ref, n_crashes);
+            found.poison_events.retain(|_, n_crashes| 0 < *n_crashes);
+            let failures = match found.redriven_idx(event_ref) {
+                Some(idx) => found.redriven[idx].failures,
+                None => found.failed.get(&event_ref).map(|failed| failed.0).unwrap_or_default(),
+            };
+            self.effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });
+        }
+        CommandReply::Done
     }
 
     fn report_crash(&mut self, events: &[PoisonEvent]) {

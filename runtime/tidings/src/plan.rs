@@ -171,7 +171,8 @@ impl<S> Plan<S> {
     /// Default: 20 attempts. Each delay is random, between zero and a limit that doubles from 100 ms to
     /// 30 s. Together the delays take about three minutes (176 s on average, 351 s at most). Failures
     /// use no attempt while the circuit breaker of the type is open, and neither does
-    /// [`retry_in`](crate::failure::FailureExt::retry_in).
+    /// [`retry_in`](crate::failure::FailureExt::retry_in). A retry goes to another process, and an event is given up
+    /// only after it has failed in three processes, or in all that work.
     #[must_use]
     pub fn retry(self, retry: Retry) -> Self {
         self.set_option("retry", |policy| policy.retry = retry.policy)

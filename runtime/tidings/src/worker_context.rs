@@ -198,11 +198,11 @@ impl WorkerContext {
             let (group, event_id) = (self.context.group(), delivery.event.id());
             info!(group, event_id, event_type = delivery.event.kind(), reason, "event skipped");
         }
-        // The leader does not count a failure while the circuit breaker is open.
+        // The leader does not count a failure that may be the fault of an outage or of this process.
         let unless = match result {
             DeliveryResult::GiveUp { reason: DeadReason::AttemptsExhausted, .. }
             | DeliveryResult::Retry { class: FailureClass::Error, .. } => {
-                ", unless the circuit breaker is open"
+                ", unless the circuit breaker is open or another member is tried"
             }
             _ => "",
         };

@@ -395,7 +395,16 @@ impl Attacker<'_> {
             change: (group == LEDGER).then(|| self.change(b"k", None)).flatten(),
         };
         let events = (0..n_events).map(event).collect();
-        ResumeBatch { group, worker: WorkerId::new(0), batch, n_events, n_reported, events }
+        let is_in_doubt = batch.get() % 4 == 3;
+        ResumeBatch {
+            group,
+            worker: WorkerId::new(0),
+            batch,
+            n_events,
+            n_reported,
+            is_in_doubt,
+            events,
+        }
     }
 
     /// Reports on a batch that one of the hostile instances has got.

@@ -10,6 +10,8 @@ pub(crate) mod keyed_state;
 
 pub(crate) mod leaders;
 
+pub(crate) mod healing;
+
 pub(crate) mod limits;
 
 pub(crate) mod progress;

@@ -7,6 +7,7 @@ use tidings_core::declaration::Limit;
 use crate::fault::{Cut, Fault, FaultTarget};
 use crate::net::Noise;
 use crate::plan::{Handlers, Plan};
+use crate::rng::SimRng;
 use crate::run::run;
 use crate::stats::Stats;
 
@@ -340,4 +341,20 @@ fn instances_close_before_they_have_drained() {
     let handlers = Handlers { hang: 100, ..Handlers::default() };
     let stats = run_faults(1, |plan| Plan { handlers, ..on_instances(plan) }, &faults);
     assert_eq!(stats.instances, 16, "{stats:?}");
+}
+
+/// Broken members and an outage must cost no good event, and each check of that must have something to judge.
+#[test]
+fn work_goes_on_beside_broken_members_and_after_an_outage() {
+    let mut stats = Stats::default();
+    for seed in 0..4 {
+        let plan = Plan { load_us: 20 * SECOND, n_instances: 2, ..Plan::of(1, seed, Vec::new()) };
+        let report = run(plan.healing(&mut SimRng::new(seed)));
+        assert_eq!(report.violation, None, "seed {seed}");
+        stats += report.stats;
+    }
+    assert!(
+        50 < stats.broken_attempts && 5 < stats.probe_checks && 5 < stats.resume_checks,
+        "{stats:?}"
+    );
 }

@@ -11,7 +11,7 @@ use tidings_verify::history::RunInfo;
 use crate::fault::{self, Fault};
 use crate::net::Noise;
 use crate::rng::SimRng;
-use crate::workload::Workload;
+use crate::workload::{Defect, Workload};
 
 const SECOND: u64 = 1_000_000;
 /// The first group, which is the stateful one if a run has one.
@@ -110,6 +110,8 @@ pub struct Plan {
     pub(crate) workload: Workload,
     /// Whether the run has no faults at all and no operator, so that progress can be judged.
     pub(crate) is_steady: bool,
+    /// Whether it is steady, and handlers fail only at broken members and in an outage.
+    pub(crate) is_healing: bool,
     /// Attempts until an event becomes a dead letter.
     pub(crate) attempts_max: u32,
     /// Percentage of publish calls whose event is published later.
@@ -156,7 +158,40 @@ impl Plan {
             20..30 => plan.steady().troubled(rng),
             _ => plan,
         };
-        if plan.is_served() && rng.percent(40) { plan.stateful(rng) } else { plan }
+        let plan = if plan.is_served() && rng.percent(40) { plan.stateful(rng) } else { plan };
+        match rng.below(100) {
+            0..35 if plan.is_steady => plan.healing(rng),
+            80.. => plan.with_defect(rng),
+            _ => plan,
+        }
+    }
+
+    fn with_defect(mut self, rng: &mut SimRng) -> Self {
+        self.workload.defect = Defect::random(rng, self.n_stores + self.n_instances, self.load_us);
+        self
+    }
+
+    /// All machines serve all groups. First some of them are broken, and then a dependency is down.
+    pub(crate) fn healing(self, rng: &mut SimRng) -> Self {
+        let n_instances = self.n_instances.max(1);
+        let Handlers { emit, are_fast, .. } = self.handlers;
+        let plan = Self {
+            is_healing: true,
+            n_instances,
+            serving: vec![(0..self.n_stores + n_instances).collect(); self.groups.len()],
+            handlers: Handlers { emit, are_fast, ..Handlers::default() },
+            workload: self.workload.healing(rng, self.load_us),
+            n_calls: 400,
+            n_keys: 40,
+            n_workers: 3,
+            attempts_max: rng.between(1, 3) as u32,
+            ..self
+        };
+        plan.steady().with_defect(rng)
+    }
+
+    pub(crate) fn has_several_members(&self, group: u32) -> bool {
+        self.serving.get(group as usize - 1).is_some_and(|machines| 1 < machines.len())
     }
 
     /// The same load with a stateful group, which can have no handler of batches.
@@ -231,6 +266,7 @@ impl Plan {
             handlers: Handlers::random(rng),
             workload: Workload::random(rng, load_us),
             is_steady: false,
+            is_healing: false,
             noise,
             clock_rates: rng.pick(&[(1_000, 1_000), (990, 1_010)]).unwrap_or((1_000, 1_000)),
             segment_bytes: rng.pick(&sizes).unwrap_or(96 << 10),
@@ -318,6 +354,7 @@ impl Plan {
             handlers: Handlers::default(),
             workload: Workload::plain(),
             is_steady: false,
+            is_healing: false,
             noise: Noise::default(),
             clock_rates: (1_000, 1_000),
             segment_bytes: 64 << 10,

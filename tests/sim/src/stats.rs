@@ -58,6 +58,12 @@ counts! {
     waiting_attempts,
     /// Attempts that failed in an outage.
     outage_attempts,
+    /// Attempts that failed at a broken member.
+    broken_attempts,
+    /// Attempts at a broken member that certainly had to be probes (I34).
+    probe_checks,
+    /// Times that a failed event was checked after the end of all failures (I35).
+    resume_checks,
     /// Attempts that shared a handler call with an earlier event.
     batched_attempts,
     /// Committed failures that used no attempt.

@@ -10,6 +10,7 @@ use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
 use crate::rng::SimRng;
+use crate::workers::HANDLER_TIMEOUT;
 
 const MS: u64 = 1_000;
 const SECOND: u64 = 1_000 * MS;
@@ -99,6 +100,41 @@ pub(crate) enum KeyBehaviour {
     Waiting,
 }
 
+/// A fault of the handlers on some machines, such as a wrong password.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Defect {
+    pub(crate) machines: Vec<usize>,
+    pub(crate) during_us: Range<u64>,
+    /// The only type that fails, if not all types fail.
+    only_type: Option<EventType>,
+    /// After how long the worker crashes. `None` if the handler returns an error at once.
+    pub(crate) crashes_after_us: Option<u64>,
+}
+
+impl Defect {
+    /// One or two machines are broken for a while in the first half of the run, but never all of them.
+    pub(crate) fn random(rng: &mut SimRng, n_machines: usize, load_us: u64) -> Self {
+        let (first, n_broken) = (rng.below(n_machines as u64) as usize, rng.between(1, 2) as usize);
+        let timeout_us = HANDLER_TIMEOUT.as_micros() as u64;
+        Self {
+            machines: (0..n_machines)
+                .cycle()
+                .skip(first)
+                .take(n_broken.min(n_machines - 1))
+                .collect(),
+            during_us: rng.between(load_us / 5, load_us / 4)..load_us / 2,
+            only_type: rng.percent(30).then_some(EventType::Charged),
+            crashes_after_us: rng.pick(&[None, None, Some(100), Some(timeout_us)]).flatten(),
+        }
+    }
+
+    pub(crate) fn hits(&self, at: usize, event_type: EventType, now_us: u64) -> bool {
+        self.machines.contains(&at)
+            && self.during_us.contains(&now_us)
+            && self.only_type.is_none_or(|only| only == event_type)
+    }
+}
+
 /// The workload of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
@@ -113,6 +149,7 @@ pub(crate) struct Workload {
     has_mixed_versions: bool,
     /// When the dependency of [`EventType::Charged`] is down.
     pub(crate) outage_us: Range<u64>,
+    pub(crate) defect: Defect,
     pub(crate) limit: Limit,
     pub(crate) tenant_limit: Limit,
     /// Set if the handler of [`EventType::Happened`] takes several events in one call.
@@ -134,6 +171,7 @@ impl Workload {
             has_several_types: false,
             has_mixed_versions: false,
             outage_us: 0..0,
+            defect: Defect::default(),
             limit: Limit::default(),
             tenant_limit: Limit::default(),
             batching: None,
@@ -166,6 +204,7 @@ impl Workload {
             has_several_types: rng.percent(75),
             has_mixed_versions: rng.percent(40),
             outage_us: outage_start_us..outage_start_us + outage_length_us,
+            defect: Defect::default(),
             limit: random_limit(rng, 4, 50),
             tenant_limit: random_limit(rng, 2, 40),
             batching: rng.percent(20).then_some(batching),
@@ -187,6 +226,19 @@ impl Workload {
             has_several_types: true,
             outage_us: start_us..start_us + load_us / 3,
             ..self
+        }
+    }
+
+    /// Good events and no limits. An outage follows in the second half of the run.
+    pub(crate) fn healing(&self, rng: &mut SimRng, load_us: u64) -> Self {
+        let start_us = load_us / 3 * 2;
+        Self {
+            seed: self.seed,
+            has_several_types: true,
+            // Half of the outages end with the load, so that only a probe can find their end.
+            outage_us: start_us..if rng.percent(50) { load_us } else { start_us + load_us / 6 },
+            batching: self.batching,
+            ..Self::plain()
         }
     }
 

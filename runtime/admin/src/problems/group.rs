@@ -1,8 +1,8 @@
 //! The problems of one group: why its events wait, and which command helps.
 
 use tidings_api::{
-    BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, UnreadableStateInfo, WaitReason,
-    printable, shell_quote,
+    BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, UnhealthyMemberInfo, UnreadableStateInfo,
+    WaitReason, printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
 
@@ -42,6 +42,10 @@ impl GroupProblems<'_> {
         }
         if problems.is_empty() {
             problems.extend(self.behind());
+        }
+        for member in &self.backlog.unhealthy_members {
+            problems.extend(self.failing_member(member));
+            problems.extend(self.flapping_member(member));
         }
         problems.extend(self.undecodable());
         problems.extend(self.reading_limit());
@@ -170,8 +174,10 @@ impl GroupProblems<'_> {
         let (title, breakers) = (format!("{service} is failing"), &self.backlog.circuit_breakers);
         let Some(first) = breakers.first() else {
             let detail = format!("{} Failed events are retried with back-off.", self.pending());
-            // Undecodable events are a problem of their own.
-            let is_failing = FAILURES_MIN <= *consecutive_failures && self.undecodable().is_empty();
+            // Undecodable events and failing members are problems of their own.
+            let is_failing = FAILURES_MIN <= *consecutive_failures
+                && self.undecodable().is_empty()
+                && self.backlog.unhealthy_members.iter().all(|member| member.failing.is_empty());
             return is_failing.then(|| ProblemInfo {
                 error: self.group.last_error.clone(),
                 since: self.group.state_since.clone(),
@@ -194,6 +200,36 @@ impl GroupProblems<'_> {
             command: format!("tidings group retrying {name}"),
             ..self.problem(4, "failing", title, detail)
         })
+    }
+
+    fn failing_member(&self, member: &UnhealthyMemberInfo) -> Option<ProblemInfo> {
+        let (node, first) = (&member.node, member.failing.first()?);
+        let kinds: Vec<_> = member.failing.iter().map(|it| printable(&it.kind)).collect();
+        let detail = format!(
+            "Events of {} fail on {node} and have succeeded elsewhere. While other members take \
+             them, {node} gets only probes. Its failures use no attempts. Check its settings and \
+             its connections; it gets its share again after its first success.",
+            kinds.join(", ")
+        );
+        let title = format!("{} is failing on {node}", self.group.service);
+        Some(ProblemInfo {
+            node: Some(node.clone()),
+            error: Some(first.last_error.clone()).filter(|error| !error.is_empty()),
+            since: Some(first.since.clone()),
+            ..self.problem(3, "member_failing", title, detail)
+        })
+    }
+
+    fn flapping_member(&self, member: &UnhealthyMemberInfo) -> Option<ProblemInfo> {
+        let UnhealthyMemberInfo { node, removals, .. } = member;
+        let detail = format!(
+            "{node} was removed {removals} times, because the leader did not hear from it. Each \
+             time, other members may repeat its running events. Check whether it is suspended, \
+             lacks CPU or memory, or loses its network."
+        );
+        let title = format!("{node} is removed from {} again and again", self.group.name);
+        let problem = self.problem(2, "member_flapping", title, detail);
+        (0 < *removals).then(|| ProblemInfo { node: Some(node.clone()), ..problem })
     }
 
     fn unreadable_state(&self) -> Option<ProblemInfo> {

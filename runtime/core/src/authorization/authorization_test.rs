@@ -163,6 +163,7 @@ fn resume(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
     };
     let events = (0..).zip(results.iter().cloned()).map(event).collect();
     let batch = ResumeBatch {
+        is_in_doubt: false,
         group,
         worker: WorkerId::new(0),
         batch: BatchId::new(1),
@@ -211,6 +212,7 @@ fn an_instance_runs_only_its_own_commands() {
         Command::SetPaused { group: OWN, is_paused: true },
         Command::RemoveGroup { group: OWN },
         Command::ReportCrash { events: Vec::new() },
+        Command::RetractCrash { events: Vec::new() },
         Command::CancelScheduled { topic: PRIVATE, id: String::new(), key: None },
         Command::RemoveScheduled {
             read_at: LogIndex::ZERO,

@@ -6,7 +6,7 @@
 //!     └──────────────────── any event succeeds, or an operator ───────────────┘
 //! ```
 //!
-//! Each event type has its own breaker, because handlers depend on different systems.
+//! Each event type has [its own breaker](super::breaker_names), because handlers depend on different systems.
 //!
 //! A breaker holds back retries, never first attempts: only the events of other keys can tell a
 //! failing tenant from an outage. While it is open, a retry starts and uses an attempt only if a
@@ -23,8 +23,8 @@ use tidings_types::limits::{BREAKER_EVENTS, BREAKER_PROBE_INTERVAL};
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
+use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::event_history::ResultNumber;
-use crate::dispatcher::event_types::TypeId;
 
 /// An event, by its place in the log.
 pub(super) type EventRef = (TopicId, Offset);
@@ -32,7 +32,7 @@ pub(super) type EventRef = (TopicId, Offset);
 /// The circuit breakers of one group. A type has a breaker from its first failure on.
 #[derive(Debug, Default)]
 pub(super) struct CircuitBreakers {
-    breakers: BTreeMap<TypeId, Breaker>,
+    breakers: BTreeMap<BreakerId, Breaker>,
     n_results: u64,
 }
 
@@ -75,9 +75,9 @@ impl CircuitBreakers {
         self.breakers.is_empty()
     }
 
-    pub(super) fn succeeded(&mut self, event_type: TypeId) {
+    pub(super) fn succeeded(&mut self, id: BreakerId) {
         let number = self.next_number();
-        if let Some(breaker) = self.breakers.get_mut(&event_type) {
+        if let Some(breaker) = self.breakers.get_mut(&id) {
             breaker.close(number);
         }
     }
@@ -85,13 +85,13 @@ impl CircuitBreakers {
     /// An attempt has failed. `previous` is the failure of the same event before it.
     pub(super) fn failed(
         &mut self,
-        (event_type, event): (TypeId, EventRef),
+        (id, event): (BreakerId, EventRef),
         previous: Option<ResultNumber>,
         error: &str,
         now_ms: u64,
     ) -> Judgement {
         let number = self.next_number();
-        let breaker = self.breakers.entry(event_type).or_default();
+        let breaker = self.breakers.entry(id).or_default();
         if !breaker.is_open() && !breaker.failed.contains(&event) {
             breaker.failed.push(event);
             breaker.next_probe_ms = now_ms + millis(BREAKER_PROBE_INTERVAL);
@@ -101,6 +101,13 @@ impl CircuitBreakers {
         Judgement { number, is_counted: !breaker.is_open() || follows_success }
     }
 
+    /// Another breaker judges the event from now on.
+    pub(super) fn forget(&mut self, id: BreakerId, event: EventRef) {
+        if let Some(breaker) = self.breakers.get_mut(&id) {
+            breaker.failed.retain(|failed| *failed != event);
+        }
+    }
+
     /// An operator closes all breakers.
     pub(super) fn close_all(&mut self) {
         let number = self.next_number();
@@ -108,28 +115,28 @@ impl CircuitBreakers {
     }
 
     /// Whether the retry after this failure has to wait, unless it is the probe.
-    pub(super) fn holds(&self, event_type: TypeId, failure: ResultNumber) -> bool {
-        let breaker = self.breakers.get(&event_type);
+    pub(super) fn holds(&self, id: BreakerId, failure: ResultNumber) -> bool {
+        let breaker = self.breakers.get(&id);
         breaker.is_some_and(|breaker| breaker.is_open() && breaker.last_success < failure)
     }
 
-    pub(super) fn is_probe(&self, event_type: TypeId, event: EventRef) -> bool {
-        self.breakers.get(&event_type).is_some_and(|breaker| breaker.probe == Some(event))
+    pub(super) fn is_probe(&self, id: BreakerId, event: EventRef) -> bool {
+        self.breakers.get(&id).is_some_and(|breaker| breaker.probe == Some(event))
     }
 
     /// When the next probe may start. `None` while a probe is running.
-    pub(super) fn next_probe_ms(&self, event_type: TypeId) -> Option<u64> {
-        let breaker = self.breakers.get(&event_type)?;
+    pub(super) fn next_probe_ms(&self, id: BreakerId) -> Option<u64> {
+        let breaker = self.breakers.get(&id)?;
         breaker.probe.is_none().then_some(breaker.next_probe_ms)
     }
 
-    pub(super) fn start_probe(&mut self, event_type: TypeId, event: EventRef) {
-        self.breakers.entry(event_type).or_default().probe = Some(event);
+    pub(super) fn start_probe(&mut self, id: BreakerId, event: EventRef) {
+        self.breakers.entry(id).or_default().probe = Some(event);
     }
 
     /// If the event is the probe, the next probe follows after a pause.
-    pub(super) fn end_probe(&mut self, event_type: TypeId, event: EventRef, now_ms: u64) {
-        if let Some(breaker) = self.breakers.get_mut(&event_type)
+    pub(super) fn end_probe(&mut self, id: BreakerId, event: EventRef, now_ms: u64) {
+        if let Some(breaker) = self.breakers.get_mut(&id)
             && breaker.probe.take_if(|probe| *probe == event).is_some()
         {
             breaker.next_probe_ms = now_ms + millis(BREAKER_PROBE_INTERVAL);
@@ -144,24 +151,24 @@ impl CircuitBreakers {
         &mut self,
         now_ms: u64,
         wall_ms: u64,
-    ) -> Vec<(TypeId, bool, String)> {
+    ) -> Vec<(BreakerId, bool, String)> {
         let mut changes = Vec::new();
-        for (&event_type, breaker) in &mut self.breakers {
+        for (&id, breaker) in &mut self.breakers {
             let has_lasted = breaker.probe.is_some() || breaker.next_probe_ms <= now_ms;
             breaker.reported_ms = match (breaker.reported_ms, breaker.is_open()) {
                 (None, true) if has_lasted => Some(wall_ms),
                 (Some(_), false) => None,
                 _ => continue,
             };
-            changes.push((event_type, breaker.is_open(), breaker.last_error.clone()));
+            changes.push((id, breaker.is_open(), breaker.last_error.clone()));
         }
         changes
     }
 
     /// The breakers that were reported as open, with their last error and the wall time of the report.
-    pub(super) fn reported(&self) -> impl Iterator<Item = (TypeId, &str, u64)> {
-        self.breakers.iter().filter_map(|(&event_type, breaker)| {
-            Some((event_type, breaker.last_error.as_str(), breaker.reported_ms?))
+    pub(super) fn reported(&self) -> impl Iterator<Item = (BreakerId, &str, u64)> {
+        self.breakers.iter().filter_map(|(&id, breaker)| {
+            Some((id, breaker.last_error.as_str(), breaker.reported_ms?))
         })
     }
 
@@ -174,26 +181,20 @@ impl CircuitBreakers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatcher::event_types::EventTypes;
-
-    fn two_types() -> [TypeId; 2] {
-        let mut types = EventTypes::default();
-        ["a.v1", "b.v1"].map(|name| types.id_of_failed(name))
-    }
 
     fn fail(
         breakers: &mut CircuitBreakers,
-        (event_type, offset): (TypeId, u64),
+        (id, offset): (BreakerId, u64),
         previous: Option<Judgement>,
     ) -> Judgement {
         let event = (TopicId::new(1), Offset::new(offset));
-        breakers.failed((event_type, event), previous.map(|it| it.number), "down", 0)
+        breakers.failed((id, event), previous.map(|it| it.number), "down", 0)
     }
 
     /// One event must never open the breaker, and the fifth different event must open it.
     #[test]
     fn opens_with_the_fifth_failing_event() {
-        let (mut breakers, [a, b]) = (CircuitBreakers::default(), two_types());
+        let (mut breakers, [a, b]) = (CircuitBreakers::default(), [0, 1].map(BreakerId));
         let mut last = None;
         for _ in 0..100 {
             last = Some(fail(&mut breakers, (a, 0), last));
@@ -211,7 +212,7 @@ mod tests {
     /// breaker has opened again meanwhile.
     #[test]
     fn success_lets_one_retry_count() {
-        let (mut breakers, [a, _]) = (CircuitBreakers::default(), two_types());
+        let (mut breakers, [a, _]) = (CircuitBreakers::default(), [0, 1].map(BreakerId));
         let first: Vec<_> = (0..9).map(|at| fail(&mut breakers, (a, at), None)).collect();
         breakers.succeeded(a);
         for (at, &first) in (0..).zip(&first) {
@@ -226,7 +227,7 @@ mod tests {
     /// Operators must be told of an outage once, and not of a breaker that closes at once.
     #[test]
     fn only_a_lasting_outage_is_reported() {
-        let (mut breakers, [a, _]) = (CircuitBreakers::default(), two_types());
+        let (mut breakers, [a, _]) = (CircuitBreakers::default(), [0, 1].map(BreakerId));
         (0..5).for_each(|at| _ = fail(&mut breakers, (a, at), None));
         assert_eq!(breakers.take_changes(999, 7), []);
         assert_eq!(breakers.take_changes(1_000, 7), [(a, true, "down".to_owned())]);

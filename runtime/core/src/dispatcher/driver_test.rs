@@ -146,6 +146,8 @@ pub(super) struct World {
     n_settled_elsewhere: usize,
     n_published: u64,
     in_flight: BTreeMap<Seen, InFlight>,
+    /// The events of removed members that were not delivered again, and whether they have succeeded since.
+    in_doubt: BTreeMap<Seen, (InFlight, Option<bool>)>,
     keys: BTreeMap<u64, Vec<(TopicId, Offset)>>,
     succeeded: BTreeSet<Seen>,
     /// How often an event was settled by a reported success, or by a dead letter.
@@ -214,6 +216,7 @@ impl World {
             n_settled_elsewhere: 0,
             n_published: 0,
             in_flight: BTreeMap::new(),
+            in_doubt: BTreeMap::new(),
             keys: BTreeMap::new(),
             succeeded: BTreeSet::new(),
             n_ends: BTreeMap::new(),
@@ -386,6 +389,9 @@ impl World {
         if let ToMember::Deliver { group, batch, deliveries, .. } = &message {
             self.check_batch((node, *group), *batch, deliveries);
         }
+        if let ToMember::Decided { batch, is_kept: true, .. } = message {
+            self.keep(node, batch);
+        }
         let Some(process) = self.processes.get_mut(&node) else { return };
         if process.is_linked {
             process.down.push_back((session, message));
@@ -394,6 +400,21 @@ impl World {
         }
         if self.is_instant {
             self.transfer_all();
+        }
+    }
+
+    /// A batch of a member that was removed counts again.
+    fn keep(&mut self, node: NodeId, batch: BatchId) {
+        let is_running = self.processes[&node].member.running_batches().contains(&batch);
+        for (seen, (out, has_succeeded)) in std::mem::take(&mut self.in_doubt) {
+            if (out.node, out.batch) != (node, batch) {
+                self.in_doubt.insert(seen, (out, has_succeeded));
+            } else if has_succeeded == Some(true) {
+                self.succeeded.insert(seen);
+                *self.n_ends.entry(seen).or_default() += 1;
+            } else if has_succeeded.is_none() && is_running {
+                self.in_flight.insert(seen, out);
+            }
         }
     }
 
@@ -632,6 +653,7 @@ impl World {
         let sizes = deliveries.iter().map(|delivery| delivery.event.encoded_bytes());
         assert!(deliveries.len() == 1 || sizes.sum::<usize>() <= DELIVERY_BYTES_MAX);
         for (position, delivery) in deliveries.iter().enumerate() {
+            self.in_doubt.remove(&(group, delivery.topic, delivery.offset));
             if !self.is_strict {
                 let out = InFlight { node, batch, key_hash: delivery.event.key_hash, position };
                 self.in_flight.insert((group, delivery.topic, delivery.offset), out);
@@ -828,7 +850,11 @@ impl World {
     /// The events that removed members hold are not in flight any more.
     fn fence(&mut self, group: GroupId, members: &[(NodeId, Incarnation)]) {
         let is_member = |node: NodeId| members.iter().any(|&(member, _)| member == node);
-        self.in_flight.retain(|seen, out| seen.0 != group || is_member(out.node));
+        self.in_flight.retain(|&seen, &mut out| {
+            let stays = seen.0 != group || is_member(out.node);
+            self.in_doubt.extend((!stays).then_some((seen, (out, None))));
+            stays
+        });
         for (seen, running) in &mut self.running {
             let of_group = running.iter_mut().filter(|_| seen.0 == group);
             of_group.for_each(|it| it.is_fenced |= !is_member(it.node));
@@ -1132,6 +1158,9 @@ impl World {
             let is_its = |out: &InFlight| (out.node, out.batch) == (node, report.batch);
             let Some(_) = self.in_flight.get(&seen).filter(|out| is_its(out)) else {
                 assert!(self.may_repeat, "{seen:?} was not in flight");
+                if let Some(doubted) = self.in_doubt.get_mut(&seen).filter(|it| is_its(&it.0)) {
+                    doubted.1 = Some(outcome.result.is_success());
+                }
                 continue;
             };
             self.in_flight.remove(&seen);
@@ -1152,10 +1181,11 @@ impl World {
         }
         if 0 < report.n_returned {
             let of_batch = |out: &InFlight| (out.node, out.batch) == (node, report.batch);
-            let last =
-                self.in_flight.values().filter(|out| of_batch(out)).map(|out| out.position).max();
+            let held = self.in_flight.values().chain(self.in_doubt.values().map(|(out, _)| out));
+            let last = held.filter(|out| of_batch(out)).map(|out| out.position).max();
             let n_kept = last.map_or(0, |last| last + 1).saturating_sub(report.n_returned as usize);
             self.in_flight.retain(|_, out| !of_batch(out) || out.position < n_kept);
+            self.in_doubt.retain(|_, (out, _)| !of_batch(out) || out.position < n_kept);
         }
         self.step_member(node, member::Input::Report { group, worker, report });
     }

@@ -5,7 +5,8 @@ use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 
-use crate::dispatcher::event_types::TypeId;
+use crate::dispatcher::breaker_names::BreakerId;
+use crate::dispatcher::event_types::MemberIdx;
 use crate::worker_batches::FinalError;
 
 /// The position of a failure or a success in the order in which this leader has seen them.
@@ -17,6 +18,34 @@ impl ResultNumber {
     pub(super) const FORGIVEN: Self = Self(0);
     /// A failure under an earlier leader.
     pub(super) const EARLIER_TERM: Self = Self(1);
+}
+
+/// The last two members at which an event has failed in this term, the latest member last. Each member is stored as
+/// its index plus one, because every key has room for this in its place.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FailedAt([u16; 2]);
+
+impl FailedAt {
+    pub(super) fn add(&mut self, member: MemberIdx) {
+        let ([_, latest], stored) = (self.0, u16::try_from(member + 1).unwrap_or_default());
+        if latest != stored {
+            self.0 = [latest, stored];
+        }
+    }
+
+    pub(super) fn members(self) -> impl Iterator<Item = MemberIdx> {
+        self.0.into_iter().filter_map(|stored| MemberIdx::from(stored).checked_sub(1))
+    }
+
+    /// The later the event has failed at a member, the higher is this number. It is 0 for all other members.
+    pub(super) fn recency(self, member: MemberIdx) -> usize {
+        self.members().position(|it| it == member).map_or(0, |idx| idx + 1)
+    }
+
+    /// Whether the event has failed at two other members.
+    pub(super) fn is_full_without(self, member: MemberIdx) -> bool {
+        self.members().filter(|&it| it != member).count() == self.0.len()
+    }
 }
 
 /// The failures and crashes of an event so far.
@@ -31,8 +60,9 @@ pub(super) struct EventHistory {
     pub(super) redrive: Option<u64>,
     /// Text of the last error, once the event is given up.
     pub(super) last_error: Option<Box<str>>,
-    /// The type of the event, which selects its circuit breaker. `None` until the event is read.
-    pub(super) event_type: Option<TypeId>,
+    /// The circuit breaker of the event. `None` until the event is read.
+    pub(super) breaker: Option<BreakerId>,
+    pub(super) failed_at: FailedAt,
     /// The last failure that a circuit breaker takes into account.
     pub(super) last_failure: Option<ResultNumber>,
     /// In a stateful group: its run could not be committed, so it is not delivered with other events of its key.

@@ -16,21 +16,16 @@ use tidings_types::limits::GROUP_TYPES_MAX;
 
 use crate::declaration::Declaration;
 
-/// Failed types that get a number of their own. A bridge handles every type, so publishers could
-/// otherwise make the table grow without a limit.
-const FAILED_TYPES_MAX: usize = 1_000;
 /// Types that get a number in one term. A group remembers far fewer types, so only a member that invents
 /// names reaches this limit. Further types are not restricted.
-const NUMBERS_MAX: usize = FAILED_TYPES_MAX + 2 * GROUP_TYPES_MAX;
-/// The name that further failed types share.
-const OTHER_TYPES: &str = "*";
+const NUMBERS_MAX: usize = 3 * GROUP_TYPES_MAX;
 
 /// Index of a member in its group.
 pub(super) type MemberIdx = u32;
 
 /// The number of an event type within one group and one term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct TypeId(u32);
+pub(super) struct TypeId(u16);
 
 /// The event types of one group.
 #[derive(Debug, Default)]
@@ -119,17 +114,6 @@ impl EventTypes {
         self.handled.as_ref().is_none_or(|handled| handled.contains(name))
     }
 
-    /// The number of a type, if an event of it has failed or it was restricted.
-    pub(super) fn id(&self, name: &str) -> Option<TypeId> {
-        self.ids.get(name).or_else(|| self.ids.get(OTHER_TYPES)).copied()
-    }
-
-    /// The number of a type of which an event has failed.
-    pub(super) fn id_of_failed(&mut self, name: &str) -> TypeId {
-        let has_room = self.names.len() < self.declared.len() + FAILED_TYPES_MAX;
-        self.id_or_new(if has_room || self.ids.contains_key(name) { name } else { OTHER_TYPES })
-    }
-
     pub(super) fn name(&self, id: TypeId) -> &str {
         self.names.get(id.0 as usize).expect("every number was issued by this table")
     }
@@ -138,7 +122,7 @@ impl EventTypes {
         if let Some(&id) = self.ids.get(name) {
             return id;
         }
-        let id = TypeId(u32::try_from(self.names.len()).expect("a group's types are bounded"));
+        let id = TypeId(u16::try_from(self.names.len()).expect("a group's types are bounded"));
         self.names.push(name.to_owned());
         self.ids.insert(name.to_owned(), id);
         id

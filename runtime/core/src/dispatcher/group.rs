@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::iter::once;
 use std::mem;
 use std::ops::Range;
+use std::time::Duration;
 
 use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused};
 use tidings_types::id::{Incarnation, NodeId, TopicId, WorkerId};
@@ -28,16 +29,16 @@ use tidings_types::seam::millis;
 
 use crate::backlog::Backlog;
 use crate::dispatcher::breaker::EventRef;
-use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::group_members::GroupMembers;
+use crate::dispatcher::group_members::{GroupMembers, MemberChange};
 use crate::dispatcher::in_flight::{Reported, SentBatch};
 use crate::dispatcher::key_commits::KeyCommits;
 use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::outcome_queue::OutcomeQueue;
 use crate::dispatcher::pending_proposals::PendingProposal;
-use crate::dispatcher::scheduler::{BatchSize, Scheduler};
+use crate::dispatcher::scheduler::{BatchSize, Blame, Scheduler};
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::timers::Timers;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
@@ -241,12 +242,28 @@ impl GroupDispatcher {
         removals: &[(NodeId, Incarnation, u32)],
         step: &mut StepContext<'_>,
     ) {
-        for member_idx in self.members.update(members, removals) {
-            self.scheduler.return_all_events(member_idx);
-            self.members.send_removed(member_idx, step);
+        for (member_idx, change) in self.members.update(members, removals, step.now_ms) {
+            match change {
+                MemberChange::Removed => {
+                    self.take_back_events(member_idx);
+                    self.members.send_removed(member_idx, step);
+                }
+                MemberChange::Joined => {
+                    if self.members.admit(member_idx, step) {
+                        self.scheduler.forget_health(member_idx);
+                    }
+                }
+            }
         }
         self.outcome_queue.set_epoch(epoch);
         self.update_declarations();
+    }
+
+    /// All events at a member return. It can claim them when it resumes.
+    pub(super) fn take_back_events(&mut self, member_idx: MemberIdx) {
+        let claims = &mut self.members.get_mut(member_idx).process.claims;
+        claims.extend(self.scheduler.batches().ids(member_idx));
+        self.scheduler.return_all_events(member_idx);
     }
 
     /// Members have come or gone, or have declared their services.
@@ -262,10 +279,11 @@ impl GroupDispatcher {
         events.n_delivered() == if is_quota_full { events.count(Stage::DeadLettering) } else { 0 }
     }
 
-    pub(super) fn backlog(&self) -> Backlog {
+    pub(super) fn backlog(&self, now_ms: u64) -> Backlog {
         Backlog {
             n_unread: self.scan.n_unread(),
             members: self.members.loads(self.scheduler.batches()),
+            unhealthy_members: self.members.unhealthy(&self.scheduler, now_ms),
             ..self.scheduler.backlog(self.outcome_queue.is_quota_full())
         }
     }
@@ -282,6 +300,7 @@ impl GroupDispatcher {
         let is_served = self.members.can_deliver(step.sessions);
         let may_deliver = is_served && !self.is_paused && !self.is_suspended;
         self.scheduler.set_workers(self.members.workers().sum());
+        self.scheduler.set_candidates(self.members.candidates(step.sessions));
         let poison_wait_ms = self.poison_events_wait_until_ms(step);
         self.scheduler.hold_poison_events(poison_wait_ms.is_some());
         // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
@@ -534,7 +553,7 @@ impl GroupDispatcher {
             return self.apply_result(id, &mut outcome.result, step);
         }
         if matches!(outcome.result, DeliveryResult::Done | DeliveryResult::DoneEmitting(_)) {
-            self.scheduler.note_success(id);
+            self.scheduler.note_success(id, step.wall_ms);
         }
         self.commits.add_outcome((id, batch), outcome, &mut self.scheduler);
     }
@@ -544,7 +563,7 @@ impl GroupDispatcher {
         if self.scheduler.get(id).is_settled {
             return self.scheduler.requeue(id);
         }
-        let is_counted = self.judge(id, result);
+        let is_counted = self.judge(id, result, step.wall_ms);
         let Self { scheduler, outcome_queue, .. } = self;
         match result {
             DeliveryResult::DoneEmitting(emitted) if !emitted.is_empty() => {
@@ -582,13 +601,13 @@ impl GroupDispatcher {
         }
     }
 
-    /// Tells the circuit breaker of a result, and returns whether a failure uses an attempt. If the
+    /// Tells the scheduler of a result, and returns whether a failure uses an attempt. If the
     /// worker has taken a failure that does not count for the last attempt, it becomes a retry.
-    fn judge(&mut self, id: TrackedId, result: &mut DeliveryResult) -> bool {
+    fn judge(&mut self, id: TrackedId, result: &mut DeliveryResult, wall_ms: u64) -> bool {
         const EXHAUSTED: DeadReason = DeadReason::AttemptsExhausted;
-        let (class, message, is_last) = match result {
+        let (class, message, back_off) = match result {
             DeliveryResult::Done | DeliveryResult::DoneEmitting(_) => {
-                self.scheduler.note_success(id);
+                self.scheduler.note_success(id, wall_ms);
                 return true;
             }
             DeliveryResult::Retry {
@@ -596,25 +615,29 @@ impl GroupDispatcher {
                 ..
             } => {
                 // The worker has chosen the time. As a probe, the event would take every turn.
-                self.scheduler.change_history(id, |history| history.last_failure = None);
+                self.scheduler.change_history(id, |history| {
+                    (history.last_failure, history.failed_at) = (None, FailedAt::default());
+                });
                 return false;
             }
             DeliveryResult::Retry { after, class, message } => {
-                (*class, message, millis(*after) == u64::MAX)
+                (*class, message, Some(*after).filter(|&after| millis(after) < u64::MAX))
             }
-            DeliveryResult::GiveUp { reason: EXHAUSTED, class, message } => (*class, message, true),
+            DeliveryResult::GiveUp { reason: EXHAUSTED, class, message } => (*class, message, None),
             DeliveryResult::DeadLetter { reason: EXHAUSTED, message } => {
-                (FailureClass::Error, message, true)
+                (FailureClass::Error, message, None)
             }
             // The other results say something about the event, or are intended. They do not mean that
             // the handler, or a system that it needs, is down.
             _ => return true,
         };
-        let is_counted = self.scheduler.note_failure(id, message);
-        if is_last && !is_counted {
-            let (after, message) = (BREAKER_PROBE_INTERVAL, mem::take(message));
-            *result = DeliveryResult::Retry { after, class, message };
-        }
-        is_counted
+        let after = match self.scheduler.note_failure(id, (message, back_off.is_none()), wall_ms) {
+            Blame::Event => return true,
+            Blame::Unknown => back_off.unwrap_or(BREAKER_PROBE_INTERVAL),
+            Blame::Member { has_substitute: true } => Duration::ZERO,
+            Blame::Member { .. } => back_off.unwrap_or_default().max(BREAKER_PROBE_INTERVAL),
+        };
+        *result = DeliveryResult::Retry { after, class, message: mem::take(message) };
+        false
     }
 }

@@ -1,18 +1,27 @@
 //! Group members: which processes serve a group, and which of them have a free worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use tidings_types::id::{Incarnation, NodeId};
+use tidings_types::limits::INSTANCE_SILENT_MAX;
+use tidings_types::seam::millis;
 
-use crate::backlog::MemberLoad;
+use crate::backlog::{MemberLoad, UnhealthyMember};
 use crate::declaration::Declaration;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::handler_speed::HandlerSpeed;
 use crate::dispatcher::in_flight::InFlightBatches;
 use crate::dispatcher::poison_turns::CrashDomain;
+use crate::dispatcher::scheduler::{Candidate, Scheduler};
 use crate::dispatcher::step::{Sessions, StepContext};
 use crate::session::{MemberService, ToMember};
+use crate::worker_batches::BatchId;
+
+/// A process is reported once it was removed this often for its silence.
+const FLAPPING_REMOVALS: u32 = 3;
+/// The removals of a process are forgotten after this time without another removal.
+const FLAPPING_MS: u64 = 600_000;
 
 /// The members of one group.
 #[derive(Debug, Default)]
@@ -44,6 +53,35 @@ pub(super) struct GroupMember {
     pub(super) speed: HandlerSpeed,
     /// Since when the node has had no connected process that is a member, in cluster time.
     absent_since_ms: Option<u64>,
+    pub(super) process: MemberProcess,
+}
+
+/// The process of a node that is a member, or was the last member.
+#[derive(Debug, Default)]
+pub(super) struct MemberProcess {
+    incarnation: Option<Incarnation>,
+    /// Since when this leader knows the process, in cluster time.
+    since_ms: u64,
+    /// The batches whose events the leader has taken back since the process last resumed as a member.
+    pub(super) claims: BTreeSet<BatchId>,
+    /// It has joined again, and gets no events until it has said which events it still has.
+    must_resume: bool,
+    /// Its recent removals while its service was running, and the time of the last one.
+    n_removals: u32,
+    removed_ms: u64,
+}
+
+impl MemberProcess {
+    const fn n_removals_within(&self, span_ms: u64, now_ms: u64) -> u32 {
+        if now_ms < self.removed_ms + span_ms { self.n_removals } else { 0 }
+    }
+}
+
+/// A change of the members.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum MemberChange {
+    Removed,
+    Joined,
 }
 
 impl GroupMember {
@@ -54,17 +92,18 @@ impl GroupMember {
     }
 
     fn can_deliver(&self, sessions: &Sessions) -> bool {
-        self.declaration.is_some() && self.is_member(sessions)
+        self.declaration.is_some() && !self.process.must_resume && self.is_member(sessions)
     }
 }
 
 impl GroupMembers {
-    /// Applies the current members. Returns the nodes whose process is no longer a member.
+    /// Applies the current members. Returns the changes, in their order.
     pub(super) fn update(
         &mut self,
         members: &[(NodeId, Incarnation)],
         removals: &[(NodeId, Incarnation, u32)],
-    ) -> Vec<MemberIdx> {
+        now_ms: u64,
+    ) -> Vec<(MemberIdx, MemberChange)> {
         removals.clone_into(&mut self.removals);
         self.not_resumed.retain(|&node, &mut incarnation| members.contains(&(node, incarnation)));
         for &(node, _) in members {
@@ -74,16 +113,48 @@ impl GroupMembers {
         for &(node, ..) in removals {
             self.find_or_add(node);
         }
-        let mut removed = Vec::new();
+        let mut changes = Vec::new();
         for (member_idx, member) in (0..).zip(&mut self.members) {
             let listed = members.iter().find(|(node, _)| *node == member.node);
             let listed = listed.map(|&(_, incarnation)| incarnation);
             let before = mem::replace(&mut member.member_incarnation, listed);
             if before.is_some() && before != listed {
-                removed.push(member_idx);
+                changes.push((member_idx, MemberChange::Removed));
+                // A service that leaves on purpose has drained before.
+                if member.declaration.is_some() {
+                    let process = &mut member.process;
+                    process.n_removals = process.n_removals_within(FLAPPING_MS, now_ms) + 1;
+                    process.removed_ms = now_ms;
+                }
+            }
+            if listed.is_some() && before != listed {
+                changes.push((member_idx, MemberChange::Joined));
             }
         }
-        removed
+        changes
+    }
+
+    /// A process has joined. If it was removed before, it is asked for the events that it still has. Returns
+    /// whether the process is new to this leader.
+    pub(super) fn admit(&mut self, member_idx: MemberIdx, step: &mut StepContext<'_>) -> bool {
+        let member = self.get_mut(member_idx);
+        let (node, incarnation) = (member.node, member.member_incarnation);
+        let is_new = member.process.incarnation != incarnation;
+        if is_new {
+            member.process =
+                MemberProcess { incarnation, since_ms: step.now_ms, ..MemberProcess::default() };
+        }
+        if member.is_member(step.sessions)
+            && incarnation.is_some_and(|it| 0 < self.n_removals(node, it))
+        {
+            self.get_mut(member_idx).process.must_resume = true;
+            self.send(member_idx, ToMember::RequestResume, step);
+        }
+        is_new
+    }
+
+    pub(super) fn n_members(&self) -> usize {
+        self.members.iter().filter(|member| member.member_incarnation.is_some()).count()
     }
 
     pub(super) const fn require_state(&mut self) {
@@ -117,6 +188,7 @@ impl GroupMembers {
                 n_workers: 0,
                 speed: HandlerSpeed::default(),
                 absent_since_ms: None,
+                process: MemberProcess::default(),
             });
             MemberIdx::try_from(self.members.len() - 1).expect("nodes are few")
         })
@@ -166,6 +238,27 @@ impl GroupMembers {
         self.declarations().map(|(member_idx, _)| self.get(member_idx).n_workers)
     }
 
+    /// The members that have workers and take events.
+    pub(super) fn candidates(&self, sessions: &Sessions) -> impl Iterator<Item = Candidate> {
+        let able = self.iter().filter(|(_, it)| 0 < it.n_workers && it.can_deliver(sessions));
+        able.map(|(member, it)| Candidate { member, since_ms: it.process.since_ms })
+    }
+
+    pub(super) fn unhealthy(&self, scheduler: &Scheduler, now_ms: u64) -> Vec<UnhealthyMember> {
+        let describe = |(member_idx, member): (MemberIdx, &GroupMember)| {
+            let (ejections, span_ms) = match member.member_incarnation {
+                Some(_) => (scheduler.ejections(member_idx), FLAPPING_MS),
+                // The process may have ended.
+                None => (Vec::new(), millis(INSTANCE_SILENT_MAX)),
+            };
+            let n_removals = member.process.n_removals_within(span_ms, now_ms);
+            let n_removals = if FLAPPING_REMOVALS <= n_removals { n_removals } else { 0 };
+            UnhealthyMember { node: member.node, ejections, n_removals }
+        };
+        let running = self.iter().filter(|(_, member)| member.declaration.is_some());
+        running.map(describe).filter(|it| 0 < it.n_removals || !it.ejections.is_empty()).collect()
+    }
+
     pub(super) fn loads(&self, batches: &InFlightBatches) -> Vec<MemberLoad> {
         let load = |(member_idx, _)| {
             let &GroupMember { node, n_workers, .. } = self.get(member_idx);
@@ -183,6 +276,7 @@ impl GroupMembers {
         sessions: &Sessions,
     ) -> bool {
         self.get_mut(member_idx).n_workers = service.as_ref().map_or(0, |it| it.n_workers as usize);
+        self.get_mut(member_idx).process.must_resume = false;
         self.declare(member_idx, service.filter(|it| !it.is_draining).map(|it| it.declaration));
         let member = self.get(member_idx);
         let (resumed, is_member) = (member.node, member.is_member(sessions));

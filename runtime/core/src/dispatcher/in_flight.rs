@@ -89,6 +89,11 @@ impl InFlightBatches {
         self.running.get(&member).copied().unwrap_or_default()
     }
 
+    pub(super) fn ids(&self, member: MemberIdx) -> impl Iterator<Item = BatchId> {
+        let sent = self.batches.iter().map(|(_, batch)| &batch.sent);
+        sent.filter(move |sent| sent.member == member).map(|sent| sent.id)
+    }
+
     /// The events at a member that have no outcome yet.
     pub(super) fn unreported(&self, member: MemberIdx) -> impl Iterator<Item = TrackedId> {
         let of_member = self.batches.iter().filter(move |(_, batch)| batch.sent.member == member);

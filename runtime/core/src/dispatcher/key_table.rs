@@ -27,11 +27,14 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::Offset;
 
+use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::budget::ENTRIES_KEPT;
-use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::{MemberIdx, TypeId};
-use crate::dispatcher::tenants::TenantId;
-use crate::dispatcher::tracked_events::{KeyId, Order, Stage, TrackedEvents, TrackedId};
+use crate::dispatcher::tenants::{TenantId, Turn};
+use crate::dispatcher::tracked_events::{
+    KeyId, Order, Stage, TrackedEvent, TrackedEvents, TrackedId,
+};
 
 /// A key whose queue reaches this length is shown to operators.
 const LARGE_KEY_EVENTS: u32 = 16;
@@ -63,6 +66,10 @@ pub(super) struct Key {
     /// limit.
     pub(super) tenant: Option<TenantId>,
     pub(super) has_permit: bool,
+    /// The turn of a key that has passed the limit of its tenant.
+    pub(super) turn: Option<Turn>,
+    /// The kind of attempt in whose rounds it has that turn.
+    pub(super) turn_kind: Option<AttemptKind>,
 }
 
 impl Key {
@@ -381,6 +388,33 @@ pub(super) enum AttemptKind {
     Retry,
 }
 
+impl AttemptKind {
+    pub(super) fn of(event: &TrackedEvent) -> Self {
+        if event.has_failed() { Self::Retry } else { Self::First }
+    }
+}
+
+/// Why an event goes to a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    #[default]
+    First,
+    Retry,
+    /// The event is given up, and its service may react.
+    Reaction,
+    /// The event is a possible poison event.
+    AfterCrash,
+}
+
+/// The facts about an event that decide which members suit it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Route {
+    pub(super) purpose: Purpose,
+    pub(super) breaker: BreakerId,
+    pub(super) failed_at: FailedAt,
+    pub(super) restriction: Option<TypeId>,
+}
+
 /// The reason why the next event of a key waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Queue {
@@ -390,6 +424,8 @@ pub(super) enum Queue {
     ReadyAt(MemberIdx),
     /// A free worker of a member that accepts this restricted type.
     ReadyFor(TypeId),
+    /// A free worker of a member that suits this route.
+    Routed(AttemptKind, Route),
     /// The payload of the event.
     Load(AttemptKind),
     /// The row of the key, in a stateful group; with the type of the event if that is restricted.
@@ -404,8 +440,8 @@ pub(super) enum Queue {
     GivenUp,
     /// Its turn among the possible poison events.
     PoisonEvent,
-    /// The circuit breaker of its type.
-    Breaker(TypeId),
+    /// The circuit breaker of the event.
+    Breaker(BreakerId),
     /// A member that accepts this restricted type, or a place in [`Queue::ReadyFor`].
     Handler(TypeId),
     /// A permit of its tenant.
@@ -415,10 +451,12 @@ pub(super) enum Queue {
 impl Queue {
     /// Whether keys can stay here for long although workers are free.
     pub(super) const fn is_blocked(self) -> bool {
-        !matches!(
-            self,
-            Self::Ready(_) | Self::ReadyAt(_) | Self::ReadyFor(_) | Self::Load(_) | Self::Row(_)
-        )
+        !self.is_ready() && !matches!(self, Self::Load(_) | Self::Row(_))
+    }
+
+    /// Whether keys wait only for a worker here.
+    const fn is_ready(self) -> bool {
+        matches!(self, Self::Ready(_) | Self::ReadyAt(_) | Self::ReadyFor(_) | Self::Routed(..))
     }
 }
 
@@ -442,6 +480,7 @@ pub(super) struct QueuedKeys {
 pub(super) struct KeyQueues {
     queues: BTreeMap<Queue, QueuedKeys>,
     n_blocked_events: usize,
+    n_routed_keys: usize,
 }
 
 impl KeyQueues {
@@ -449,6 +488,7 @@ impl KeyQueues {
         let queued = self.queues.entry(queue).or_default();
         queued.keys.insert((rank, key));
         queued.n_events += n_events;
+        self.n_routed_keys += usize::from(matches!(queue, Queue::Routed(..)));
         self.n_blocked_events += if queue.is_blocked() { n_events } else { 0 };
     }
 
@@ -456,11 +496,14 @@ impl KeyQueues {
         let queued = self.queues.get_mut(&queue).expect("the key is in this queue");
         queued.keys.remove(&(rank, key));
         queued.n_events -= n_events;
-        if queue.is_blocked() {
-            self.n_blocked_events -= n_events;
-            if queued.keys.is_empty() {
-                self.queues.remove(&queue);
-            }
+        match queue {
+            Queue::Routed(..) => self.n_routed_keys -= 1,
+            _ if queue.is_blocked() => self.n_blocked_events -= n_events,
+            // The few other queues are soon needed again.
+            _ => return,
+        }
+        if queued.keys.is_empty() {
+            self.queues.remove(&queue);
         }
     }
 
@@ -510,8 +553,27 @@ impl KeyQueues {
 
     /// Whether a key in one of these queues waits only for a worker.
     pub(super) fn has_ready(&self, from: RangeFrom<Queue>) -> bool {
-        let next = self.iter(from).next();
-        matches!(next, Some((Queue::Ready(_) | Queue::ReadyAt(_) | Queue::ReadyFor(_), _)))
+        self.iter(from).next().is_some_and(|(queue, _)| queue.is_ready())
+    }
+
+    pub(super) const fn has_routed(&self) -> bool {
+        0 < self.n_routed_keys
+    }
+
+    /// The routes that have keys for a kind of attempt, each with the rank and the id of its first key.
+    pub(super) fn routes(&self, kind: AttemptKind) -> impl Iterator<Item = (Route, (u64, KeyId))> {
+        let queues = self.has_routed().then(|| self.iter(Queue::Routed(kind, Route::default())..));
+        queues.into_iter().flatten().map_while(move |(queue, queued)| match queue {
+            Queue::Routed(of, route) if of == kind => Some((route, *queued.keys.first()?)),
+            _ => None,
+        })
+    }
+
+    /// The lowest rank of the ready keys that are bound to no member and to no version of the service.
+    pub(super) fn first_ready(&self, kind: AttemptKind) -> Option<u64> {
+        let routed = self.routes(kind).filter(|(route, _)| route.restriction.is_none());
+        let firsts = routed.map(|(_, first)| first).chain(self.first(Queue::Ready(kind)));
+        firsts.map(|(rank, _)| rank).min()
     }
 
     /// The events of all keys in [blocked](Queue::is_blocked) queues.

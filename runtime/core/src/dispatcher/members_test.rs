@@ -70,6 +70,25 @@ fn paused_member_past_its_lease_is_fenced() {
     world.finish();
 }
 
+/// The other member has got the event and returned it. It may have run there, so the old success must not count.
+#[test]
+fn returning_member_loses_an_event_that_another_member_has_got() {
+    let (mut world, group, topic, away) = one_event_at_one_of_two();
+    let worker = WorkerId::new(0);
+    world.work_at(away, group, worker);
+    world.leave(group, away);
+    world.transfer_all();
+    let other = world.holder(group, topic, Offset::ZERO).unwrap();
+    world.lose_worker(other, group, worker);
+    world.work_at(away, group, worker);
+    world.take_report_at(away, group, worker);
+    world.transfer_all();
+    world.run_commands();
+    world.transfer_all();
+    assert_eq!((world.proposals.len(), world.holder(group, topic, Offset::ZERO)), (0, Some(away)));
+    world.finish();
+}
+
 /// The join command of a member arrives again after its removal, of which it does not know. It
 /// holds an event that another member has handled meanwhile. The next leader learns of that only
 /// when the other member resumes. Until then the first member must start nothing, although it would
@@ -575,7 +594,15 @@ fn resume_batch(group: GroupId, topic: TopicId, offset: u64, batch: u64) -> Resu
         change: None,
     };
     let (worker, batch) = (WorkerId::new(0), BatchId::new(batch));
-    ResumeBatch { group, worker, batch, n_events: 1, n_reported: 0, events: vec![event] }
+    ResumeBatch {
+        group,
+        worker,
+        batch,
+        n_events: 1,
+        n_reported: 0,
+        is_in_doubt: false,
+        events: vec![event],
+    }
 }
 
 fn resume(group: GroupId, n_workers: usize, batches: Vec<ResumeBatch>) -> ToLeader {

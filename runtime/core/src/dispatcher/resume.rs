@@ -12,8 +12,12 @@
 //!
 //! An event that this leader has not read yet is tracked without its content, which is added when
 //! it is read.
+//!
+//! A member that was removed resumes when it has joined again. Its earlier batches are *in doubt*: each of them
+//! counts only if no other member has got one of its keys meanwhile.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::time::Duration;
 
 use tidings_types::id::GroupId;
@@ -27,7 +31,7 @@ use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::session::{BadMessage, MemberService, Positions, ResumeBatch, ResumeEvent, ToMember};
-use crate::worker_batches::{DeliveryResult, FailedKeys, Outcome};
+use crate::worker_batches::{BatchId, DeliveryResult, FailedKeys, Outcome};
 
 /// The part of a member's resume that concerns one group.
 #[derive(Debug, Default)]
@@ -83,7 +87,7 @@ impl GroupDispatcher {
         group_resume: GroupResume,
         step: &mut StepContext<'_>,
     ) {
-        self.scheduler.return_all_events(member_idx);
+        self.take_back_events(member_idx);
         let GroupResume { service, mut batches } = group_resume;
         let is_involved = service.is_some() || !batches.is_empty();
         let is_member = self.members.resume(member_idx, service, step.sessions);
@@ -91,10 +95,43 @@ impl GroupDispatcher {
         if is_member {
             // The batches of one key were delivered in this order.
             batches.sort_unstable_by_key(|batch| batch.batch);
-            batches.into_iter().for_each(|batch| self.resume_batch(member_idx, batch, step));
+            let claims = mem::take(&mut self.members.get_mut(member_idx).process.claims);
+            for resumed in batches {
+                let is_kept =
+                    !resumed.is_in_doubt || self.is_untaken(member_idx, &resumed, &claims);
+                if resumed.is_in_doubt {
+                    let (group, batch) = (step.group, resumed.batch);
+                    self.members.send(
+                        member_idx,
+                        ToMember::Decided { group, batch, is_kept },
+                        step,
+                    );
+                }
+                if is_kept {
+                    self.resume_batch(member_idx, resumed, step);
+                }
+            }
         } else if is_involved {
             self.members.send_removed(member_idx, step);
         }
+    }
+
+    /// Whether certainly no other member has got a key of this batch since its member was removed.
+    fn is_untaken(
+        &self,
+        member: MemberIdx,
+        batch: &ResumeBatch,
+        claims: &BTreeSet<BatchId>,
+    ) -> bool {
+        let mut events = batch.events.iter();
+        if claims.contains(&batch.batch) {
+            let mut unsettled = events.filter_map(|it| self.scheduler.find((it.topic, it.offset)));
+            return unsettled.all(|id| self.scheduler.member_of(id) == member);
+        }
+        // An earlier leader has delivered it. Two epochs leave room only for the member's own removal and return.
+        let epoch = self.outcome_queue.epoch().get();
+        self.members.n_members() == 1
+            && events.all(|it| it.epoch.get().checked_add(2) == Some(epoch))
     }
 
     fn resume_batch(

@@ -9,12 +9,14 @@
 //!
 //! [`Scheduler::place`] is the only function that moves a key. Every change of an event ends with it.
 //! [`gates`] has the rules, [`cache`] decides which payloads are in memory, and [`batch`] takes ready
-//! events.
+//! events. [`routes`] says which members suit an event, and [`blame`] which failures use an attempt.
 
 mod backlog;
 mod batch;
+mod blame;
 mod cache;
 mod gates;
+mod routes;
 mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,20 +29,24 @@ use tidings_types::offset::Offset;
 
 use crate::declaration::{Declaration, Limit, TenantLimit};
 use crate::dispatcher::breaker::{CircuitBreakers, EventRef};
+use crate::dispatcher::breaker_names::BreakerNames;
 use crate::dispatcher::budget::Budget;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::{EventTypes, MemberIdx};
 use crate::dispatcher::in_flight::{InFlightBatches, Reported, SentBatch};
-use crate::dispatcher::key_table::{KeyTable, Queue};
+use crate::dispatcher::key_table::{AttemptKind, KeyTable, Queue};
 use crate::dispatcher::log_scan::ScannedEvent;
+use crate::dispatcher::member_health::MemberHealth;
 use crate::dispatcher::offset_index::OffsetIndex;
-use crate::dispatcher::tenants::Tenants;
+use crate::dispatcher::tenants::{Rounds, Tenants};
 use crate::dispatcher::token_bucket::TokenBucket;
 use crate::dispatcher::tracked_events::{Stage, TrackedEvent, TrackedEvents, TrackedId};
 use crate::session::{BadMessage, Positions};
 use crate::worker_batches::{BatchId, BatchReport, DeliveryResult};
 
 pub(super) use batch::BatchSize;
+pub(super) use blame::Blame;
+pub(super) use routes::Candidate;
 
 /// The unsettled events of one group, from their read until their settlement.
 #[derive(Debug, Default)]
@@ -50,7 +56,11 @@ pub(super) struct Scheduler {
     batches: InFlightBatches,
     types: EventTypes,
     breakers: CircuitBreakers,
+    breaker_names: BreakerNames,
+    health: MemberHealth,
+    candidates: Vec<Candidate>,
     tenants: Tenants,
+    rounds: BTreeMap<AttemptKind, Rounds>,
     /// The limit of the whole group, and the tokens of its rate.
     limit: Limit,
     bucket: TokenBucket,
@@ -119,6 +129,11 @@ impl Scheduler {
         self.table.key(self.get(id).key).hash
     }
 
+    /// The member that got the key of an event last.
+    pub(super) fn member_of(&self, id: TrackedId) -> MemberIdx {
+        self.table.key(self.get(id).key).member
+    }
+
     pub(super) const fn batches(&self) -> &InFlightBatches {
         &self.batches
     }
@@ -138,9 +153,13 @@ impl Scheduler {
         if members.is_empty() {
             return;
         }
-        let restricted =
-            self.types.restricted().flat_map(|it| [Queue::ReadyFor(it), Queue::Row(Some(it))]);
-        let mut changed: Vec<_> = restricted.flat_map(|it| self.table.queues().keys(it)).collect();
+        let queues = self.table.queues();
+        let unblocked = queues.iter(Queue::ReadyAt(0)..).map(|(queue, _)| queue);
+        let restricted = unblocked.take_while(|it| !it.is_blocked()).filter(|queue| match queue {
+            Queue::Routed(_, route) => route.restriction.is_some(),
+            _ => matches!(queue, Queue::ReadyFor(_) | Queue::Row(Some(_))),
+        });
+        let mut changed: Vec<_> = restricted.flat_map(|it| queues.keys(it)).collect();
         self.types.update(remembered, members);
         let declarations = members.iter().map(|(_, declaration)| declaration);
         let limits = declarations.clone().map(|declaration| declaration.limit);
@@ -154,7 +173,7 @@ impl Scheduler {
             changed = self.table.all_keys();
             for &key in &changed {
                 let found = self.table.key_mut(key);
-                (found.tenant, found.has_permit) = (None, false);
+                (found.tenant, found.has_permit, found.turn) = (None, false, None);
                 // A key in flight passes no gate, but it counts against the new limit.
                 if let Some(id) = found.first()
                     && let Some(event) = self.payload(id).cloned()
@@ -333,52 +352,17 @@ impl Scheduler {
         self.place(self.get(id).key);
     }
 
-    /// A handler has succeeded, which closes the circuit breaker of the event's type.
-    pub(super) fn note_success(&mut self, id: TrackedId) {
-        if !self.breakers.is_empty()
-            && let Some(event_type) = self.payload(id).and_then(|it| self.types.id(it.kind()))
-        {
-            self.breakers.succeeded(event_type);
-        }
-    }
-
-    /// A handler has failed. Returns whether that uses an attempt.
-    pub(super) fn note_failure(&mut self, id: TrackedId, error: &str) -> bool {
-        let tracked = self.table.events.get(id);
-        let known = tracked.history().and_then(|history| history.event_type);
-        let read = || Some(self.types.id_of_failed(self.table.events.payload(id)?.kind()));
-        // A new leader that has not read the event yet cannot tell whether there is an outage.
-        let Some(event_type) = known.or_else(read) else { return false };
-        let event = (event_type, (tracked.topic, tracked.offset));
-        let previous = tracked.history().and_then(|history| history.last_failure);
-        let judgement = self.breakers.failed(event, previous, error, self.now_ms);
-        let history = self.history_mut(id);
-        (history.event_type, history.last_failure) = (Some(event_type), Some(judgement.number));
-        judgement.is_counted
-    }
-
-    /// An operator closes all circuit breakers.
-    pub(super) fn close_breakers(&mut self) {
-        self.breakers.close_all();
-    }
-
-    /// The types whose circuit breaker has opened (`true`) or closed, each with its last error.
-    pub(super) fn take_breaker_changes(&mut self, wall_ms: u64) -> Vec<(String, bool, String)> {
-        let changes = self.breakers.take_changes(self.now_ms, wall_ms).into_iter();
-        changes.map(|(id, is_open, error)| (self.types.name(id).into(), is_open, error)).collect()
-    }
-
     fn history_mut(&mut self, id: TrackedId) -> &mut EventHistory {
         self.table.events.get_mut(id).history.get_or_insert_default()
     }
 
-    /// Notes the facts that only the payload contains: the tenant of the key, and the type of a
+    /// Notes the facts that only the payload contains: the tenant of the key, and the breaker of a
     /// failed event.
     fn learn_from(&mut self, id: TrackedId, event: &Event) {
         let tracked = self.table.events.get_mut(id);
-        let key = tracked.key;
-        if let Some(history) = tracked.history.as_mut().filter(|it| it.last_failure.is_some()) {
-            history.event_type.get_or_insert_with(|| self.types.id_of_failed(event.kind()));
+        let (key, topic) = (tracked.key, tracked.topic);
+        if let Some(history) = tracked.history.as_mut().filter(|it| it.has_failed()) {
+            history.breaker.get_or_insert_with(|| self.breaker_names.of_failure(topic, event));
         }
         let key = self.table.key_mut(key);
         if key.tenant.is_none() {

@@ -3,8 +3,12 @@
 //! A key needs a *permit* of its tenant before it becomes ready. A permit reserves one place of the
 //! tenant's concurrency and one token of its rate. The token is taken only when the event is
 //! delivered, so that events which wait for a worker cannot start in a burst later.
+//!
+//! Tenants take turns for workers, in rounds: the key with the n-th permit of its tenant is n rounds ahead of
+//! the current round. So the first key of a tenant waits for about one key of each other tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use tidings_types::key::key_hash;
 
@@ -14,6 +18,32 @@ use crate::dispatcher::token_bucket::TokenBucket;
 /// The hash of a key prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TenantId(u64);
+
+/// The rank of a ready key: its round, followed by a number that orders the keys of one round.
+pub(super) type Turn = NonZeroU64;
+
+const ROUND_SHIFT: u32 = 20;
+
+/// The rounds in which tenants get workers.
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    current: u64,
+    n_turns: u64,
+}
+
+impl Rounds {
+    /// The turn of a key whose tenant has this many permits.
+    pub(super) fn next_turn(&mut self, n_permits: u32) -> Turn {
+        self.n_turns = (self.n_turns + 1) % (1 << ROUND_SHIFT);
+        let round = self.current + u64::from(n_permits.max(1));
+        Turn::new(round << ROUND_SHIFT | self.n_turns).unwrap_or(Turn::MIN)
+    }
+
+    /// A key starts. It ends one round at most, because it may have overtaken keys that wait for a read.
+    pub(super) fn start(&mut self, turn: Turn) {
+        self.current += u64::from(self.current < turn.get() >> ROUND_SHIFT);
+    }
+}
 
 /// The tenants of one group. A tenant that uses nothing is forgotten.
 #[derive(Debug, Default)]
@@ -101,6 +131,10 @@ impl Tenants {
 
     pub(super) fn key_ended(&mut self, tenant: TenantId) {
         self.change(tenant).n_running -= 1;
+    }
+
+    pub(super) fn n_permits(&self, tenant: TenantId) -> u32 {
+        self.usage.get(&tenant).map_or(0, |usage| usage.n_permits)
     }
 
     pub(super) fn n_running(&self, tenant: TenantId) -> u32 {

@@ -21,7 +21,9 @@ pub(super) struct HeldBatch {
     /// Results of the reported events, by position. `None` if a result need not be kept.
     results: Vec<Option<HeldResult>>,
     n_unconfirmed: usize,
-    /// The member was removed from the group, so the leader gets no outcomes of this batch.
+    /// See [`ResumeBatch::is_in_doubt`].
+    pub(super) is_in_doubt: bool,
+    /// The events are delivered again, so the leader gets no outcomes of this batch.
     pub(super) is_void: bool,
 }
 
@@ -51,6 +53,7 @@ impl HeldBatch {
             redriven,
             results: Vec::with_capacity(deliveries.len()),
             n_unconfirmed: 0,
+            is_in_doubt: false,
             is_void: false,
         }
     }
@@ -81,7 +84,7 @@ impl HeldBatch {
 
     pub(super) fn void(&mut self) {
         self.results.fill(None);
-        (self.n_unconfirmed, self.is_void) = (0, true);
+        (self.n_unconfirmed, self.is_in_doubt, self.is_void) = (0, false, true);
     }
 
     /// Whether it is completely reported and confirmed.
@@ -129,6 +132,7 @@ impl HeldBatch {
             batch,
             n_events: count(self.events.len()),
             n_reported: count(n_reported),
+            is_in_doubt: self.is_in_doubt,
             events: events.map(event).collect(),
         }
     }

@@ -287,10 +287,10 @@ fn draining_member_returns_unstarted_events() {
     assert_eq!(harness.resume().len(), 1);
 }
 
-/// A removed member must recall events that have not started, report no outcomes of the events that
-/// it held, and ask to join again. Later deliveries count again.
+/// A removed member must recall events that have not started, and ask to join again. It must report no
+/// outcomes of a batch that the leader does not let it keep. Later deliveries count again.
 #[test]
-fn removed_member_drops_what_it_holds() {
+fn removed_member_drops_a_batch_that_it_may_not_keep() {
     let mut harness = Harness::new();
     harness.deliver(1, &[0, 1]);
     harness.step(START, report(1, &[0], &DeliveryResult::Done, false));
@@ -299,6 +299,9 @@ fn removed_member_drops_what_it_holds() {
         assert_eq!(member.leader_message(START, session, message, out), Some((GROUP, 1)));
     });
     assert!(matches!(out.outputs[..], [Output::Recall { .. }]));
+    assert!(harness.resume()[0].is_in_doubt);
+    let out = harness
+        .receive(START, ToMember::Decided { group: GROUP, batch: BatchId::new(1), is_kept: false });
     assert_eq!(out.sent, [ToLeader::Workers { group: GROUP, n_workers: 0 }]);
     assert_eq!(harness.resume(), []);
     let out = harness.step(START, report(1, &[1], &DeliveryResult::Done, true));

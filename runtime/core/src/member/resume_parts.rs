@@ -30,16 +30,9 @@ impl ResumeParts {
     }
 
     /// Adds a batch, in as many pieces as it needs.
-    pub(super) fn add(&mut self, batch: ResumeBatch) {
-        let ResumeBatch { group, worker, batch, n_events, n_reported: n_ended, events } = batch;
-        let empty = || ResumeBatch {
-            group,
-            worker,
-            batch,
-            n_events,
-            n_reported: n_ended,
-            events: Vec::new(),
-        };
+    pub(super) fn add(&mut self, mut batch: ResumeBatch) {
+        let events = std::mem::take(&mut batch.events);
+        let empty = || batch.clone();
         let mut piece = empty();
         for event in events {
             let n_more = n_bytes(event.result.as_ref(), event.change.as_deref());

@@ -61,7 +61,7 @@ impl<R> Process<R> {
                 self.member.service_up(now.mono, group, declaration, out);
             }
             Work::JoinRefused { group, n_removals } => {
-                self.member.removed(now.mono, group, out);
+                self.member.removed(now.mono, (group, n_removals), out);
                 self.join_again(group, n_removals, out);
             }
             Work::Wake => {
@@ -262,6 +262,7 @@ impl<R> Process<R> {
         (member, session): (NodeId, SessionId),
         sent: Duration,
     ) {
+        self.retract_crash_of((member, session.incarnation));
         let has_lease = self.replica().is_some_and(|replica| replica.has_leader_lease(now));
         if let Some(detector) = &mut self.detector
             && detector.pinged(now.mono, (member, session.incarnation), has_lease)
@@ -275,8 +276,8 @@ impl<R> Process<R> {
         let Some(detector) = &mut self.detector else { return };
         let Some(next_check) = detector.next_check(now.mono) else { return };
         for command in detector.check_members(now.mono) {
-            if let Command::LeaveGroup { group, node, .. } = command {
-                self.report_crash_of(node, group);
+            if let Command::LeaveGroup { group, node, incarnation } = command {
+                self.report_crash_of((node, incarnation), group);
             }
             self.propose_command(command);
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tidings_state::StateMachine;
 use tidings_types::id::{GroupId, Incarnation, NodeId};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 
 use crate::authorization::Principal;
@@ -13,12 +13,17 @@ use crate::authorization::Principal;
 /// How often the leader looks for silent instances and for withdrawn permissions.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The events of each group that were blamed for the crash of an instance.
+type CrashReports = BTreeMap<GroupId, Vec<PoisonEvent>>;
+
 /// The instances, as one node sees them.
 #[derive(Debug, Default)]
 pub(super) struct InstanceMonitor {
     linked: BTreeSet<NodeId>,
     /// The instances whose last link has ended without a goodbye, as after a crash.
     broken: BTreeSet<NodeId>,
+    /// Kept until the instance returns or is closed.
+    crash_reports: BTreeMap<(NodeId, Incarnation), CrashReports>,
     /// For how many checks in a row each open instance has had no link to this leader. Checks are counted
     /// instead of time, so that a leader which was suspended closes no instance.
     n_silent_checks: BTreeMap<(NodeId, Incarnation), u32>,
@@ -39,6 +44,19 @@ impl InstanceMonitor {
 
     pub(super) fn is_broken(&self, instance: NodeId) -> bool {
         self.broken.contains(&instance)
+    }
+
+    pub(super) fn note_crash_report(
+        &mut self,
+        process: (NodeId, Incarnation),
+        group: GroupId,
+        events: Vec<PoisonEvent>,
+    ) {
+        self.crash_reports.entry(process).or_default().insert(group, events);
+    }
+
+    pub(super) fn take_crash_reports(&mut self, process: (NodeId, Incarnation)) -> CrashReports {
+        self.crash_reports.remove(&process).unwrap_or_default()
     }
 
     /// Whether the pings of an instance must be ignored, so that the failure detector removes it from its
@@ -74,6 +92,7 @@ impl InstanceMonitor {
         };
         let open = state.instances().map(|(id, instance)| (id, instance.incarnation));
         self.n_silent_checks = open.map(count).collect();
+        self.crash_reports.retain(|&process, _| state.is_open(process));
         let silent = self.n_silent_checks.iter();
         let silent =
             silent.filter(|&(_, &n_checks)| INSTANCE_SILENT_MAX < n_checks * CHECK_INTERVAL);

@@ -5,11 +5,11 @@
 //! - Its messages are [authorized](crate::authorization).
 //! - It has no disk on which to note its running events. If its link breaks without a goodbye and it does
 //!   not come back, the leader reports the crash for it. Silence alone blames no event, because a partition
-//!   must not create dead letters.
+//!   must not create dead letters. If the instance comes back later, the leader retracts the report.
 //! - It never restarts under its id. After a minute without a link, the leader closes it.
 
 use tidings_replica::StepTime;
-use tidings_types::id::{GroupId, NodeId};
+use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::command::Command;
 
 use crate::authorization::{Principal, Verdict};
@@ -83,12 +83,21 @@ impl<R> Process<R> {
 
     /// A silent member is about to be removed from a group. If it has crashed, one of the events that it has
     /// not reported may be the cause. Its last report may be lost, so all of these events count.
-    pub(super) fn report_crash_of(&mut self, member: NodeId, group: GroupId) {
+    pub(super) fn report_crash_of(&mut self, process: (NodeId, Incarnation), group: GroupId) {
+        let (member, _) = process;
         if self.instances.is_broken(member) {
-            let events = self.dispatcher.unreported_events(group, member);
+            let events = self.dispatcher.crash_suspects(group, member);
             if !events.is_empty() {
+                self.instances.note_crash_report(process, group, events.clone());
                 self.propose_command(Command::ReportCrash { events });
             }
+        }
+    }
+
+    /// A process has sent a ping, so it has not crashed.
+    pub(super) fn retract_crash_of(&mut self, process: (NodeId, Incarnation)) {
+        for events in self.instances.take_crash_reports(process).into_values() {
+            self.propose_command(Command::RetractCrash { events });
         }
     }
 

@@ -64,7 +64,7 @@ pub(crate) enum JoinOutcome<R> {
     Rejoined,
     /// Not joined yet.
     Nothing,
-    /// The process was removed without knowing it. It must drop the events of the group before it
+    /// The process was removed without knowing it. Its member must learn of that before it
     /// joins again.
     Removed { n_removals: u32 },
     /// The group cannot be joined.

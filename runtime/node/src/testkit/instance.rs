@@ -35,7 +35,15 @@ pub struct TestInstanceCore {
     pub handle: NodeHandle,
     actors: NodeActors,
     parts: InstanceParts,
-    is_isolated: Arc<AtomicBool>,
+    cut: Arc<Cut>,
+}
+
+/// A fault of the network of an instance.
+#[derive(Default)]
+struct Cut {
+    is_isolated: AtomicBool,
+    /// Connections end, instead of holding their bytes back.
+    ends_connections: AtomicBool,
 }
 
 impl TestInstanceCore {
@@ -47,20 +55,26 @@ impl TestInstanceCore {
         network: &TestNetwork,
         options: InstanceOptions,
     ) -> Result<Self, StartError> {
-        let (clock, runtime, is_isolated) =
-            (RuntimeClock::start(), Handle::current(), Arc::default());
+        let (clock, runtime, cut) = (RuntimeClock::start(), Handle::current(), Arc::default());
         clock.set_wall_clock(difference_ms(network.wall_ms(), clock.wall_ms()));
         let (core, pubsub_thread) = (runtime.clone(), runtime.clone());
         let place =
             Place { clock: Arc::new(clock), core, pubsub_thread, services_runtime: runtime };
-        let dialer = TestDialer { network: network.clone(), is_isolated: Arc::clone(&is_isolated) };
+        let dialer = TestDialer { network: network.clone(), cut: Arc::clone(&cut) };
         let (actors, parts) = connect_and_wire(options, place, dialer).await?;
-        Ok(Self { handle: actors.handle.clone(), actors, parts, is_isolated })
+        Ok(Self { handle: actors.handle.clone(), actors, parts, cut })
     }
 
     /// Holds back all bytes from and to the instance, or lets them pass again.
     pub fn set_isolated(&self, is_isolated: bool) {
-        self.is_isolated.store(is_isolated, Ordering::Relaxed);
+        self.cut.is_isolated.store(is_isolated, Ordering::Relaxed);
+        self.cut.ends_connections.store(false, Ordering::Relaxed);
+    }
+
+    /// Isolates the instance, and ends its connections without a goodbye.
+    pub fn disconnect(&self) {
+        self.set_isolated(true);
+        self.cut.ends_connections.store(true, Ordering::Relaxed);
     }
 
     /// Waits until the cluster refuses the instance for good.
@@ -91,7 +105,7 @@ impl fmt::Debug for TestInstanceCore {
 #[derive(Clone)]
 struct TestDialer {
     network: TestNetwork,
-    is_isolated: Arc<AtomicBool>,
+    cut: Arc<Cut>,
 }
 
 impl TestDialer {
@@ -105,7 +119,10 @@ impl TestDialer {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             let n_bytes = from.read(&mut buffer).await?;
-            while self.is_isolated.load(Ordering::Relaxed) || self.network.is_isolated(node) {
+            if self.cut.ends_connections.load(Ordering::Relaxed) {
+                return to.shutdown().await;
+            }
+            while self.cut.is_isolated.load(Ordering::Relaxed) || self.network.is_isolated(node) {
                 sleep(CUT_POLL_INTERVAL).await;
             }
             match buffer.get(..n_bytes).unwrap_or_default() {
@@ -124,7 +141,7 @@ impl Dialer for TestDialer {
 
     fn dial(&self, address: SocketAddr) -> IoFuture<Connection> {
         let id = NodeId::new(address.port().into());
-        let is_cut = self.is_isolated.load(Ordering::Relaxed) || self.network.is_isolated(id);
+        let is_cut = self.cut.is_isolated.load(Ordering::Relaxed) || self.network.is_isolated(id);
         let Some(node) = self.network.handle(id).filter(|_| !is_cut) else {
             return Box::pin(ready(Err(io::ErrorKind::HostUnreachable.into())));
         };

@@ -73,10 +73,8 @@ fn execute(
             let sections = last_sections(at, body, &emitted);
             apply_reaction(state, (dead_letter, wall_ms), sections, effects)
         }
-        Command::ReportCrash { events } => {
-            report_crash(state, &events, effects);
-            Ok(CommandReply::Done)
-        }
+        Command::ReportCrash { events } => Ok(count_crashes(state, &events, false, effects)),
+        Command::RetractCrash { events } => Ok(count_crashes(state, &events, true, effects)),
         Command::Redrive { group, read_at, dead_letters } => {
             dead_letters::redrive(state, (group, read_at), dead_letters, effects)
         }
@@ -422,16 +420,25 @@ fn leave(
     Ok(())
 }
 
-fn report_crash(state: &mut StateMachine, events: &[PoisonEvent], effects: &mut Vec<Effect>) {
+fn count_crashes(
+    state: &mut StateMachine,
+    events: &[PoisonEvent],
+    is_retracted: bool,
+    effects: &mut Vec<Effect>,
+) -> CommandReply {
     let StateMachine { groups, topics, quota, ts_ms, .. } = state;
     for poison_event in events {
         let &PoisonEvent { group, topic, offset, .. } = poison_event;
         let Ok(found) = group_mut(groups, group) else { continue };
-        if let Some((n_crashes, failures)) = found.count_crash(poison_event, *ts_ms, topics, quota)
-        {
+        let counted = match is_retracted {
+            true => found.retract_crash(poison_event, quota),
+            false => found.count_crash(poison_event, *ts_ms, topics, quota),
+        };
+        if let Some((n_crashes, failures)) = counted {
             effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });
         }
     }
+    CommandReply::Done
 }
 
 fn retry_now(

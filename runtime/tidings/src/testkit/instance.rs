@@ -97,6 +97,12 @@ impl TestInstance {
         self.core.set_isolated(true);
     }
 
+    /// Ends the connections of the instance like a proxy that fails, until [`TestInstance::reconnect`]. To the
+    /// nodes this looks like a crash.
+    pub fn disconnect(&self) {
+        self.core.disconnect();
+    }
+
     /// Restores the network of an isolated instance.
     pub fn reconnect(&self) {
         self.core.set_isolated(false);

@@ -25,6 +25,9 @@ mod instances;
 #[path = "delivery/limits.rs"]
 mod limits;
 
+#[path = "delivery/members.rs"]
+mod members;
+
 #[path = "delivery/restarts.rs"]
 mod restarts;
 
@@ -89,7 +92,8 @@ impl<P: Version> Jobs<P> {
         self.0.run(vec![event.into()]).await
     }
 
-    async fn react(&mut self, _: Job, last: &FinalError, _: &mut Cx) -> Handled {
+    async fn react(&mut self, job: Job, last: &FinalError, _: &mut Cx) -> Handled {
+        self.0.1.strike(&job.key).await?;
         self.0.state().reactions.push(last.reason.as_str());
         Ok(())
     }
@@ -139,9 +143,9 @@ struct Call {
     ended: Option<Instant>,
 }
 
-/// What the handlers of all nodes did.
+/// What the handlers of all nodes did, and the defect of one process.
 #[derive(Clone, Default)]
-struct Calls(Arc<Mutex<CallsState>>);
+struct Calls(Arc<Mutex<CallsState>>, Arc<members::Defect>);
 
 #[derive(Default)]
 struct CallsState {
@@ -166,7 +170,8 @@ impl Calls {
 
     /// The first task decides for a batch.
     async fn run(&self, tasks: Vec<Task>) -> Handled {
-        let &Task { sleep_ms, ending, .. } = tasks.first().expect("a call has a task");
+        let &Task { ref key, sleep_ms, ending, .. } = tasks.first().expect("a call has a task");
+        self.1.strike(key).await?;
         let idx = {
             let calls = &mut self.state().calls;
             calls.push(Call { tasks: tasks.clone(), started: Instant::now(), ended: None });

@@ -2,6 +2,8 @@
 
 mod emitting;
 mod faults;
+mod outages;
+
 mod rules;
 mod timers;
 mod versions;

@@ -228,6 +228,9 @@ pub enum Command {
     },
     /// Replaces the holders that may not grow. The leader proposes it whenever they change.
     SetDiskShares(DiskShares),
+    /// Takes back a [`Command::ReportCrash`] with these events, because the process is alive. An event that has
+    /// been in another crash since then is left as it is.
+    RetractCrash { events: Vec<PoisonEvent> },
 }
 
 /// A change to one credential. The order is persisted.

@@ -296,7 +296,10 @@ fn command() -> impl Strategy<Value = Command> {
             .prop_map(|(group, is_paused)| Command::SetPaused { group, is_paused })
             .boxed(),
         prop::collection::vec(poison_event(), 0..9)
-            .prop_map(|events| Command::ReportCrash { events })
+            .prop_map(|events| match events.len() % 2 {
+                0 => Command::ReportCrash { events },
+                _ => Command::RetractCrash { events },
+            })
             .boxed(),
         purges().boxed(),
         publishing().boxed(),
@@ -379,6 +382,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::RemoveSchemas { .. } => 32,
         Command::SetStateLimit { .. } => 33,
         Command::SetDiskShares(_) => 34,
+        Command::RetractCrash { .. } => 35,
     }
 }
 

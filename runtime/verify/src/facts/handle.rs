@@ -142,7 +142,8 @@ impl Builder<'_> {
             if handling.node == *node && handling.worker == *worker && handling.end.is_none() {
                 handling.end = Some((at, *outcome));
                 self.n_over += 1;
-                let is_fenced = handling.is_fenced();
+                // A member that returns keeps an event that nobody else has started.
+                let is_fenced = handling.is_fenced() && next != last;
                 if *outcome == HandlerOutcome::Done {
                     self.done(at, (*group, *topic, *offset), is_fenced);
                 }

@@ -6,8 +6,9 @@
 //! the log, unless a broker stores them. It is checked wherever the history shows that order.
 //!
 //! There are two documented exceptions. A handler that was running when its member was removed
-//! cannot be stopped remotely. From then on it does not block other handlers, and its success does
-//! not release the next event. A handler that *starts* after the removal is a violation. Handlers
+//! cannot be stopped remotely. From then on it does not block other handlers, and its success
+//! releases the next event only if no other handler has started the event.
+//! A handler that *starts* after the removal is a violation. Handlers
 //! end with their worker and process. And the handler of an event that an operator gives up does
 //! not block other handlers: perhaps it hangs.
 //!

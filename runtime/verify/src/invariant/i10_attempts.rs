@@ -11,10 +11,12 @@
 //! as many attempts more. An instance cannot report its own crash, so the leader counts the attempt
 //! of an event that it had sent there alone, even if no handler had started.
 //!
-//! Every attempt has a number, but a failure does not count if the handler asked to wait or a
-//! circuit breaker was open. A history that shows commits names these failures, and the other
+//! Every attempt has a number, but a failure does not count if the handler asked to wait, a
+//! circuit breaker was open, or its member may have been at fault.
+//! A history that shows commits names these failures, and the other
 //! failures must add up to the maximum exactly. In any other history, an event may exceed the
-//! maximum only after enough events of its group have failed to open a breaker.
+//! maximum only after enough events of its group have failed to open a breaker, or if several members
+//! have tried it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +35,8 @@ struct Uncounted<'a> {
     facts: &'a Facts<'a>,
     /// For each group, the first line at which a circuit breaker can have been open.
     breaker_from: BTreeMap<u32, usize>,
+    /// Group, topic and offset of the events that several members have tried.
+    moved: BTreeSet<(u32, u32, u64)>,
 }
 
 impl<'a> Uncounted<'a> {
@@ -50,7 +54,11 @@ impl<'a> Uncounted<'a> {
                 breaker_from.entry(group).or_insert(handling.line);
             }
         }
-        Self { facts, breaker_from }
+        let has_moved = |it: &&Handling| {
+            facts.chain(it.prev).next().is_some_and(|before| before.node != it.node)
+        };
+        let moved = facts.handlings.iter().filter(has_moved).map(|it| facts.about(it)).collect();
+        Self { facts, breaker_from, moved }
     }
 
     /// The fewest and the most failures of an event before this attempt that did not count, as far
@@ -63,7 +71,7 @@ impl<'a> Uncounted<'a> {
             return (n_named, n_named);
         }
         let may_be_open = self.breaker_from.get(&group).is_some_and(|from| *from < line);
-        (0, if may_be_open { attempt.saturating_sub(1) } else { 0 })
+        (0, if may_be_open || self.moved.contains(&event) { attempt.saturating_sub(1) } else { 0 })
     }
 }
 

@@ -1,8 +1,9 @@
-//! I11: one outcome per event is accepted, and none from a removed member.
+//! I11: one outcome per event is accepted, and none from a member that another one has replaced.
 //!
 //! For a user: when events are reassigned because a process was paused or cut off, the old process
 //! can no longer settle them, however late it resumes. Its success does not hide a failure of the
-//! new process, and it starts no handler for a key after the new process has.
+//! new process, and it starts no handler for a key after the new process has. A removed member that
+//! returns keeps only the events that no other handler has started.
 //!
 //! Needs lines that show commits, and epochs as far as handlers know them.
 
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 
 use crate::facts::{Facts, KeyQueue};
 use crate::findings::{Breaks, Findings, Point};
-use crate::history::HistoryEvent;
+use crate::history::{HandlerOutcome, HistoryEvent};
 use crate::violation::Invariant;
 
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
@@ -85,7 +86,8 @@ fn settled_by_fenced(facts: &Facts<'_>, breaks: &mut Breaks) {
     for subscription in &facts.subscriptions {
         for (idx, slot) in subscription.event_facts.iter().enumerate() {
             let (Some(settled), Some(done)) = (slot.settled, slot.done) else { continue };
-            let is_in_force = slot.done_in_force.is_some_and(|in_force| in_force < settled);
+            let is_in_force = slot.done_in_force.is_some_and(|in_force| in_force < settled)
+                && (slot.is_ignored || has_valid_success(facts, slot.last, settled));
             if slot.is_settled_dead || settled < done || is_in_force {
                 continue;
             }
@@ -102,6 +104,15 @@ fn settled_by_fenced(facts: &Facts<'_>, breaks: &mut Breaks) {
             });
         }
     }
+}
+
+/// Whether a handling before this line has succeeded, and was the last handling if its member was removed.
+fn has_valid_success(facts: &Facts<'_>, last: Option<usize>, settled: usize) -> bool {
+    let mut latest_first = facts.chain(last).filter(|handling| handling.line < settled).enumerate();
+    latest_first.any(|(idx, handling)| {
+        matches!(handling.end, Some((line, HandlerOutcome::Done)) if line < settled)
+            && (idx == 0 || !handling.is_fenced())
+    })
 }
 
 /// Once a handler has started on a key, no handler of an earlier epoch starts on it.

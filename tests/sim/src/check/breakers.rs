@@ -6,12 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::check::group_model::{Results, Unsettled};
+use crate::check::group_model::{GroupModel, Results, Unsettled};
 
 /// Longest time from the end of a handler until the leader knows its result.
-const REPORT_US: u64 = 60_000;
+pub(crate) const REPORT_US: u64 = 60_000;
 /// Different events that must fail to open a breaker.
-const OPENING_EVENTS: usize = 5;
+pub(crate) const OPENING_EVENTS: usize = 5;
 
 /// The end of the last success before a time.
 fn last_success(results: &Results, before_us: u64) -> Option<u64> {
@@ -43,6 +43,17 @@ pub(crate) fn lets_pass(
     follows_success || !can_open(results, closed_us, u64::MAX)
 }
 
+/// Whether so many events like this one may have failed at a member that the leader prefers other members.
+pub(crate) fn may_be_suspect(
+    model: &GroupModel,
+    (event, node): (&Unsettled, u32),
+    from_us: u64,
+    now_us: u64,
+) -> bool {
+    let results = model.member_results.get(&(event.breaker(), node));
+    results.is_some_and(|results| !lets_pass(results, None, from_us, now_us))
+}
+
 /// Whether the failure of this attempt must use an attempt. `None` if the simulator cannot know.
 pub(crate) fn must_count(
     results: &Results,
@@ -62,7 +73,7 @@ pub(crate) fn must_count(
     let failing_us = outage_start_us(results, from_us);
     let is_open = can_open(results, failing_us, failure.at_us.saturating_sub(REPORT_US));
     let is_new = event.failures.first().is_some_and(|first| failing_us <= first.at_us);
-    (is_open && is_new).then_some(false)
+    (is_open && is_new && event.has_known_breaker()).then_some(false)
 }
 
 /// From this time on, the leader has certainly seen only failures.

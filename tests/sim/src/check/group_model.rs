@@ -8,6 +8,8 @@ use crate::workload::{EventType, tenant};
 
 /// Topic and offset of an event.
 pub(crate) type Place = (u32, u64);
+/// The topic and the type of the events that share a circuit breaker.
+pub(crate) type Breaker = (u32, EventType);
 /// A worker, by the id of its node and its number.
 pub(crate) type WorkerName = (u32, u32);
 
@@ -15,12 +17,25 @@ pub(crate) type WorkerName = (u32, u32);
 #[derive(Clone, Debug)]
 pub(crate) struct Unsettled {
     pub(crate) event: u64,
+    pub(crate) topic: u32,
     pub(crate) key: u64,
     pub(crate) event_type: EventType,
     pub(crate) n_bytes: usize,
     pub(crate) stage: Stage,
     /// The ends of its failed attempts, oldest first.
     pub(crate) failures: Vec<Failure>,
+}
+
+impl Unsettled {
+    pub(crate) const fn breaker(&self) -> Breaker {
+        (self.topic, self.event_type)
+    }
+
+    /// Timers have several circuit breakers, which the model does not tell apart. So it cannot know which of them
+    /// a success closes.
+    pub(crate) fn has_known_breaker(&self) -> bool {
+        self.event_type != EventType::Timer
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +55,7 @@ pub(crate) enum Stage {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Failure {
+    pub(crate) node: u32,
     pub(crate) at_us: u64,
     pub(crate) attempt: u32,
     /// The handler has asked to wait.
@@ -83,7 +99,7 @@ impl Attempt {
     }
 }
 
-/// The results of one event type, in the order in which handlers ended.
+/// The results of one circuit breaker, at all members or at one, in the order in which handlers ended.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
     pub(crate) successes_us: Vec<u64>,
@@ -91,6 +107,10 @@ pub(crate) struct Results {
     pub(crate) errors: Vec<(u64, u64)>,
     /// For each event that has used up its attempts, the time of its first failure.
     pub(crate) exhausted_us: Vec<u64>,
+    /// At one member: when an event failed there, and when it succeeded elsewhere.
+    pub(crate) refuted_us: Vec<(u64, u64)>,
+    /// At one member: the start of its last attempt.
+    pub(crate) started_us: u64,
 }
 
 /// One group.
@@ -108,7 +128,8 @@ pub(crate) struct GroupModel {
     pub(crate) key_ended_us: BTreeMap<u64, u64>,
     /// When a first attempt, and when a retry, last ended.
     pub(crate) turn_ended_us: [u64; 2],
-    pub(crate) results: BTreeMap<EventType, Results>,
+    pub(crate) results: BTreeMap<Breaker, Results>,
+    pub(crate) member_results: BTreeMap<(Breaker, u32), Results>,
     /// When an event was last settled while the pool of tracked events may have been full. Later events
     /// were perhaps not read before.
     pub(crate) crowded_us: u64,
@@ -154,6 +175,8 @@ impl GroupModel {
             self.numbers.get(&attempt.place).and_then(|n| self.unsettled.get_mut(n))
         {
             event.stage = Stage::Running;
+            let results = self.member_results.entry((event.breaker(), attempt.worker.0));
+            results.or_default().started_us = attempt.started_us;
             self.running.push(attempt);
         }
     }
@@ -169,7 +192,8 @@ impl GroupModel {
         self.worker_ended_us.insert(worker, now_us);
         let n_before = self.running.len();
         self.running.retain(|it| (it.worker, it.place) != (worker, place));
-        if self.running.len() == n_before && ending != Ending::Ignored {
+        let was_removed = self.running.len() == n_before && ending != Ending::Ignored;
+        if was_removed && !matches!(ending, Ending::Error { .. } | Ending::Wait { .. }) {
             return;
         }
         let Some(event) = self.numbers.get(&place).and_then(|n| self.unsettled.get_mut(n)) else {
@@ -179,25 +203,44 @@ impl GroupModel {
         if let Some(ended_us) = self.turn_ended_us.get_mut(usize::from(1 < attempt)) {
             *ended_us = now_us;
         }
-        let results = self.results.entry(event.event_type).or_default();
-        let failure = |is_wanted| Failure { at_us: now_us, attempt, is_wanted };
+        let (node, breaker) = (worker.0, event.breaker());
+        let results = [
+            self.results.entry(breaker).or_default(),
+            self.member_results.entry((breaker, node)).or_default(),
+        ];
+        let failure = |is_wanted| Failure { node, at_us: now_us, attempt, is_wanted };
         let due = |after_us| Stage::Due { at_us: now_us + after_us };
-        event.stage = match ending {
-            Ending::Success => {
-                results.successes_us.push(now_us);
-                Stage::Done { node: worker.0 }
+        let stage = match ending {
+            Ending::Success if event.has_known_breaker() => {
+                results.into_iter().for_each(|results| results.successes_us.push(now_us));
+                let others = event.failures.iter().filter(|failure| failure.node != node);
+                let others: BTreeMap<_, _> = others.map(|it| (it.node, it.at_us)).collect();
+                for (other, failed_us) in others {
+                    let results = self.member_results.entry((breaker, other)).or_default();
+                    results.refuted_us.push((failed_us, now_us));
+                }
+                Stage::Done { node }
             }
-            Ending::Ignored => Stage::Done { node: worker.0 },
+            Ending::Success | Ending::Ignored => Stage::Done { node },
             Ending::Void => due(0),
             Ending::Fatal => Stage::GivenUp,
             Ending::Error { after_us } => {
-                results.errors.push((now_us, event.event));
+                results.into_iter().for_each(|it| it.errors.push((now_us, event.event)));
                 event.failures.push(failure(false));
                 after_us.map_or(Stage::GivenUp, due)
             }
             Ending::Wait { after_us } => {
                 event.failures.push(failure(true));
                 due(after_us)
+            }
+        };
+        event.stage = match event.stage {
+            _ if !was_removed => stage,
+            // The failure counts if its member returns in time.
+            Stage::Due { .. } => Stage::GivenUp,
+            taken => {
+                event.failures.pop();
+                taken
             }
         };
     }

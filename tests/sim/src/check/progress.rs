@@ -2,14 +2,15 @@
 //! I32: while first attempts and retries both wait, both get their turn.
 //!
 //! An event *could start* if the earlier events of its key have succeeded, its back-off has ended, no
-//! circuit breaker can hold it back, and neither a limit nor a pool is in its way.
+//! circuit breaker can hold it back, and neither a limit nor a pool is in its way. It need not start at a
+//! member where it has failed or where many events fail, unless the other members idle too.
 
 use std::collections::BTreeSet;
 
 use tidings_core::declaration::Limit;
 use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
 
-use crate::check::breakers::lets_pass;
+use crate::check::breakers::{lets_pass, may_be_suspect};
 use crate::check::group_model::{GroupModel, Stage, Unsettled, WorkerName};
 use crate::stats::Stats;
 use crate::workload::{Version, Workload, tenant};
@@ -26,6 +27,7 @@ pub(crate) struct Moment<'a> {
     pub(crate) workload: &'a Workload,
     /// All workers that are up, with their version and whether they run no handler.
     pub(crate) workers: &'a [(WorkerName, Version, bool)],
+    pub(crate) has_several_members: bool,
     /// The largest payload of the run so far.
     pub(crate) largest_bytes: usize,
     /// Since when there has been one leader and no fault.
@@ -56,7 +58,7 @@ impl Moment<'_> {
         let Stage::Due { at_us } = event.stage else { return None };
         let key_free_us = self.model.key_ended_us.get(&event.key).copied().unwrap_or_default();
         let due_us = at_us.max(key_free_us).max(self.from_us).max(self.model.crowded_us);
-        let results = self.model.results.get(&event.event_type);
+        let results = self.model.results.get(&event.breaker());
         let failed_us = event.failures.last().filter(|it| !it.is_wanted).map(|it| it.at_us);
         let judged_us = self.now_us.saturating_sub(PATIENCE_US);
         let passes = |results| lets_pass(results, failed_us, self.from_us, judged_us);
@@ -107,10 +109,20 @@ impl Moment<'_> {
             let ended_us = self.model.worker_ended_us.get(worker).copied().unwrap_or_default();
             *is_idle && version.always_gets(event.event_type) && is_long(ended_us)
         };
-        let Some((worker, ..)) = self.workers.iter().filter(|_| is_long(due_us)).find(is_idle)
-        else {
+        if !is_long(due_us) {
+            return Ok(());
+        }
+        let are_all_idle = self.workers.iter().all(|worker| is_idle(&worker));
+        let must_take = |((node, _), ..): &&(WorkerName, Version, bool)| {
+            are_all_idle || !(self.may_avoid(event, *node) || self.may_routes_fill_cache())
+        };
+        let Some((worker, ..)) = self.workers.iter().filter(is_idle).find(must_take) else {
             return Ok(());
         };
+        // An event may have waited for a member whose only worker has just crashed.
+        if are_all_idle && !is_long(self.last_change_us(None)) && self.has_routes() {
+            return Ok(());
+        }
         let free_since = [
             self.unlimited_us(self.workload.limit, None),
             self.unlimited_us(self.workload.tenant_limit, Some(tenant(event.key))),
@@ -130,7 +142,10 @@ impl Moment<'_> {
         let holds_turn = |other: &Unsettled| {
             other.key != event.key
                 && tenant(other.key) == tenant(event.key)
-                && matches!(other.stage, Stage::Due { at_us } if at_us <= self.now_us)
+                && match other.stage {
+                    Stage::Due { at_us } => at_us <= self.now_us || self.is_routed(other),
+                    stage => stage == Stage::GivenUp,
+                }
                 && !self.is_for_all(other)
         };
         self.workload.tenant_limit != Limit::default()
@@ -139,6 +154,28 @@ impl Moment<'_> {
 
     fn is_for_all(&self, event: &Unsettled) -> bool {
         self.workers.iter().all(|(_, version, _)| version.always_gets(event.event_type))
+            && !self.is_routed(event)
+    }
+
+    /// Whether the leader may prefer other members to this member for an event.
+    fn may_avoid(&self, event: &Unsettled, node: u32) -> bool {
+        let judged_us = self.now_us.saturating_sub(PATIENCE_US);
+        self.has_several_members
+            && (event.failures.iter().any(|failure| failure.node == node && !failure.is_wanted)
+                || may_be_suspect(self.model, (event, node), self.from_us, judged_us))
+    }
+
+    fn is_routed(&self, event: &Unsettled) -> bool {
+        self.workers.iter().any(|((node, _), ..)| self.may_avoid(event, *node))
+    }
+
+    fn has_routes(&self) -> bool {
+        self.model.unsettled.values().any(|event| self.is_routed(event))
+    }
+
+    /// Whether events that wait for a busy member may keep other events out of a small cache.
+    fn may_routes_fill_cache(&self) -> bool {
+        self.workload.payload_bytes < PAYLOAD_BYTES_DEFAULT && self.has_routes()
     }
 
     /// Whether events that are ready for one version may fill the cache, so that no other event is read.
@@ -170,7 +207,7 @@ impl Moment<'_> {
             && event.failures.last().is_some_and(|failure| failure.at_us < self.from_us);
         let later = later.filter(|attempt| !may_be_unread || order < attempt.order);
         let n_overtaking = later.filter(|attempt| attempt.is_retry() != is_retry).count();
-        if n_overtaking <= OVERTAKING_MAX || self.is_cache_held() {
+        if n_overtaking <= OVERTAKING_MAX || self.is_cache_held() || self.may_routes_fill_cache() {
             return Ok(());
         }
         Err(format!(

@@ -1,4 +1,4 @@
-//! The behaviour of handlers in the workload: versions, troubled keys and outages.
+//! The behaviour of handlers in the workload: versions, troubled keys, broken members and outages.
 
 use std::time::Duration;
 
@@ -60,6 +60,23 @@ impl Simulation {
                 }));
             }
         }
+    }
+
+    /// How a handler ends and how long it takes, if its member is broken.
+    pub(crate) fn broken_ending(
+        &mut self,
+        at: usize,
+        delivery: &Delivery,
+    ) -> Option<(HandlerEnding, u64)> {
+        let defect = &self.plan.workload.defect;
+        if !defect.hits(at, EventType::of(delivery.event.kind()), self.now_us) {
+            return None;
+        }
+        self.stats.broken_attempts += 1;
+        Some(match defect.crashes_after_us {
+            Some(after_us) => (HandlerEnding::Crashes, after_us),
+            None => (HandlerEnding::Returns(self.failed(delivery, FailureClass::Error)), 50),
+        })
     }
 
     /// How a handler ends and how long it takes, if its key or an outage decides that.

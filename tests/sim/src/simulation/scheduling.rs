@@ -12,8 +12,11 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::records::Records;
 use tidings_verify::history::HistoryEvent;
 
-use crate::check::breakers::{check_exhausted, must_count};
-use crate::check::group_model::{Attempt, Ending, GroupModel, Place, Stage, Unsettled, WorkerName};
+use crate::check::breakers::{check_exhausted, may_be_suspect, must_count};
+use crate::check::group_model::{
+    Attempt, Ending, Failure, GroupModel, Place, Stage, Unsettled, WorkerName,
+};
+use crate::check::healing::{check_dead_letter, check_probe, check_resumed};
 use crate::check::limits::{check_limits, check_pools};
 use crate::check::progress::Moment;
 use crate::payload;
@@ -117,6 +120,7 @@ impl Simulation {
                 self.scheduling.largest_bytes.max(stored.payload().len());
             let unsettled = Unsettled {
                 event,
+                topic,
                 key,
                 event_type: EventType::of(stored.kind()),
                 n_bytes: stored.payload().len(),
@@ -149,14 +153,20 @@ impl Simulation {
         }
         let model = self.scheduling.groups.entry(group).or_default();
         let Some(event) = model.settle(place, now_us).filter(|_| is_dead) else { return };
+        if self.plan.is_healing
+            && let Err(what) = check_dead_letter(&event, &self.plan.workload.outage_us)
+        {
+            return self.report_violation(group, Err(what));
+        }
         let (n_failed, n_uncounted) =
             self.scheduling.failures.get(&(group, place)).copied().unwrap_or_default();
-        let is_exhausted = self.plan.attempts_max <= n_failed - n_uncounted;
+        let is_exhausted =
+            self.plan.attempts_max <= n_failed - n_uncounted && event.has_known_breaker();
         let (Some(from_us), Some(first), true) = (from_us, event.failures.first(), is_exhausted)
         else {
             return;
         };
-        let results = model.results.entry(event.event_type).or_default();
+        let results = model.results.entry(event.breaker()).or_default();
         results.exhausted_us.push(first.at_us);
         self.stats.exhaustion_checks += 1;
         let result = check_exhausted(results, from_us);
@@ -178,11 +188,18 @@ impl Simulation {
         let (group, is_quiet) = (key.0.get(), self.quiet_from_us().is_some());
         let Self { scheduling, plan, stats, nodes, .. } = self;
         let model = scheduling.groups.entry(group).or_default();
+        let handlers = ((place.0, EventType::of(delivery.event.kind())), attempt.worker.0);
+        let is_judged =
+            plan.is_healing && plan.workload.defect.during_us.contains(&attempt.started_us);
+        let results = model.member_results.get(&handlers).filter(|_| is_judged);
+        let probed = results.map_or(Ok(false), |results| check_probe(results, attempt.started_us));
+        stats.probe_checks += u64::from(probed == Ok(true));
         model.start(attempt);
         let n_per_call = plan.workload.batching.map_or(1, |batching| batching.size);
         let n_workers = if is_quiet { 1 } else { nodes.len() * plan.n_workers as usize };
         let n_held = n_workers * n_per_call;
-        let mut result = check_limits(model, &plan.workload, (&attempt, n_held), stats);
+        let mut result =
+            check_limits(model, &plan.workload, (&attempt, n_held), stats).and(probed.map(drop));
         if is_quiet {
             result = result.and(check_pools(model, &plan.workload, &attempt, stats));
         }
@@ -244,11 +261,23 @@ impl Simulation {
         let Some(from_us) = self.quiet_from_us() else { return };
         let Some(model) = self.scheduling.groups.get(&group) else { return };
         let Some(event) = model.get(place) else { return };
-        let results = model.results.get(&event.event_type);
+        let results = model.results.get(&event.breaker());
         let Some(must_count) = results.and_then(|it| must_count(it, event, attempt, from_us))
         else {
             return;
         };
+        // The leader may put a failure down to its member, unless it is the first one and its member is healthy.
+        let may_be_excused = |it: &Failure| {
+            1 < attempt
+                || self.plan.attempts_max == 1
+                || may_be_suspect(model, (event, it.node), from_us, it.at_us)
+        };
+        if must_count
+            && self.plan.has_several_members(group)
+            && event.failures.last().is_some_and(may_be_excused)
+        {
+            return;
+        }
         let is_wanted = event.failures.last().is_some_and(|failure| failure.is_wanted);
         self.stats.must_count_checks += u64::from(must_count);
         self.stats.open_breaker_checks += u64::from(!must_count && !is_wanted);
@@ -278,11 +307,17 @@ impl Simulation {
                 model,
                 workload: &plan.workload,
                 workers: &workers,
+                has_several_members: plan.has_several_members(group.get()),
                 largest_bytes: scheduling.largest_bytes,
                 from_us,
                 now_us: *now_us,
             };
-            let result = moment.check(stats).map_err(|what| self.explain_wait(group, &what));
+            let mut result = moment.check(stats);
+            if plan.is_healing {
+                let resumed = check_resumed(model, plan.workload.outage_us.end, *now_us);
+                result = result.and(resumed.map(|n_waiting| stats.resume_checks += n_waiting));
+            }
+            let result = result.map_err(|what| self.explain_wait(group, &what));
             self.report_violation(group.get(), result);
         }
     }

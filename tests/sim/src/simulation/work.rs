@@ -117,7 +117,7 @@ impl Simulation {
         let (mut endings, mut takes_us, mut next) = (Vec::new(), 0, Some(first));
         while let Some(delivery) = next {
             self.record_start(at, key, &delivery);
-            let (ending, ends_us) = self.handler_ending(key.0, &delivery);
+            let (ending, ends_us) = self.handler_ending(at, key.0, &delivery);
             takes_us = takes_us.max(ends_us);
             next = self.next_of_call(at, key, &delivery);
             endings.push((delivery, ending));
@@ -165,7 +165,12 @@ impl Simulation {
     }
 
     /// Chooses how a handler ends, and how long it takes.
-    fn handler_ending(&mut self, group: GroupId, delivery: &Delivery) -> (HandlerEnding, u64) {
+    fn handler_ending(
+        &mut self,
+        at: usize,
+        group: GroupId,
+        delivery: &Delivery,
+    ) -> (HandlerEnding, u64) {
         if self.plan.has_state(group)
             && let Some(result) = result_without_handler(delivery)
         {
@@ -187,7 +192,9 @@ impl Simulation {
         if 0 < handlers.kill && delivery.offset.get() % OFFSETS_PER_KILLER == 3 {
             return (HandlerEnding::EndsProcess, takes);
         }
-        if let Some(ending) = self.troubled_ending(delivery) {
+        if let Some(ending) =
+            self.broken_ending(at, delivery).or_else(|| self.troubled_ending(delivery))
+        {
             return ending;
         }
         let mut bound = handlers.fail;

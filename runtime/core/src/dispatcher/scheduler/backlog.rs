@@ -7,7 +7,8 @@ use super::Scheduler;
 use crate::backlog::{
     BACKLOG_NAMES_MAX, Backlog, OpenBreaker, WaitReason, WaitingCount, WaitingKey, WaitingTenant,
 };
-use crate::dispatcher::event_types::TypeId;
+use crate::dispatcher::breaker_names::BreakerId;
+use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::{AttemptKind, Queue, QueuedKeys};
 use crate::dispatcher::tenants::prefix;
 use crate::dispatcher::tracked_events::{KeyId, Stage};
@@ -15,11 +16,6 @@ use crate::dispatcher::tracked_events::{KeyId, Stage};
 impl Scheduler {
     /// The parts of the backlog that the scheduler knows.
     pub(in crate::dispatcher) fn backlog(&self, is_quota_full: bool) -> Backlog {
-        let breaker = |(event_type, last_error, since_ms): (TypeId, &str, u64)| OpenBreaker {
-            event_type: self.types.name(event_type).to_owned(),
-            last_error: last_error.to_owned(),
-            since_ms,
-        };
         Backlog {
             n_events: self.events().len() as u64,
             n_events_max: self.budget.n_events as u64,
@@ -28,9 +24,30 @@ impl Scheduler {
             reasons: self.reasons(is_quota_full),
             keys: self.waiting_keys(is_quota_full),
             tenants: self.waiting_tenants(),
-            breakers: self.breakers.reported().map(breaker).collect(),
+            breakers: self.describe_breakers(self.breakers.reported()),
             ..Backlog::default()
         }
+    }
+
+    /// The first few event types for which a member is ejected.
+    pub(in crate::dispatcher) fn ejections(&self, member: MemberIdx) -> Vec<OpenBreaker> {
+        let own = self.health.ejected().filter(|&((_, of), ..)| of == member);
+        let own = own.map(|((breaker, _), error, since_ms)| (breaker, error, since_ms));
+        self.describe_breakers(own.take(BACKLOG_NAMES_MAX))
+    }
+
+    /// A type that fails in several topics is listed once.
+    fn describe_breakers<'a>(
+        &self,
+        breakers: impl Iterator<Item = (BreakerId, &'a str, u64)>,
+    ) -> Vec<OpenBreaker> {
+        let mut names = BTreeSet::new();
+        let describe = |(breaker, last_error, since_ms): (BreakerId, &str, u64)| OpenBreaker {
+            event_type: self.breaker_names.name(breaker).to_owned(),
+            last_error: last_error.to_owned(),
+            since_ms,
+        };
+        breakers.filter(|it| names.insert(self.breaker_names.name(it.0))).map(describe).collect()
     }
 
     fn all_queues(&self) -> impl Iterator<Item = (Queue, &QueuedKeys)> {
@@ -45,7 +62,9 @@ impl Scheduler {
             Queue::StateLimit => WaitReason::StateLimit,
             Queue::GivenUp if is_quota_full => WaitReason::DeadLetterQuota,
             Queue::PoisonEvent => WaitReason::PoisonEvent,
-            Queue::Breaker(it) => WaitReason::CircuitBreaker { event_type: name(it) },
+            Queue::Breaker(it) => {
+                WaitReason::CircuitBreaker { event_type: self.breaker_names.name(it).to_owned() }
+            }
             Queue::Handler(it) if !self.types.is_accepted(it) => {
                 WaitReason::NoHandler { event_type: name(it) }
             }
@@ -54,10 +73,10 @@ impl Scheduler {
             _ if self.is_out_of_memory() => WaitReason::Read,
             _ if self.filling.is_waiting => WaitReason::FullBatch,
             // While other events are ready, a deferred event would not start sooner with its payload.
-            Queue::Load(kind) if self.table.queues().is_empty(Queue::Ready(kind)) => {
+            Queue::Load(kind) if self.table.queues().first_ready(kind).is_none() => {
                 WaitReason::Read
             }
-            Queue::Row(_) if self.table.queues().is_empty(Queue::Ready(AttemptKind::First)) => {
+            Queue::Row(_) if self.table.queues().first_ready(AttemptKind::First).is_none() => {
                 WaitReason::Read
             }
             _ => WaitReason::FreeWorker,

@@ -1,4 +1,4 @@
-//! Batches: takes the ready events for a member, oldest first, within the limits of the group.
+//! Batches: takes the ready events for a member, in their order, within the limits of the group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,11 @@ use tidings_types::offset::GroupEpoch;
 use tidings_types::seam::millis;
 
 use super::Scheduler;
+use super::routes::Access;
 use crate::declaration::{Batching, Limit};
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::key_table::{AttemptKind, Queue};
+use crate::dispatcher::key_table::{AttemptKind, Queue, Route};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 use crate::worker_batches::Delivery;
 
@@ -99,11 +100,13 @@ impl Scheduler {
         size: BatchSize,
     ) -> bool {
         let BatchSize::Fixed(Batching { size, wait }) = size else { return false };
-        let (queues, ready) = (self.table.queues(), || self.queues_of(member, AttemptKind::First));
+        let (kind, queues) = (AttemptKind::First, self.table.queues());
+        let routed = || self.routes_of(member, kind).map(|(route, _)| Queue::Routed(kind, route));
+        let ready = || self.queues_of(member, kind).chain(routed());
         let n_ready: usize = ready().map(|queue| queues.n_events(queue)).sum();
-        let mut firsts = ready().filter_map(|queue| queues.first(queue));
-        let has_waited = firsts.any(|(order, _)| order <= self.filling.waited_order);
-        drop(firsts);
+        let first_order = |queue| self.get(self.table.key(queues.first(queue)?.1).first()?).order;
+        let has_waited =
+            ready().filter_map(first_order).any(|it| it.get() <= self.filling.waited_order);
         let is_cache_full = self.budget.cache_bytes() / 2 <= self.events().cached().n_bytes;
         let may_wait = n_ready < size && !is_cache_full && !has_waited;
         let due_ms = self.filling.since_ms.unwrap_or(self.now_ms).saturating_add(millis(wait));
@@ -215,12 +218,25 @@ impl Scheduler {
         [Queue::Ready(kind)].into_iter().chain(others.filter(move |_| kind == AttemptKind::First))
     }
 
+    /// The routes from which a member may take an event now, each with its first key.
+    fn routes_of(
+        &self,
+        member: MemberIdx,
+        kind: AttemptKind,
+    ) -> impl Iterator<Item = (Route, (u64, KeyId))> {
+        let routes = self.table.queues().routes(kind);
+        routes.filter(move |&(route, (_, key))| self.access(member, route, key).is_some())
+    }
+
     /// The first key that this member may take.
     fn next_key(&mut self, member: MemberIdx, kind: AttemptKind) -> Option<KeyId> {
         loop {
             let firsts =
                 self.queues_of(member, kind).filter_map(|it| self.table.queues().first(it));
-            let (_, key) = firsts.min()?;
+            let (_, key) = match self.table.queues().has_routed() {
+                true => firsts.chain(self.routes_of(member, kind).map(|(_, first)| first)).min(),
+                false => firsts.min(),
+            }?;
             // A gate may have closed since the key became ready.
             let place = self.table.key(key).place();
             self.place(key);
@@ -233,10 +249,19 @@ impl Scheduler {
     /// Adds the next events of a ready key to the batch. Returns whether other keys may follow.
     fn take_events(&mut self, (member, key): (MemberIdx, KeyId), batch: &mut OpenBatch) -> bool {
         let first = self.table.key(key).first().expect("a ready key has an event");
-        let is_poison_event = 0 < self.get(first).n_crashes();
+        let probed = self.probed_route(member, key);
+        let is_alone = probed.is_some() || 0 < self.get(first).n_crashes();
         batch.n_bytes += self.row_of(first).map_or(0, |row| row.len());
-        if !self.fits(first, batch) || (is_poison_event && !batch.ids.is_empty()) {
+        if !self.fits(first, batch) || (is_alone && !batch.ids.is_empty()) {
             return false;
+        }
+        if let Some(Route { breaker, .. }) = probed {
+            let event = (self.get(first).topic, self.get(first).offset);
+            self.history_mut(first).breaker = Some(breaker);
+            self.health.start_probe((breaker, member), event, self.now_ms);
+        }
+        if let Some(turn) = self.table.key_mut(key).turn.take() {
+            self.rounds.entry(AttemptKind::of(self.get(first))).or_default().start(turn);
         }
         let has_permit = self.table.key(key).has_permit;
         self.return_permit(key);
@@ -245,7 +270,9 @@ impl Scheduler {
         self.take_event(first, batch);
         // An event that has failed will probably fail again, and then its followers would return.
         let tracked = self.get(first);
-        let mut next = tracked.next.filter(|_| !tracked.has_failed() && !tracked.must_run_alone());
+        let mut next = tracked
+            .next
+            .filter(|_| !is_alone && !tracked.has_failed() && !tracked.must_run_alone());
         while let Some(id) = next
             && self.fits(id, batch)
             && self.may_follow(id, member, has_permit)
@@ -253,7 +280,13 @@ impl Scheduler {
             self.take_event(id, batch);
             next = self.get(id).next;
         }
-        !is_poison_event
+        !is_alone
+    }
+
+    /// The route of a ready key, if the member gets its event as a probe.
+    fn probed_route(&self, member: MemberIdx, key: KeyId) -> Option<Route> {
+        let Queue::Routed(_, route) = self.table.key(key).place()?.queue else { return None };
+        (self.access(member, route, key) == Some(Access::Probe)).then_some(route)
     }
 
     /// Whether the event has its payload, and the batch has room for it. The first event always fits.
@@ -275,6 +308,7 @@ impl Scheduler {
             // Another key with the same hash has another row.
             && (self.rows.is_none() || (self.row_of(id).is_some() && !tracked.must_run_alone()))
             && restriction.is_none_or(|it| self.types.is_accepted_by(it, member))
+            && self.may_stay(id, member)
             && tenant.is_none_or(|it| has_permit && self.tenants.has_token(it, self.mono_ms))
     }
 

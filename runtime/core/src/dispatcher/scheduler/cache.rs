@@ -59,11 +59,15 @@ impl Scheduler {
         let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
         let reads_ahead = n_unblocked < READ_AHEAD_EVENTS
             && self.events().cached().n_bytes < self.budget.cache_bytes() / 2;
-        // Fast handlers reach the next events sooner than the scan and a second read would.
+        let needs_events = || {
+            (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_room()))
+                && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
+        };
+        // Fast handlers reach the next events sooner than the scan and a second read would. With tenants, any
+        // unread event may have the next turn.
         let reads_past = || {
             self.cache.flows_until_ms <= self.now_ms
-                && (self.is_starved(AttemptKind::First) || (is_filling && self.has_cache_room()))
-                && self.table.queues().is_empty(Queue::Load(AttemptKind::First))
+                && (self.tenants.separator().is_some() || needs_events())
         };
         !self.is_full() && (reads_ahead || (may_deliver && reads_past()))
     }
@@ -140,6 +144,7 @@ impl Scheduler {
         let queues = self.table.queues();
         let has_memory = self.events().cached().n_bytes < 2 * self.budget.cache_bytes();
         queues.is_empty(Queue::Ready(kind))
+            && queues.routes(kind).all(|(route, _)| route.restriction.is_some())
             && queues.is_empty(Queue::Row(None))
             && (has_memory || !queues.has_ready(Queue::ReadyAt(0)..))
     }
@@ -149,11 +154,10 @@ impl Scheduler {
         for kind in [AttemptKind::First, AttemptKind::Retry] {
             let is_reading = self.cache.loads.iter().any(|&(other, _)| other == kind);
             let first = self.table.queues().first(Queue::Load(kind));
-            let Some((order, key)) = first.filter(|_| !is_reading) else { continue };
+            let Some((rank, key)) = first.filter(|_| !is_reading) else { continue };
             // Under a steady load, newer events would otherwise keep the cache full for ever.
-            let oldest_ready = self.table.queues().first(Queue::Ready(kind));
-            let is_overtaken =
-                kind == AttemptKind::First && oldest_ready.is_some_and(|it| order < it.0);
+            let is_overtaken = kind == AttemptKind::First
+                && self.table.queues().first_ready(kind).is_some_and(|ready| rank < ready);
             let is_wanted = is_overtaken || self.is_cache_half_empty() || self.is_starved(kind);
             if let Some(tracked) = self.table.key(key).first().map(|id| self.get(id))
                 && is_wanted

@@ -5,6 +5,8 @@ use tidings_types::limits::{GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX};
 use tidings_types::seam::millis;
 
 use super::Scheduler;
+use super::routes::ROUTE_CHECK_MS;
+use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::TypeId;
 use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
@@ -31,6 +33,7 @@ impl Scheduler {
         let is_blocked = place.is_some_and(|place| place.queue.is_blocked());
         if place.is_none() || is_blocked {
             self.return_permit(key);
+            self.table.key_mut(key).turn = None;
         }
         if let Some(Place { queue, .. }) = place.filter(|_| is_blocked && before != place) {
             self.evict_if_crowded(key);
@@ -56,11 +59,11 @@ impl Scheduler {
         if self.rows.as_ref().is_some_and(|rows| rows.needs_room(self.table.key(key).hash, order)) {
             return at(Queue::StateLimit, order);
         }
-        let kind = if tracked.has_failed() { AttemptKind::Retry } else { AttemptKind::First };
-        let needs_type = tracked.history().is_some_and(|history| history.event_type.is_none());
+        let kind = AttemptKind::of(tracked);
+        let needs_breaker = tracked.history().is_some_and(|history| history.breaker.is_none());
         let needs_tenant =
             self.tenants.separator().is_some() && self.table.key(key).tenant.is_none();
-        if let Some(event) = self.payload(id).filter(|_| needs_type || needs_tenant).cloned() {
+        if let Some(event) = self.payload(id).filter(|_| needs_breaker || needs_tenant).cloned() {
             self.learn_from(id, &event);
         }
         if kind == AttemptKind::Retry
@@ -71,30 +74,62 @@ impl Scheduler {
         if let Some(place) = self.tenant_gate(key, id, order) {
             return Some(place);
         }
+        let turn = self.tenants.separator().map(|_| self.take_turn(key, kind));
+        self.unblocked_place((key, id), kind, (order, turn))
+    }
+
+    fn take_turn(&mut self, key: KeyId, kind: AttemptKind) -> u64 {
+        let key = self.table.key_mut(key);
+        if key.turn_kind.replace(kind) != Some(kind) {
+            key.turn = None;
+        }
+        let n_permits = || key.tenant.map_or(0, |tenant| self.tenants.n_permits(tenant));
+        let next_turn = || self.rounds.entry(kind).or_default().next_turn(n_permits());
+        key.turn.get_or_insert_with(next_turn).get()
+    }
+
+    /// The gates after the limit of the tenant. Keys are ranked by their turn if the group has tenants, and
+    /// otherwise by their age.
+    fn unblocked_place(
+        &self,
+        (key, id): (KeyId, TrackedId),
+        kind: AttemptKind,
+        (order, turn): (u64, Option<u64>),
+    ) -> Option<Place> {
         let (tracked, found) = (self.get(id), self.table.key(key));
-        let Some(event) = self.payload(id) else { return at(Queue::Load(kind), order) };
+        let Some(event) = self.payload(id) else {
+            return at(Queue::Load(kind), turn.unwrap_or(order));
+        };
+        // Retries have rounds of their own. In a queue with first attempts, they go first.
+        let rank = turn.map_or(order, |turn| if kind == AttemptKind::First { turn } else { 0 });
         let restriction = self.types.restriction(event);
         // If the member and the leader crashed together, the uncommitted events would be handled
         // again. Another member must not have handled later events of the key by then.
         if found.has_uncommitted() {
-            let is_accepted =
-                restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member));
-            return at(Queue::ReadyAt(found.member), order).filter(|_| is_accepted);
+            let may_stay = restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member))
+                && self.may_stay(id, found.member);
+            return at(Queue::ReadyAt(found.member), rank).filter(|_| may_stay);
         }
-        match (restriction, tracked.history().filter(|_| kind == AttemptKind::Retry)) {
-            (Some(it), _) if !self.has_room_for(it, key, order) => at(Queue::Handler(it), order),
-            _ if self.rows.is_some() && self.row_of(id).is_none() => {
-                at(Queue::Row(restriction), order)
+        let ready = match (restriction, self.route(id)) {
+            (Some(it), _) if !self.has_room_for(it, key, rank) => {
+                return at(Queue::Handler(it), order);
             }
-            (Some(it), _) => at(Queue::ReadyFor(it), order),
+            _ if self.rows.is_some() && self.row_of(id).is_none() => {
+                return at(Queue::Row(restriction), rank);
+            }
+            (Some(it), None) => return at(Queue::ReadyFor(it), rank),
+            (_, Some(route)) => Queue::Routed(kind, route),
+            (None, None) => Queue::Ready(kind),
+        };
+        match tracked.history().filter(|_| kind == AttemptKind::Retry) {
             // Other possible poison events wait for this event, so it goes first.
-            (None, Some(history)) if 0 < history.n_crashes => at(Queue::Ready(kind), 0),
-            (None, Some(history)) => match history.failures.next {
-                NextAttempt::At(at_ms) => at(Queue::Ready(kind), at_ms),
+            Some(history) if 0 < history.n_crashes => at(ready, 0),
+            Some(history) => match history.failures.next {
+                NextAttempt::At(at_ms) => at(ready, turn.unwrap_or(at_ms)),
                 // An event that is given up has no back-off, so it goes before the retries that had one.
-                NextAttempt::GivenUp(_) | NextAttempt::Paused => at(Queue::Ready(kind), 1),
+                NextAttempt::GivenUp(_) | NextAttempt::Paused => at(ready, 1),
             },
-            (None, None) => at(Queue::Ready(kind), order),
+            None => at(ready, rank),
         }
     }
 
@@ -102,7 +137,7 @@ impl Scheduler {
     fn failure_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
         let tracked = self.table.events.get(id);
         let history = tracked.history()?;
-        let &EventHistory { failures, n_crashes, event_type, last_failure, .. } = history;
+        let &EventHistory { failures, n_crashes, breaker, last_failure, .. } = history;
         if history.given_up().is_some() {
             // A redriven event has its part of the quota of dead letters already.
             let has_turn = history.redrive.is_some() || self.given_up.contains(&id);
@@ -119,11 +154,11 @@ impl Scheduler {
             && self.now_ms < at_ms
         {
             return at(Queue::BackOff, at_ms);
-        } else if let Some((event_type, failure)) = event_type.zip(last_failure)
-            && self.breakers.holds(event_type, failure)
-            && !self.breakers.is_probe(event_type, (tracked.topic, tracked.offset))
+        } else if let Some((breaker, failure)) = breaker.zip(last_failure)
+            && self.breakers.holds(breaker, failure)
+            && !self.breakers.is_probe(breaker, (tracked.topic, tracked.offset))
         {
-            return at(Queue::Breaker(event_type), failure.0);
+            return at(Queue::Breaker(breaker), failure.0);
         }
         // An event that was running in only few crashes is probably harmless, so it goes first.
         let rank = u64::from(n_crashes.min(u8::MAX.into())) << CRASHES_SHIFT | order;
@@ -146,17 +181,17 @@ impl Scheduler {
         at(Queue::Tenant(tenant), order).filter(|_| !has_permit)
     }
 
-    /// Whether an event with this order may be ready for the members that accept its type.
+    /// Whether an event with this rank may be ready for the members that accept its type.
     ///
     /// The payloads of its own key do not count. The key was let in because there was room without them, and
     /// would otherwise lose them and be let in again for ever.
-    fn has_room_for(&self, event_type: TypeId, key: KeyId, order: u64) -> bool {
+    fn has_room_for(&self, event_type: TypeId, key: KeyId, rank: u64) -> bool {
         let (queues, ready) = (self.table.queues(), Queue::ReadyFor(event_type));
         let n_bytes_max = self.budget.cache_bytes() + self.table.key(key).payload_bytes();
         let has_room =
             queues.len(ready) < READY_FOR_TYPE_MAX && self.events().cached().n_bytes < n_bytes_max;
         self.types.is_accepted(event_type)
-            && (has_room || queues.last_rank(ready).is_none_or(|last| order <= last))
+            && (has_room || queues.last_rank(ready).is_none_or(|last| rank <= last))
     }
 
     /// Whether the limits of the author apply to an event, as far as that is known without its
@@ -181,12 +216,10 @@ impl Scheduler {
     /// The event no longer needs its turn as a probe, as a possible poison event or as a dead
     /// letter.
     pub(super) fn end_turns(&mut self, id: TrackedId) {
-        let tracked = self.table.events.get(id);
-        let Some(history) = tracked.history() else { return };
-        self.given_up.remove(&id);
-        self.poison_events.remove(&id);
-        if let Some(event_type) = history.event_type {
-            self.breakers.end_probe(event_type, (tracked.topic, tracked.offset), self.now_ms);
+        if self.get(id).history().is_some() {
+            self.given_up.remove(&id);
+            self.poison_events.remove(&id);
+            self.end_probes(id);
         }
     }
 
@@ -197,7 +230,7 @@ impl Scheduler {
         self.let_pass(Queue::GivenUp, |_| true);
         for queue in self.type_queues() {
             match queue {
-                Queue::Breaker(event_type) => self.open_breaker_gate(event_type),
+                Queue::Breaker(breaker) => self.open_breaker_gate(breaker),
                 Queue::Handler(event_type) => {
                     self.let_pass(queue, |this| this.wants_more_for(event_type));
                 }
@@ -239,15 +272,15 @@ impl Scheduler {
 
     /// The queue is in the order of the last failures. So the retries that a success has released
     /// come first, and probes take turns.
-    fn open_breaker_gate(&mut self, event_type: TypeId) {
-        let queue = Queue::Breaker(event_type);
+    fn open_breaker_gate(&mut self, breaker: BreakerId) {
+        let queue = Queue::Breaker(breaker);
         self.let_pass(queue, |_| true);
-        if self.breakers.next_probe_ms(event_type).is_some_and(|at_ms| at_ms <= self.now_ms)
+        if self.breakers.next_probe_ms(breaker).is_some_and(|at_ms| at_ms <= self.now_ms)
             && 0 < self.n_moves_left
             && let Some((_, key)) = self.table.queues().first(queue)
             && let Some(probe) = self.table.key(key).first().map(|id| self.get(id))
         {
-            self.breakers.start_probe(event_type, (probe.topic, probe.offset));
+            self.breakers.start_probe(breaker, (probe.topic, probe.offset));
             self.place(key);
             self.n_moves_left -= 1;
         }
@@ -335,7 +368,7 @@ impl Scheduler {
     /// The times at which a gate opens by itself.
     pub(in crate::dispatcher) fn gate_wakes_ms(&self) -> impl Iterator<Item = u64> {
         let probe_ms = |queue| match queue {
-            Queue::Breaker(event_type) => self.breakers.next_probe_ms(event_type),
+            Queue::Breaker(breaker) => self.breakers.next_probe_ms(breaker),
             _ => None,
         };
         let times = [
@@ -343,6 +376,7 @@ impl Scheduler {
             self.table.queues().first(Queue::BackOff).map(|(at_ms, _)| at_ms),
             self.tenants.next_timer_ms().map(|at_ms| self.cluster_ms(at_ms)),
             self.poison_events.values().copied().min(),
+            self.table.queues().has_routed().then_some(self.now_ms + ROUTE_CHECK_MS),
         ];
         times.into_iter().flatten().chain(self.type_queues().into_iter().filter_map(probe_ms))
     }

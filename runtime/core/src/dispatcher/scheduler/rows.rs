@@ -137,7 +137,7 @@ impl Scheduler {
             return;
         };
         // Slow handlers can hold all the memory. Free workers then still get a few keys.
-        let is_starved = self.table.queues().is_empty(Queue::Ready(AttemptKind::First));
+        let is_starved = self.table.queues().first_ready(AttemptKind::First).is_none();
         let has_room = rows.n_bytes < if is_starved { 4 * ROWS_BYTES_MAX } else { ROWS_BYTES_MAX };
         let describe = |key: KeyId| {
             let key = self.table.key(key);

@@ -65,6 +65,25 @@ async fn a_long_outage_makes_only_four_dead_letters() {
     assert_eq!((node.dead_letters().await.len(), calls.n_done("key")), (4, 20));
 }
 
+/// With default retries. Fewer than five events open no circuit breaker, so they outlast only a short outage.
+#[tokio::test(start_paused = true)]
+async fn all_events_are_handled_within_35_s_after_an_outage() {
+    for (outage, n_events) in [(10, 1), (10, 4), (10, 500), (60, 4), (600, 5), (600, 500)] {
+        let calls = Calls::default();
+        let node = calls.service::<Plain>().start().await;
+        calls.state().is_down = true;
+        for task in keys("key", n_events, 10, Ending::Done) {
+            node.publish(Job::from(task)).await;
+            sleep(outage.secs() / 500).await;
+        }
+        sleep(outage.secs() / 500 * (500 - n_events)).await;
+        calls.state().is_down = false;
+        let took = calls.until_done("key", n_events as usize).await;
+        println!("outage of {outage} s: {n_events} events are handled {took:?} after its end");
+        assert!(took <= 35.secs());
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_lone_failing_event_becomes_a_dead_letter() {
     version!(Reacts, |plan| plan.on(Jobs::one::<Job>).on_dead_letter(Jobs::react));

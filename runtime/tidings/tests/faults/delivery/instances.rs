@@ -27,20 +27,20 @@ version!(Broadcast, |plan| plan.broadcast().on(Jobs::one::<Job>));
 version!(Both, |plan| plan.on(Jobs::one::<Job>).on(Jobs::one::<NewTopic>));
 
 /// Three nodes without services, and a credential for the service of these tests.
-struct Platform {
-    cluster: TestCluster,
-    credential: TestCredential,
-    calls: Calls,
+pub(super) struct Platform {
+    pub(super) cluster: TestCluster,
+    pub(super) credential: TestCredential,
+    pub(super) calls: Calls,
 }
 
 impl Platform {
-    async fn new(publish: &[&str]) -> Self {
+    pub(super) async fn new(publish: &[&str]) -> Self {
         let cluster = TestNode::builder().start_cluster(3).await;
         let credential = cluster.create_credential("jobs", &["jobs=jobs"], publish).await;
         Self { cluster, credential, calls: Calls::default() }
     }
 
-    async fn start<P: Version>(&self) -> TestInstance {
+    pub(super) async fn start<P: Version>(&self) -> TestInstance {
         self.start_with::<P>(&self.credential).await
     }
 
@@ -51,7 +51,7 @@ impl Platform {
         instance
     }
 
-    fn node(&self) -> &TestNode {
+    pub(super) fn node(&self) -> &TestNode {
         self.cluster.running().next().expect("a node runs")
     }
 
@@ -72,13 +72,13 @@ impl Platform {
     }
 
     /// The number of unsettled events that are blamed for a crash.
-    async fn n_blamed(&self) -> usize {
+    pub(super) async fn n_blamed(&self) -> usize {
         let read = self.node().handle().read_state(|state| state.group_snapshots()).await;
         read.expect("the node runs").iter().map(|group| group.poison_events.len()).sum()
     }
 }
 
-async fn until(holds: impl Fn() -> bool) {
+pub(super) async fn until(holds: impl Fn() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < 2.mins(), "the condition does not come true");

@@ -146,3 +146,42 @@ impl<P: Version> Jobs<P> {
         plan.on(Jobs::one::<Job>)
     }
 }
+
+/// Two tenants can use all workers. They have many keys, or long queues and more events than the leader reads
+/// ahead, or a limit that they never reach.
+#[tokio::test(start_paused = true)]
+async fn a_tenant_gets_one_of_the_next_workers_beside_two_busy_tenants() {
+    async fn n_overtaking<P: Version>(n_keys: u32, n_rounds: u32) -> usize {
+        let calls = Calls::default();
+        let node = calls.service::<P>().start().await;
+        for tenant in ["busy1:", "busy2:"] {
+            publish::<Job>(
+                &node,
+                (0..n_rounds).flat_map(|_| keys(tenant, n_keys, 100, Ending::Done)),
+            )
+            .await;
+        }
+        sleep(1.secs()).await;
+        let n_before = calls.of("").len();
+        publish::<Job>(&node, keys("quiet:", 1, 0, Ending::Done)).await;
+        calls.until_done("quiet", 1).await;
+        calls
+            .of("")
+            .iter()
+            .skip(n_before)
+            .take_while(|call| call.tasks.iter().all(|it| it.key != "quiet:0"))
+            .count()
+    }
+    fn limited<P: Version>(plan: Plan<Jobs<P>>, n_keys: u32) -> Plan<Jobs<P>> {
+        plan.workers(8).on(Jobs::one::<Job>).limit_per_key_prefix(':', Limit::concurrency(n_keys))
+    }
+    version!(Narrow, |plan| limited(plan, 4));
+    version!(Wide, |plan| limited(plan, 4_000));
+    let counts = [
+        n_overtaking::<Narrow>(600, 1).await,
+        n_overtaking::<Wide>(10, 300).await,
+        n_overtaking::<Wide>(3_000, 1).await,
+    ];
+    println!("events that start before the event of the third tenant: {counts:?}");
+    assert!(counts.iter().all(|&count| count <= 16));
+}

@@ -1,0 +1,162 @@
+//! Member health: finds the members that fail while other members succeed.
+//!
+//! ```text
+//!   healthy ── five different events fail ──▶ suspect ── one of them succeeds elsewhere ──▶ ejected
+//!      ▲                                         │                                            │
+//!      └──────────────── any event succeeds at the member, or an operator ────────────────────┘
+//! ```
+//!
+//! A member is judged for each circuit breaker, so it keeps the types that it can handle. Failures alone
+//! eject no member, because its events may be bad. Neither does the end of an outage: the other member
+//! must have worked all the time, or the suspect must fail once more.
+//!
+//! Load balancers know this as outlier detection.
+
+use std::collections::BTreeMap;
+
+use tidings_types::limits::{BREAKER_EVENTS, BREAKER_PROBE_INTERVAL, RETRY_DELAY_MAX};
+use tidings_types::seam::millis;
+
+use crate::dispatcher::breaker::EventRef;
+use crate::dispatcher::breaker_names::BreakerId;
+use crate::dispatcher::event_history::ResultNumber;
+use crate::dispatcher::event_types::MemberIdx;
+
+/// A probe that hangs holds up its key. So the pause after it grows by this multiple of its duration.
+const PAUSE_PER_PROBE_TIME: u64 = 10;
+
+/// The handlers of one member for the events of one circuit breaker.
+pub(super) type Handlers = (BreakerId, MemberIdx);
+
+/// The health of a member, the best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Healthy,
+    Suspect,
+    Ejected,
+}
+
+/// The health of the members of one group.
+#[derive(Debug, Default)]
+pub(super) struct MemberHealth {
+    streaks: BTreeMap<Handlers, Streak>,
+    last_failures: BTreeMap<Handlers, ResultNumber>,
+    /// The wall time of each ejection.
+    ejected: BTreeMap<Handlers, u64>,
+}
+
+/// The failures of a member since its last success.
+#[derive(Debug, Default)]
+struct Streak {
+    first: ResultNumber,
+    /// The different events, until the member is a suspect.
+    events: Vec<EventRef>,
+    last_error: String,
+    /// An event that has failed here has succeeded at another member.
+    has_failed_good_event: bool,
+    /// The running probe, and its start.
+    probe: Option<(EventRef, u64)>,
+    next_probe_ms: u64,
+}
+
+impl Streak {
+    const fn is_long(&self) -> bool {
+        BREAKER_EVENTS <= self.events.len()
+    }
+}
+
+impl MemberHealth {
+    pub(super) fn of(&self, handlers: Handlers) -> Health {
+        match self.streaks.get(&handlers) {
+            Some(_) if self.ejected.contains_key(&handlers) => Health::Ejected,
+            Some(streak) if streak.is_long() => Health::Suspect,
+            _ => Health::Healthy,
+        }
+    }
+
+    pub(super) fn is_any_ejected(&self) -> bool {
+        !self.ejected.is_empty()
+    }
+
+    pub(super) fn is_any_ejected_for(&self, breaker: BreakerId) -> bool {
+        self.ejected.range((breaker, 0)..=(breaker, MemberIdx::MAX)).next().is_some()
+    }
+
+    /// The ejected members, each with its last error and the wall time of its ejection.
+    pub(super) fn ejected(&self) -> impl Iterator<Item = (Handlers, &str, u64)> {
+        self.ejected.iter().filter_map(|(handlers, &since_ms)| {
+            Some((*handlers, self.streaks.get(handlers)?.last_error.as_str(), since_ms))
+        })
+    }
+
+    pub(super) fn failed(
+        &mut self,
+        handlers: Handlers,
+        (event, number): (EventRef, ResultNumber),
+        error: &str,
+        wall_ms: u64,
+    ) {
+        self.last_failures.insert(handlers, number);
+        let new = || Streak { first: number, ..Streak::default() };
+        let streak = self.streaks.entry(handlers).or_insert_with(new);
+        if !streak.is_long() && !streak.events.contains(&event) {
+            streak.events.push(event);
+        }
+        error.clone_into(&mut streak.last_error);
+        if streak.is_long() && streak.has_failed_good_event {
+            self.ejected.entry(handlers).or_insert(wall_ms);
+        }
+    }
+
+    pub(super) fn succeeded(&mut self, handlers: Handlers) {
+        if self.streaks.remove(&handlers).is_some() {
+            self.ejected.remove(&handlers);
+        }
+    }
+
+    /// An event has succeeded here that has failed at the member `other`, no later than `failure`.
+    pub(super) fn succeeded_after(
+        &mut self,
+        handlers: Handlers,
+        (other, failure): (MemberIdx, ResultNumber),
+        wall_ms: u64,
+    ) {
+        let other = (handlers.0, other);
+        let Some(streak) = self.streaks.get_mut(&other).filter(|it| it.first <= failure) else {
+            return;
+        };
+        streak.has_failed_good_event = true;
+        if streak.is_long() && self.last_failures.get(&handlers) < Some(&streak.first) {
+            self.ejected.entry(other).or_insert(wall_ms);
+        }
+    }
+
+    /// Another process has taken the place of this member.
+    pub(super) fn forget(&mut self, member: MemberIdx) {
+        self.streaks.retain(|&(_, of), _| of != member);
+        self.ejected.retain(|&(_, of), _| of != member);
+    }
+
+    pub(super) fn is_probe_due(&self, handlers: Handlers, now_ms: u64) -> bool {
+        self.streaks
+            .get(&handlers)
+            .is_some_and(|it| it.probe.is_none() && it.next_probe_ms <= now_ms)
+    }
+
+    pub(super) fn start_probe(&mut self, handlers: Handlers, event: EventRef, now_ms: u64) {
+        if let Some(streak) = self.streaks.get_mut(&handlers) {
+            streak.probe = Some((event, now_ms));
+        }
+    }
+
+    /// If the event is the probe, the next probe follows after a pause.
+    pub(super) fn end_probe(&mut self, handlers: Handlers, event: EventRef, now_ms: u64) {
+        if let Some(streak) = self.streaks.get_mut(&handlers)
+            && let Some((_, started_ms)) = streak.probe.take_if(|(probe, _)| *probe == event)
+        {
+            let extra_ms = PAUSE_PER_PROBE_TIME * now_ms.saturating_sub(started_ms);
+            let pause_ms = millis(BREAKER_PROBE_INTERVAL) + extra_ms;
+            streak.next_probe_ms = now_ms + pause_ms.min(millis(RETRY_DELAY_MAX));
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Blame: decides whether a failure is the fault of its event. Only then does it use an attempt.
+
+use super::Scheduler;
+use crate::dispatcher::breaker_names::BreakerId;
+use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::key_table::{Purpose, Route};
+use crate::dispatcher::member_health::{Health, MemberHealth};
+use crate::dispatcher::tracked_events::TrackedId;
+
+/// The cause of a failure, as far as the leader can tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::dispatcher) enum Blame {
+    Event,
+    /// There may be an outage, or another member may succeed.
+    Unknown,
+    /// The member is ejected.
+    Member {
+        has_substitute: bool,
+    },
+}
+
+impl Scheduler {
+    /// A handler has succeeded, which closes the circuit breaker of the event and clears its member.
+    pub(in crate::dispatcher) fn note_success(&mut self, id: TrackedId, wall_ms: u64) {
+        if self.breakers.is_empty() {
+            return;
+        }
+        let (topic, payload) = (self.get(id).topic, self.table.events.payload(id));
+        let Some(breaker) = payload.and_then(|it| self.breaker_names.of_success(topic, it)) else {
+            return;
+        };
+        let handlers = (breaker, self.member_of(id));
+        self.breakers.succeeded(breaker);
+        self.health.succeeded(handlers);
+        if let Some(history) = self.table.events.get(id).history() {
+            let failure = history.last_failure.unwrap_or_default();
+            for other in history.failed_at.members() {
+                self.health.succeeded_after(handlers, (other, failure), wall_ms);
+            }
+            self.set_breaker(id, breaker);
+        }
+    }
+
+    /// A handler has failed. `is_last` says whether the retry policy allows no further attempt.
+    pub(in crate::dispatcher) fn note_failure(
+        &mut self,
+        id: TrackedId,
+        (error, is_last): (&str, bool),
+        wall_ms: u64,
+    ) -> Blame {
+        let (member, history) = (self.member_of(id), self.history_mut(id));
+        let (known, previous, failed_at) =
+            (history.breaker, history.last_failure, history.failed_at);
+        history.failed_at.add(member);
+        let (tracked, payload) = (self.table.events.get(id), self.table.events.payload(id));
+        let event = (tracked.topic, tracked.offset);
+        let read = payload.map(|it| self.breaker_names.of_failure(event.0, it));
+        // A new leader that has not read the event yet cannot tell whether there is an outage.
+        let Some(breaker) = read.or(known) else { return Blame::Unknown };
+        let restriction = payload.and_then(|it| self.types.restriction(it));
+        let purpose = if 0 < tracked.n_crashes() { Purpose::AfterCrash } else { Purpose::Retry };
+        let blame = self.blame(member, Route { purpose, breaker, failed_at, restriction }, is_last);
+        self.set_breaker(id, breaker);
+        let judgement = self.breakers.failed((breaker, event), previous, error, self.now_ms);
+        self.health.failed((breaker, member), (event, judgement.number), error, wall_ms);
+        self.history_mut(id).last_failure = Some(judgement.number);
+        if blame == Blame::Event && !judgement.is_counted { Blame::Unknown } else { blame }
+    }
+
+    /// Nobody knows that a member is broken when its first events fail. So an event is given up only after it has
+    /// failed at three members, or at all members that are as healthy as this member.
+    fn blame(&self, member: MemberIdx, route: Route, is_last: bool) -> Blame {
+        let health = |member| self.health.of((route.breaker, member));
+        let mut others = self.takers(route).map(|it| it.member).filter(|&it| it != member);
+        if health(member) == Health::Ejected {
+            return Blame::Member { has_substitute: others.any(|it| health(it) < Health::Ejected) };
+        }
+        let needs_other_member = is_last
+            && route.purpose == Purpose::Retry
+            && !route.failed_at.is_full_without(member)
+            && others.any(|it| route.failed_at.recency(it) == 0 && health(it) <= health(member));
+        if needs_other_member || !self.suits_best(member, route) {
+            return Blame::Unknown;
+        }
+        Blame::Event
+    }
+
+    /// An operator closes all circuit breakers, and clears all members.
+    pub(in crate::dispatcher) fn close_breakers(&mut self) {
+        self.breakers.close_all();
+        self.health = MemberHealth::default();
+    }
+
+    /// Another process has taken the place of this member.
+    pub(in crate::dispatcher) fn forget_health(&mut self, member: MemberIdx) {
+        self.health.forget(member);
+    }
+
+    /// The circuit breakers that have opened (`true`) or closed, each with its name and its last error.
+    pub(in crate::dispatcher) fn take_breaker_changes(
+        &mut self,
+        wall_ms: u64,
+    ) -> Vec<(String, bool, String)> {
+        let changes = self.breakers.take_changes(self.now_ms, wall_ms).into_iter();
+        let name = |id| self.breaker_names.name(id).to_owned();
+        changes.map(|(id, is_open, error)| (name(id), is_open, error)).collect()
+    }
+
+    /// A timer changes its breaker when a second key uses its name.
+    fn set_breaker(&mut self, id: TrackedId, breaker: BreakerId) {
+        let tracked = self.get(id);
+        if let Some(old) = tracked.history().and_then(|it| it.breaker).filter(|&it| it != breaker) {
+            self.breakers.forget(old, (tracked.topic, tracked.offset));
+            self.end_probes(id);
+        }
+        self.history_mut(id).breaker = Some(breaker);
+    }
+
+    /// The event is no longer the probe of its circuit breaker or of its member.
+    pub(super) fn end_probes(&mut self, id: TrackedId) {
+        let tracked = self.get(id);
+        if let Some(breaker) = tracked.history().and_then(|history| history.breaker) {
+            let event = (tracked.topic, tracked.offset);
+            self.breakers.end_probe(breaker, event, self.now_ms);
+            self.health.end_probe((breaker, self.member_of(id)), event, self.now_ms);
+        }
+    }
+}
