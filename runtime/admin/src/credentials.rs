@@ -84,7 +84,7 @@ impl Admin {
         Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })
     }
 
-    /// Deletes a credential, so that its instances exit. Returns its last description.
+    /// Deletes a credential, so that its instances exit and its leases and schemas end. Returns its last description.
     ///
     /// # Errors
     /// If the credential does not exist, or the command fails.

@@ -97,7 +97,7 @@ pub enum SeekError {
     /// Handlers of the group did not finish in time. The group's position is unchanged.
     #[error(
         "group {group} was not moved: its handlers were still running after {waited_max:?}; \
-         try again"
+         try again, or end the leases of its HTTP clients with `tidings service restart {group}`"
     )]
     HandlersRunning { group: String, waited_max: Duration },
     /// The seek would apply events to the state a second time, and the operator has not allowed that.

@@ -31,6 +31,7 @@ pub(crate) mod retention;
 pub(crate) mod schedule;
 mod schemas;
 mod service;
+mod shares;
 pub(crate) mod text;
 
 /// All problems, the most severe first.

@@ -8,7 +8,7 @@ use tidings_node::error::{CallError, CommandError};
 use tidings_state::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::layout::command::Command;
-use tidings_types::name::{TIMER_TOPIC_PREFIX, TopicName, TopicSource, service_of};
+use tidings_types::name::{CredentialName, TIMER_TOPIC_PREFIX, TopicName, TopicSource, service_of};
 use tidings_types::schema::{RegisteredSchema, TopicReader, TopicTypes};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
@@ -66,7 +66,8 @@ impl Admin {
         Ok(topics.into_iter().map(info).collect())
     }
 
-    /// Makes a schema the newest version of its owner, and creates its topic if that is missing.
+    /// Makes a schema the newest version of its owner, and creates its topic if that is missing. Both count towards
+    /// the shares of `credential`.
     ///
     /// # Errors
     /// If the command fails.
@@ -74,8 +75,12 @@ impl Admin {
         &self,
         topic: TopicName,
         schema: RegisteredSchema,
+        credential: Option<&CredentialName>,
     ) -> Result<(), CommandError> {
-        self.node.run(Command::RegisterSchema { topic, schema }).await.map(drop)
+        self.node
+            .run(Command::RegisterSchema { topic, schema }.on_behalf_of(credential))
+            .await
+            .map(drop)
     }
 
     /// Removes the schemas of a type: of one owner or of all owners, and with or without their newest versions.

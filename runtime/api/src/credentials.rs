@@ -9,7 +9,7 @@ use tidings_types::credential::Permissions;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CredentialInfo {
     pub name: String,
-    /// In JSON, the fields `consume` and `publish`.
+    /// In JSON, the fields `consume`, `publish` and `publish_rate`.
     #[serde(flatten)]
     pub permissions: Permissions,
     /// When its newest secret was made, RFC 3339.

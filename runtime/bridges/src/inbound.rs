@@ -173,7 +173,7 @@ impl Batch {
         topic: TopicId,
     ) -> Result<(), PublishError> {
         let events: Vec<_> = self.events.iter().map(Received::event_to_check).collect();
-        let checked = node.check_events(topic, &events, usize::MAX).await?;
+        let checked = node.check_events(topic, &events, usize::MAX, None).await?;
         for (idx, key) in checked.keys {
             let received = self.events.get_mut(idx).expect("it was checked");
             if !received.has_key_of_broker {

@@ -27,9 +27,9 @@ impl NodeClient {
     pub async fn create_credential(
         &self,
         name: &CredentialName,
-        Permissions { consume, publish }: &Permissions,
+        Permissions { consume, publish, publish_rate }: &Permissions,
     ) -> Result<IssuedCredential, ClientError> {
-        let body = json!({"name": name, "consume": consume, "publish": publish});
+        let body = json!({"name": name, "consume": consume, "publish": publish, "publish_rate": publish_rate});
         self.post("/v1/credentials", JSON, body.to_string()).await
     }
 

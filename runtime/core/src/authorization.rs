@@ -94,6 +94,9 @@ impl<'a> Principal<'a> {
             }
             _ => return Err(BadMessage::NotForInstances),
         };
+        if let Message::Command { id, command } = message {
+            message = Message::Command { id, command: command.on_behalf_of(Some(self.credential)) };
+        }
         Ok(refusal.map_or(Verdict::Allow(message), Verdict::Refuse))
     }
 

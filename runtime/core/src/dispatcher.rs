@@ -326,6 +326,15 @@ impl Dispatcher {
         });
     }
 
+    /// Stops or continues delivery to a group that emits faster than its credential may publish.
+    pub(crate) fn set_throttled(&mut self, now: Clocks, group: GroupId, is_throttled: bool) {
+        self.step(now, |this| {
+            if this.groups.contains_key(&group) {
+                this.mark_dirty(group).is_throttled = is_throttled;
+            }
+        });
+    }
+
     /// A proposal was applied.
     pub fn proposal_applied(&mut self, now: Clocks, token: Token) {
         self.step(now, |this| {
@@ -498,6 +507,7 @@ impl Dispatcher {
             | Effect::Missed { .. }
             | Effect::RetentionChanged
             | Effect::SchemasChanged
+            | Effect::ShareExceeded(..)
             | Effect::Write(_)
             | Effect::DuplicateEmitted { .. }
             | Effect::TopicRemoved { .. }

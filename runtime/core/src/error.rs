@@ -10,6 +10,7 @@ use tidings_types::event::BadEvent;
 use tidings_types::limits::{NODE_ADMITTED_BYTES_MAX, PUBLISH_TIMEOUT, SECTION_BYTES_MAX};
 use tidings_types::name::TopicName;
 use tidings_types::retry::RetryClass;
+use tidings_types::share::ShareExceeded;
 
 use crate::stored::StoredBatch;
 
@@ -62,6 +63,12 @@ pub enum PublishError {
     Refused(#[from] Refused),
 }
 
+impl From<ShareExceeded> for PublishError {
+    fn from(exceeded: ShareExceeded) -> Self {
+        Self::Refused(exceeded.into())
+    }
+}
+
 impl PublishError {
     /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
@@ -89,6 +96,7 @@ impl PublishError {
             Self::Unavailable => "T0125",
             Self::Stopping => "T0126",
             Self::Unknown => "T0127",
+            Self::Refused(Refused::ShareExceeded(_)) => "T0150",
             Self::RefusedByBroker { .. } | Self::Refused(_) => "T0128",
         }
     }

@@ -20,6 +20,7 @@ use tidings_replica::CommitMark;
 use tidings_types::effect::{BatchReply, CommandReply, Refused};
 use tidings_types::id::{NodeId, ProducerId, Token};
 use tidings_types::layout::command::Command;
+use tidings_types::share::ShareExceeded;
 
 use crate::session::{SessionId, ToLeader, ToMember};
 
@@ -81,6 +82,8 @@ pub enum NotProposed {
     Busy,
     /// The disk is full.
     StorageFull,
+    /// The credential of the instance has used up its publish rate.
+    ShareExceeded(ShareExceeded),
 }
 
 /// Why a command was not applied.

@@ -8,7 +8,9 @@ use tidings_replica::Damage;
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
+use tidings_types::name::CredentialName;
 use tidings_types::offset::Offset;
+use tidings_types::share::ShareExceeded;
 use tidings_types::sync::{BatchCell, Permit};
 
 use crate::error::BatchResult;
@@ -97,6 +99,8 @@ pub enum Note {
     RejoinForbidden(GroupId, Forbidden),
     /// This process is a member again after a removal.
     Rejoined(GroupId),
+    /// This leader has refused or throttled a credential.
+    ShareExceeded(CredentialName, ShareExceeded),
 }
 
 /// Information for logs, metrics and the delivery history.

@@ -35,11 +35,15 @@ mod memberships;
 
 mod peers;
 
+mod publish_rates;
+
 mod requests;
 
 mod scheduled;
 
 mod scheduler;
+
+mod throttling;
 
 #[cfg(test)]
 mod process_test;
@@ -74,6 +78,7 @@ use crate::process::connected_peers::ConnectedPeers;
 use crate::process::instance_monitor::InstanceMonitor;
 use crate::process::leader::LeaderSearch;
 use crate::process::memberships::GroupMemberships;
+use crate::process::publish_rates::PublishRates;
 use crate::process::requests::{Requester, Requests};
 use crate::process::scheduler::Scheduler;
 use crate::producer::{self, BatchSender, OpenBatches, Producer};
@@ -133,6 +138,7 @@ pub struct Process<R> {
     /// Connected nodes that have asked to be added to the cluster.
     joining: BTreeSet<NodeId>,
     instances: InstanceMonitor,
+    publish_rates: PublishRates,
     memberships: GroupMemberships<R>,
     drain: Drain,
     /// Until the log has them, no group is joined: a possible poison event must not be delivered
@@ -175,6 +181,10 @@ enum Work {
     SuspendDelivery {
         group: GroupId,
         is_suspended: bool,
+    },
+    Throttle {
+        group: GroupId,
+        is_throttled: bool,
     },
     /// A message from the dispatcher of another process.
     FromLeader(SessionId, ToMember),
@@ -242,6 +252,7 @@ impl<R> Process<R> {
             connected_peers: ConnectedPeers::default(),
             joining: BTreeSet::new(),
             instances: InstanceMonitor::default(),
+            publish_rates: PublishRates::default(),
             memberships: GroupMemberships::new(),
             drain: Drain::No,
             poison_events,
@@ -373,6 +384,7 @@ impl<R> Process<R> {
             self.join_due_groups(now, out);
             self.leave_former_groups(now);
             self.check_instances(now);
+            self.advance_publish_rates(now);
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.refuse_expired(now, out);

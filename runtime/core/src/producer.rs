@@ -182,7 +182,11 @@ impl<R: Rng> Producer<R> {
     pub(crate) fn proposal_refused(&mut self, now: Duration, proposal: Token, reason: NotProposed) {
         if let Some(batch) = self.proposed_with(proposal) {
             batch.proposal = None;
-            batch.is_disk_full = reason == NotProposed::StorageFull;
+            batch.refusal = match reason {
+                NotProposed::NotLeader | NotProposed::Busy => None,
+                NotProposed::StorageFull => Some(PublishError::StorageFull),
+                NotProposed::ShareExceeded(exceeded) => Some(exceeded.into()),
+            };
             self.paused_until = now + PUBLISH_REFUSED_PAUSE;
         }
         self.advance(now);
@@ -346,12 +350,11 @@ impl<R: Rng> Producer<R> {
     /// there is a reply.
     fn fail_overdue(&mut self, now: Duration) {
         self.in_flight.retain_mut(|batch| {
-            let is_over = batch.has_callers() && (batch.is_disk_full || batch.deadline <= now);
+            let is_over = batch.has_callers() && (batch.refusal.is_some() || batch.deadline <= now);
             if batch.number.is_some() || !is_over {
                 return true;
             }
-            let is_full = batch.is_disk_full;
-            let error = if is_full { PublishError::StorageFull } else { PublishError::Unavailable };
+            let error = batch.refusal.take().unwrap_or(PublishError::Unavailable);
             self.published.extend(batch.finish(Err(error)));
             false
         });
@@ -380,7 +383,7 @@ impl<R: Rng> Producer<R> {
             let proposal = Token::new(PROPOSAL_TOKEN_MIN + self.n_proposals);
             self.n_proposals += 1;
             batch.proposal = Some(proposal);
-            batch.is_disk_full = false;
+            batch.refusal = None;
             let section = batch.seal(self.producer, sequence);
             self.proposals.push_back((proposal, section));
         }
@@ -436,8 +439,8 @@ struct ProducerBatch {
     proposal: Option<Token>,
     /// An earlier proposal may be in the log, or on its way there.
     is_possibly_stored: bool,
-    /// The last proposal was refused because the disk is full.
-    is_disk_full: bool,
+    /// The refusal of the last proposal, if the callers get it without waiting for their deadline.
+    refusal: Option<PublishError>,
     content: Content,
 }
 
@@ -468,7 +471,7 @@ impl ProducerBatch {
             number: None,
             proposal: None,
             is_possibly_stored: false,
-            is_disk_full: false,
+            refusal: None,
             content: Content::Open(builder),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::de::DeserializeOwned;
@@ -10,10 +11,12 @@ use tidings_admin::Admin;
 use tidings_node::handle::NodeHandle;
 use tidings_node::leases::Leases;
 use tidings_node::publish::RawPublisher;
+use tidings_types::share::Share;
 
-use crate::body::BodyBudget;
+use crate::body::{BodyBudget, RequestBody};
+use crate::caller::Caller;
 use crate::event_request::json_problem;
-use crate::limits::COMMAND_BYTES_MAX;
+use crate::limits::{BODIES_BYTES_MAX, COMMAND_BYTES_MAX};
 use crate::live::Live;
 use crate::params::demand_json;
 use crate::problem::Problem;
@@ -92,8 +95,17 @@ impl Api {
         &self.shared.leases
     }
 
-    pub(crate) fn budget(&self) -> &BodyBudget {
-        &self.shared.budget
+    /// Reads a body within the caller's share of the memory, unless its credential is revoked meanwhile.
+    pub(crate) async fn read_body(
+        &self,
+        caller: &Caller,
+        body: Body,
+        n_bytes_max: usize,
+    ) -> Result<RequestBody, Problem> {
+        let node = self.handle();
+        let reserve = |name| node.shares().reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
+        let share = caller.credential().map(reserve);
+        caller.until_revoked(node, self.shared.budget.read(body, n_bytes_max, share)).await?
     }
 
     /// Reads the body of a command without parameters: an empty JSON object. It is required because
@@ -119,9 +131,20 @@ impl Api {
         request: axum::extract::Request,
         n_bytes_max: usize,
     ) -> Result<T, Problem> {
+        Ok(self.hold_json(request, n_bytes_max).await?.0)
+    }
+
+    /// Also returns the body. A request that may wait keeps it, so that its memory still counts.
+    async fn hold_json<T: DeserializeOwned>(
+        &self,
+        request: axum::extract::Request,
+        n_bytes_max: usize,
+    ) -> Result<(T, RequestBody), Problem> {
         demand_json(request.headers())?;
-        let body = self.budget().read(request.into_body(), n_bytes_max).await?;
-        serde_json::from_slice(&body.bytes).map_err(|error| json_problem(&error))
+        let caller = Caller::of(request.extensions());
+        let body = self.read_body(&caller, request.into_body(), n_bytes_max).await?;
+        let parser = || serde_json::from_slice(&body.bytes).map_err(|error| json_problem(&error));
+        Ok((caller.parse(self.handle(), body.bytes.len(), parser).await?, body))
     }
 }
 

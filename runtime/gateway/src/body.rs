@@ -1,4 +1,4 @@
-//! Reads request bodies within bounds: size, time, and the memory of all bodies together.
+//! Reads request bodies within bounds: size, time, the memory of all bodies, and a credential's share of it.
 //!
 //! A body whose declared length is too large is refused before it is read. Memory is counted as
 //! bytes arrive, so a client that declares much and sends little does not hold the budget.
@@ -9,6 +9,7 @@ use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
+use tidings_node::shares::Reservation;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -27,6 +28,7 @@ pub(crate) struct BodyBudget {
 pub(crate) struct RequestBody {
     pub(crate) bytes: Bytes,
     _held: Option<OwnedSemaphorePermit>,
+    share: Option<Reservation>,
 }
 
 impl Default for BodyBudget {
@@ -36,18 +38,23 @@ impl Default for BodyBudget {
 }
 
 impl BodyBudget {
-    /// Reads a body of at most `bytes_max`.
+    /// Reads a body of at most `bytes_max`. If its sender has a credential, the bytes are added to `share`.
     ///
     /// # Errors
     /// If the body is too large, too slow or incomplete, or the budget is used up. Nothing was
     /// done.
-    pub(crate) async fn read(&self, body: Body, bytes_max: usize) -> Result<RequestBody, Problem> {
+    pub(crate) async fn read(
+        &self,
+        body: Body,
+        bytes_max: usize,
+        share: Option<Reservation>,
+    ) -> Result<RequestBody, Problem> {
         // Without a declared length the lower bound is 0, and the limit applies while reading.
         let n_declared = body.size_hint().lower();
         if usize::try_from(n_declared).map_or(true, |n_bytes| n_bytes > bytes_max) {
             return Err(too_large(n_declared, bytes_max));
         }
-        match timeout(BODY_TIMEOUT, self.collect(body, bytes_max)).await {
+        match timeout(BODY_TIMEOUT, self.collect(body, bytes_max, share)).await {
             Ok(request_body) => request_body,
             Err(_) => {
                 let detail = format!("body did not arrive within {BODY_TIMEOUT:?}");
@@ -56,8 +63,13 @@ impl BodyBudget {
         }
     }
 
-    async fn collect(&self, mut body: Body, bytes_max: usize) -> Result<RequestBody, Problem> {
-        let mut request_body = RequestBody { bytes: Bytes::new(), _held: None };
+    async fn collect(
+        &self,
+        mut body: Body,
+        bytes_max: usize,
+        share: Option<Reservation>,
+    ) -> Result<RequestBody, Problem> {
+        let mut request_body = RequestBody { bytes: Bytes::new(), _held: None, share };
         let mut joined = BytesMut::new();
         while let Some(frame) = body.frame().await {
             let frame =
@@ -85,6 +97,7 @@ impl BodyBudget {
     }
 
     fn hold(&self, body: &mut RequestBody, n_bytes: usize) -> Result<(), Problem> {
+        body.share.iter_mut().try_for_each(|share| share.grow(n_bytes))?;
         let n_permits = u32::try_from(n_bytes).expect("a piece is smaller than the largest body");
         let permit = Arc::clone(&self.free).try_acquire_many_owned(n_permits).map_err(|_| {
             let detail = format!("request bodies already use all of {BODIES_BYTES_MAX} bytes");
@@ -144,22 +157,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn bodies_are_joined_and_bounded() {
         let budget = BodyBudget::default();
-        let body = budget.read(pieces(&["ab", "", "cd", "e"], true), 5).await.unwrap();
+        let body = budget.read(pieces(&["ab", "", "cd", "e"], true), 5, None).await.unwrap();
         assert_eq!(body.bytes, "abcde");
         assert_eq!(budget.free.available_permits(), BODIES_BYTES_MAX - 5);
         drop(body);
 
         // One byte too many is refused, with and without a declared length, and its memory is
         // returned.
-        let undeclared = budget.read(pieces(&["abc", "def"], true), 5).await.unwrap_err();
-        let declared = budget.read(Body::from("abcdef"), 5).await.unwrap_err();
+        let undeclared = budget.read(pieces(&["abc", "def"], true), 5, None).await.unwrap_err();
+        let declared = budget.read(Body::from("abcdef"), 5, None).await.unwrap_err();
         for refused in [undeclared, declared] {
             assert_eq!(refused.code(), error_codes::BODY_TOO_LARGE);
         }
         assert_eq!(budget.free.available_permits(), BODIES_BYTES_MAX);
 
         // A client that stalls in the middle times out.
-        let slow = budget.read(pieces(&["abc"], false), 5).await.unwrap_err();
+        let slow = budget.read(pieces(&["abc"], false), 5, None).await.unwrap_err();
         assert_eq!(slow.code(), error_codes::BODY_SLOW);
         assert_eq!(budget.free.available_permits(), BODIES_BYTES_MAX);
     }
@@ -170,9 +183,9 @@ mod tests {
         let budget = BodyBudget::default();
         let n_held = u32::try_from(BODIES_BYTES_MAX - 1).unwrap();
         let held = Arc::clone(&budget.free).try_acquire_many_owned(n_held).unwrap();
-        let refused = budget.read(Body::from("ab"), 5).await.unwrap_err();
+        let refused = budget.read(Body::from("ab"), 5, None).await.unwrap_err();
         assert_eq!(refused.code(), error_codes::TOO_MANY_REQUESTS);
         drop(held);
-        assert!(budget.read(Body::from("ab"), 5).await.is_ok());
+        assert!(budget.read(Body::from("ab"), 5, None).await.is_ok());
     }
 }

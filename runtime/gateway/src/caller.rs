@@ -1,13 +1,18 @@
-//! The caller of a request, and the actions that a caller with a credential may take.
+//! The caller of a request, the actions that its credential allows, and the work that it may cause.
 
 use axum::http::Extensions;
+use tidings_core::error::PublishError;
+use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::instance::Secret;
 use tidings_types::credential::Forbidden;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::share::{Share, ShareExceeded};
+use tokio::time::timeout;
 
 use crate::error_codes;
 use crate::event_request::EventRequest;
+use crate::limits::{BRIEF_PARSE_BYTES_MAX, CHECK_TIMEOUT};
 use crate::problem::Problem;
 
 /// The sender of a request.
@@ -36,6 +41,79 @@ impl Caller {
     /// The caller that access control has noted in a request.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or(Self::Operator)
+    }
+
+    pub(crate) const fn secret(&self) -> Option<&Secret> {
+        match self {
+            Self::Operator => None,
+            Self::Service(secret) => Some(secret),
+        }
+    }
+
+    /// Cancels `waiting` with the caller's credential. It must change nothing, because the response says so.
+    pub(crate) async fn until_revoked<T>(
+        &self,
+        node: &NodeHandle,
+        waiting: impl Future<Output = T>,
+    ) -> Result<T, Problem> {
+        let Self::Service(secret) = self else { return Ok(waiting.await) };
+        tokio::select! {
+            biased;
+            done = waiting => Ok(done),
+            () = node.revoked(secret) => Err(invalid_secret()),
+        }
+    }
+
+    /// Cancels work that takes [turns](tidings_node::turns) with the caller's credential, or after [`CHECK_TIMEOUT`].
+    pub(crate) async fn within_time_limit<T>(
+        &self,
+        node: &NodeHandle,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Problem> {
+        self.until_revoked(node, timeout(CHECK_TIMEOUT, work)).await?.map_err(|_| {
+            let Some(credential) = self.credential() else {
+                let detail = format!("the request was not checked within {CHECK_TIMEOUT:?}");
+                return Problem::new(error_codes::TOO_MANY_REQUESTS, detail);
+            };
+            let exceeded =
+                ShareExceeded { share: Share::CheckSeconds, limit: CHECK_TIMEOUT.as_secs() };
+            node.shares().note_refusal(credential.clone(), exceeded);
+            exceeded.into()
+        })
+    }
+
+    /// Runs costly work in a turn of this caller.
+    pub(crate) async fn in_turn<T>(
+        &self,
+        node: &NodeHandle,
+        work: impl FnOnce() -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        // Boxed, because most requests take no turn, and their futures should stay small.
+        Box::pin(self.within_time_limit(node, node.turns().run(self.credential(), work))).await?
+    }
+
+    /// Runs a parser of `n_bytes`: at once if these are few, and otherwise in a turn.
+    pub(crate) async fn parse<T>(
+        &self,
+        node: &NodeHandle,
+        n_bytes: usize,
+        parser: impl FnOnce() -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        if n_bytes <= BRIEF_PARSE_BYTES_MAX { parser() } else { self.in_turn(node, parser).await }
+    }
+
+    /// See [`NodeHandle::count_published`].
+    pub(crate) async fn count_published(
+        &self,
+        node: &NodeHandle,
+        n_events: usize,
+        emitter: Option<&GroupName>,
+    ) -> Result<(), PublishError> {
+        let Some(credential) = self.credential() else { return Ok(()) };
+        node.count_published(credential, n_events, emitter).await.map_err(|error| match error {
+            CommandError::Refused(refused) => refused.into(),
+            _ => PublishError::Unavailable,
+        })
     }
 
     /// Checks that no event claims to be emitted by the group of another credential.
@@ -80,10 +158,7 @@ impl Caller {
         });
         let (found, wall_ms) = (found.await?, node.wall_ms());
         let valid = found.filter(|(it, _)| it.verifiers(wall_ms).any(|key| secret.matches(&key)));
-        let Some((valid, read_topics)) = valid else {
-            let detail = "the credential does not exist, is revoked, or has another secret";
-            return Err(Problem::new(error_codes::NO_TOKEN, detail));
-        };
+        let (valid, read_topics) = valid.ok_or_else(invalid_secret)?;
         let (permissions, credential) = (valid.permissions, secret.name().clone());
         let forbidden = match action {
             Action::Publish(topic) if topic.is_internal() => {
@@ -108,6 +183,11 @@ impl Caller {
         };
         forbidden.map_or(Ok(()), |it| Err(Problem::new(error_codes::FORBIDDEN, it.to_string())))
     }
+}
+
+fn invalid_secret() -> Problem {
+    let detail = "the credential does not exist, is revoked, or has another secret";
+    Problem::new(error_codes::NO_TOKEN, detail)
 }
 
 impl Action {

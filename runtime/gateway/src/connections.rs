@@ -7,20 +7,27 @@
 //! - If no permit is free, the connection that has been idle longest is closed and passes its own on.
 //! - A guest that gets no permit may still ask a probe. Any other request is refused.
 //! - If there is no room for another connection, the guest that has waited longest is closed.
+//!
+//! A connection counts towards the share of the credential of its last request, and ends with that credential.
+//! Without one it counts towards the share of its address. After a refusal it is a guest again.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tidings_node::handle::NodeHandle;
+use tidings_node::instance::Secret;
+use tidings_node::shares::{Reservation, Shares};
 use tidings_resources::descriptors::{self, HTTP, Refill};
 use tidings_resources::shortage::Resource;
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tidings_types::share::{Share, ShareExceeded};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{
     ADDRESS_SHARE, CONNECTIONS_MAX, FILES_PER_CONNECTION, GUEST_GRACE, GUEST_SHARE,
-    GUESTS_KEPT_MAX, IDLE_GRACE, ROOM_WAIT,
+    GUESTS_KEPT_MAX, IDLE_GRACE, REVOKED_GRACE, ROOM_WAIT,
 };
 
 /// All open connections. Cheap to clone.
@@ -44,7 +51,8 @@ struct Table {
     guests: BTreeMap<u64, Arc<Client>>,
     /// Connections with a permit, by id.
     permitted: BTreeMap<u64, Arc<Client>>,
-    n_permits_by_address: HashMap<IpAddr, usize>,
+    /// The ids of the connections that have a permit and no credential.
+    by_address: HashMap<IpAddr, BTreeSet<u64>>,
 }
 
 #[derive(Debug)]
@@ -69,6 +77,8 @@ struct State {
 pub(crate) struct Connection {
     client: Arc<Client>,
     shared: Arc<Shared>,
+    /// The secret of the last request that had one, and this connection as a part of its share.
+    holder: watch::Sender<Option<(Secret, Reservation)>>,
     _refill: Refill,
 }
 
@@ -110,7 +120,12 @@ impl Connections {
         let (id, state) = (table.next_id, Mutex::new(state));
         let client = Arc::new(Client { id, address, state, must_close: Notify::new() });
         table.guests.insert(id, Arc::clone(&client));
-        Connection { client, shared: Arc::clone(&self.shared), _refill: HTTP.refill_on_drop() }
+        Connection {
+            client,
+            shared: Arc::clone(&self.shared),
+            holder: watch::Sender::default(),
+            _refill: HTTP.refill_on_drop(),
+        }
     }
 
     fn n_open(&self) -> usize {
@@ -163,12 +178,55 @@ impl Connection {
         self.client.must_close.notified().await;
     }
 
+    /// Counts the connection towards the share of a valid credential. Its address may be a proxy for many.
+    pub(crate) fn assign_to(&self, secret: &Secret, shares: &Shares) -> Result<(), ShareExceeded> {
+        if self.holder.borrow().as_ref().is_some_and(|(holder, _)| holder == secret) {
+            return Ok(());
+        }
+        self.holder.send_replace(None);
+        let mut share =
+            shares.reservation(secret.name(), Share::Connections, self.shared.n_permits_max);
+        share.grow(1)?;
+        self.holder.send_replace(Some((secret.clone(), share)));
+        lock(&self.shared.table).forget_address(&self.client);
+        Ok(())
+    }
+
+    /// Makes the connection a guest again, so that refused clients take no room from others.
+    pub(crate) fn give_up_permit(&self) {
+        self.holder.send_replace(None);
+        let mut table = lock(&self.shared.table);
+        table.remove(&self.client);
+        table.guests.insert(self.client.id, Arc::clone(&self.client));
+        lock(&self.client.state).has_permit = false;
+    }
+
+    /// Resolves when the connection must close, because it is idle and its credential is revoked.
+    pub(crate) async fn revoked(&self, node: &NodeHandle) {
+        let mut holders = self.holder.subscribe();
+        loop {
+            let secret = holders.borrow_and_update().as_ref().map(|(secret, _)| secret.clone());
+            let ended = async {
+                node.revoked(&secret?).await;
+                // A running request gets its response first.
+                while evict([&self.client].into_iter(), REVOKED_GRACE).is_none() {
+                    sleep(REVOKED_GRACE).await;
+                }
+                Some(())
+            };
+            tokio::select! {
+                Some(()) = ended => return,
+                _ = holders.changed() => {}
+            }
+        }
+    }
+
     fn take_permit(&self) -> bool {
         let (address, n_max) = (self.client.address, self.shared.n_permits_max);
         let (n_spares, reserve_size) = HTTP.level();
         let mut table = lock(&self.shared.table);
         // Loopback has no share of its own, because a proxy there serves many clients.
-        let n_of_address = table.n_permits_by_address.get(&address).copied().unwrap_or_default();
+        let n_of_address = table.by_address.get(&address).map_or(0, BTreeSet::len);
         let has_share = !address.is_loopback() && (n_max / ADDRESS_SHARE).max(1) <= n_of_address;
         let is_full = has_share || n_max <= table.permitted.len();
         // Without free descriptors, half of the reserve remains for guests.
@@ -177,7 +235,11 @@ impl Connection {
             Resource::HttpConnections.note_shortage();
         }
         if is_full || lacks_descriptors {
-            let others = table.permitted.values().filter(|it| !has_share || it.address == address);
+            let of_address = table.by_address.get(&address).filter(|_| has_share);
+            let others = table
+                .permitted
+                .values()
+                .filter(|it| of_address.is_none_or(|ids| ids.contains(&it.id)));
             let Some(evicted) = evict(others, IDLE_GRACE) else { return false };
             // The connection counts as open until it has closed.
             table.remove(&evicted);
@@ -185,7 +247,7 @@ impl Connection {
         }
         table.remove(&self.client);
         table.permitted.insert(self.client.id, Arc::clone(&self.client));
-        *table.n_permits_by_address.entry(address).or_default() += 1;
+        table.by_address.entry(address).or_default().insert(self.client.id);
         lock(&self.client.state).has_permit = true;
         true
     }
@@ -201,12 +263,15 @@ impl Drop for Connection {
 impl Table {
     fn remove(&mut self, client: &Client) {
         self.guests.remove(&client.id);
-        if self.permitted.remove(&client.id).is_some()
-            && let Some(n_permits) = self.n_permits_by_address.get_mut(&client.address)
-        {
-            *n_permits -= 1;
-            if *n_permits == 0 {
-                self.n_permits_by_address.remove(&client.address);
+        self.permitted.remove(&client.id);
+        self.forget_address(client);
+    }
+
+    fn forget_address(&mut self, client: &Client) {
+        if let Some(ids) = self.by_address.get_mut(&client.address) {
+            ids.remove(&client.id);
+            if ids.is_empty() {
+                self.by_address.remove(&client.address);
             }
         }
     }
@@ -219,7 +284,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::sleep;
+    use tidings_types::name::CredentialName;
 
     use super::*;
 
@@ -252,7 +317,30 @@ mod tests {
         drop((far, near));
         assert_eq!(connections.n_open(), 0);
         let table = lock(&connections.shared.table);
-        assert!(table.n_permits_by_address.is_empty(), "addresses must not pile up");
+        assert!(table.by_address.is_empty(), "addresses must not pile up");
+    }
+
+    /// All clients come through one proxy. One credential opens as many requests as the node has connections.
+    #[tokio::test(start_paused = true)]
+    async fn a_credential_has_its_share_also_behind_a_proxy() {
+        let [noise, quiet] =
+            ["noise", "quiet"].map(|it| Secret::generate(CredentialName::new(it).unwrap()));
+        for proxy in [NEAR, FAR] {
+            let (connections, shares, mut open) =
+                (Connections::new(16), Shares::default(), Vec::new());
+            let mut accepted = Vec::new();
+            for secret in [&noise; 14].into_iter().chain([&quiet]) {
+                let connection = busy(&connections, proxy, 1).await.remove(0);
+                match connection.assign_to(secret, &shares) {
+                    Ok(()) => accepted.push(secret.name().as_str()),
+                    Err(_) => connection.give_up_permit(),
+                }
+                open.push(connection);
+            }
+            assert_eq!(accepted, ["noise", "noise", "noise", "quiet"]);
+            open.clear();
+            assert_eq!(busy(&connections, proxy, 1).await[0].assign_to(&noise, &shares), Ok(()));
+        }
     }
 
     /// No running request may be cut off, and an evicted connection must not begin another request.

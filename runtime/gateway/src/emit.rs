@@ -56,7 +56,8 @@ impl Emitted {
             caller.check(node, Action::Publish(topic.clone())).await?;
         }
         let publisher = node.publisher();
-        let request = read_one(json.get().as_bytes())?;
+        let request =
+            caller.parse(node, json.get().len(), || read_one(json.get().as_bytes())).await?;
         let (now_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
         let delay_ms = request.appended_ms(now_ms)? - now_ms;
         let first = || DerivedIds::new(group.as_str(), &cause.topic, &cause.delivery.event);
@@ -70,7 +71,9 @@ impl Emitted {
         let mut event = NewEvent { headers: &headers, ..event };
         event.check()?;
         let checked = match publisher.known_topic(&topic) {
-            Some(topic) => check_events(node, (topic, &[event]), |_, problem| problem).await?,
+            Some(topic) => {
+                check_events((node, caller), (topic, &[event]), |_, problem| problem).await?
+            }
             None => CheckedEvents::default(),
         };
         checked.set_keys(std::slice::from_mut(&mut event));
@@ -85,7 +88,7 @@ impl Emitted {
             section.mark_scheduled();
         }
         section.push_with(&event, request.duplicate_check());
-        let n_bytes: usize = self.sections.values().map(RecordsBuilder::n_bytes).sum();
+        let n_bytes = self.n_bytes();
         if TRANSACTION_BYTES_MAX < n_bytes {
             let detail = format!("{n_bytes} emitted bytes exceed {TRANSACTION_BYTES_MAX} bytes");
             return Err(Problem::new(error_codes::BATCH_TOO_LARGE, detail));
@@ -93,15 +96,19 @@ impl Emitted {
         Ok(())
     }
 
-    /// Finishes the sections, and creates the topics that do not exist.
+    pub(crate) fn n_bytes(&self) -> usize {
+        self.sections.values().map(RecordsBuilder::n_bytes).sum()
+    }
+
+    /// Finishes the sections, and creates the topics that do not exist. So the whole report must be checked before.
     pub(crate) async fn seal(
         self,
         group: &GroupName,
-        publisher: &RawPublisher,
+        (publisher, caller): (&RawPublisher, &Caller),
     ) -> Result<Vec<Bytes>, Problem> {
         let mut sealed = Vec::new();
         for ((name, is_scheduled), section) in self.sections {
-            let topic = publisher.topic(&name).await?;
+            let topic = publisher.topic_on_behalf_of(&name, caller.credential()).await?;
             if let Err(refused) = publisher.check_room(topic, is_scheduled) {
                 let detail = format!("cannot emit an event to {name}: {refused}");
                 let code = error_codes::find(PublishError::from(refused).code());

@@ -82,6 +82,12 @@ codes! {
         "a restore, a recovery or the removal of a topic may have undone events that you have seen; \
          begin again at `start`, or without the position; nothing was done";
 
+    // T015: the shares of credentials.
+    SHARE_EXCEEDED = "T0150" 429 SameRequest "credential exceeds its share"
+        "slow down, and send the same request again after the time in retry-after; nothing was done";
+    SHARE_FULL = "T0151" 409 Never "credential has used up its share"
+        "an operator can remove the topics, groups or schemas that it no longer needs";
+
     // T02: the request itself.
     NOT_JSON = "T0201" 400 Never "body is not JSON"
         "fix the JSON where the detail says; nothing was stored";

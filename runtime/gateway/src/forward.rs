@@ -17,7 +17,8 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use tidings_node::error::CommandError;
-use tidings_node::leases::LeaseId;
+use tidings_node::instance::Secret;
+use tidings_node::leases::{LeaseError, LeaseId};
 use tidings_types::codec::{decode, encode};
 
 use crate::api::Api;
@@ -83,7 +84,7 @@ async fn ask_leader(
         return Err(Problem::new(error_codes::NOT_PROPOSED, detail));
     }
     let (parts, body) = request.into_parts();
-    let body = api.budget().read(body, COMMAND_BYTES_MAX).await?;
+    let body = api.read_body(&Caller::of(&parts.extensions), body, COMMAND_BYTES_MAX).await?;
     match api.handle().forward_http(join(&RequestHead::new(&parts), &body.bytes)).await? {
         // This node has become the leader.
         None => Ok(next.run(Request::from_parts(parts, body.bytes.clone().into())).await),
@@ -97,14 +98,17 @@ async fn ask_node_of_lease(
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    let LeaseId { node, .. } = lease.parse()?;
+    let lease @ LeaseId { node, .. } = lease.parse()?;
     if node == api.handle().id() || request.extensions().get::<IsForwarded>().is_some() {
         return Ok(next.run(request).await);
     }
     let (parts, body) = request.into_parts();
-    let body = api.budget().read(body, COMMAND_BYTES_MAX).await?;
+    let body = api.read_body(&Caller::of(&parts.extensions), body, COMMAND_BYTES_MAX).await?;
     match api.handle().forward_http_to(node, join(&RequestHead::new(&parts), &body.bytes)).await {
         Err(CommandError::NotProposed) => {
+            if api.leases().has_lost_node(&lease).await {
+                return Err(LeaseError::Ended.into());
+            }
             let detail = format!("{node}, which has granted the lease, cannot be reached");
             Err(Problem::new(error_codes::NOT_PROPOSED, detail))
         }
@@ -156,10 +160,7 @@ struct RequestHead {
 
 impl RequestHead {
     fn new(parts: &Parts) -> Self {
-        let credential = match Caller::of(&parts.extensions) {
-            Caller::Operator => None,
-            Caller::Service(secret) => Some(secret.expose()),
-        };
+        let credential = Caller::of(&parts.extensions).secret().map(Secret::expose);
         let (method, uri) = (parts.method.to_string(), parts.uri.to_string());
         Self { method, uri, content_type: content_type(&parts.headers), credential }
     }

@@ -20,6 +20,8 @@ mod payload;
 
 mod event_request;
 
+mod caller;
+
 mod event_check;
 
 mod page;
@@ -27,8 +29,6 @@ mod page;
 mod time_spec;
 
 mod params;
-
-mod caller;
 
 mod emit;
 
@@ -48,9 +48,9 @@ mod user_routes;
 
 mod instance;
 
-mod request_handler;
-
 mod connections;
+
+mod request_handler;
 
 mod client_timeouts;
 

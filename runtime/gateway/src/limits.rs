@@ -17,6 +17,10 @@ pub const COMMAND_BYTES_MAX: usize = MIB;
 pub const FORWARDED_BYTES_MAX: usize = 16 * MIB;
 /// Bytes that the bodies of all requests may take together.
 pub const BODIES_BYTES_MAX: usize = 64 * MIB;
+/// A larger body is parsed in a turn of its caller, apart from the threads of links and probes.
+pub const BRIEF_PARSE_BYTES_MAX: usize = 32 * KIB;
+/// How long a request may take turns to be parsed, and again to be checked against its schemas.
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest encoded size of one publish: one section of records.
 pub const REQUEST_ENCODED_BYTES_MAX: usize = EVENT_BYTES_MAX;
 /// A longer `traceparent` or `tracestate` of a request is ignored, as W3C Trace Context allows.
@@ -101,7 +105,7 @@ pub const LIVE_VIEWERS_MAX: usize = 64;
 pub const CONNECTIONS_MAX: usize = 4_096;
 /// At most 1/2 of the process's open files are connections.
 pub const FILES_PER_CONNECTION: usize = 2;
-/// One address other than loopback may hold 1/4 of all permits for connections.
+/// One address other than loopback may hold 1/4 of all permits for connections without a credential.
 pub const ADDRESS_SHARE: usize = 4;
 /// 1/4 of all connections are kept for guests: new clients and probes.
 pub const GUEST_SHARE: usize = 4;
@@ -111,6 +115,8 @@ pub const GUESTS_KEPT_MAX: usize = 64;
 pub const GUEST_GRACE: Duration = Duration::from_millis(50);
 /// How long a connection may be idle, if other clients need its permit.
 pub const IDLE_GRACE: Duration = Duration::from_secs(1);
+/// How long a connection may be idle after its credential was revoked.
+pub const REVOKED_GRACE: Duration = Duration::from_millis(500);
 /// How often the node looks for room while it has no room for another connection.
 pub const ROOM_WAIT: Duration = Duration::from_millis(20);
 /// Length of the kernel's accept queue.

@@ -16,6 +16,7 @@ use tidings_schema::Refusal;
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::retry::RetryClass;
+use tidings_types::share::ShareExceeded;
 
 use crate::error_codes::{self, ErrorCode};
 
@@ -149,6 +150,7 @@ impl From<&PublishError> for Problem {
         let code = error_codes::find(error.code()).unwrap_or(error_codes::PUBLISH_REFUSED);
         let status = match error {
             PublishError::BadEvent(BadEvent::TooLarge { .. }) => 413,
+            &PublishError::Refused(Refused::ShareExceeded(exceeded)) => return exceeded.into(),
             // Decided by the retry class, so that new kinds of refusal keep the promise about
             // statuses too.
             PublishError::Refused(refused) => match refused.retry() {
@@ -160,6 +162,16 @@ impl From<&PublishError> for Problem {
             _ => code.status,
         };
         Self { status, retry: error.retry(), ..Self::new(code, error.to_string()) }
+    }
+}
+
+impl From<ShareExceeded> for Problem {
+    fn from(exceeded: ShareExceeded) -> Self {
+        let code = match exceeded.share.retry() {
+            RetryClass::SameRequest => error_codes::SHARE_EXCEEDED,
+            _ => error_codes::SHARE_FULL,
+        };
+        Self::new(code, exceeded.to_string())
     }
 }
 
@@ -178,10 +190,14 @@ impl From<&BadEvent> for Problem {
 
 impl From<&Refused> for Problem {
     fn from(error: &Refused) -> Self {
+        if let &Refused::ShareExceeded(exceeded) = error {
+            return exceeded.into();
+        }
         let code = match error.retry() {
             RetryClass::Unknown => error_codes::COMMAND_UNKNOWN,
             RetryClass::SameRequest => error_codes::NOT_PROPOSED,
             RetryClass::AfterRefresh => error_codes::NOT_FOUND,
+            RetryClass::Never if matches!(error, Refused::Forbidden(_)) => error_codes::FORBIDDEN,
             RetryClass::Never => error_codes::COMMAND_REFUSED,
         };
         Self::new(code, error.to_string())

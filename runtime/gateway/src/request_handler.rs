@@ -25,6 +25,7 @@ use tidings_node::spans::Parent;
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
 use crate::api::openapi::check_query;
+use crate::connections::Connection;
 use crate::error_codes;
 use crate::forward;
 use crate::instance;
@@ -73,14 +74,17 @@ struct NodeApi {
 }
 
 impl NodeApi {
-    /// Checks the caller, and notes it in the request.
-    async fn admit(&self, head: &mut Parts) -> Result<(), Problem> {
+    /// Checks the caller, and notes it in the request and in its connection.
+    async fn admit(&self, head: &mut Parts, connection: &Connection) -> Result<(), Problem> {
         let caller = self.access.check(head.uri.path(), &head.headers)?;
         authorize(&caller, (&head.method, head.uri.path()), self.admin.node()).await?;
         if head.headers.get(CLUSTER).is_some_and(|meant| *meant != self.cluster) {
             let cluster = self.admin.node().cluster_id();
             let detail = format!("the header {CLUSTER} names another cluster than {cluster}");
             return Err(Problem::new(error_codes::OTHER_HISTORY, detail));
+        }
+        if let Some(secret) = caller.secret() {
+            connection.assign_to(secret, self.admin.node().shares())?;
         }
         head.extensions.insert(caller);
         Ok(())
@@ -117,6 +121,14 @@ impl RequestHandler {
         }
     }
 
+    /// Resolves when a connection has ended with its credential.
+    pub(crate) async fn revoked(&self, connection: &Connection) {
+        match &self.api {
+            Some(api) => connection.revoked(api.admin.node()).await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// Ends responses that would never end by themselves.
     pub(crate) fn close_streams(&self) {
         self.api.iter().for_each(|api| api.live.close());
@@ -127,12 +139,14 @@ impl RequestHandler {
         &self,
         request: hyper::Request<Incoming>,
         audience: Audience,
-        has_permit: bool,
+        (connection, has_permit): (&Connection, bool),
     ) -> Response {
         let (began, (mut head, body)) = (Instant::now(), request.into_parts());
         let api = self.api.as_ref().filter(|_| audience == Audience::Operators);
         let access = match api {
-            Some(api) => api.admit(&mut head).await,
+            Some(api) => {
+                api.admit(&mut head, connection).await.inspect_err(|_| connection.give_up_permit())
+            }
             None => Ok(()),
         };
         let request = Request::from_parts(head, Body::new(body));

@@ -342,7 +342,7 @@ async fn serve_client(
     let (handler, connection) = (&handler, &connection);
     let answer = |request| async move {
         let has_permit = connection.begin_request().await;
-        let mut response = handler.answer(request, audience, has_permit).await;
+        let mut response = handler.answer(request, audience, (connection, has_permit)).await;
         if !has_permit {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -362,6 +362,7 @@ async fn serve_client(
     };
     tokio::select! {
         () = serving => {}
+        () = handler.revoked(connection) => tracing::debug!("connection closed with its credential"),
         () = connection.evicted() => tracing::debug!("connection closed to make room for another"),
     }
 }

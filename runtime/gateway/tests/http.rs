@@ -6,6 +6,7 @@ mod cluster;
 mod common;
 mod ids;
 mod leases;
+mod shares;
 mod times;
 mod values;
 mod wrong_events;

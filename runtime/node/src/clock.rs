@@ -29,6 +29,11 @@ impl Clock for SystemClock {
     }
 }
 
+/// The time for which the calling thread has run. It does not grow while other threads have the processor.
+pub(crate) fn thread_cpu_time() -> Duration {
+    elapsed(ClockId::ThreadCPUTime)
+}
+
 fn elapsed(clock: ClockId) -> Duration {
     let time = rustix::time::clock_gettime(clock);
     // A wall clock set before 1970 reads as 1970.

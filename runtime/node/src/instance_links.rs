@@ -46,8 +46,8 @@ impl InstanceLink {
 #[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent")]
 pub(crate) enum InstanceEvent {
     Up,
-    /// The permit counts the bytes that wait in the actor's mailbox.
-    Message(PeerMessage, OwnedSemaphorePermit),
+    /// The permits count the bytes that wait in the actor's mailbox: for the link, and for its credential.
+    Message(PeerMessage, [OwnedSemaphorePermit; 2]),
     Down(End),
 }
 

@@ -1,7 +1,7 @@
 //! The port on which a node admits instances.
 //!
 //! Sockets, TLS and decoding run on the core runtime, so a flood from an instance delays no heartbeat of Raft.
-//! Each link can have only a few megabytes in the mailbox of the PubSub actor.
+//! Each link, and each credential, can have only a few megabytes in the mailbox of the PubSub actor.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -19,7 +19,9 @@ use tidings_types::codec::decode;
 use tidings_types::credential::Verifier;
 use tidings_types::effect::Refused;
 use tidings_types::layout::command::Command;
-use tidings_types::limits::{CALL_TIMEOUT, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX};
+use tidings_types::limits::{
+    CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX,
+};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
@@ -94,9 +96,11 @@ pub(crate) async fn admit(
     let applicant = Applicant::greet(&mut connection, greeting).await?;
     let decision = decide(node, &applicant).await;
     let answer = decision.as_ref().map(|(admission, verifier)| (admission, verifier));
+    let credential = applicant.credential.clone();
     applicant.answer(&mut connection, answer).await?;
     let (admission, verifier) = decision?;
-    node.core().spawn(run_link(node.clone(), connection, admission, verifier));
+    let room = node.shared.inbound_room.of(credential, CREDENTIAL_INBOUND_BYTES_MAX);
+    node.core().spawn(run_link(node.clone(), connection, admission, verifier, room));
     Ok(())
 }
 
@@ -155,6 +159,7 @@ async fn run_link(
     connection: Connection,
     admission: Admission,
     verifier: Verifier,
+    credential_room: Arc<Semaphore>,
 ) {
     let Admission { instance, incarnation, timeout_factor, .. } = admission;
     let ((sender, outbound), address) = (channel(), connection.address.clone());
@@ -166,14 +171,15 @@ async fn run_link(
     };
     let room = Arc::new(Semaphore::new(INSTANCE_INBOUND_BYTES_MAX));
     let receive = |body: Bytes| {
-        let (room, link) = (Arc::clone(&room), &link);
+        let (rooms, link) = ([&room, &credential_room].map(Arc::clone), &link);
         async move {
             let n_bytes =
                 u32::try_from(body.len().max(MESSAGE_BYTES_MIN)).expect("frames are limited");
-            let permit =
-                room.acquire_many_owned(n_bytes).await.expect("the semaphore is never closed");
+            let [of_link, of_credential] = rooms.map(|room| room.acquire_many_owned(n_bytes));
+            let permits = [of_link.await, of_credential.await]
+                .map(|it| it.expect("the semaphores are never closed"));
             match decode(&body) {
-                Ok(message) => report(InstanceEvent::Message(message, permit)),
+                Ok(message) => report(InstanceEvent::Message(message, permits)),
                 Err(error) => {
                     link.sender.close(&format!("invalid message from the instance: {error}"))
                 }

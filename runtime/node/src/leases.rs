@@ -24,12 +24,13 @@ mod group_task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tidings_link::instances::Secret;
 use tidings_state::StateMachine;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::limits::CALL_TIMEOUT;
-use tidings_types::name::{GroupName, TopicName};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
@@ -61,6 +62,8 @@ impl Leases {
     /// Waits for events of a group, which is created or subscribed to the topics if necessary. Returns `None` if
     /// no event came in time. The events can also be of types that no client has named.
     ///
+    /// The lease ends when the secret of its `holder` is no longer valid for its events. An operator has no secret.
+    ///
     /// # Errors
     /// No event was leased.
     pub async fn lease(
@@ -68,6 +71,7 @@ impl Leases {
         name: &GroupName,
         interest: &Interest,
         terms: LeaseTerms,
+        holder: Option<&Secret>,
     ) -> Result<Option<Lease>, LeaseError> {
         if self.node.shared.is_draining() {
             return Err(LeaseError::Draining);
@@ -75,8 +79,9 @@ impl Leases {
         if name.owner().is_some() || self.is_of_service(name) {
             return Err(LeaseError::GroupOfService { group: name.clone() });
         }
-        let group = self.subscribe(name, interest).await?;
-        let leased = self.ask(name, |reply| Request::Lease { group, terms, reply });
+        let group = self.subscribe(name, interest, holder.map(Secret::name)).await?;
+        let holder = holder.cloned();
+        let leased = self.ask(name, |reply| Request::Lease { group, terms, holder, reply });
         // Only a node that cannot join the group needs longer.
         let leased = timeout(terms.wait + CALL_TIMEOUT, leased).await;
         let Some(lease) = leased.map_err(|_| CommandError::NotProposed)?? else { return Ok(None) };
@@ -102,7 +107,9 @@ impl Leases {
             Some(EventOutcome { topic, offset, outcome: Outcome::NotStarted })
         };
         // If this fails, the lease has expired already.
-        let _ = self.report(&lease.id, lease.events.iter().filter_map(not_started).collect()).await;
+        let _ = self
+            .report(&lease.id, lease.events.iter().filter_map(not_started).collect(), None)
+            .await;
     }
 
     /// The events of a lease of this node that have no outcome yet.
@@ -122,9 +129,22 @@ impl Leases {
         &self,
         lease: &LeaseId,
         outcomes: Vec<EventOutcome>,
+        holder: Option<&Secret>,
     ) -> Result<LeaseState, LeaseError> {
-        let number = lease.number;
-        self.ask(&lease.group, |reply| Request::Report { number, outcomes, reply }).await
+        let (number, holder) = (lease.number, holder.cloned());
+        self.ask(&lease.group, |reply| Request::Report { number, outcomes, holder, reply }).await
+    }
+
+    /// Whether the node of a lease has left its group, so that other clients get its events. `false` if no leader can
+    /// tell.
+    pub async fn has_lost_node(&self, lease: &LeaseId) -> bool {
+        let LeaseId { node, group, .. } = lease.clone();
+        let has_left = move |state: &StateMachine| {
+            state
+                .group(&group)
+                .is_none_or(|it| it.members.iter().all(|(member, _)| *member != node))
+        };
+        self.node.catch_up().await.is_ok() && self.node.read_state(has_left).await == Ok(true)
     }
 
     /// Waits until a draining node has no open lease. Returns at once if the node does not drain.
@@ -145,6 +165,7 @@ impl Leases {
         &self,
         name: &GroupName,
         interest: &Interest,
+        credential: Option<&CredentialName>,
     ) -> Result<GroupId, LeaseError> {
         let (node, Interest { topics, types }) = (&self.node, interest);
         let is_at_broker =
@@ -168,7 +189,8 @@ impl Leases {
         let (name, topics) = (name.clone(), topics.iter().cloned().collect());
         let (start, types) =
             (GroupStart::Earliest, DeclaredTypes::Add(types.iter().cloned().collect()));
-        match node.run(Command::CreateGroup { name, topics, start, types }).await? {
+        let create = Command::CreateGroup { name, topics, start, types };
+        match node.run(create.on_behalf_of(credential)).await? {
             CommandReply::Group(group) => Ok(group),
             _ => Err(CommandError::Unknown.into()),
         }

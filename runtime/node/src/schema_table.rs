@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tidings_schema::{TopicRules, UnhandledType};
+use tidings_schema::{CompiledSchemas, TopicRules, UnhandledType};
 use tidings_types::id::TopicId;
 use tidings_types::schema::SchemaOwner;
 
@@ -13,11 +13,12 @@ const FINDINGS_MAX: usize = 32;
 /// For how long a mistaken type is reported after its last event.
 const MISTAKE_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
-/// A cache of the replicated schemas in their parsed form. That state limits their number and their texts, but a
-/// compiled pattern can be far larger than its text; see `SECURITY.md`.
+/// A cache of the replicated schemas in their parsed form.
 #[derive(Debug, Default)]
 pub(crate) struct SchemaTable {
     inner: Mutex<Inner>,
+    /// It outlasts the rules, so that a change of one service does not compile the schemas of all others again.
+    pub(crate) compiled: CompiledSchemas,
 }
 
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@ use tidings_log::{Disk, Identity, Reader};
 use tidings_store::Store;
 use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};
-use tidings_types::name::{GroupName, GroupOwner};
+use tidings_types::name::{CredentialName, GroupName, GroupOwner};
 use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
@@ -27,10 +27,12 @@ use crate::blocked_services::Blockage;
 use crate::bridge_status::BridgeStatus;
 use crate::clock_agreement::ClockStatus;
 use crate::cluster_time::ClusterTime;
+use crate::credentials::CredentialTable;
 use crate::decode_failures::DecodeFailures;
 use crate::group_table::GroupTable;
 use crate::instance_links::InstanceLinks;
 use crate::instance_question::LastError;
+use crate::keyed_semaphore::KeyedSemaphore;
 use crate::metrics::Metrics;
 use crate::observer::Observer;
 use crate::peer_message::PeerMessage;
@@ -38,9 +40,11 @@ use crate::running_file::RunningFile;
 use crate::schema_table::SchemaTable;
 use crate::service_failure::ServiceFailure;
 use crate::service_registry::{ServiceRegistry, ServiceState};
+use crate::shares::Shares;
 use crate::shortages::Shortages;
 use crate::topic_store::TopicStore;
 use crate::topics::TopicTable;
+use crate::turns::Turns;
 use crate::uplink::Uplink;
 use crate::worker_lease::WorkerLease;
 
@@ -86,8 +90,11 @@ pub(crate) struct Shared {
     pub(crate) store_error: Mutex<Option<String>>,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
-    /// Limits the reads of keyed state that this node does for instances at a time.
-    pub(crate) instance_reads: Arc<tokio::sync::Semaphore>,
+    pub(crate) credentials: CredentialTable,
+    pub(crate) shares: Shares,
+    pub(crate) turns: Turns,
+    /// The bytes that the instances of each credential may still put into the mailbox of the PubSub actor.
+    pub(crate) inbound_room: KeyedSemaphore<CredentialName>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cluster_time: ClusterTime,
     pub(crate) running: Arc<RunningFile>,

@@ -8,6 +8,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
 use crate::shortages::Shortages;
+use crate::turns::TURNS_MAX;
 
 /// The threads stop when this is dropped. Their tasks are cancelled.
 #[derive(Debug)]
@@ -31,7 +32,7 @@ impl NodeThreads {
     pub(crate) fn start() -> io::Result<Self> {
         let core = Builder::new_multi_thread()
             .worker_threads(CORE_THREADS)
-            .max_blocking_threads(BLOCKING_THREADS_MAX)
+            .max_blocking_threads(BLOCKING_THREADS_MAX + TURNS_MAX)
             .thread_keep_alive(KEEP_ALIVE)
             .thread_name("tidings-core")
             .enable_all()

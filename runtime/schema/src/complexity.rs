@@ -10,11 +10,13 @@ const SUBSCHEMAS_MAX: usize = 10_000;
 /// Levels of these subschemas.
 const DEPTH_MAX: usize = 64;
 /// Regular expressions, each of which takes memory.
-const PATTERNS_MAX: usize = 64;
+pub(crate) const PATTERNS_MAX: usize = 64;
 /// Subschemas that a recursion passes for each level of a payload. Each of them takes stack.
 const RECURSION_STEPS_MAX: usize = 8;
 /// Errors that a payload may be able to cause, if they are to be listed. The validator keeps all of them in memory.
 const EXPLAINED_ERRORS_MAX: usize = 1 << 18;
+/// A copy of so much text of a schema takes about the memory of one error.
+const COPIED_BYTES_PER_ERROR: usize = 32;
 /// Levels of a payload whose errors against a recursive schema are listed.
 const EXPLAINED_LEVELS_MAX: usize = 32;
 
@@ -42,10 +44,12 @@ pub enum TooComplex {
 /// The size of a schema that is within the limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Complexity {
-    n_subschemas: usize,
+    pub(crate) n_subschemas: usize,
     /// Names in `required` and similar keywords. Each can cause an error.
     n_required: usize,
-    n_patterns: usize,
+    pub(crate) n_patterns: usize,
+    /// The text of the largest schema in a `not`. Each of its errors has a copy of that schema.
+    n_negated_bytes: usize,
     /// References to a schema that contains them.
     n_recursions: usize,
 }
@@ -66,7 +70,7 @@ impl Complexity {
         let (n_levels_max, n_values_max) = (count(b"{["), 1 + count(b"{[,"));
         let n_paths = self.n_recursions.max(1).saturating_pow(n_levels_max as u32);
         let n_errors = n_paths.saturating_mul((self.n_subschemas + self.n_required) * n_values_max);
-        n_errors <= EXPLAINED_ERRORS_MAX
+        n_errors <= EXPLAINED_ERRORS_MAX / (1 + self.n_negated_bytes / COPIED_BYTES_PER_ERROR)
             && (self.n_recursions == 0 || n_levels_max <= EXPLAINED_LEVELS_MAX)
     }
 
@@ -89,6 +93,8 @@ impl Complexity {
                 return Err(TooComplex::Reference(reference.to_owned()));
             }
         }
+        let n_negated_bytes = schema.get("not").map_or(0, |it| it.to_string().len());
+        self.n_negated_bytes = self.n_negated_bytes.max(n_negated_bytes);
         let for_names = schema.get("patternProperties").and_then(Value::as_object);
         self.n_patterns +=
             usize::from(schema.get("pattern").is_some()) + for_names.map_or(0, |it| it.len());

@@ -25,7 +25,15 @@ mod complexity;
 
 mod field_errors;
 
+mod meter;
+
+mod metered_json;
+
 mod schema;
+
+mod compiled;
+
+mod nearest;
 
 mod rules;
 
@@ -39,6 +47,8 @@ mod asyncapi;
 
 pub use asyncapi::asyncapi;
 pub use compatibility::{Compatibility, can_read, can_read_transitively, can_replace};
+pub use compiled::CompiledSchemas;
+pub use meter::Budget;
 pub use rules::{CheckedEvents, Refusal, TopicRules, UnhandledType};
 pub use rust_type::schema_of;
 pub use schema::{InvalidSchema, Schema};

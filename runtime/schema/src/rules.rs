@@ -2,19 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use jsonschema::json::{JsonText, JsonTextNode};
 use tidings_api::FieldError;
 use tidings_types::event::{NewEvent, kind_without_version};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner, TopicTypes};
 
+use crate::compiled::CompiledSchemas;
+use crate::field_errors::in_payload;
+use crate::meter::{self, Budget, EVENT_TIME_MAX};
+use crate::nearest::nearest;
 use crate::schema::{InvalidSchema, Schema};
 
 /// Types without a handler that are reported for one request.
 const UNHANDLED_MAX: usize = 8;
-/// Known types that are compared with such a type.
-const COMPARED_MAX: usize = 1_000;
 /// A type that differs from a known type in so few characters is probably misspelled.
 const TYPO_DISTANCE_MAX: usize = 2;
 /// Errors that the text of a refusal names.
@@ -28,14 +30,15 @@ type SchemaWithOwner<'a> = (&'a SchemaOwner, &'a Schema);
 pub struct TopicRules {
     types: TopicTypes,
     /// The enforced schemas of each type that has any, the newest first.
-    enforced: BTreeMap<String, Vec<LazySchema>>,
+    enforced: BTreeMap<String, OnceLock<Vec<LazySchema>>>,
+    compiled: CompiledSchemas,
 }
 
 /// A schema that is parsed when the first event needs it.
 #[derive(Debug)]
 struct LazySchema {
     registered: RegisteredSchema,
-    parsed: OnceLock<Result<Schema, InvalidSchema>>,
+    parsed: OnceLock<Result<Arc<Schema>, InvalidSchema>>,
 }
 
 /// The result of a check. Each `usize` is the index of an event, and they ascend.
@@ -47,6 +50,8 @@ pub struct CheckedEvents {
     pub keys: Vec<(usize, String)>,
     /// The types that no group handles. Their events may be stored.
     pub unhandled: Vec<UnhandledType>,
+    /// The events that are checked so far.
+    n_checked: usize,
 }
 
 /// An event matches none of the schemas of its type.
@@ -69,65 +74,100 @@ pub struct UnhandledType {
 }
 
 impl TopicRules {
-    pub fn new(types: TopicTypes) -> Self {
-        let lazy =
-            |it: &RegisteredSchema| LazySchema { registered: it.clone(), parsed: OnceLock::new() };
-        let with_schemas: BTreeSet<_> = types.schemas.iter().map(|it| &it.event_type).collect();
-        let mut enforced = BTreeMap::<_, Vec<_>>::new();
-        for schema in with_schemas.into_iter().flat_map(|event_type| types.enforced(event_type)) {
-            enforced.entry(schema.event_type.clone()).or_default().push(lazy(schema));
-        }
-        Self { types, enforced }
+    /// Schemas that `compiled` already has are not compiled again.
+    pub fn new(types: TopicTypes, compiled: CompiledSchemas) -> Self {
+        let enforced =
+            types.schemas.iter().map(|it| (it.event_type.clone(), OnceLock::new())).collect();
+        Self { types, enforced, compiled }
     }
 
-    /// Checks the events of one request. It stops at the event that exceeds `n_refused_max` refusals.
-    pub fn check(&self, events: &[NewEvent<'_>], n_refused_max: usize) -> CheckedEvents {
-        let (mut checked, mut first_idx) = (CheckedEvents::default(), 0);
-        for run in events.chunk_by(|a, b| a.kind == b.kind) {
-            let indexed = (first_idx..).zip(run);
-            first_idx += run.len();
-            let Some(&NewEvent { kind, .. }) = run.first() else { continue };
-            let is_noted = checked.unhandled.iter().any(|it| it.event_type == kind);
-            if !is_noted && checked.unhandled.len() < UNHANDLED_MAX {
-                checked.unhandled.extend(self.unhandled(kind));
+    /// Continues to check the events of one request, as far as the budget goes. Returns `true` once all events are
+    /// checked, or `n_refused_max` of them are refused. Otherwise it must be called again with the same `checked`.
+    ///
+    /// An event that alone takes a second is refused.
+    pub fn check(
+        &self,
+        (events, n_refused_max): (&[NewEvent<'_>], usize),
+        checked: &mut CheckedEvents,
+        budget: Budget,
+    ) -> bool {
+        let unchecked = events.get(checked.n_checked..).unwrap_or_default();
+        meter::measure(budget, || {
+            let mut runs = unchecked.chunk_by(|a, b| a.kind == b.kind);
+            runs.try_for_each(|run| self.check_run((run, n_refused_max), checked, budget))
+        });
+        checked.n_checked == events.len() || n_refused_max <= checked.refused.len()
+    }
+
+    /// Checks events of one type. `None` if the call of [`Self::check`] has to end.
+    fn check_run(
+        &self,
+        (run, n_refused_max): (&[NewEvent<'_>], usize),
+        checked: &mut CheckedEvents,
+        budget: Budget,
+    ) -> Option<()> {
+        let kind = run.first()?.kind;
+        let is_noted = checked.unhandled.iter().any(|it| it.event_type == kind);
+        if !is_noted && checked.unhandled.len() < UNHANDLED_MAX {
+            checked.unhandled.extend(self.unhandled(kind));
+        }
+        let schemas = self.usable(kind).filter(|_| !meter::is_exhausted())?;
+        let Some(&(owner, _)) = schemas.first() else {
+            checked.n_checked += run.len();
+            return (!meter::is_slice_over()).then_some(());
+        };
+        for event in run {
+            let (idx, result) = (checked.n_checked, check_event(&schemas, event));
+            match (result, meter::is_exhausted().then_some(budget)) {
+                (_, Some(Budget::Brief)) => return None,
+                (_, Some(Budget::Slice(_))) => checked.refused.push((idx, too_costly(kind, owner))),
+                (Ok(key), None) => checked.keys.extend(key.map(|key| (idx, key))),
+                (Err(refusal), None) => checked.refused.push((idx, refusal)),
             }
-            let Some(schemas) = self.usable(kind) else { continue };
-            for (idx, event) in indexed {
-                match check_event(&schemas, event) {
-                    Ok(key) => checked.keys.extend(key.map(|key| (idx, key))),
-                    Err(_) if checked.refused.len() == n_refused_max => return checked,
-                    Err(refusal) => checked.refused.push((idx, refusal)),
-                }
+            checked.n_checked += 1;
+            if meter::is_slice_over() || n_refused_max <= checked.refused.len() {
+                return None;
             }
         }
-        checked
+        Some(())
     }
 
     /// The schemas that events have needed, and that turned out to be invalid.
     pub fn invalid_schemas(&self) -> impl Iterator<Item = (&RegisteredSchema, &InvalidSchema)> {
-        let schemas = self.enforced.values().flatten();
+        let schemas = self.enforced.values().filter_map(OnceLock::get).flatten();
         schemas.filter_map(|it| Some((&it.registered, it.parsed.get()?.as_ref().err()?)))
     }
 
-    /// `None` if every event of this type is accepted. An invalid schema might have accepted any event.
+    /// The schemas of a type; none if every event of it is accepted. `None` if compiling them needs another call.
     fn usable(&self, event_type: &str) -> Option<Vec<SchemaWithOwner<'_>>> {
-        self.enforced.get(event_type)?.iter().map(LazySchema::get).collect()
+        let Some(enforced) = self.enforced.get(event_type) else { return Some(Vec::new()) };
+        let lazy =
+            |it: &RegisteredSchema| LazySchema { registered: it.clone(), parsed: OnceLock::new() };
+        let select = || self.types.enforced(event_type).into_iter().map(lazy).collect();
+        let mut usable = Vec::new();
+        for LazySchema { registered, parsed } in init_slowly(enforced, select)? {
+            match init_slowly(parsed, || self.compiled.compile(registered))? {
+                Ok(schema) => usable.push((&registered.owner, &**schema)),
+                // An invalid schema might have accepted any event.
+                Err(_) => return Some(Vec::new()),
+            }
+        }
+        Some(usable)
     }
 
     fn unhandled(&self, event_type: &str) -> Option<UnhandledType> {
         let TopicTypes { readers, schemas } = &self.types;
-        if readers.iter().any(|reader| reader.handles(event_type)) {
+        if !meter::spend(readers.len()) || readers.iter().any(|reader| reader.handles(event_type)) {
             return None;
         }
-        let has_schema = schemas.iter().any(|schema| schema.event_type == event_type);
+        let has_schema = self.enforced.contains_key(event_type);
         // Publishers often start before their consumers.
         if readers.is_empty() && (has_schema || schemas.is_empty()) {
             return None;
         }
         let known =
             schemas.iter().map(|it| &it.event_type).chain(readers.iter().flat_map(|it| &*it.types));
-        let others = known.take(COMPARED_MAX).filter(|known| *known != event_type);
-        let nearest = others.map(|it| (strsim::osa_distance(it, event_type), it)).min();
+        let nearest = meter::allow_slow_work().then(|| nearest(event_type, known))?;
         let is_close = nearest.is_some_and(|(distance, known)| {
             distance <= TYPO_DISTANCE_MAX
                 || kind_without_version(known) == kind_without_version(event_type)
@@ -140,14 +180,23 @@ impl TopicRules {
     }
 }
 
-impl LazySchema {
-    fn get(&self) -> Option<SchemaWithOwner<'_>> {
-        let parsed = self.parsed.get_or_init(|| Schema::parse(&self.registered.json));
-        Some((&self.registered.owner, parsed.as_ref().ok()?))
-    }
+/// The value of a cell that takes long to fill. `None` if the budget does not allow that, or has ended with it.
+fn init_slowly<T>(cell: &OnceLock<T>, init: impl FnOnce() -> T) -> Option<&T> {
+    cell.get().or_else(|| {
+        let value = meter::allow_slow_work().then(|| cell.get_or_init(init))?;
+        (meter::read_clock() && !meter::is_slice_over()).then_some(value)
+    })
 }
 
-/// Returns the key that the event gets instead of its own key.
+fn too_costly(event_type: &str, owner: &SchemaOwner) -> Refusal {
+    let detail = format!(
+        "cannot be checked within {EVENT_TIME_MAX:?}; send less data, or simplify the schema and its patterns"
+    );
+    let errors = vec![in_payload("", &detail)];
+    Refusal { event_type: event_type.to_owned(), owner: owner.clone(), errors }
+}
+
+/// Returns the key that the event gets instead of its own key. The result means nothing if the meter is exhausted.
 fn check_event(
     schemas: &[SchemaWithOwner<'_>],
     event: &NewEvent<'_>,
@@ -157,6 +206,9 @@ fn check_event(
         owner: owner.clone(),
         errors,
     };
+    if !meter::spend(event.payload.len()) {
+        return Ok(None);
+    }
     let mut wrong_key = None;
     if let Ok(document) = JsonText::parse(event.payload) {
         let payload = document.root();

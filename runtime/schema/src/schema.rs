@@ -7,12 +7,15 @@ use jsonschema::{Draft, PatternOptions, Validator};
 use serde_json::{Map, Value};
 use thiserror::Error;
 use tidings_api::FieldError;
-use tidings_types::limits::SCHEMA_BYTES_MAX;
+use tidings_types::limits::{EVENT_BYTES_MAX, SCHEMA_BYTES_MAX};
+use tidings_types::share::ShareExceeded;
 use uuid::Uuid;
 
 use crate::complexity::{Complexity, TooComplex};
 use crate::field_errors::{field_errors, in_payload};
 use crate::formats::{self, INTEGER_FORMATS, TEXT_FORMATS, is_integer_within};
+use crate::meter;
+use crate::metered_json::{Metered, MeteredJson};
 use crate::subschemas::{
     ALIAS_OF, ANNOTATIONS, KEY, WRITTEN, branches, edit_all, names_in, properties,
     remove_unused_definitions, target, text,
@@ -20,6 +23,17 @@ use crate::subschemas::{
 
 /// The memory of one compiled regular expression.
 const PATTERN_BYTES_MAX: usize = 256 * 1024;
+/// The same for all regular expressions of a schema, which get equal parts.
+const ALL_PATTERNS_BYTES_MAX: usize = 2 << 20;
+/// Most regular expressions need less. They are tried with this limit first, because the limit is all that is
+/// known about their size.
+const SMALL_PATTERN_BYTES: usize = 16 * 1024;
+/// The memory of a regular expression as a multiple of its limit: it has two programs, and caches for them.
+const PATTERN_MEMORY_FACTOR: usize = 4;
+/// The memory of the rest of a schema, as a multiple of its text.
+const TEXT_MEMORY_FACTOR: usize = 32;
+/// A schema with more subschemas is never part of a brief check.
+const BRIEF_SUBSCHEMAS_MAX: usize = 256;
 
 /// Why a text cannot be used as a schema.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -42,6 +56,8 @@ pub enum InvalidSchema {
     NoKeyword,
     #[error("schema cannot be used: {0}")]
     TooComplex(#[from] TooComplex),
+    #[error("schema cannot be used: {0}")]
+    ShareExceeded(#[from] ShareExceeded),
 }
 
 /// A valid schema.
@@ -53,7 +69,11 @@ pub struct Schema {
     pub(crate) written: Option<Value>,
     key: Option<KeyField>,
     complexity: Complexity,
-    validator: Validator<JsonText>,
+    validator: Validator<MeteredJson>,
+    /// An estimate of its memory.
+    pub(crate) n_bytes: usize,
+    /// The longest string that it matches against patterns. A match takes time for each byte of both.
+    text_bytes_max: usize,
 }
 
 /// The field of a payload that has the key of its event.
@@ -88,13 +108,20 @@ impl Schema {
         // The limits count only the definitions that are used.
         written.iter_mut().chain([&mut accepted]).for_each(remove_unused_definitions);
         written.as_ref().map(Complexity::of).transpose()?;
-        Ok(Self {
-            complexity: Complexity::of(&accepted)?,
-            key: key.map(|key| KeyField::new(&key, &accepted)).transpose()?,
-            validator: validator(accepted.clone())?,
-            accepted,
-            written,
-        })
+        let complexity = Complexity::of(&accepted)?;
+        let key = key.map(|key| KeyField::new(&key, &accepted)).transpose()?;
+        let n_patterns = complexity.n_patterns;
+        let compile = |n_bytes| validator(accepted.clone(), n_bytes).map(|it| (it, n_bytes));
+        let (validator, pattern_bytes) = compile(SMALL_PATTERN_BYTES).or_else(|_| {
+            compile(PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / n_patterns.max(1)))
+        })?;
+        let n_bytes =
+            json.len() * TEXT_MEMORY_FACTOR + n_patterns * pattern_bytes * PATTERN_MEMORY_FACTOR;
+        let text_bytes_max = match n_patterns {
+            0 => usize::MAX,
+            _ => EVENT_BYTES_MAX / pattern_bytes.div_ceil(SMALL_PATTERN_BYTES),
+        };
+        Ok(Self { accepted, written, key, complexity, validator, n_bytes, text_bytes_max })
     }
 
     /// The wrong fields of a payload, at most 32. There are none if the schema accepts it.
@@ -105,13 +132,13 @@ impl Schema {
         if self.accepts(document.root()) {
             return Vec::new();
         }
-        if !self.complexity.can_explain(payload) {
+        if !meter::allow_slow_work() || !self.complexity.can_explain(payload) {
             return vec![in_payload(
                 "",
                 "does not match, and is too large to name the wrong fields",
             )];
         }
-        let errors = field_errors(self.validator.iter_errors(document.root()));
+        let errors = field_errors(self.validator.iter_errors(Metered(document.root())));
         if errors.is_empty() { vec![in_payload("", "does not match")] } else { errors }
     }
 
@@ -120,8 +147,14 @@ impl Schema {
         self.key.as_ref().map(|field| field.pointer.as_str())
     }
 
+    /// The result means nothing if the meter is exhausted afterwards.
     pub(crate) fn accepts(&self, payload: JsonTextNode<'_>) -> bool {
-        self.validator.is_valid(payload)
+        let Complexity { n_patterns, n_subschemas, .. } = self.complexity;
+        let is_plain = n_patterns == 0 && n_subschemas <= BRIEF_SUBSCHEMAS_MAX;
+        meter::set_text_bytes_max(self.text_bytes_max);
+        (is_plain || meter::allow_slow_work())
+            && meter::spend(n_subschemas)
+            && self.validator.is_valid(Metered(payload))
     }
 
     /// The key that a payload has in its field. `None` unless that is a string or an integer of up to 64 bits.
@@ -163,7 +196,8 @@ impl KeyField {
     fn read<'a>(&self, payload: JsonTextNode<'a>) -> Option<Cow<'a, str>> {
         let member = |object: JsonTextNode<'a>, names: &Vec<String>| {
             let is_named = |found: &str| names.iter().any(|name| name == found);
-            object.as_object()?.members().find(|(found, _)| is_named(found.as_ref())).map(|it| it.1)
+            let object = object.as_object().filter(|it| meter::spend(it.len() * names.len()))?;
+            object.members().find(|(found, _)| is_named(found.as_ref())).map(|it| it.1)
         };
         let field = self.spellings.iter().try_fold(payload, member)?;
         match field.as_string() {
@@ -190,12 +224,14 @@ fn has_only_unknown_keywords(schema: &Value) -> bool {
         && !names().any(|name| Draft::Draft202012.is_known_keyword(name))
 }
 
-fn validator(mut schema: Value) -> Result<Validator<JsonText>, InvalidSchema> {
+fn validator(
+    mut schema: Value,
+    pattern_bytes: usize,
+) -> Result<Validator<MeteredJson>, InvalidSchema> {
     edit_all(&mut schema, &mut formats::remove_unchecked);
     // The default engine for patterns backtracks, which can take any time.
-    let patterns =
-        PatternOptions::regex().size_limit(PATTERN_BYTES_MAX).dfa_size_limit(PATTERN_BYTES_MAX);
-    let mut options = jsonschema::options_for::<JsonText>()
+    let patterns = PatternOptions::regex().size_limit(pattern_bytes).dfa_size_limit(pattern_bytes);
+    let mut options = jsonschema::options_for::<MeteredJson>()
         .offline()
         .with_pattern_options(patterns)
         .should_validate_formats(true);

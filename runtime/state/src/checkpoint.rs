@@ -57,7 +57,7 @@ const _: () = assert!(
         + LOSSES_MAX * (FIELDS_BYTES + 2 * NAME_BYTES_MAX + ID_BYTES_MAX)
         + TOPICS_MAX
             * (4 * FIELDS_BYTES
-                + NAME_BYTES_MAX
+                + 2 * NAME_BYTES_MAX
                 + (PURGE_POINTS_MAX + 1) * END_BYTES
                 + TOPIC_SPANS_MAX * SPAN_BYTES)
         + CREDENTIALS_MAX

@@ -9,7 +9,7 @@ use tidings_types::id::{Incarnation, InstanceNonce};
 use tidings_types::name::CredentialName;
 
 /// All credentials. Each is shared between clones until it changes.
-pub(crate) type Credentials = BTreeMap<CredentialName, Arc<Credential>>;
+pub type Credentials = BTreeMap<CredentialName, Arc<Credential>>;
 
 /// An instance that is open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

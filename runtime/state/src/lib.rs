@@ -54,6 +54,8 @@ mod schemas;
 
 mod state;
 
+mod shares;
+
 mod retention;
 
 mod garbage;
@@ -99,8 +101,11 @@ mod schemas_test;
 #[cfg(test)]
 mod disk_usage_test;
 
+#[cfg(test)]
+mod shares_test;
+
 pub use checkpoint::DecodeError;
-pub use instances::Instance;
+pub use instances::{Credentials, Instance};
 pub use losses::{Loss, LossCause, LossRecord};
 pub use retention::{Expired, HeldBack};
 pub use schedule::ScheduledTotals;

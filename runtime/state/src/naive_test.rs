@@ -521,6 +521,8 @@ impl Model {
     fn apply_command(&mut self, at: u32, body: &[u8]) -> Result<CommandReply, Refused> {
         match Command::parse(body).map_err(|_| Refused::Malformed)? {
             Command::ChangeCredential { .. }
+            | Command::OnBehalfOf { .. }
+            | Command::CountPublished { .. }
             | Command::OpenInstance { .. }
             | Command::CloseInstance { .. } => {
                 unreachable!("the model has no instances; `instances_test.rs` covers them")

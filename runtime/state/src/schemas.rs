@@ -11,7 +11,9 @@ use tidings_types::limits::{
     ALL_SCHEMA_BYTES_MAX, NAME_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, SCHEMA_BYTES_MAX,
     SCHEMA_VERSIONS_MAX,
 };
-use tidings_types::schema::{RegisteredSchema, SchemaOwner};
+use tidings_types::name::CredentialName;
+use tidings_types::schema::RegisteredSchema;
+use tidings_types::share::{Share, ShareExceeded, Usage};
 
 /// The schemas of each topic that has any, the newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +47,22 @@ impl Schemas {
             return Err(Refused::TooManySchemas);
         }
         Ok(())
+    }
+
+    /// Checks that a schema fits into the share of the credential that registers it.
+    pub(crate) fn check_share(
+        &self,
+        credential: &CredentialName,
+        topic: Option<TopicId>,
+        schema: &RegisteredSchema,
+    ) -> Result<(), ShareExceeded> {
+        let is_own = |it: &RegisteredSchema| it.credential.as_ref() == Some(credential);
+        let usage = Usage::of(self.0.values().flatten().map(|it| (is_own(it), it.held_bytes())));
+        let freed =
+            topic.and_then(|topic| displaced(self.of(topic), schema)).filter(|it| is_own(it));
+        let n_added =
+            schema.held_bytes().saturating_sub(freed.map_or(0, RegisteredSchema::held_bytes));
+        Share::SchemaBytes.check(ALL_SCHEMA_BYTES_MAX, usage, n_added)
     }
 
     /// Makes a checked schema the newest version. Returns `false` if it was that already.
@@ -84,11 +102,13 @@ impl Schemas {
         n_removed as u32
     }
 
-    /// Deletes the schemas of an owner on all topics.
-    pub(crate) fn remove_owner(&mut self, owner: &SchemaOwner) {
-        for topic in self.0.keys().copied().collect::<Vec<_>>() {
-            self.remove(topic, |schema| schema.owner == *owner, false);
-        }
+    /// Deletes the selected schemas of all topics, and returns their number.
+    pub(crate) fn remove_all(
+        &mut self,
+        is_selected: impl Fn(TopicId, &RegisteredSchema) -> bool,
+    ) -> u32 {
+        let topics: Vec<_> = self.0.keys().copied().collect();
+        topics.into_iter().map(|topic| self.remove(topic, |it| is_selected(topic, it), false)).sum()
     }
 }
 

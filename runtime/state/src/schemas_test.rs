@@ -13,7 +13,7 @@ fn register(
     owner: SchemaOwner,
     (event_type, json): (&str, &str),
 ) -> Result<CommandReply, Refused> {
-    let schema = RegisteredSchema { event_type: event_type.to_owned(), owner, json: json.into() };
+    let schema = RegisteredSchema::new(event_type.to_owned(), owner, json.into());
     let topic = state.topic_name(TOPIC).unwrap().clone();
     command(state, Command::RegisterSchema { topic, schema })
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
-use tidings_types::name::TopicName;
+use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::retention::TopicRetention;
 
@@ -21,6 +21,8 @@ pub(crate) struct Topic {
     pub(crate) end: Offset,
     pub(crate) retention: TopicRetention,
     pub(crate) spans: Spans,
+    /// The credential towards whose share it counts.
+    pub(crate) creator: Option<CredentialName>,
 }
 
 /// All topics.
@@ -69,8 +71,15 @@ impl Topics {
         let before = Arc::make_mut(&mut self.by_name).insert(name.clone(), id);
         assert!(before.is_none(), "checked by the caller");
         let (start, end, retention, spans) = Default::default();
-        self.by_id.insert(id, Topic { name, start, end, retention, spans });
+        self.by_id.insert(id, Topic { name, start, end, retention, spans, creator: None });
         id
+    }
+
+    /// Notes the creator of all topics that are newer than `last`.
+    pub(crate) fn set_creator_after(&mut self, last: TopicId, creator: &CredentialName) {
+        for (_, topic) in self.by_id.range_mut(TopicId::new(last.get() + 1)..) {
+            topic.creator = Some(creator.clone());
+        }
     }
 
     /// The last id that a topic has got.

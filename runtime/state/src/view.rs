@@ -1,6 +1,7 @@
 //! Read-only views of the state for operators: topics, groups and single events.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use tidings_types::retention::TopicRetention;
 use tidings_types::schema::{TopicReader, TopicTypes};
 
 use crate::group::Group;
-use crate::instances::Instance;
+use crate::instances::{Credentials, Instance};
 use crate::state::StateMachine;
 use crate::subscription::Subscription;
 use crate::topics::Topic;
@@ -184,8 +185,18 @@ impl StateMachine {
         self.credentials.iter().map(|(name, credential)| (name, &**credential))
     }
 
+    /// All credentials. While a caller holds a clone, every change gives them another address.
+    pub const fn shared_credentials(&self) -> &Arc<Credentials> {
+        &self.credentials
+    }
+
     pub fn credential(&self, name: &CredentialName) -> Option<&Credential> {
         self.credentials.get(name).map(AsRef::as_ref)
+    }
+
+    /// The events per second that a credential may publish. `None` if it has no limit, or does not exist.
+    pub fn publish_rate(&self, name: &CredentialName) -> Option<NonZeroU32> {
+        self.credential(name)?.permissions.publish_rate
     }
 
     /// The open instances, by id.
@@ -348,6 +359,6 @@ fn retrying_events_of(
 }
 
 fn topic_view(id: TopicId, topic: &Topic) -> TopicView {
-    let &Topic { ref name, start, end, retention, ref spans } = topic;
+    let &Topic { ref name, start, end, retention, ref spans, .. } = topic;
     TopicView { id, name: name.clone(), start, end, n_bytes: spans.n_bytes(), retention }
 }

@@ -459,7 +459,7 @@ fn schemas<S>(plan: &Plan<S>, group: &GroupName) -> Vec<(TopicName, RegisteredSc
     let versions = plan.handlers.iter().flat_map(|planned| &planned.versions);
     let schemas = versions.filter_map(|version| {
         let (event_type, owner) = (version.name.to_owned(), SchemaOwner::of_group(group));
-        let schema = RegisteredSchema { event_type, owner, json: (version.schema)()?.into() };
+        let schema = RegisteredSchema::new(event_type, owner, (version.schema)()?.into());
         Some((TopicName::new(version.topic).ok()?, schema))
     });
     schemas.collect()

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::num::NonZeroU32;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -60,6 +61,8 @@ pub struct Permissions {
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     /// The topics to which it may publish, also by `emit`. It may create them.
     pub publish: BTreeSet<TopicPattern>,
+    /// The events per second that it may publish, schedule and emit in the whole cluster. `None` is no limit.
+    pub publish_rate: Option<NonZeroU32>,
 }
 
 impl Permissions {
@@ -215,7 +218,7 @@ mod tests {
         let group = |name| GroupName::new(name).unwrap();
         let reads = |name, topic: &str| (group(name), BTreeSet::from([topic.parse().unwrap()]));
         let consume = [reads("billing", "orders"), reads("audit", "users")].into();
-        let permissions = Permissions { consume, publish: BTreeSet::new() };
+        let permissions = Permissions { consume, ..Permissions::default() };
         assert!(permissions.may_consume(&group("billing"), &topic("orders")));
         assert!(permissions.may_consume(&group("billing.i3"), &topic("orders")));
         assert!(!permissions.may_consume(&group("billing"), &topic("users")));

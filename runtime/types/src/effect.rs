@@ -13,8 +13,9 @@ use crate::duplicate::Duplicate;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
 use crate::layout::records::Event;
-use crate::name::{GroupName, TopicName};
+use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
+use crate::share::ShareExceeded;
 use crate::store::StoreWrite;
 
 pub use crate::effect::refused::{OutcomeRefused, Refused};
@@ -113,6 +114,8 @@ pub enum Effect {
     RetentionChanged,
     /// Schemas were registered or removed.
     SchemasChanged,
+    /// A command of this credential was refused. Operators are told.
+    ShareExceeded(CredentialName, ShareExceeded),
     /// Entries up to `index` may be deleted, once the archive has their retained events.
     Purge { index: LogIndex },
     /// A change to the store. The replica has made it before other parts see this effect.

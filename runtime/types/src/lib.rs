@@ -22,6 +22,8 @@ pub mod disk_share;
 
 pub mod retry;
 
+pub mod share;
+
 pub mod backoff;
 
 pub mod seam;

@@ -295,7 +295,7 @@ pub const TIMER_STEP_BYTES: usize = 256 * KIB;
 /// Bytes of the rows that the leader loads for one group, and again of the outcomes that it has not committed.
 pub const ROWS_BYTES_MAX: usize = 32 * MIB;
 /// Reads of keyed state that the leader does for instances at a time. Further reads are repeated.
-pub const INSTANCE_READS_MAX: usize = 128;
+pub const INSTANCE_READS_MAX: usize = 512;
 /// Keys whose rows are read at a time.
 pub const ROW_READ_KEYS_MAX: usize = 2_048;
 /// Such a read ends after about this many bytes.
@@ -441,6 +441,8 @@ pub const INSTANCE_SILENT_MAX: Duration = Duration::from_secs(60);
 pub const INSTANCE_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes of the messages of one instance that wait for the PubSub actor of a node.
 pub const INSTANCE_INBOUND_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
+/// The same for all instances of one credential.
+pub const CREDENTIAL_INBOUND_BYTES_MAX: usize = 4 * INSTANCE_INBOUND_BYTES_MAX;
 /// Bytes of the events and results in the unfinished resumes of all instances together.
 pub const INSTANCE_RESUMES_BYTES_MAX: usize = 128 * MIB;
 

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::credential::{Forbidden, Permissions};
 use crate::limits::{ID_BYTES_MAX, NAME_BYTES_MAX};
-use crate::name::{GroupName, service_of};
+use crate::name::{CredentialName, GroupName, TopicName, service_of};
 
 /// The party that has registered a schema. The order is persisted.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,6 +32,29 @@ impl SchemaOwner {
         name
     }
 
+    /// Checks that a credential may have schemas of this owner on a topic.
+    ///
+    /// # Errors
+    /// If no pattern matches the topic. The timer topic of a group is no exception here.
+    pub fn check_permission(
+        &self,
+        (credential, permissions): (&CredentialName, &Permissions),
+        topic: &TopicName,
+    ) -> Result<(), Forbidden> {
+        let patterns = match self {
+            Self::Publisher(_) => Some(&permissions.publish),
+            Self::Consumer(group) => permissions.consume.get(group.as_str()),
+        };
+        if patterns.into_iter().flatten().any(|pattern| pattern.matches(topic)) {
+            return Ok(());
+        }
+        let (credential, topic) = (credential.clone(), topic.clone());
+        Err(match self {
+            Self::Publisher(_) => Forbidden::Publish { credential, topic },
+            Self::Consumer(group) => Forbidden::Consume { credential, group: group.clone(), topic },
+        })
+    }
+
     pub const fn is_publisher(&self) -> bool {
         matches!(self, Self::Publisher(_))
     }
@@ -50,12 +74,19 @@ pub struct RegisteredSchema {
     pub owner: SchemaOwner,
     /// A JSON Schema. It may be invalid, because instances are not trusted.
     pub json: Arc<str>,
+    /// The credential that has registered it, and with which it ends. The replicated state fills this in.
+    pub credential: Option<CredentialName>,
 }
 
 impl RegisteredSchema {
+    /// A schema that belongs to no credential.
+    pub const fn new(event_type: String, owner: SchemaOwner, json: Arc<str>) -> Self {
+        Self { event_type, owner, json, credential: None }
+    }
+
     /// The bytes of the quotas that it holds: its text, and the most that its names and lengths can take.
     pub fn held_bytes(&self) -> usize {
-        self.json.len() + ID_BYTES_MAX + NAME_BYTES_MAX + 64
+        self.json.len() + ID_BYTES_MAX + 2 * NAME_BYTES_MAX + 64
     }
 
     /// Whether both are versions of the same schema.
@@ -99,7 +130,8 @@ impl TopicTypes {
         }
         let handling = self.readers.iter().filter(|reader| reader.handles(event_type));
         let consumers: BTreeSet<_> = handling.map(|it| SchemaOwner::of_group(&it.group)).collect();
-        if !consumers.iter().all(|consumer| of_type().any(|schema| schema.owner == *consumer)) {
+        let owners: BTreeSet<_> = of_type().map(|schema| &schema.owner).collect();
+        if !consumers.iter().all(|consumer| owners.contains(consumer)) {
             return Vec::new();
         }
         of_type().filter(|schema| consumers.contains(&schema.owner)).collect()

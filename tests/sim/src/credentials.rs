@@ -16,7 +16,11 @@ pub(crate) fn credential_name(at: usize) -> CredentialName {
 pub(crate) fn permissions(plan: &Plan, first_group: usize) -> Permissions {
     let topics = BTreeSet::from(["topic-*".parse().expect("the pattern is valid")]);
     let groups = (first_group..plan.groups.len()).map(group_name).chain([broadcast_service()]);
-    Permissions { consume: groups.map(|group| (group, topics.clone())).collect(), publish: topics }
+    Permissions {
+        consume: groups.map(|group| (group, topics.clone())).collect(),
+        publish: topics,
+        publish_rate: None,
+    }
 }
 
 /// A broadcast service that every credential allows.

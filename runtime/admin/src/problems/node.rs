@@ -22,6 +22,7 @@ use tidings_types::offset::LogIndex;
 use crate::problems::disk::{Holding, disk_full};
 use crate::problems::schemas::schema_problems;
 use crate::problems::service::Trouble;
+use crate::problems::shares::share_exceeded;
 use crate::problems::text::problem;
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
@@ -75,6 +76,7 @@ pub(crate) fn node_problems(
     problems.extend(archive_failed(name, &node.log));
     problems.extend(store_failed(name, &node.log));
     problems.extend(schema_problems(&node.schemas));
+    problems.extend(node.exceeded_shares.iter().map(share_exceeded));
     problems.extend(spans_not_exported(name, node));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
     problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));

@@ -1,6 +1,7 @@
 //! `tidings credential`: create, list, change, rotate and revoke the credentials of services.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -17,13 +18,28 @@ use tidings_types::name::{BadName, CredentialName, GroupName, service_of};
 pub(crate) enum Command {
     /// Create a credential, and print its secret once
     #[command(after_help = CREATE_EXAMPLE)]
-    Create(Grants),
+    Create {
+        #[command(flatten)]
+        grants: Grants,
+        /// Events per second that it may publish and emit in the whole cluster
+        #[arg(long, value_name = "EVENTS", default_value = UNLIMITED)]
+        publish_rate: Rate,
+    },
     /// List credentials with their permissions
     Ls,
     /// Add permissions, also for running instances
     Allow(Grants),
     /// Withdraw permissions, also from running instances
     Deny(Grants),
+    /// Set or lift the publish rate, also for running instances
+    Limit {
+        /// Name of the credential
+        #[arg(value_parser = parse_name)]
+        name: CredentialName,
+        /// Events per second that it may publish and emit in the whole cluster, or 'unlimited'
+        #[arg(long, value_name = "EVENTS")]
+        publish_rate: Rate,
+    },
     /// Replace the secret, and print the new secret once
     Rotate {
         /// Name of the credential
@@ -34,7 +50,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         keep_old: Duration,
     },
-    /// Delete a credential; its instances exit
+    /// Delete a credential; its instances exit, and its leases, requests and schemas end
     Revoke {
         /// Name of the credential
         #[arg(value_parser = parse_name)]
@@ -46,8 +62,10 @@ const CREATE_EXAMPLE: &str = "Example:
   secret=$(tidings credential create billing --consume billing=orders,payments --publish invoices)
   TIDINGS_CONNECT=127.0.0.1:7272 TIDINGS_CREDENTIAL=$secret ./billing";
 
-const HEADER: [&str; 6] =
-    ["CREDENTIAL", "CONSUME", "PUBLISH", "INSTANCES", "ISSUED", "OLD-SECRET-UNTIL"];
+const UNLIMITED: &str = "unlimited";
+
+const HEADER: [&str; 7] =
+    ["CREDENTIAL", "CONSUME", "PUBLISH", "INSTANCES", "ISSUED", "OLD-SECRET-UNTIL", "PUBLISH-RATE"];
 
 /// A credential, and permissions that it gains or loses.
 #[derive(Debug, clap::Args)]
@@ -70,13 +88,18 @@ struct Consume {
     topics: BTreeSet<TopicPattern>,
 }
 
+/// The value of `--publish-rate`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rate(Option<NonZeroU32>);
+
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let (client, output) = (context.client()?, &context.output);
     match command {
-        Command::Create(grants) => {
-            let permissions = grants.added_to(Permissions::default());
+        Command::Create { grants, publish_rate: Rate(publish_rate) } => {
+            let permissions =
+                grants.added_to(Permissions { publish_rate, ..Permissions::default() });
             print_secret(output, &client.create_credential(&grants.name, &permissions).await?)?;
-            if permissions == Permissions::default() {
+            if permissions.n_names() == 0 {
                 output.hint("it allows nothing yet");
                 output.next(&[&format!(
                     "tidings credential allow {} --consume GROUP=TOPIC",
@@ -95,8 +118,15 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 false => "tidings instance ls",
             }]);
         }
-        Command::Allow(grants) => change(context, &grants, |now| Ok(grants.added_to(now))).await?,
-        Command::Deny(grants) => change(context, &grants, |now| grants.taken_from(now)).await?,
+        Command::Allow(grants) => {
+            change(context, grants.checked_name()?, |now| Ok(grants.added_to(now))).await?
+        }
+        Command::Deny(grants) => {
+            change(context, grants.checked_name()?, |now| grants.taken_from(now)).await?
+        }
+        Command::Limit { name, publish_rate: Rate(publish_rate) } => {
+            change(context, &name, |now| Ok(Permissions { publish_rate, ..now })).await?;
+        }
         Command::Rotate { name, keep_old } => {
             let rotated = client.rotate_credential(&name, keep_old).await?;
             print_secret(output, &rotated)?;
@@ -132,16 +162,12 @@ fn print_secret(output: &Output, issued: &IssuedCredential) -> Result<(), CliErr
 
 async fn change(
     context: &Context,
-    grants: &Grants,
+    name: &CredentialName,
     edit: impl FnOnce(Permissions) -> Result<Permissions, CliError>,
 ) -> Result<(), CliError> {
-    if grants.consume.is_empty() && grants.publish.is_empty() {
-        let what = "no permission is named".to_owned();
-        return Err(CliError::Usage { what, help: "add --consume GROUP=TOPIC or --publish TOPIC" });
-    }
     let client = context.client()?;
-    let permissions = edit(client.credential(&grants.name).await?.permissions)?;
-    let changed = client.set_permissions(&grants.name, &permissions).await?;
+    let permissions = edit(client.credential(name).await?.permissions)?;
+    let changed = client.set_permissions(name, &permissions).await?;
     context.output.one(&changed, |changed| table(&HEADER, [cells(changed)].into_iter()))?;
     context.output.hint("the permissions apply to running instances too");
     context.output.next(&["tidings instance ls"]);
@@ -149,6 +175,18 @@ async fn change(
 }
 
 impl Grants {
+    /// The credential to change, if any permission is named.
+    fn checked_name(&self) -> Result<&CredentialName, CliError> {
+        if self.consume.is_empty() && self.publish.is_empty() {
+            let what = "no permission is named".to_owned();
+            return Err(CliError::Usage {
+                what,
+                help: "add --consume GROUP=TOPIC or --publish TOPIC",
+            });
+        }
+        Ok(&self.name)
+    }
+
     fn added_to(&self, mut permissions: Permissions) -> Permissions {
         for Consume { group, topics } in &self.consume {
             permissions.consume.entry(group.clone()).or_default().extend(topics.iter().cloned());
@@ -224,12 +262,23 @@ impl FromStr for Consume {
     }
 }
 
+impl FromStr for Rate {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let number = text.strip_suffix("/s").unwrap_or(text);
+        let rate = (text != UNLIMITED).then(|| number.parse()).transpose();
+        rate.map(Self)
+            .map_err(|_| "expected at least 1 event per second, such as 500, or 'unlimited'")
+    }
+}
+
 fn parse_name(text: &str) -> Result<CredentialName, BadName> {
     CredentialName::new(text)
 }
 
 fn cells(credential: &CredentialInfo) -> Vec<String> {
-    let Permissions { consume, publish } = &credential.permissions;
+    let Permissions { consume, publish, publish_rate } = &credential.permissions;
     let list = |topics: &BTreeSet<_>| {
         topics.iter().map(TopicPattern::to_string).collect::<Vec<_>>().join(",")
     };
@@ -242,6 +291,7 @@ fn cells(credential: &CredentialInfo) -> Vec<String> {
         count(credential.instances),
         credential.issued_at.clone(),
         credential.old_secret_expires_at.clone().unwrap_or_default(),
+        publish_rate.map(|rate| format!("{rate}/s")).unwrap_or_default(),
     ];
     cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).into()
 }
@@ -264,7 +314,8 @@ mod tests {
     fn a_denial_takes_effect_or_fails() {
         let granted = grants("a=x,y b=x a=z", "eu.* eu.paris us").added_to(Permissions::default());
         let deny = |consume, publish| grants(consume, publish).taken_from(granted.clone());
-        let expected = json!({"consume": {"a": ["y", "z"]}, "publish": ["us"]});
+        let expected =
+            json!({"consume": {"a": ["y", "z"]}, "publish": ["us"], "publish_rate": null});
         assert_eq!(json!(deny("a=x b=x", "eu.* eu.paris").unwrap()), expected);
         for (consume, publish, fault) in [
             ("b=y", "", "does not have `--consume b=y`"),

@@ -19,6 +19,8 @@ pub(crate) enum Command {
         group: Option<String>,
     },
     /// Restart a service on all nodes and instances. Its events in flight are redelivered
+    ///
+    /// For a group of consumers over HTTP, this ends all leases.
     Restart {
         /// Name of the service or group
         group: String,

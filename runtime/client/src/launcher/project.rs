@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::num::NonZeroU32;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -110,6 +111,7 @@ struct ServiceTable {
     consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     #[serde(default)]
     publish: BTreeSet<TopicPattern>,
+    publish_rate: Option<NonZeroU32>,
     #[serde(default)]
     env: BTreeMap<String, String>,
     port: Option<u16>,
@@ -233,8 +235,17 @@ impl ProjectService {
     }
 
     fn new(name: CredentialName, table: ServiceTable, dir: &Path) -> Result<Self, String> {
-        let ServiceTable { command, protocol, instances, consume, publish, env, port, data_dir } =
-            table;
+        let ServiceTable {
+            command,
+            protocol,
+            instances,
+            consume,
+            publish,
+            publish_rate,
+            env,
+            port,
+            data_dir,
+        } = table;
         if name.as_str().contains('.') || name.as_str().parse::<NodeId>().is_ok() {
             return Err("the name of a service must not have a dot, or look like n1".to_owned());
         }
@@ -254,7 +265,7 @@ impl ProjectService {
             arguments: arguments.to_vec(),
             work_dir: dir.to_owned(),
             n_instances: instances.unwrap_or(1),
-            permissions: Permissions { consume, publish },
+            permissions: Permissions { consume, publish, publish_rate },
             env,
             first_port: port.filter(|port| *port != 0),
             has_data_dir: data_dir,

@@ -34,6 +34,7 @@ impl Cluster {
         let permissions = Permissions {
             consume: [(GroupName::new("billing").unwrap(), orders())].into(),
             publish: orders(),
+            publish_rate: None,
         };
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
         let change = CredentialChange::Create(Credential::new(permissions, verifier, 0));
@@ -348,7 +349,7 @@ fn a_closed_or_revoked_instance_is_nobody() {
 fn schemas_are_registered_only_for_own_topics_and_under_own_names() {
     let cluster = Cluster::new();
     let register = |topic: &str, owner| {
-        let schema = RegisteredSchema { event_type: "t.v1".to_owned(), owner, json: "true".into() };
+        let schema = RegisteredSchema::new("t.v1".to_owned(), owner, "true".into());
         Command::RegisterSchema { topic: TopicName::new(topic).unwrap(), schema }
     };
     let publisher = |name: &str| SchemaOwner::Publisher(name.to_owned());
@@ -366,7 +367,13 @@ fn schemas_are_registered_only_for_own_topics_and_under_own_names() {
     let remove =
         Command::RemoveSchemas { topic: ALLOWED, event_type, owner: None, keeps_newest: false };
     assert_eq!(cluster.run(remove), Some(Forbidden::Command.into()));
-    let sent =
-        |name| Message::Command { id: Token::new(1), command: register("orders", publisher(name)) };
-    assert_eq!(cluster.send(sent("shop")), Ok(Verdict::Allow(sent("billing"))));
+    let message = |command| Message::Command { id: Token::new(1), command };
+    let passed = register("orders", publisher("billing")).on_behalf_of(Some(&credential()));
+    let verdict = cluster.send(message(register("orders", publisher("shop"))));
+    assert_eq!(verdict, Ok(Verdict::Allow(message(passed.clone()))));
+    assert_eq!(
+        cluster.run(passed),
+        Some(Forbidden::Command.into()),
+        "it could name any credential"
+    );
 }

@@ -78,6 +78,8 @@ pub(super) struct GroupDispatcher {
     is_paused: bool,
     /// Delivery is suspended for a seek, until the seek is applied or abandoned.
     pub(super) is_suspended: bool,
+    /// Its emitted events have used up the publish rate of their credential.
+    pub(super) is_throttled: bool,
     /// The pause for too many tracked events was reported.
     is_reported_full: bool,
     /// The last batch had retries, so first attempts are next.
@@ -298,7 +300,7 @@ impl GroupDispatcher {
     pub(super) fn advance(&mut self, step: &mut StepContext<'_>) -> Option<u64> {
         self.is_dirty = false;
         let is_served = self.members.can_deliver(step.sessions);
-        let may_deliver = is_served && !self.is_paused && !self.is_suspended;
+        let may_deliver = is_served && !self.is_paused && !self.is_suspended && !self.is_throttled;
         self.scheduler.set_workers(self.members.workers().sum());
         self.scheduler.set_candidates(self.members.candidates(step.sessions));
         let poison_wait_ms = self.poison_events_wait_until_ms(step);

@@ -3,6 +3,7 @@
 use std::mem;
 
 use tidings_replica::{Input as ReplicaInput, MembershipChange, StepTime};
+use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
@@ -65,6 +66,14 @@ impl<R> Process<R> {
         match command {
             Command::CancelScheduled { topic, id, key } => {
                 self.cancel_scheduled(now, (token, ScheduledId { topic, id, key }), out)
+            }
+            Command::CountPublished { credential, n_events, emitter } => {
+                let result = match self.count_published(now, &credential, (n_events, emitter), out)
+                {
+                    Ok(()) => Ok(CommandReply::Done),
+                    Err(exceeded) => Err(CommandFailure::Refused(exceeded.into())),
+                };
+                self.reply(now, token, result, out);
             }
             command => self.propose(token, SectionKind::Command, command.encode().into()),
         }

@@ -52,6 +52,9 @@ impl<R> Process<R> {
             Work::MemberDisconnected(member, session) => {
                 self.dispatch(now, |it, now| it.member_disconnected(now, member, session));
             }
+            Work::Throttle { group, is_throttled } => {
+                self.dispatch(now, |it, now| it.set_throttled(now, group, is_throttled));
+            }
             Work::SuspendDelivery { group, is_suspended } => {
                 self.dispatch(now, |it, now| it.set_suspended(now, group, is_suspended));
             }

@@ -75,7 +75,10 @@ impl<R> Process<R> {
             }
         };
         match verdict {
-            Ok(Verdict::Allow(message)) => self.client_message(now, from, message, out),
+            Ok(Verdict::Allow(message)) => match self.count_message(now, from, &message, out) {
+                Some(refusal) => out.push(Output::Send { to: from, message: refusal }),
+                None => self.client_message(now, from, message, out),
+            },
             Ok(Verdict::Refuse(message)) => out.push(Output::Send { to: from, message }),
             Err(reason) => out.push(Output::CloseLink { peer: from, reason }),
         }

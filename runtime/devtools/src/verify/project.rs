@@ -92,7 +92,7 @@ pub(super) fn of_test_services(
         work_dir: ".".into(),
         protocol: Protocol::Instance,
         n_instances,
-        permissions: Permissions { consume: consume.collect(), publish },
+        permissions: Permissions { consume: consume.collect(), publish, publish_rate: None },
         env: BTreeMap::new(),
         first_port: None,
         has_data_dir: false,

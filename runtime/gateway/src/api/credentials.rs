@@ -1,6 +1,7 @@
 //! `/v1/credentials`: list, show, create, change, rotate, revoke.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
@@ -32,20 +33,25 @@ struct Create {
     consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     #[serde(default, deserialize_with = "null_as_default")]
     publish: BTreeSet<TopicPattern>,
+    publish_rate: Option<NonZeroU32>,
 }
 
 pub(crate) async fn create(State(api): State<Api>, request: Request) -> ApiResult {
-    let Create { name, consume, publish } = api.read_json(request).await?;
-    let created = api.admin().create_credential(&name, Permissions { consume, publish }).await?;
+    let Create { name, consume, publish, publish_rate } = api.read_json(request).await?;
+    let created = api
+        .admin()
+        .create_credential(&name, Permissions { consume, publish, publish_rate })
+        .await?;
     with_secret(StatusCode::CREATED, &created)
 }
 
-/// Both fields are required, so that a request cannot withdraw permissions by omission.
+/// `consume` and `publish` are required, so that a request cannot withdraw permissions by omission.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Replace {
     consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     publish: BTreeSet<TopicPattern>,
+    publish_rate: Option<NonZeroU32>,
 }
 
 pub(crate) async fn set_permissions(
@@ -53,8 +59,9 @@ pub(crate) async fn set_permissions(
     PathParams(name): PathParams<String>,
     request: Request,
 ) -> ApiResult {
-    let (name, Replace { consume, publish }) = (credential(name)?, api.read_json(request).await?);
-    ok(&api.admin().set_permissions(&name, Permissions { consume, publish }).await?)
+    let (name, Replace { consume, publish, publish_rate }) =
+        (credential(name)?, api.read_json(request).await?);
+    ok(&api.admin().set_permissions(&name, Permissions { consume, publish, publish_rate }).await?)
 }
 
 #[derive(Deserialize)]

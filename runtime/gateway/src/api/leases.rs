@@ -12,10 +12,13 @@ use tidings_api::EventInfo;
 use tidings_node::leases::{
     EventOutcome, Interest, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome,
 };
+use tidings_types::effect::Refused;
 use tidings_types::event::is_word;
+use tidings_types::limits::{GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
+use tokio::task::coop::consume_budget;
 use tokio::time::sleep;
 
 use crate::api::{Api, ApiResult, ok};
@@ -23,8 +26,8 @@ use crate::caller::{Action, Caller};
 use crate::emit::Emitted;
 use crate::error_codes;
 use crate::limits::{
-    CREDENTIAL_CHECK_INTERVAL, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT, LEASE_WAIT_MS,
-    LEASE_WAIT_MS_DEFAULT, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS,
+    COMMAND_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT,
+    LEASE_WAIT_MS, LEASE_WAIT_MS_DEFAULT, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS,
 };
 use crate::params::{PathParams, group, null_as_default};
 use crate::problem::Problem;
@@ -103,7 +106,7 @@ pub(crate) async fn lease(
         request.headers().get(USER_AGENT).and_then(|it| it.to_str().ok()).map(str::to_owned);
     let note =
         |error: &_| api.admin().note_lease_error(error, caller.credential(), user_agent.as_deref());
-    let body: LeaseBody = api.read_json(request).await?;
+    let (body, _memory) = api.hold_json::<LeaseBody>(request, COMMAND_BYTES_MAX).await?;
     let (terms, topics) = (body.terms()?, Vec::from_iter(body.topics.clone()));
     let interest = Interest { topics: body.topics, types: body.types };
     let check = || caller.check(api.handle(), Action::Consume(name.clone(), topics.clone()));
@@ -116,9 +119,10 @@ pub(crate) async fn lease(
         }
     };
     check().await?;
+    let leasing = api.leases().lease(&name, &interest, terms, caller.secret());
     let leased = tokio::select! {
         biased;
-        leased = api.leases().lease(&name, &interest, terms) => leased.inspect_err(note)?,
+        leased = leasing => leased.inspect_err(note)?,
         problem = refusal, if matches!(caller, Caller::Service(_)) => return Err(problem),
     };
     let Some(lease) = leased else { return ok(&LeaseResponse::default()) };
@@ -140,21 +144,15 @@ pub(crate) async fn report(
     request: Request,
 ) -> ApiResult {
     let (lease, caller): (LeaseId, _) = (lease.parse()?, Caller::of(request.extensions()));
-    let ReportBody { outcomes: bodies } = api.read_json(request).await?;
-    let emits = bodies.iter().any(|body| !body.emit.is_empty());
-    let open = if emits { api.leases().open_events(&lease).await? } else { Vec::new() };
-    let (mut outcomes, mut n_emitted_bytes, mut warnings) = (Vec::new(), 0, BTreeSet::new());
-    for body in bodies {
-        let mut emitted = body.emitted((&api, &caller), &lease, &open).await?;
+    let (report, _memory) = api.hold_json::<ReportBody>(request, COMMAND_BYTES_MAX).await?;
+    let checking = Box::pin(report.check((&api, &caller), &lease));
+    let emitted = caller.within_time_limit(api.handle(), checking).await??;
+    let n_emitted = report.outcomes.iter().map(|body| body.emit.len()).sum();
+    caller.count_published(api.handle(), n_emitted, Some(&lease.group)).await?;
+    let (mut outcomes, mut warnings) = (Vec::new(), BTreeSet::new());
+    for (body, mut emitted) in report.outcomes.into_iter().zip(emitted) {
         warnings.append(&mut emitted.warnings);
-        let emitted = emitted.seal(&lease.group, api.publisher()).await?;
-        n_emitted_bytes += emitted.iter().map(|section| section.len()).sum::<usize>();
-        if REPORT_EMITTED_BYTES_MAX < n_emitted_bytes {
-            let detail = format!(
-                "the emitted events exceed {REPORT_EMITTED_BYTES_MAX} bytes; send several reports"
-            );
-            return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
-        }
+        let emitted = emitted.seal(&lease.group, (api.publisher(), &caller)).await?;
         let OutcomeBody { topic, offset, outcome, error, delay_ms, .. } = body;
         let error = error.unwrap_or_else(|| "the consumer gave no reason".to_owned());
         let outcome = match outcome {
@@ -167,7 +165,8 @@ pub(crate) async fn report(
         };
         outcomes.push(EventOutcome { topic, offset, outcome });
     }
-    let LeaseState { n_open, expires_in } = api.leases().report(&lease, outcomes).await?;
+    let LeaseState { n_open, expires_in } =
+        api.leases().report(&lease, outcomes, caller.secret()).await?;
     ok(&ReportResponse { open: n_open, expires_in_ms: millis(expires_in), warnings })
 }
 
@@ -178,6 +177,13 @@ impl LeaseBody {
                 error_codes::WRONG_SHAPE,
                 "topics must name at least one topic",
             ));
+        }
+        // The log would refuse them too, but only after every node has worked through them.
+        if GROUP_SUBSCRIPTIONS_MAX < self.topics.len() {
+            return Err(Refused::TooManySubscriptions.into());
+        }
+        if GROUP_TYPES_MAX < self.types.len() {
+            return Err(Refused::TooManyTypes.into());
         }
         if let Some(kind) = self.types.iter().find(|kind| !is_word(kind)) {
             let detail = format!("types has {kind:?}, which is no type such as user.signed_up.v1");
@@ -200,14 +206,37 @@ fn within(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<u64, Pr
     Err(Problem::new(error_codes::WRONG_SHAPE, detail))
 }
 
-impl OutcomeBody {
-    /// Checks that the fields fit the outcome, and encodes the emitted events.
-    async fn emitted(
+impl ReportBody {
+    /// Checks the whole report without changing anything, and returns the emitted events of each outcome.
+    async fn check(
         &self,
         (api, caller): (&Api, &Caller),
         lease: &LeaseId,
-        open: &[LeasedEvent],
-    ) -> Result<Emitted, Problem> {
+    ) -> Result<Vec<Emitted>, Problem> {
+        self.outcomes.iter().try_for_each(OutcomeBody::check_fields)?;
+        if self.outcomes.iter().all(|body| body.emit.is_empty()) {
+            return Ok(self.outcomes.iter().map(|_| Emitted::default()).collect());
+        }
+        let (mut open, mut emitted) = (api.leases().open_events(lease).await?, Vec::new());
+        for body @ OutcomeBody { topic, offset, .. } in &self.outcomes {
+            let Some(idx) = open.iter().position(|it| it.is_at(topic, *offset)) else {
+                return Err(LeaseError::NotInLease { topic: topic.clone(), offset: *offset }.into());
+            };
+            emitted.push(body.emitted((api, caller), lease, &open.remove(idx)).await?);
+            if REPORT_EMITTED_BYTES_MAX < emitted.iter().map(Emitted::n_bytes).sum() {
+                let detail = format!(
+                    "the emitted events exceed {REPORT_EMITTED_BYTES_MAX} bytes; send several reports"
+                );
+                return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
+            }
+        }
+        Ok(emitted)
+    }
+}
+
+impl OutcomeBody {
+    /// Checks that the fields fit the outcome.
+    fn check_fields(&self) -> Result<(), Problem> {
         if self.delay_ms.is_some() && self.outcome != OutcomeKind::Retry {
             return Err(Problem::new(error_codes::WRONG_SHAPE, "only a retry can have delay_ms"));
         }
@@ -215,12 +244,20 @@ impl OutcomeBody {
         if !self.emit.is_empty() && self.outcome != OutcomeKind::Ack {
             return Err(Problem::new(error_codes::WRONG_SHAPE, "only an ack can have emit"));
         }
+        Ok(())
+    }
+
+    /// Checks and encodes the emitted events.
+    async fn emitted(
+        &self,
+        (api, caller): (&Api, &Caller),
+        lease: &LeaseId,
+        cause: &LeasedEvent,
+    ) -> Result<Emitted, Problem> {
         let mut emitted = Emitted::default();
         for (number, event) in (1..).zip(&self.emit) {
-            let Some(cause) = open.iter().find(|it| it.is_at(&self.topic, self.offset)) else {
-                let (topic, offset) = (self.topic.clone(), self.offset);
-                return Err(LeaseError::NotInLease { topic, offset }.into());
-            };
+            // Thousands of brief checks in a row would hold up the thread.
+            consume_budget().await;
             let pushed = emitted.push(event, (&lease.group, cause), (api.handle(), caller)).await;
             pushed.map_err(|it| {
                 it.at_part(&format!("emit {number} of {}@{}", self.topic, self.offset))

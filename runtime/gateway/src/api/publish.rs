@@ -99,26 +99,31 @@ pub(crate) async fn publish(
     let id = find_topic(&api, &name).await?;
     api.publisher().add_publisher(id, "http");
     let (head, body) = request.into_parts();
-    let body = api.budget().read(body, BODY_BYTES_MAX).await?;
-    let mut events = match format {
-        PublishFormat::One => vec![read_one(&body.bytes)?],
-        PublishFormat::Lines => read_lines(&body.bytes)?,
-        PublishFormat::CloudEvent => read_cloud_events(&head.headers, &body.bytes, false)?,
-        PublishFormat::CloudEventBatch => read_cloud_events(&head.headers, &body.bytes, true)?,
+    let caller = Caller::of(&head.extensions);
+    let body = api.read_body(&caller, body, BODY_BYTES_MAX).await?;
+    let parser = || {
+        let mut events = match format {
+            PublishFormat::One => vec![read_one(&body.bytes)?],
+            PublishFormat::Lines => read_lines(&body.bytes)?,
+            PublishFormat::CloudEvent => read_cloud_events(&head.headers, &body.bytes, false)?,
+            PublishFormat::CloudEventBatch => read_cloud_events(&head.headers, &body.bytes, true)?,
+        };
+        inherit_trace_context(&mut events, &head.headers);
+        Ok(events)
     };
-    Caller::of(&head.extensions).check_emitters(api.handle(), &events).await?;
-    inherit_trace_context(&mut events, &head.headers);
+    let mut events = caller.parse(api.handle(), body.bytes.len(), parser).await?;
+    caller.check_emitters(api.handle(), &events).await?;
     match format {
         PublishFormat::One | PublishFormat::CloudEvent => {
             let event = events.pop().expect("only a batch can be empty");
-            publish_one(&api, &name, id, event).await
+            publish_one((&api, &caller), &name, id, event).await
         }
         // CloudEvents allows an empty batch.
         _ if events.is_empty() => {
             let nothing = PublishedAll { topic: name.as_str(), ..PublishedAll::default() };
             Ok(json(StatusCode::CREATED, &nothing))
         }
-        _ => publish_all(&api, &name, id, events).await,
+        _ => publish_all((&api, &caller), &name, id, events).await,
     }
 }
 
@@ -138,7 +143,7 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
 }
 
 async fn publish_one(
-    api: &Api,
+    (api, caller): (&Api, &Caller),
     name: &TopicName,
     topic: TopicId,
     request: EventRequest<'_>,
@@ -149,8 +154,10 @@ async fn publish_one(
     let id = new_id(publisher, &request, now_ms, &mut id)?;
     let mut event = request.as_new(id, now_ms);
     event.check()?;
-    let checked = check_events(api.handle(), (topic, &[event]), |_, problem| problem).await?;
+    let checked =
+        check_events((api.handle(), caller), (topic, &[event]), |_, problem| problem).await?;
     checked.set_keys(std::slice::from_mut(&mut event));
+    caller.count_published(api.handle(), 1, None).await?;
     let check = request.duplicate_check();
     let result = if request.deliver_at.is_some() {
         schedule(publisher, topic, &[event], &[check]).await?.pop().unwrap_or_default()
@@ -166,7 +173,7 @@ async fn publish_one(
 }
 
 async fn publish_all(
-    api: &Api,
+    (api, caller): (&Api, &Caller),
     name: &TopicName,
     topic: TopicId,
     request: Vec<EventRequest<'_>>,
@@ -180,8 +187,9 @@ async fn publish_all(
     let mut events = events.collect::<Result<Vec<_>, Problem>>()?;
     check_all(&request, &events)?;
     let blame = |idx: usize, problem| request.get(idx).expect("it was checked").blame(problem);
-    let checked = check_events(api.handle(), (topic, &events), blame).await?;
+    let checked = check_events((api.handle(), caller), (topic, &events), blame).await?;
     checked.set_keys(&mut events);
+    caller.count_published(api.handle(), events.len(), None).await?;
     let checks: Vec<_> = request.iter().map(EventRequest::duplicate_check).collect();
     let mut results = if request.iter().any(|event| event.deliver_at.is_some()) {
         schedule(publisher, topic, &events, &checks).await?

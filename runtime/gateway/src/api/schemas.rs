@@ -2,6 +2,8 @@
 
 use axum::extract::{Request, State};
 use serde::Deserialize;
+use serde_json::Value;
+use serde_json::value::RawValue;
 use tidings_admin::error::FindError;
 use tidings_schema::Schema;
 use tidings_types::event::is_word;
@@ -12,6 +14,7 @@ use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use crate::api::{Api, ApiResult, ok};
 use crate::caller::{Action, Caller};
 use crate::error_codes;
+use crate::event_request::json_problem;
 use crate::params::{PathParams, QueryParams, topic};
 use crate::problem::Problem;
 
@@ -67,14 +70,15 @@ pub(crate) async fn register(
         }
     };
     caller.check(api.handle(), action).await?;
-    // Written again, so that other white space is no other version.
-    let json =
-        api.read_json_up_to::<serde_json::Value>(request, 8 * SCHEMA_BYTES_MAX).await?.to_string();
-    Schema::parse(&json)
-        .map_err(|error| Problem::new(error_codes::BAD_SCHEMA, error.to_string()))?;
+    let (sent, _memory) = api.hold_json::<Box<RawValue>>(request, 8 * SCHEMA_BYTES_MAX).await?;
+    let json = caller.in_turn(api.handle(), || checked_text(&sent)).await?;
     let response = serde_json::json!({ "topic": topic, "type": event_type, "owner": owner.name() });
     api.admin()
-        .register_schema(topic, RegisteredSchema { event_type, owner, json: json.into() })
+        .register_schema(
+            topic,
+            RegisteredSchema::new(event_type, owner, json.into()),
+            caller.credential(),
+        )
         .await?;
     ok(&response)
 }
@@ -86,6 +90,14 @@ pub(crate) async fn remove(
 ) -> ApiResult {
     let (topic, event_type) = topic_and_type(path)?;
     ok(&api.admin().remove_schemas((&topic, event_type), owner, keep_newest).await?)
+}
+
+/// Compiles a schema, and writes it again, so that other white space is no other version.
+fn checked_text(sent: &RawValue) -> Result<String, Problem> {
+    let json = sent.get().parse::<Value>().map_err(|error| json_problem(&error))?.to_string();
+    Schema::parse(&json)
+        .map_err(|error| Problem::new(error_codes::BAD_SCHEMA, error.to_string()))?;
+    Ok(json)
 }
 
 fn topic_and_type((name, event_type): (String, String)) -> Result<(TopicName, String), Problem> {

@@ -10,12 +10,12 @@ use tidings_types::name::GroupName;
 use crate::common::{Answer, Served, pause};
 use crate::{EVENTS, served};
 
-const LEASE: &str = "/v1/groups/mail/lease";
+pub(crate) const LEASE: &str = "/v1/groups/mail/lease";
 const GROUP: &str = "/v1/groups/mail";
 /// This lease outlasts every test.
-const ONE_EVENT: &str = r#"{"topics":["users"],"wait_ms":15000,"lease_ms":600000}"#;
+pub(crate) const ONE_EVENT: &str = r#"{"topics":["users"],"wait_ms":15000,"lease_ms":600000}"#;
 
-fn publish(node: &Served, keys: &[&str]) {
+pub(crate) fn publish(node: &Served, keys: &[&str]) {
     let event =
         |key| json!({"type": "a.v1", "key": key, "data": 1, "headers": [["traceparent", "t"]]});
     let lines: Vec<_> = keys.iter().map(|key| event(key).to_string()).collect();
@@ -24,7 +24,7 @@ fn publish(node: &Served, keys: &[&str]) {
 
 /// The path for reports, and the offset and attempt of the only event.
 #[track_caller]
-fn leased(answer: &Answer) -> (String, (u64, u64)) {
+pub(crate) fn leased(answer: &Answer) -> (String, (u64, u64)) {
     let lease = answer.json();
     assert_eq!(lease["events"].as_array().map(Vec::len), Some(1), "{lease}");
     let number = |field: &str| lease["events"][0][field].as_u64().unwrap();
@@ -35,12 +35,12 @@ fn leased(answer: &Answer) -> (String, (u64, u64)) {
 }
 
 /// A report with one outcome, which has these fields in addition to its position.
-fn report(offset: u64, mut fields: Value) -> String {
+pub(crate) fn report(offset: u64, mut fields: Value) -> String {
     (fields["topic"], fields["offset"]) = ("users".into(), offset.into());
     json!({"outcomes": [fields]}).to_string()
 }
 
-fn ack(offset: u64) -> String {
+pub(crate) fn ack(offset: u64) -> String {
     report(offset, json!({"outcome": "ack"}))
 }
 
@@ -349,4 +349,20 @@ fn a_removal_from_the_group_ends_the_leases_of_a_node() {
         (0..6_000).any(|_| nodes[0].post(&lease, r#"{"outcomes":[]}"#).status == 410 || pause())
     );
     assert_eq!(leased(&nodes[0].post(LEASE, ONE_EVENT)).1, (0, 1), "the event keeps its attempts");
+}
+
+/// The client sends its heartbeats to another node, and must learn that it has to stop.
+#[test]
+fn a_lease_ends_with_its_node() {
+    let mut nodes = Served::start_cluster();
+    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&nodes[0], &["ann"]);
+    let follower = nodes.iter().position(|it| !it.admin.node().is_leader()).unwrap();
+    let mut granting = nodes.remove(follower);
+    let (lease, _) = leased(&granting.post(LEASE, ONE_EVENT));
+    assert_eq!(nodes[0].post(&lease, "{}").status, 200);
+    drop(granting.services_runtime.block_on(granting.core.take().unwrap().crash()));
+    let (next, _) = leased(&nodes[1].post(LEASE, ONE_EVENT));
+    assert_eq!(nodes[0].post(&lease, "{}").code(), "T0312");
+    assert_eq!(nodes[0].post(&next, &ack(0)).status, 200);
 }

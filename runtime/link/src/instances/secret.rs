@@ -106,6 +106,13 @@ impl FromStr for Secret {
     }
 }
 
+/// It takes the same time for all secrets of one name.
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name && is_equal(&self.bytes, &other.bytes)
+    }
+}
+
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Secret").field("name", &self.name).finish_non_exhaustive()

@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_core::error::PublishError;
-use tidings_schema::{CheckedEvents, TopicRules};
+use tidings_schema::{Budget, CheckedEvents, TopicRules};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
-use tidings_types::name::TopicName;
+use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use tokio::time::sleep;
 use tracing::warn;
 
+use crate::clock::thread_cpu_time;
 use crate::error::{CallError, CommandError};
 use crate::handle::NodeHandle;
 
@@ -24,6 +25,8 @@ impl NodeHandle {
     ///
     /// A refusal takes into account every schema that was registered before the call, at any node.
     ///
+    /// All but the smallest checks run in [turns](crate::turns) of `credential`, and can be cancelled between them.
+    ///
     /// # Panics
     /// In an instance, which has no replicated state.
     ///
@@ -34,14 +37,15 @@ impl NodeHandle {
         topic: TopicId,
         events: &[NewEvent<'_>],
         n_refused_max: usize,
+        credential: Option<&CredentialName>,
     ) -> Result<CheckedEvents, PublishError> {
         let rules = self.rules(topic).await?;
-        let mut checked = rules.check(events, n_refused_max);
+        let mut checked = self.check_in_turns(&rules, (events, n_refused_max), credential).await;
         if !checked.refused.is_empty() {
             self.catch_up().await.map_err(|_| PublishError::Unavailable)?;
             let newest = self.rules(topic).await?;
             if !Arc::ptr_eq(&rules, &newest) {
-                checked = newest.check(events, n_refused_max);
+                checked = self.check_in_turns(&newest, (events, n_refused_max), credential).await;
             }
         }
         for mistake in checked.unhandled.iter().filter(|it| it.is_likely_mistake) {
@@ -61,8 +65,7 @@ impl NodeHandle {
         let owner = SchemaOwner::Publisher(publisher.to_owned());
         let is_first = self.shared.schemas.offer(topic, event_type, owner.clone());
         let Some(json) = is_first.then(schema).flatten() else { return };
-        let schema =
-            RegisteredSchema { event_type: event_type.to_owned(), owner, json: json.into() };
+        let schema = RegisteredSchema::new(event_type.to_owned(), owner, json.into());
         let node = self.clone();
         self.core().spawn(async move {
             while let Err(error) = node.register_schema(name.clone(), schema.clone()).await
@@ -98,16 +101,32 @@ impl NodeHandle {
         }
     }
 
+    async fn check_in_turns(
+        &self,
+        rules: &TopicRules,
+        request: (&[NewEvent<'_>], usize),
+        credential: Option<&CredentialName>,
+    ) -> CheckedEvents {
+        let mut checked = CheckedEvents::default();
+        let mut is_done = rules.check(request, &mut checked, Budget::Brief);
+        while !is_done {
+            let slice = || rules.check(request, &mut checked, Budget::Slice(thread_cpu_time));
+            is_done = self.turns().run(credential, slice).await;
+        }
+        checked
+    }
+
     async fn rules(&self, topic: TopicId) -> Result<Arc<TopicRules>, PublishError> {
         let generation = match self.shared.schemas.get(topic) {
             Ok(rules) => return Ok(rules),
             Err(generation) => generation,
         };
         let types = self.read_state(move |state| state.topic_types(topic)).await;
-        let rules = Arc::new(TopicRules::new(types.map_err(|error| match error {
+        let types = types.map_err(|error| match error {
             CallError::Stopped => PublishError::Stopping,
             CallError::NoAnswer { .. } => PublishError::Unavailable,
-        })?));
+        })?;
+        let rules = Arc::new(TopicRules::new(types, self.shared.schemas.compiled.clone()));
         self.shared.schemas.insert(topic, Arc::clone(&rules), generation);
         Ok(rules)
     }

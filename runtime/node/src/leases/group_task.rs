@@ -6,6 +6,8 @@
 //! - Loses when the process crashes: its leases. Their events are delivered again.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tidings_core::declaration::Declaration;
@@ -13,7 +15,7 @@ use tidings_core::supervision::Strategy;
 use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::Command;
-use tidings_types::name::GroupName;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::mpsc::{Receiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
@@ -22,15 +24,16 @@ use tracing::{info, warn};
 use crate::abort_on_panic::AbortOnPanic;
 use crate::handle::NodeHandle;
 use crate::leases::client_worker::ClientWorker;
-use crate::leases::lease_table::{LeaseTable, Resize};
+use crate::leases::lease_table::{LeaseTable, OpenLease, Resize};
 use crate::leases::request::{
-    EventOutcome, Lease, LeaseError, LeaseId, LeaseState, LeasedEvent, Outcome, Reply, Request,
+    EventOutcome, Holder, Lease, LeaseError, LeaseId, LeaseState, LeasedEvent, Outcome, Reply,
+    Request,
 };
 use crate::service_registry::ServiceStatus;
 
 /// How long a node without requests and leases stays in the group. Joining costs an entry in the log.
 const LEAVE_AFTER: Duration = Duration::from_secs(5);
-/// How often the task looks whether the node drains, and whether clients have disconnected.
+/// How often the task looks whether the node drains, and whether clients have disconnected or lost their credential.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Serves the requests of a group until there are none left. `try_end` removes the sender of the requests,
@@ -45,13 +48,13 @@ pub(super) async fn run(
     while taken.is_some() || !try_end(&requests) {
         let request = if taken.is_some() { taken.take() } else { requests.recv().await };
         // Any other request concerns a lease that has ended, and learns this from the dropped reply.
-        let Some(Request::Lease { group, terms, reply }) = request else { continue };
+        let Some(Request::Lease { group, terms, holder, reply }) = request else { continue };
         if reply.is_closed() {
             continue;
         }
         match node.commands.join_group(group, Declaration::default()).await {
             Ok(_) => {
-                let first = Request::Lease { group, terms, reply };
+                let first = Request::Lease { group, terms, holder, reply };
                 taken = serve(&node, (&name, group), first, &mut requests).await;
             }
             Err(error) => drop(reply.send(Err(error.into()))),
@@ -70,8 +73,9 @@ async fn serve(
 ) -> Option<Request> {
     let mut status = ServiceStatus::starting(0, Strategy::OneForOne, node.now());
     status.set_started(node.now());
-    // There is nothing to restart: the clients are the handlers.
-    node.shared.registry.add(name.clone(), status, || ());
+    let is_restarted = Arc::<AtomicBool>::default();
+    let restart = Arc::clone(&is_restarted);
+    node.shared.registry.add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
     info!(group = %name, "joined the group for consumers over HTTP");
     let (doorbell, mut rung) = unbounded_channel();
     let mut member = GroupMember {
@@ -79,6 +83,8 @@ async fn serve(
         name,
         group,
         n_removals: node.shared.groups.n_removals(group),
+        is_restarted,
+        check_holders_at: node.now(),
         table: LeaseTable::new(),
         workers: BTreeMap::new(),
         doorbell,
@@ -122,6 +128,15 @@ async fn leave(node: &NodeHandle, group: GroupId) {
     }
 }
 
+/// Whether the holder of a lease could still get its events.
+fn is_permitted(node: &NodeHandle, group: &GroupName, lease: &OpenLease<LeasedEvent>) -> bool {
+    let Some(secret) = &lease.holder else { return true };
+    node.shared.credentials.authenticate(secret, node.wall_ms()).is_some_and(|credential| {
+        let mut topics = lease.events.values().flat_map(|event| TopicName::new(&*event.topic));
+        topics.all(|topic| credential.permissions.may_consume(group, &topic))
+    })
+}
+
 /// This node as a member of the group.
 struct GroupMember<'a> {
     node: &'a NodeHandle,
@@ -129,7 +144,10 @@ struct GroupMember<'a> {
     group: GroupId,
     /// The removals of this node from the group, as of the last step.
     n_removals: u64,
-    table: LeaseTable<Reply<Option<Lease>>, LeasedEvent>,
+    /// An operator has restarted the service since the last step, which ends all leases.
+    is_restarted: Arc<AtomicBool>,
+    check_holders_at: Duration,
+    table: LeaseTable<(Reply<Option<Lease>>, Holder), LeasedEvent>,
     workers: BTreeMap<WorkerId, ClientWorker>,
     doorbell: UnboundedSender<WorkerId>,
     rng: SplitMix,
@@ -149,7 +167,7 @@ impl GroupMember<'_> {
         ready.for_each(|worker| self.offer(worker, now));
         request.into_iter().for_each(|request| self.take(request, now));
         let is_draining = self.node.shared.is_draining();
-        for reply in self.table.end_waits(now, |reply| is_draining || reply.is_closed()) {
+        for (reply, _) in self.table.end_waits(now, |(reply, _)| is_draining || reply.is_closed()) {
             let _ = reply.send(if is_draining { Err(LeaseError::Draining) } else { Ok(None) });
         }
         self.grant(now);
@@ -158,8 +176,8 @@ impl GroupMember<'_> {
 
     fn take(&mut self, request: Request, now: Duration) {
         match request {
-            Request::Lease { terms, reply, .. } => {
-                if let Err(reply) = self.table.wait(reply, terms, now) {
+            Request::Lease { terms, holder, reply, .. } => {
+                if let Err((reply, _)) = self.table.wait((reply, holder), terms, now) {
                     let _ =
                         reply.send(Err(LeaseError::TooManyRequests { group: self.name.clone() }));
                 }
@@ -168,7 +186,8 @@ impl GroupMember<'_> {
                 let lease = self.table.lease(number).ok_or(LeaseError::Ended);
                 let _ = reply.send(lease.map(|lease| lease.events.values().cloned().collect()));
             }
-            Request::Report { number, outcomes, reply } => {
+            Request::Report { number, outcomes, holder, reply } => {
+                self.table.set_holder(number, holder);
                 let _ = reply.send(self.report(number, outcomes, now));
             }
         }
@@ -195,9 +214,10 @@ impl GroupMember<'_> {
             let number = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
             let id = LeaseId { node: self.node.id(), group: self.name.clone(), number };
             let events = started.iter().map(|(_, event)| event.clone()).collect();
-            if request.reply.send(Ok(Some(Lease { id, events }))).is_ok() {
+            let (reply, holder) = request.reply;
+            if reply.send(Ok(Some(Lease { id, events }))).is_ok() {
                 let events = started.into_iter().collect();
-                self.table.open((number, request.terms.duration), events, now);
+                self.table.open((number, request.terms.duration, holder), events, now);
             } else {
                 for (worker, event) in started {
                     self.finish(worker, (&event, Outcome::NotStarted), now);
@@ -237,11 +257,18 @@ impl GroupMember<'_> {
         self.offer(id, now);
     }
 
-    /// After a removal from the group, other members get the leased events. Their clients must learn that.
+    /// After a removal from the group, other members get the leased events. Their clients must learn that. A restart
+    /// and a revocation end leases too.
     fn end_void_leases(&mut self, now: Duration) {
         let n_removals = self.node.shared.groups.n_removals(self.group);
-        if std::mem::replace(&mut self.n_removals, n_removals) != n_removals {
-            self.end_leases(now);
+        let is_removed = std::mem::replace(&mut self.n_removals, n_removals) != n_removals;
+        if self.is_restarted.swap(false, Ordering::Relaxed) || is_removed {
+            self.end_leases(|_| true, now);
+        }
+        if self.check_holders_at <= now {
+            self.check_holders_at = now + CHECK_INTERVAL;
+            let (node, group) = (self.node, self.name);
+            self.end_leases(|lease| !is_permitted(node, group, lease), now);
         }
     }
 
@@ -250,13 +277,14 @@ impl GroupMember<'_> {
         self.table
             .end_waits(now, |_| true)
             .into_iter()
-            .for_each(|reply| drop(reply.send(Ok(None))));
-        self.end_leases(now);
+            .for_each(|(reply, _)| drop(reply.send(Ok(None))));
+        self.end_leases(|_| true, now);
         std::mem::take(&mut self.workers).into_values().for_each(|worker| worker.stop(self.node));
     }
 
-    fn end_leases(&mut self, now: Duration) {
-        while let Some(lease) = self.table.next_expired(Duration::MAX) {
+    /// Their events lose no attempt.
+    fn end_leases(&mut self, is_void: impl Fn(&OpenLease<LeasedEvent>) -> bool, now: Duration) {
+        for lease in self.table.end_leases(is_void) {
             for (id, event) in lease.events {
                 self.finish(id, (&event, Outcome::NotStarted), now);
             }

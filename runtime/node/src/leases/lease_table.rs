@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tidings_types::id::WorkerId;
 
-use crate::leases::request::{LeaseTerms, WAITING_REQUESTS_MAX};
+use crate::leases::request::{Holder, LeaseTerms, WAITING_REQUESTS_MAX};
 
 /// The most workers of one group on one node, and so the most leased events.
 const WORKERS_MAX: usize = 1_024;
@@ -54,6 +54,7 @@ pub(super) struct OpenLease<E> {
     /// The events without an outcome.
     pub(super) events: BTreeMap<WorkerId, E>,
     pub(super) duration: Duration,
+    pub(super) holder: Holder,
     expires_at: Duration,
 }
 
@@ -129,12 +130,13 @@ impl<R, E> LeaseTable<R, E> {
 
     pub(super) fn open(
         &mut self,
-        (number, duration): (u128, Duration),
+        (number, duration, holder): (u128, Duration, Holder),
         events: BTreeMap<WorkerId, E>,
         now: Duration,
     ) {
         self.busy.extend(events.keys());
-        self.leases.insert(number, OpenLease { events, duration, expires_at: now + duration });
+        self.leases
+            .insert(number, OpenLease { events, duration, holder, expires_at: now + duration });
     }
 
     pub(super) fn lease(&self, number: u128) -> Option<&OpenLease<E>> {
@@ -161,6 +163,25 @@ impl<R, E> LeaseTable<R, E> {
     /// Takes out a lease that has expired.
     pub(super) fn next_expired(&mut self, now: Duration) -> Option<OpenLease<E>> {
         let (&number, _) = self.leases.iter().find(|(_, lease)| lease.expires_at <= now)?;
+        self.remove(number)
+    }
+
+    /// Takes out the leases that `is_void` selects.
+    pub(super) fn end_leases(
+        &mut self,
+        is_void: impl Fn(&OpenLease<E>) -> bool,
+    ) -> Vec<OpenLease<E>> {
+        let void = self.leases.iter().filter(|(_, lease)| is_void(lease));
+        let numbers: Vec<_> = void.map(|(&number, _)| number).collect();
+        numbers.into_iter().filter_map(|number| self.remove(number)).collect()
+    }
+
+    /// A lease follows its client to a new secret.
+    pub(super) fn set_holder(&mut self, number: u128, holder: Holder) {
+        self.leases.entry(number).and_modify(|lease| lease.holder = holder);
+    }
+
+    fn remove(&mut self, number: u128) -> Option<OpenLease<E>> {
         let lease = self.leases.remove(&number)?;
         self.busy.retain(|worker| !lease.events.contains_key(worker));
         Some(lease)
@@ -243,7 +264,7 @@ mod tests {
         let mut table = waiting_for(&[2]);
         table.offer(WorkerId::new(1), true, START);
         let (_, workers) = table.next_grant(START).unwrap();
-        table.open((7, SECOND), [(workers[0], ())].into(), START);
+        table.open((7, SECOND, None), [(workers[0], ())].into(), START);
         ids([0, 1]).into_iter().for_each(|worker| table.offer(worker, false, START));
         assert_eq!(table.offers.len(), 1);
         assert_eq!(table.resize(START), Resize::default());

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use thiserror::Error;
 use tidings_api::shell_quote;
 use tidings_core::worker_batches::Delivery;
+use tidings_link::instances::Secret;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -119,7 +120,9 @@ pub enum LeaseError {
     TooManyRequests { group: GroupName },
     #[error("this node is draining and leases no more events; ask another node")]
     Draining,
-    #[error("the lease has expired, all its events have an outcome, or its node has restarted")]
+    #[error(
+        "the lease has expired, all its events have an outcome, an operator has ended it, or its node has stopped"
+    )]
     Ended,
     #[error("{topic}@{offset} is not an open event of this lease, or has two outcomes")]
     NotInLease { topic: TopicName, offset: Offset },
@@ -129,12 +132,15 @@ pub enum LeaseError {
 
 pub(super) type Reply<T> = oneshot::Sender<Result<T, LeaseError>>;
 
+/// The secret with which a lease ends. `None` if the client is an operator.
+pub(super) type Holder = Option<Secret>;
+
 /// A request to the task of a group.
 #[derive(Debug)]
 pub(super) enum Request {
-    Lease { group: GroupId, terms: LeaseTerms, reply: Reply<Option<Lease>> },
+    Lease { group: GroupId, terms: LeaseTerms, holder: Holder, reply: Reply<Option<Lease>> },
     OpenEvents { number: u128, reply: Reply<Vec<LeasedEvent>> },
-    Report { number: u128, outcomes: Vec<EventOutcome>, reply: Reply<LeaseState> },
+    Report { number: u128, outcomes: Vec<EventOutcome>, holder: Holder, reply: Reply<LeaseState> },
 }
 
 impl Interest {

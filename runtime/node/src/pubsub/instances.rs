@@ -6,8 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use ractor::ActorRef;
 use tidings_core::{Input, Leader};
+use tidings_replica::Replica;
 use tidings_types::id::NodeId;
-use tidings_types::offset::LogIndex;
+use tidings_types::limits::INSTANCE_READS_MAX;
+use tidings_types::share::Share;
 use tracing::debug;
 
 use crate::instance_answers::{Answer, answer};
@@ -44,7 +46,7 @@ impl PubSubActor {
                 self.step(myself, Input::LinkUp { peer: instance, version: 0 }, state);
             }
             _ if !links.is_up(&link) => {}
-            InstanceEvent::Message(message, _permit) => match self.check_link(&link, state) {
+            InstanceEvent::Message(message, _permits) => match self.check_link(&link, state) {
                 Ok(()) => self.instance_message(myself, instance, message, state),
                 Err(reason) => link.sender.close(reason),
             },
@@ -105,19 +107,21 @@ impl PubSubActor {
                 send_parts(&self.shared, from, id, Bytes::from(answer.to_string()));
             }
             (Some(Answer::Key(lookup)), Some(leader)) => {
-                self.answer_from_store((from, id), lookup, leader.status().commit);
+                self.answer_from_store((from, id), lookup, leader);
             }
             _ => self.shared.send(from, &PeerMessage::Reply { id, reply: None }),
         }
     }
 
     /// The instance asks again if the store has not reached the entry that is committed now, or if too many
-    /// reads are under way.
-    fn answer_from_store(&self, (to, id): (NodeId, u64), lookup: KeyLookup, commit: LogIndex) {
-        let shared = Arc::clone(&self.shared);
-        let Ok(permit) = Arc::clone(&shared.instance_reads).try_acquire_owned() else {
+    /// reads of its credential are under way.
+    fn answer_from_store(&self, (to, id): (NodeId, u64), lookup: KeyLookup, leader: &Replica) {
+        let (shared, commit) = (Arc::clone(&self.shared), leader.status().commit);
+        let credential = &leader.state().instance(to).expect("it has got an answer").credential;
+        let mut read = shared.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);
+        if read.grow(1).is_err() {
             return shared.send(to, &PeerMessage::Reply { id, reply: None });
-        };
+        }
         self.shared.core.spawn(async move {
             match lookup.read(&shared).await {
                 Ok((applied, _)) if applied < commit => {
@@ -128,7 +132,7 @@ impl PubSubActor {
                     send_parts(&shared, to, id, answer.to_string().into());
                 }
             }
-            drop(permit);
+            drop(read);
         });
     }
 

@@ -1,9 +1,13 @@
 //! Which schemas decide about an event, and which schemas are refused themselves.
 
+use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
-use tidings_schema::{CheckedEvents, InvalidSchema, Schema, TopicRules, schema_of};
+use tidings_schema::{
+    Budget, CheckedEvents, CompiledSchemas, InvalidSchema, Schema, TopicRules, schema_of,
+};
 use tidings_types::event::NewEvent;
 use tidings_types::name::GroupName;
 use tidings_types::schema::{RegisteredSchema, SchemaOwner, TopicReader, TopicTypes};
@@ -21,20 +25,89 @@ fn rules(schemas: &[(&str, Value)], groups: &[(&str, &[&str])]) -> TopicRules {
             group => SchemaOwner::Consumer(group.to_owned()),
         },
         json: json.to_string().into(),
+        credential: None,
     };
     let reader = |(group, types): &(&str, &[&str])| TopicReader {
         group: GroupName::new(*group).unwrap(),
         types: Arc::new(types.iter().map(|&it| it.to_owned()).collect()),
     };
-    TopicRules::new(TopicTypes {
+    let types = TopicTypes {
         schemas: schemas.iter().map(schema).collect(),
         readers: groups.iter().map(reader).collect(),
-    })
+    };
+    TopicRules::new(types, CompiledSchemas::default())
 }
 
 fn check(rules: &TopicRules, (kind, key): (&str, &str), payload: &str) -> CheckedEvents {
     let (key, payload) = (key.as_bytes(), payload.as_bytes());
-    rules.check(&[NewEvent { id: "1", kind, key, time_ms: 0, headers: b"", payload }], 1)
+    let event = NewEvent { id: "1", kind, key, time_ms: 0, headers: b"", payload };
+    check_all(rules, &[event], || Duration::ZERO).0
+}
+
+/// Checks as a node does: briefly, and then in time slices, whose number it also returns.
+fn check_all(
+    rules: &TopicRules,
+    events: &[NewEvent<'_>],
+    clock: fn() -> Duration,
+) -> (CheckedEvents, usize) {
+    let mut checked = CheckedEvents::default();
+    let mut budgets = [Budget::Brief].into_iter().chain([Budget::Slice(clock); 100]);
+    let n_slices = budgets.position(|it| rules.check((events, usize::MAX), &mut checked, it));
+    (checked, n_slices.unwrap())
+}
+
+/// Each reading finds that 100 ms have passed.
+fn slow_clock() -> Duration {
+    thread_local!(static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) });
+    NOW.replace(NOW.get() + Duration::from_millis(100))
+}
+
+fn booked(payload: &str) -> NewEvent<'_> {
+    NewEvent {
+        id: "1",
+        kind: BOOKED,
+        key: b"",
+        time_ms: 0,
+        headers: b"",
+        payload: payload.as_bytes(),
+    }
+}
+
+/// The slow clock makes a long list of numbers costly. The validator must stop in the middle of it.
+#[test]
+fn a_costly_event_is_refused_after_a_second_and_its_neighbours_are_accepted() {
+    let rules = rules(&[("shop", json!({"items": {"minimum": 0}}))], &[]);
+    let (long, began) = (json!(vec![1; 200_000]).to_string(), slow_clock());
+    let (checked, _) = check_all(&rules, &["[1]", &long, "[1]"].map(booked), slow_clock);
+    let [(1, refusal)] = &*checked.refused else { panic!("{checked:?}") };
+    assert!(refusal.to_string().contains("cannot be checked within 1s"), "{refusal}");
+    assert!(slow_clock() - began < Duration::from_secs(2));
+    assert_eq!(check(&rules, (BOOKED, ""), &long).refused, []);
+}
+
+#[test]
+fn only_small_work_is_brief_and_many_events_are_checked_in_slices() {
+    let rules = rules(&[("shop", json!({"items": {"minimum": 0}}))], &[]);
+    let n_slices = |event| check_all(&rules, &[event], || Duration::ZERO).1;
+    let unknown = NewEvent { kind: "parcel.boked.v1", ..booked("[1]") };
+    // The first event has to compile the schema.
+    assert_eq!([booked("[1]"), booked("[1]"), booked("[-1]"), unknown].map(n_slices), [1, 0, 1, 1]);
+
+    let mut events = vec![booked("[1]"); 9_000];
+    events.push(booked("[-1]"));
+    let (checked, n_slices) = check_all(&rules, &events, slow_clock);
+    assert!(10 < n_slices && matches!(*checked.refused, [(9_000, _)]), "{n_slices}, {checked:?}");
+}
+
+#[test]
+fn a_large_pattern_is_not_matched_against_a_long_string() {
+    let long = json!("a".repeat(100_000)).to_string();
+    let is_accepted = |pattern: &str, payload: &str| {
+        let rules = rules(&[("shop", json!({"pattern": pattern}))], &[]);
+        check(&rules, (BOOKED, ""), payload).refused.is_empty()
+    };
+    assert!(is_accepted("^(a|b)", &long) && is_accepted(r"^(a|\p{L}b)", "\"a\""));
+    assert!(!is_accepted(r"^(a|\p{L}b)", &long));
 }
 
 /// Which of a number, a string and a boolean are accepted.

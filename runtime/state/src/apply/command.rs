@@ -13,7 +13,7 @@ use tidings_types::limits::{
     ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
     ID_BYTES_MAX,
 };
-use tidings_types::name::{GroupName, GroupOwner, TopicName};
+use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
@@ -133,7 +133,16 @@ fn execute(
         }
         // The leader proposes a `RemoveScheduled` instead.
         Command::CancelScheduled { .. } => Err(Refused::Malformed),
-        Command::ChangeCredential { name, change } => state.change_credential(name, change),
+        Command::ChangeCredential { name, change } => {
+            let reply = state.change_credential(name.clone(), change)?;
+            state.remove_forbidden_schemas(&name, effects);
+            Ok(reply)
+        }
+        Command::OnBehalfOf { credential, command } => {
+            apply_on_behalf_of(state, &credential, &command, effects)
+        }
+        // The leader answers it without the log.
+        Command::CountPublished { .. } => Err(Refused::Malformed),
         Command::OpenInstance { credential, nonce } => state.open_instance(credential, nonce),
         Command::CloseInstance { instance, incarnation } => {
             state.close_instance((instance, incarnation), effects);
@@ -164,6 +173,35 @@ fn execute(
             Ok(CommandReply::Discarded(state.schemas.remove(topic, is_selected, keeps_newest)))
         }
     }
+}
+
+/// Applies an encoded command within the shares of a credential, which then holds its new topics and schemas.
+fn apply_on_behalf_of(
+    state: &mut StateMachine,
+    credential: &CredentialName,
+    command: &[u8],
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let command = Command::parse(command).map_err(|_| Refused::Malformed)?;
+    state.check_shares(credential, &command).inspect_err(|refused| {
+        if let &Refused::ShareExceeded(exceeded) = refused {
+            effects.push(Effect::ShareExceeded(credential.clone(), exceeded));
+        }
+    })?;
+    let last_topic = state.topics.last_id();
+    let reply = match command {
+        Command::CreateTopic { name } => create_topic(state, name, effects),
+        Command::CreateGroup { name, topics, start, types } => {
+            create_group(state, name, (topics, start), types, effects).map(CommandReply::Group)
+        }
+        Command::RegisterSchema { topic, schema } => {
+            let schema = RegisteredSchema { credential: Some(credential.clone()), ..schema };
+            register_schema(state, topic, schema, effects)
+        }
+        _ => Err(Refused::Malformed),
+    };
+    state.topics.set_creator_after(last_topic, credential);
+    reply
 }
 
 fn register_schema(

@@ -57,6 +57,22 @@ impl StateMachine {
         Ok(CommandReply::Done)
     }
 
+    /// Deletes the schemas that a credential has registered, and could no longer register.
+    pub(super) fn remove_forbidden_schemas(
+        &mut self,
+        name: &CredentialName,
+        effects: &mut Vec<Effect>,
+    ) {
+        let permissions = self.credentials.get(name).map(|it| &it.permissions);
+        let n_removed = self.schemas.remove_all(|topic, schema| {
+            schema.credential.as_ref() == Some(name)
+                && permissions.zip(self.topics.get(topic)).is_none_or(|(permissions, topic)| {
+                    schema.owner.check_permission((name, permissions), &topic.name).is_err()
+                })
+        });
+        effects.extend((0 < n_removed).then_some(Effect::SchemasChanged));
+    }
+
     /// A repeat gets the same reply.
     pub(super) fn open_instance(
         &mut self,

@@ -70,7 +70,7 @@ pub(super) fn remove_group(
     let timer_topic = state.groups.remove(&group).and_then(|it| it.timer_topic(&state.topics));
     Arc::make_mut(&mut state.group_ids).retain(|_, id| *id != group);
     if state.group_ids.keys().all(|name| service_of(name.as_str()).0 != owner.name()) {
-        state.schemas.remove_owner(&owner);
+        state.schemas.remove_all(|_, schema| schema.owner == owner);
     }
     state.quota = Quota::default();
     let StateMachine { groups, topics, quota, .. } = state;

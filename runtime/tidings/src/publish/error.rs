@@ -51,7 +51,10 @@ impl PublishError {
         match self {
             Self::Encode { .. } | Self::TopicName { .. } => RetryClass::Never,
             Self::Topic {
-                source: CommandError::Refused(Refused::TooManyTopics | Refused::Forbidden(_)),
+                source:
+                    CommandError::Refused(
+                        Refused::TooManyTopics | Refused::ShareExceeded(_) | Refused::Forbidden(_),
+                    ),
                 ..
             } => RetryClass::Never,
             // The topic may exist now, but the event is not stored, and creating a topic is

@@ -248,6 +248,20 @@ impl TestCluster {
         .await;
     }
 
+    /// Limits the events per second that a credential may publish and emit, as `tidings credential limit` does.
+    /// [`set_permissions`](Self::set_permissions) lifts the limit.
+    ///
+    /// # Panics
+    /// If the rate is 0, or the credential is revoked.
+    pub async fn set_publish_rate(&self, credential: &TestCredential, events_per_second: u32) {
+        let name = credential.secret.name().clone();
+        let found = self.any().handle().read_state(move |state| state.credential(&name).cloned());
+        let mut permissions =
+            found.await.ok().flatten().expect("the credential exists").permissions;
+        permissions.publish_rate = Some(events_per_second.try_into().expect("the rate is not 0"));
+        self.change_credential(credential, CredentialChange::SetPermissions(permissions)).await;
+    }
+
     /// Revokes a credential, so that its instances are refused.
     ///
     /// # Panics

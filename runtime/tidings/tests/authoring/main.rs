@@ -3,6 +3,7 @@
 mod headers;
 mod hooks;
 mod lifecycle;
+mod publish_rate;
 mod signatures;
 mod versions;
 mod waiting;

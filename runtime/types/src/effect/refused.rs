@@ -14,6 +14,7 @@ use crate::limits::{
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
 use crate::retry::RetryClass;
+use crate::share::ShareExceeded;
 
 /// Why the outcome of an event was refused.
 ///
@@ -191,6 +192,8 @@ pub enum Refused {
     DiskShareUsedUp { share_bytes: u64 },
     #[error("the disk is full; `tidings status` says how to free space")]
     DiskFull,
+    #[error(transparent)]
+    ShareExceeded(#[from] ShareExceeded),
 }
 
 impl DiskShares {
@@ -216,6 +219,7 @@ impl Refused {
     /// Whether the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
+            Self::ShareExceeded(exceeded) => exceeded.share.retry(),
             Self::ResultExpired { .. } | Self::ProducerExpired => RetryClass::Unknown,
             Self::SequenceGap { .. }
             | Self::ScheduleFull

@@ -231,6 +231,20 @@ pub enum Command {
     /// Takes back a [`Command::ReportCrash`] with these events, because the process is alive. An event that has
     /// been in another crash since then is left as it is.
     RetractCrash { events: Vec<PoisonEvent> },
+    /// Creates a topic, a group or a schema within the [shares](crate::share) of a credential.
+    OnBehalfOf {
+        credential: CredentialName,
+        /// An encoded command. As bytes, it cannot make the decoder recurse.
+        command: Vec<u8>,
+    },
+    /// Counts the events of an HTTP request towards the publish rate of a credential. It never reaches the log:
+    /// the leader replies at once.
+    CountPublished {
+        credential: CredentialName,
+        n_events: u32,
+        /// The group that has emitted the events. They are then never refused; the group is throttled instead.
+        emitter: Option<GroupId>,
+    },
 }
 
 /// A change to one credential. The order is persisted.
@@ -322,6 +336,20 @@ impl Command {
         match n_removals {
             0 => Self::JoinGroup { group, node, incarnation },
             _ => Self::RejoinGroup { group, node, incarnation, n_removals },
+        }
+    }
+
+    /// Makes a command that takes room in the replicated state count towards the shares of a credential. Other
+    /// commands stay as they are.
+    #[must_use]
+    pub fn on_behalf_of(self, credential: Option<&CredentialName>) -> Self {
+        let takes_room = matches!(
+            self,
+            Self::CreateTopic { .. } | Self::CreateGroup { .. } | Self::RegisterSchema { .. }
+        );
+        match credential.filter(|_| takes_room).cloned() {
+            Some(credential) => Self::OnBehalfOf { credential, command: self.encode() },
+            None => self,
         }
     }
 

@@ -313,7 +313,7 @@ fn schemas() -> impl Strategy<Value = Command> {
     prop_oneof![
         any::<[String; 3]>().prop_map(|[event_type, name, json]| {
             let owner = SchemaOwner::Consumer(name);
-            let schema = RegisteredSchema { event_type, owner, json: json.into() };
+            let schema = RegisteredSchema::new(event_type, owner, json.into());
             Command::RegisterSchema { topic: TopicName::new("users").unwrap(), schema }
         }),
         (topic(), any::<(String, Option<String>, bool)>()).prop_map(
@@ -333,6 +333,11 @@ fn instances() -> impl Strategy<Value = Command> {
     prop_oneof![
         any::<([[u8; 32]; 2], u64, u64)>()
             .prop_map(move |it| Command::ChangeCredential { name: name(), change: rotate(it) }),
+        any::<Vec<u8>>()
+            .prop_map(move |command| Command::OnBehalfOf { credential: name(), command }),
+        (any::<u32>(), prop::option::of(group())).prop_map(move |(n_events, emitter)| {
+            Command::CountPublished { credential: name(), n_events, emitter }
+        }),
         any::<[u8; 16]>().prop_map(move |it| Command::OpenInstance {
             credential: name(),
             nonce: InstanceNonce::new(it)
@@ -383,6 +388,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::SetStateLimit { .. } => 33,
         Command::SetDiskShares(_) => 34,
         Command::RetractCrash { .. } => 35,
+        Command::OnBehalfOf { .. } => 36,
+        Command::CountPublished { .. } => 37,
     }
 }
 

@@ -48,6 +48,7 @@ impl Simulation {
             Note::RejoinForbidden(_, forbidden) => {
                 self.trace.line(self.now_us, || format!("{id} cannot join again: {forbidden}"));
             }
+            Note::ShareExceeded(..) => unreachable!("simulated credentials have no publish rate"),
             Note::OutcomesDropped => unreachable!("simulated handlers emit little"),
             Note::GroupDeleted(group) => {
                 self.trace.line(self.now_us, || format!("{id} serves {group}, which was deleted"));

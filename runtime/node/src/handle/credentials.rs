@@ -1,0 +1,51 @@
+//! The shares of the credentials that call this node over HTTP, and the end of these credentials.
+
+use tidings_link::instances::Secret;
+use tidings_types::layout::command::Command;
+use tidings_types::name::{CredentialName, GroupName};
+
+use crate::error::CommandError;
+use crate::handle::NodeHandle;
+use crate::shares::Shares;
+use crate::turns::Turns;
+
+impl NodeHandle {
+    /// The parts of this node's resources that credentials hold.
+    pub fn shares(&self) -> &Shares {
+        &self.shared.shares
+    }
+
+    /// The queue for work whose cost a caller controls.
+    pub fn turns(&self) -> &Turns {
+        &self.shared.turns
+    }
+
+    /// Resolves once this node knows that a secret is revoked, or has expired after a rotation.
+    pub async fn revoked(&self, secret: &Secret) {
+        self.shared.credentials.revoked(secret, &*self.shared.clock).await;
+    }
+
+    /// Counts events towards the publish rate of a credential, before they are stored. `emitter` is the group that
+    /// emits them. It asks the leader only if the credential has a rate.
+    ///
+    /// # Errors
+    /// [`CommandError::Refused`] if published events exceed the rate. Other errors if no leader has answered.
+    pub async fn count_published(
+        &self,
+        credential: &CredentialName,
+        n_events: usize,
+        emitter: Option<&GroupName>,
+    ) -> Result<(), CommandError> {
+        let rate =
+            self.shared.credentials.get(credential).and_then(|it| it.permissions.publish_rate);
+        if rate.is_none() || n_events == 0 {
+            return Ok(());
+        }
+        let emitter = match emitter.cloned() {
+            Some(name) => self.read_state(move |state| Some(state.group(&name)?.id)).await?,
+            None => None,
+        };
+        let (credential, n_events) = (credential.clone(), n_events.try_into().unwrap_or(u32::MAX));
+        self.commands.run(Command::CountPublished { credential, n_events, emitter }).await.map(drop)
+    }
+}

@@ -1,0 +1,27 @@
+//! A semaphore for each key, which exists only while somebody uses it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use tokio::sync::Semaphore;
+
+#[derive(Debug)]
+pub(crate) struct KeyedSemaphore<K>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
+
+impl<K: Ord> KeyedSemaphore<K> {
+    pub(crate) const fn new() -> Self {
+        Self(Mutex::new(BTreeMap::new()))
+    }
+
+    /// The semaphore of a key. A new one gets `n_permits`.
+    pub(crate) fn of(&self, key: K, n_permits: usize) -> Arc<Semaphore> {
+        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
+        let mut semaphores = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        semaphores.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let semaphore = Arc::new(Semaphore::new(n_permits));
+            semaphores.retain(|_, it| 0 < it.strong_count());
+            semaphores.insert(key, Arc::downgrade(&semaphore));
+            semaphore
+        })
+    }
+}

@@ -1,0 +1,108 @@
+//! The [shares](tidings_types::share) that credentials hold at this node, and the refusals that operators see.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tidings_types::name::CredentialName;
+use tidings_types::share::{Share, ShareExceeded, Usage};
+use tokio::time::Instant;
+
+/// For how long a refusal is reported.
+const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(300);
+
+/// Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Shares {
+    inner: Arc<Mutex<Inner>>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// Only amounts above zero.
+    n_held: BTreeMap<Account, usize>,
+    n_held_by_all: BTreeMap<Share, usize>,
+    /// The latest refusal and its time.
+    refusals: BTreeMap<Account, (ShareExceeded, Instant)>,
+}
+
+type Account = (CredentialName, Share);
+
+/// A part of a credential's share. It is free again when this is dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    shares: Shares,
+    account: Account,
+    capacity: usize,
+    n_held: usize,
+}
+
+impl Shares {
+    /// An empty reservation of a resource, of which this node has `capacity` units.
+    pub fn reservation(
+        &self,
+        credential: &CredentialName,
+        share: Share,
+        capacity: usize,
+    ) -> Reservation {
+        Reservation {
+            shares: self.clone(),
+            account: (credential.clone(), share),
+            capacity,
+            n_held: 0,
+        }
+    }
+
+    /// Makes a refusal a problem of this node for five minutes.
+    pub fn note_refusal(&self, credential: CredentialName, exceeded: ShareExceeded) {
+        self.lock().refusals.insert((credential, exceeded.share), (exceeded, Instant::now()));
+    }
+
+    /// The recent refusals of the credentials that still exist.
+    pub(crate) fn refusals(
+        &self,
+        exists: impl Fn(&CredentialName) -> bool,
+    ) -> Vec<(CredentialName, ShareExceeded)> {
+        let refusals = &mut self.lock().refusals;
+        refusals.retain(|(name, _), (_, at)| at.elapsed() < REFUSAL_SHOWN_FOR && exists(name));
+        refusals.iter().map(|((name, _), (exceeded, _))| (name.clone(), *exceeded)).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        // A panic cannot leave the maps half-changed, so a poisoned lock is safe to use.
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Reservation {
+    /// Takes `n_added` further units.
+    ///
+    /// # Errors
+    /// If all reservations of the credential together would exceed its share. The refusal is noted for operators.
+    pub fn grow(&mut self, n_added: usize) -> Result<(), ShareExceeded> {
+        let Inner { n_held, n_held_by_all, refusals } = &mut *self.shares.lock();
+        let (share, n_own) =
+            (self.account.1, n_held.get(&self.account).copied().unwrap_or_default());
+        let n_all = n_held_by_all.entry(share).or_default();
+        let usage = Usage { n_own, n_others: *n_all - n_own };
+        share.check(self.capacity, usage, n_added).inspect_err(|&exceeded| {
+            refusals.insert(self.account.clone(), (exceeded, Instant::now()));
+        })?;
+        n_held.insert(self.account.clone(), n_own + n_added);
+        *n_all += n_added;
+        self.n_held += n_added;
+        Ok(())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let Inner { n_held, n_held_by_all, .. } = &mut *self.shares.lock();
+        n_held_by_all.entry(self.account.1).and_modify(|n_all| *n_all -= self.n_held);
+        if let Some((account, n_own)) = n_held.remove_entry(&self.account)
+            && self.n_held < n_own
+        {
+            n_held.insert(account, n_own - self.n_held);
+        }
+    }
+}

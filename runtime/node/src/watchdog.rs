@@ -1,0 +1,65 @@
+//! Makes a leader hand over if the threads that serve its instances and HTTP clients are stuck.
+//!
+//! Raft has a thread of its own, so such a node would otherwise keep leading while no instance gets an event.
+
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::handle::NodeHandle;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Checks are counted instead of time, so that a process which was suspended does not blame its threads.
+const STUCK_CHECKS: u32 = 3;
+
+/// Sends empty tasks to the `watched` runtime until it is cancelled. It must run on another runtime.
+pub(crate) async fn hand_over_while_stuck(node: NodeHandle, watched: Handle) {
+    let (mut task, mut n_checks) = (watched.spawn(async {}), 0);
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if task.is_finished() {
+            (task, n_checks) = (watched.spawn(async {}), 0);
+        } else if node.is_leader() {
+            n_checks += 1;
+        }
+        if STUCK_CHECKS <= n_checks
+            && let Ok(Some(successor)) = node.commands.inspect_replica(|it| it.successor(&[])).await
+        {
+            warn!(%successor, "the threads for instances and HTTP are stuck; handing over leadership");
+            node.control().transfer_leadership(successor);
+            n_checks = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::id::NodeId;
+    use tokio::runtime::Builder;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::testkit::{TestCore, TestNetwork, TestOptions};
+
+    /// No thread drives the stuck runtime.
+    #[tokio::test(start_paused = true)]
+    async fn only_a_leader_with_stuck_threads_hands_over() {
+        let (network, mut nodes) = (TestNetwork::new(3), Vec::new());
+        for node in [1, 2, 3].map(NodeId::new) {
+            let options =
+                TestOptions { node, network: Some(network.clone()), ..TestOptions::default() };
+            nodes.push(TestCore::start(options).await.unwrap());
+        }
+        sleep(10 * CHECK_INTERVAL).await;
+        let leader = || nodes.iter().map(|it| &it.handle).find(|it| it.is_leader()).unwrap();
+        let (first, stuck) = (leader(), Builder::new_current_thread().build().unwrap());
+        for (watched, stays) in [(Handle::current(), true), (stuck.handle().clone(), false)] {
+            let _ =
+                timeout(5 * CHECK_INTERVAL, hand_over_while_stuck(first.clone(), watched)).await;
+            assert_eq!(leader().id() == first.id(), stays);
+        }
+        stuck.shutdown_background();
+    }
+}

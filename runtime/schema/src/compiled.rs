@@ -1,0 +1,83 @@
+//! The compiled schemas of a node. A short text can need much memory, so each credential has a share of it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use tidings_types::name::CredentialName;
+use tidings_types::schema::RegisteredSchema;
+use tidings_types::share::{Share, Usage};
+
+use crate::schema::{InvalidSchema, Schema};
+
+/// The estimated memory that credentials share.
+const COMPILED_BYTES_MAX: usize = 256 << 20;
+
+/// Keeps each schema compiled for as long as its registered text exists. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct CompiledSchemas {
+    /// By the address of the text, which the entry keeps from being reused.
+    entries: Arc<Mutex<BTreeMap<usize, Entry>>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    text: Weak<str>,
+    credential: Option<CredentialName>,
+    schema: Arc<Schema>,
+}
+
+impl CompiledSchemas {
+    pub(crate) fn compile(
+        &self,
+        registered: &RegisteredSchema,
+    ) -> Result<Arc<Schema>, InvalidSchema> {
+        let RegisteredSchema { json, credential, .. } = registered;
+        let address = json.as_ptr().addr();
+        if let Some(entry) = self.lock().get(&address) {
+            return Ok(Arc::clone(&entry.schema));
+        }
+        let schema = Arc::new(Schema::parse(json)?);
+        let mut entries = self.lock();
+        entries.retain(|_, entry| 0 < entry.text.strong_count());
+        if credential.is_some() {
+            let held = entries.values().map(|it| (it.credential == *credential, it.schema.n_bytes));
+            Share::CompiledSchemaBytes.check(
+                COMPILED_BYTES_MAX,
+                Usage::of(held),
+                schema.n_bytes,
+            )?;
+        }
+        let (text, credential) = (Arc::downgrade(json), credential.clone());
+        entries.insert(address, Entry { text, credential, schema: Arc::clone(&schema) });
+        Ok(schema)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, Entry>> {
+        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::schema::SchemaOwner;
+
+    use super::*;
+
+    fn registered(name: &str) -> RegisteredSchema {
+        let json = serde_json::json!({"anyOf": vec![serde_json::json!({"pattern": "^a"}); 64]});
+        let owner = SchemaOwner::Publisher(name.to_owned());
+        let schema = RegisteredSchema::new("t.v1".to_owned(), owner, json.to_string().into());
+        RegisteredSchema { credential: CredentialName::new(name).ok(), ..schema }
+    }
+
+    #[test]
+    fn a_credential_has_a_share_of_the_memory_until_its_schemas_are_deleted() {
+        let (compiled, schemas) = (CompiledSchemas::default(), ["noise"; 20].map(registered));
+        assert_eq!(schemas.iter().filter(|it| compiled.compile(it).is_ok()).count(), 15);
+        assert!(compiled.compile(&schemas[0]).is_ok(), "it is compiled only once");
+        assert!(compiled.compile(&registered("quiet")).is_ok());
+        drop(schemas);
+        assert!(compiled.compile(&registered("noise")).is_ok());
+    }
+}

@@ -1,0 +1,117 @@
+//! Measures the work of a check, and says when it has to stop.
+//!
+//! Work is counted in *steps*: about one for each value or byte that is looked at. The meter belongs to the thread,
+//! because the validator passes no context to the values that it reads. Outside of [`measure`], nothing is limited.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+/// The steps of a brief check, which take some tens of microseconds.
+const BRIEF_STEPS: usize = 16 * 1_024;
+/// The steps between two readings of the clock.
+const STEPS_PER_READING: usize = 2_048;
+/// After this time, a check stops before its next event, so that other callers get a turn.
+const SLICE: Duration = Duration::from_millis(20);
+/// After this time, it stops within an event.
+pub(crate) const EVENT_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The work that one call of a check may do.
+#[derive(Clone, Copy, Debug)]
+pub enum Budget {
+    /// So little that it can run on a thread which has other duties. It may not suffice for any event.
+    Brief,
+    /// A time slice, which always makes progress. The function returns the CPU time of the calling thread.
+    Slice(fn() -> Duration),
+}
+
+#[derive(Clone, Copy)]
+struct Meter {
+    budget: Budget,
+    began: Duration,
+    /// As of the last reading. [`Duration::MAX`] if the check was ended for another reason than time.
+    elapsed: Duration,
+    /// The longest text that may be matched against patterns. A match cannot be interrupted.
+    text_bytes_max: usize,
+}
+
+thread_local! {
+    static METER: Cell<Option<Meter>> = const { Cell::new(None) };
+    /// Until the next reading. It is apart from the meter, so that a step is cheap.
+    static STEPS_LEFT: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Removes the meter, also after a panic.
+struct Measuring;
+
+impl Drop for Measuring {
+    fn drop(&mut self) {
+        METER.set(None);
+    }
+}
+
+pub(crate) fn measure<T>(budget: Budget, check: impl FnOnce() -> T) -> T {
+    let (began, n_steps) = match budget {
+        Budget::Brief => (Duration::ZERO, BRIEF_STEPS),
+        Budget::Slice(clock) => (clock(), STEPS_PER_READING),
+    };
+    let _measuring = Measuring;
+    METER.set(Some(Meter { budget, began, elapsed: Duration::ZERO, text_bytes_max: usize::MAX }));
+    STEPS_LEFT.set(n_steps);
+    check()
+}
+
+/// Counts work that is about to be done. Returns `false` if it must be left out.
+pub(crate) fn spend(n_steps: usize) -> bool {
+    let n_left = STEPS_LEFT.get().saturating_sub(n_steps);
+    STEPS_LEFT.set(n_left);
+    0 < n_left || read_clock()
+}
+
+/// As [`spend`], for a text that may be matched against `n_patterns` in a row.
+pub(crate) fn spend_on_text(n_bytes: usize, n_patterns: usize) -> bool {
+    if METER.get().is_some_and(|meter| meter.text_bytes_max < n_bytes * n_patterns) {
+        exhaust();
+    }
+    spend(1 + n_bytes)
+}
+
+pub(crate) fn set_text_bytes_max(text_bytes_max: usize) {
+    METER.set(METER.get().map(|meter| Meter { text_bytes_max, ..meter }));
+}
+
+/// Asks for work whose steps cannot be counted. That ends a brief check, which gets `false`.
+pub(crate) fn allow_slow_work() -> bool {
+    if matches!(METER.get(), Some(Meter { budget: Budget::Brief, .. })) {
+        exhaust();
+    }
+    !is_exhausted()
+}
+
+/// Returns `false` if the budget is exhausted.
+#[cold]
+pub(crate) fn read_clock() -> bool {
+    if let Some(meter) = METER.get().filter(|_| !is_exhausted()) {
+        let elapsed = match meter.budget {
+            Budget::Brief => Duration::MAX,
+            Budget::Slice(clock) => clock().saturating_sub(meter.began),
+        };
+        METER.set(Some(Meter { elapsed, ..meter }));
+    }
+    STEPS_LEFT.set(if is_exhausted() { 0 } else { STEPS_PER_READING });
+    !is_exhausted()
+}
+
+/// Whether the check must not begin another event.
+pub(crate) fn is_slice_over() -> bool {
+    METER.get().is_some_and(|meter| SLICE <= meter.elapsed)
+}
+
+/// Whether work was left out, so that the result for the current event means nothing.
+pub(crate) fn is_exhausted() -> bool {
+    METER.get().is_some_and(|meter| EVENT_TIME_MAX <= meter.elapsed)
+}
+
+fn exhaust() {
+    METER.set(METER.get().map(|meter| Meter { elapsed: Duration::MAX, ..meter }));
+    STEPS_LEFT.set(0);
+}

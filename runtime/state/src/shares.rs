@@ -1,0 +1,70 @@
+//! Checks the [shares](tidings_types::share) that a credential has of the replicated state.
+//!
+//! The use is counted when a command asks for more, so there are no totals that could become wrong.
+
+use std::collections::BTreeSet;
+
+use tidings_types::credential::Permissions;
+use tidings_types::effect::Refused;
+use tidings_types::layout::command::{Command, DeclaredTypes};
+use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUPS_MAX, TOPICS_MAX};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::share::{Share, ShareExceeded, Usage};
+
+use crate::group::Group;
+use crate::state::StateMachine;
+
+impl StateMachine {
+    /// Checks the command in a [`Command::OnBehalfOf`].
+    pub(crate) fn check_shares(
+        &self,
+        name: &CredentialName,
+        command: &Command,
+    ) -> Result<(), Refused> {
+        let revoked = || Refused::NoSuchCredential { name: name.clone() };
+        let permissions = &self.credentials.get(name).ok_or_else(revoked)?.permissions;
+        let topics = match command {
+            Command::CreateTopic { name } => BTreeSet::from([name]),
+            Command::CreateGroup { name, topics, types, .. } => {
+                let topics = topics.iter().collect();
+                self.check_group_shares(permissions, name, &topics, types)?;
+                topics
+            }
+            Command::RegisterSchema { topic, schema } => {
+                schema.owner.check_permission((name, permissions), topic)?;
+                self.schemas.check_share(name, self.topics.id(topic), schema)?;
+                BTreeSet::from([topic])
+            }
+            _ => return Err(Refused::Malformed),
+        };
+        let n_new = topics.iter().filter(|topic| self.topics.id(topic).is_none()).count();
+        let created = self.topics.iter().map(|(_, it)| (it.creator.as_ref() == Some(name), 1));
+        Ok(Share::Topics.check(TOPICS_MAX, Usage::of(created), n_new)?)
+    }
+
+    fn check_group_shares(
+        &self,
+        permissions: &Permissions,
+        name: &GroupName,
+        topics: &BTreeSet<&TopicName>,
+        types: &DeclaredTypes,
+    ) -> Result<(), ShareExceeded> {
+        let groups: Vec<_> =
+            self.groups.values().map(|it| (permissions.may_join(&it.name), it)).collect();
+        let usage = |amount: fn(&Group) -> usize| {
+            Usage::of(groups.iter().map(|&(is_own, group)| (is_own, amount(group))))
+        };
+        let known = self.group_ids.get(name).and_then(|group| self.groups.get(group));
+        Share::Groups.check(GROUPS_MAX, usage(|_| 1), usize::from(known.is_none()))?;
+
+        let is_read = |topic| known.is_some_and(|it| it.subscriptions.contains_key(&topic));
+        let n_new = topics.iter().filter(|it| !self.topics.id(it).is_some_and(is_read)).count();
+        let subscriptions = usage(|it| it.subscriptions.len() + it.left_topics.len());
+        Share::Subscriptions.check(ALL_SUBSCRIPTIONS_MAX, subscriptions, n_new)?;
+
+        let (DeclaredTypes::Add(types) | DeclaredTypes::Replace(types)) = types;
+        let n_new =
+            types.iter().filter(|&kind| known.is_none_or(|it| !it.types.contains(kind))).count();
+        Share::EventTypes.check(ALL_TYPES_MAX, usage(|it| it.types.len()), n_new)
+    }
+}
