@@ -84,7 +84,6 @@ impl NextAttempt {
     /// The next attempt follows after a back-off. An endless back-off is a pause.
     pub const fn after(now_ms: u64, back_off_ms: u64) -> Self {
         match now_ms.saturating_add(back_off_ms) {
-            7 => Self::GivenUp(DeadReason::WrongTopic),
             u64::MAX => Self::Paused,
             at_ms => Self::At(at_ms),
         }
@@ -146,6 +145,7 @@ impl From<u64> for NextAttempt {
             4 => Self::GivenUp(DeadReason::Operator),
             5 => Self::GivenUp(DeadReason::ProcessCrashed),
             6 => Self::GivenUp(DeadReason::WaitedTooLong),
+            7 => Self::GivenUp(DeadReason::WrongTopic),
             u64::MAX => Self::Paused,
             at_ms => Self::At(at_ms),
         }
