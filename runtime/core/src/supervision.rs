@@ -124,6 +124,8 @@ struct Child {
     crashes: CrashHistory,
     /// When its last incarnation started.
     started: Duration,
+    /// It was up, and has not crashed since by its own fault. It may be restarting because of an event.
+    works: bool,
     phase: ChildPhase,
 }
 
@@ -160,6 +162,7 @@ impl Supervision {
             restart,
             crashes: CrashHistory::new(),
             started: Duration::ZERO,
+            works: false,
             phase: ChildPhase::Waiting,
         };
         let children = restarts.iter().map(child).collect();
@@ -194,7 +197,7 @@ impl Supervision {
     pub fn came_up(&mut self, idx: usize) {
         if let Some(child) = self.children.get_mut(idx).filter(|it| it.phase == ChildPhase::Running)
         {
-            (child.phase, child.crashes) = (ChildPhase::Up, CrashHistory::new());
+            (child.phase, child.works, child.crashes) = (ChildPhase::Up, true, CrashHistory::new());
             self.failing.remove(&idx);
         }
     }
@@ -204,7 +207,7 @@ impl Supervision {
         let Some(&failing) = self.failing.first() else { return Health::Healthy };
         let unaffected =
             self.children.iter().take(self.first_restarted_with(failing).unwrap_or(usize::MAX));
-        match unaffected.skip(first_worker).any(|child| child.phase == ChildPhase::Up) {
+        match unaffected.skip(first_worker).any(|child| child.works) {
             true => Health::Degraded(failing),
             false => Health::Down(failing),
         }
@@ -250,13 +253,14 @@ impl Supervision {
             child.crashes = CrashHistory::new();
             return self.restart(idx, Duration::ZERO, actions);
         }
+        child.works = false;
+        if !was_up {
+            self.failing.insert(idx);
+        }
         let after = child.crashes.on_crash(uptime, now);
         if self.escalate_after.is_some_and(|limit| limit <= child.crashes.crashing_for(now)) {
             actions.push(SupervisorAction::Escalate(idx));
             return self.end(actions);
-        }
-        if !was_up {
-            self.failing.insert(idx);
         }
         self.restart(idx, after, actions);
     }

@@ -168,6 +168,19 @@ fn a_failing_child_restarts_for_ever_and_shows_until_it_is_up() {
     }
 }
 
+/// A service that is down is not ready, and gives up its partitions at a broker.
+#[test]
+fn a_bad_event_does_not_take_a_degraded_service_down() {
+    let mut world = World::new(Strategy::OneForOne, &[Restart::Permanent; 2]);
+    world.supervision.came_up(1);
+    world.exit(0, ExitReason::Crashed);
+    world.exit(1, ExitReason::OverEvent);
+    assert_eq!(world.supervision.health(1), Health::Degraded(0));
+    world.pass_delays();
+    world.exit(1, ExitReason::Crashed);
+    assert_eq!(world.supervision.health(1), Health::Down(0));
+}
+
 #[test]
 fn a_permanent_task_fails_only_if_it_returns_at_once() {
     for (uptime_ms, health) in [(1_000, Health::Healthy), (0, Health::Down(0))] {
@@ -194,6 +207,7 @@ fn a_child_that_keeps_crashing_escalates_if_the_author_wants_that() {
     assert!(!world.has_escalated);
     world.exit(3, ExitReason::Crashed);
     assert!(world.has_escalated && !world.supervision.is_over());
+    assert_eq!(world.supervision.health(0), Health::Down(3), "it has not recovered");
     assert_eq!(world.asked, BTreeSet::from([0, 1, 2]));
     world.settle();
     assert!(world.supervision.is_over() && world.up.is_empty());
