@@ -23,12 +23,14 @@ pub fn check_directory(stopped: ReadOnlyLog) -> Result<(), OpenError> {
     let (storage, applier) = open(identity.node, recovered, &store)?;
     store.scrub(Bytes::new(), usize::MAX)?;
     reader.check_inventory().map_err(OpenError::Incomplete)?;
+    let (state, (index, _)) = (applier.state(), store.newest());
+    let is_store_ahead = state.applied() < index;
     // The rows and the events that a follower fetches with a snapshot may belong to entries that it still lacks.
-    if is_snapshot && !is_lone_voter(&storage.conf, identity.node) {
+    // It has these rows before it has the snapshot, and may write its own checkpoint before it has these entries.
+    if (is_snapshot || is_store_ahead) && !is_lone_voter(&storage.conf, identity.node) {
         return Ok(());
     }
-    let (state, (index, _)) = (applier.state(), store.newest());
-    if state.applied() < index {
+    if is_store_ahead {
         return Err(Damage::StoreAhead { index }.into());
     }
     reader.archive().trim(topic_starts(state));

@@ -69,6 +69,22 @@ fn new_node_gets_the_rows_with_its_snapshot() {
 }
 
 #[test]
+fn check_accepts_a_node_that_has_stopped_between_the_rows_and_their_snapshot() {
+    let (mut world, leader) = world_with_topic(4, &[1, 2, 3]);
+    schedule(&mut world, 100..160);
+    purge(&mut world);
+    let change = MembershipChange::new(vec![(MembershipStep::Learner, NodeId::new(4))]);
+    world.step(leader, Input::ChangeMembership { token: Token::new(2), change });
+    let disk = world.nodes[3].disk.clone();
+    for _ in (0..50_000).take_while(|_| disk.bytes(STORE_PATH).is_none()) {
+        world.run_for(MS / 10);
+    }
+    world.crash(3);
+    assert!(disk.bytes(STORE_PATH).is_some() && world.n_restored == 0);
+    check_directory(tidings_log::open_read_only(Arc::new(disk)).unwrap()).unwrap();
+}
+
+#[test]
 fn start_from_an_older_checkpoint_has_the_same_rows_and_start_without_the_file_is_refused() {
     let (mut world, _) = world_with_topic(1, &[1]);
     for first in [100, 110] {
@@ -99,6 +115,8 @@ fn leader_whose_store_is_ahead_of_its_log_halts() {
     schedule(&mut world, 100..110);
     world.crash(0);
     old_copy.put(STORE_PATH, 0, &world.nodes[0].disk.bytes(STORE_PATH).unwrap());
+    let checked = check_directory(tidings_log::open_read_only(Arc::new(old_copy.clone())).unwrap());
+    assert!(matches!(checked, Err(OpenError::Damaged(Damage::StoreAhead { .. }))), "{checked:?}");
     (world.nodes[0].disk, world.may_halt) = (old_copy, true);
     world.start(0);
     world.run_for(100 * MS);
