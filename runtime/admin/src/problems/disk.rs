@@ -71,7 +71,8 @@ impl Holding {
         let name = &self.name;
         let deletions = match self.holder {
             Holder::Events(_) => format!(
-                "`tidings topic set {name} --bytes SIZE` deletes the oldest events that all groups have settled"
+                "`tidings topic set {name} --bytes SIZE` deletes the oldest events that all groups have settled, and \
+                 with `--overrun drop` also events that a group has not handled"
             ),
             Holder::Scheduled(_) => format!(
                 "`tidings scheduled cancel ID` deletes one event, and `tidings topic rm {name}` deletes the topic \
