@@ -61,7 +61,9 @@ impl SmallNode {
         self.node.spawn(test_node("profiles", self.node.folder.path()));
         let problem = eventually(secs(60), || self.problem("disk_full").ok_or("it is not full"));
         assert_contains(&problem, holder);
-        for words in ["credential revoke hog", "group pause hoard", command] {
+        for words in
+            ["credential revoke hog", "group pause hoard", &format!("{command} --dry-run"), command]
+        {
             eventually(secs(60), || self.node.try_run(words));
         }
         eventually(secs(60), || self.visit(u64::MAX - 1));
@@ -89,7 +91,7 @@ fn state_stops_at_its_share_and_can_be_deleted() {
             });
             assert_eq!(small.node.run("group show hoard")["dead_letters"], 0);
             small.assert_way_out(
-                "`tidings group rm hoard --delete-state`",
+                "`tidings group rm hoard --delete-state --dry-run`",
                 "group rm hoard --delete-state",
             );
         }

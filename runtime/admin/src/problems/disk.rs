@@ -1,6 +1,6 @@
 //! Problems with disk space: who holds it, and which commands free it.
 //!
-//! The command of each problem only shows data. The commands that delete data are in its text, with their effect.
+//! The command of each problem only shows data. The commands that delete data are in its text, as dry runs.
 
 use std::cmp::Reverse;
 
@@ -71,24 +71,26 @@ impl Holding {
         let name = &self.name;
         let deletions = match self.holder {
             Holder::Events(_) => format!(
-                "`tidings topic set {name} --bytes SIZE` deletes the oldest events that all groups have settled, and \
+                "`tidings topic set {name} --bytes SIZE --dry-run`. It then deletes the oldest events that all groups have settled, and \
                  with `--overrun drop` also events that a group has not handled"
             ),
             Holder::Scheduled(_) => format!(
-                "`tidings scheduled cancel ID` deletes one event, and `tidings topic rm {name}` deletes the topic \
-                 with all its events"
+                "`tidings topic rm {name} --dry-run`. It then deletes the topic with all its events; for single events, see \
+                 `tidings scheduled cancel --help`"
             ),
             Holder::State(_) => format!(
-                "`tidings state rm {name} KEY` deletes the state of one key, and `tidings group rm {name} \
-                 --delete-state` deletes the group with all its state, once its service is stopped"
+                "`tidings group rm {name} --delete-state --dry-run`. It then deletes the group with all its state, once its \
+                 service is stopped; for single keys, see `tidings state rm --help`"
             ),
             Holder::DeadLetters(_) => {
-                format!("`tidings dead discard {name} --all` deletes the dead letters")
+                format!(
+                    "`tidings dead discard {name} --all --dry-run`. It then deletes the dead letters"
+                )
             }
         };
         format!(
-            "With more disk space, everything continues and nothing is lost. Only if that data is no longer \
-             needed: {deletions}."
+            "With more disk space, everything continues and nothing is lost. If that data is no longer \
+             needed, try this command, and then repeat it without --dry-run: {deletions}."
         )
     }
 }
