@@ -26,8 +26,10 @@ impl<R> Process<R> {
         (n_events, emitter): (u32, Option<GroupId>),
         out: &mut Vec<Output<R>>,
     ) -> Result<(), ShareExceeded> {
-        let rate = self.replica().and_then(|it| it.state().publish_rate(credential));
-        let Some(rate) = rate.filter(|_| 0 < n_events) else { return Ok(()) };
+        let Some(state) = self.replica().map(|it| it.state()) else { return Ok(()) };
+        // An instance may name any group that does not exist. It emits nothing, and must not be remembered.
+        let counts = 0 < n_events && emitter.is_none_or(|it| state.group_topics(it).is_some());
+        let Some(rate) = state.publish_rate(credential).filter(|_| counts) else { return Ok(()) };
         let counted = self.publish_rates.count(now.mono, (credential, rate), (n_events, emitter));
         self.throttle_groups();
         out.extend(
