@@ -369,6 +369,25 @@ fn i11_a_member_that_was_taken_out_settles() {
     story.breaks(&[I11]);
 }
 
+/// The success of a removed member counts only if no other handler starts the event before it is settled.
+#[test]
+fn i11_a_member_that_returns_keeps_only_an_untaken_event() {
+    for (is_taken, broken) in [(false, &[][..]), (true, &[I11])] {
+        let mut story = Story::begin(3);
+        story.acked(101, 7);
+        story.started(1, 0, 1);
+        story.seen.push(HistoryEvent::Removed { group: GROUP, node: 1 });
+        story.ended(1, 0, HandlerOutcome::Done);
+        if is_taken {
+            story.started(2, 0, 1);
+            story.ended(2, 0, HandlerOutcome::Again);
+        }
+        story.settled(0, 1, false);
+        story.finish();
+        story.breaks(broken);
+    }
+}
+
 /// A stored event that was never acknowledged was not handled.
 #[test]
 fn i12_a_stored_event_has_no_effect() {

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use crate::check::breakers::{OPENING_EVENTS, REPORT_US};
 use crate::check::group_model::{GroupModel, Results, Stage, Unsettled};
+use crate::workload::KEYLESS;
 
 /// The shortest pause between two probes, on the fastest clock.
 const PROBE_PAUSE_US: u64 = 850_000;
@@ -20,7 +21,9 @@ const FAILING_US: u64 = 10_000;
 /// Checks an event that has become a dead letter. I30 limits the dead letters of an outage.
 pub(crate) fn check_dead_letter(event: &Unsettled, outage_us: &Range<u64>) -> Result<(), String> {
     let outage_us = outage_us.start..outage_us.end + FAILING_US;
-    if event.failures.iter().any(|failure| outage_us.contains(&failure.at_us)) {
+    let was_in_outage = event.failures.iter().any(|failure| outage_us.contains(&failure.at_us));
+    // A stateful group refuses an event without a key, and runs no handler for it.
+    if was_in_outage || (KEYLESS <= event.key && event.failures.is_empty()) {
         return Ok(());
     }
     Err(format!("I34: a good event has become a dead letter: {event:?}"))
