@@ -47,7 +47,7 @@ pub(crate) fn emitted(group: &GroupInfo, newest: &EmittedDuplicate, topic: &str)
         ),
         service: Some(group.service.clone()),
         group: Some(group.name.clone()),
-        command: format!("tidings event -- {}", shell_quote(&newest.cause)),
+        command: format!("tidings event {}", shell_quote(&newest.cause)),
         ..problem(1, "emitted_duplicate", format!("{} has emitted a duplicate", group.name))
     }
 }
