@@ -290,7 +290,7 @@ mod tests {
                 epoch: GroupEpoch::new(6),
                 class: FailureClass::Panic,
                 is_counted: true,
-                next: NextAttempt::At(7),
+                next: NextAttempt::At(8),
                 message: message.to_owned(),
             }],
         }
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn acks_have_their_golden_bytes() {
         let golden = b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\
-            \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x07\0\0\0\0\0\0\0\x02\0no";
+            \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x08\0\0\0\0\0\0\0\x02\0no";
         assert_eq!(sample("no").encode(), &golden[..]);
         assert_eq!(Acks::parse(Bytes::from_static(golden)), Ok(sample("no")));
     }
