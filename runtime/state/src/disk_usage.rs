@@ -1,7 +1,10 @@
 //! The disk space that topics and groups hold, and how much more they may take.
 
+use std::collections::BTreeMap;
+
 use tidings_types::disk_share::{DiskShares, Holder, share_bytes};
 use tidings_types::id::GroupId;
+use tidings_types::name::CredentialName;
 
 use crate::state::StateMachine;
 
@@ -20,6 +23,33 @@ impl StateMachine {
         events.chain(scheduled).chain(of_groups).filter(|&(_, n_bytes)| 0 < n_bytes)
     }
 
+    /// The credential that has created the topic of this holder under its prefix. All such topics of a credential
+    /// have one share together, or it could take a further share with each new topic.
+    pub fn share_owner(&self, holder: Holder) -> Option<&CredentialName> {
+        let (Holder::Events(topic) | Holder::Scheduled(topic)) = holder else { return None };
+        let topic = self.topics.get(topic)?;
+        let creator = topic.creator.as_ref()?;
+        self.credentials
+            .get(creator)?
+            .permissions
+            .may_publish_by_prefix(&topic.name)
+            .then_some(creator)
+    }
+
+    /// As [`Self::disk_usage`], with the bytes that count against the share of each holder.
+    fn charged_usage(&self) -> impl Iterator<Item = (Holder, u64)> {
+        let mut totals = BTreeMap::<_, u64>::new();
+        for (holder, n_bytes) in self.disk_usage() {
+            if let Some(owner) = self.share_owner(holder) {
+                *totals.entry(owner).or_default() += n_bytes;
+            }
+        }
+        self.disk_usage().map(move |(holder, n_bytes)| {
+            let total = self.share_owner(holder).and_then(|owner| totals.get(owner));
+            (holder, total.copied().unwrap_or(n_bytes))
+        })
+    }
+
     pub const fn disk_shares(&self) -> &DiskShares {
         &self.disk_shares
     }
@@ -28,7 +58,7 @@ impl StateMachine {
     /// stopped continues at seven eighths of its share, so that the decision does not flap.
     pub fn due_disk_shares(&self, spare_bytes: u64) -> Option<DiskShares> {
         let (current, share_bytes) = (&self.disk_shares, share_bytes(spare_bytes));
-        let used_up = self.disk_usage().filter_map(|(holder, n_bytes)| {
+        let used_up = self.charged_usage().filter_map(|(holder, n_bytes)| {
             let slack = if current.used_up.contains(&holder) { share_bytes / 8 } else { 0 };
             (share_bytes - slack <= n_bytes).then_some(holder)
         });

@@ -38,6 +38,11 @@ impl StateMachine {
             _ => return Err(Refused::Malformed),
         };
         let n_new = topics.iter().filter(|topic| self.topics.id(topic).is_none()).count();
+        if 0 < n_new
+            && self.disk_shares.used_up.iter().any(|&it| self.share_owner(it) == Some(name))
+        {
+            return Err(Refused::DiskShareUsedUp { share_bytes: self.disk_shares.share_bytes });
+        }
         let created = self.topics.iter().map(|(_, it)| (it.creator.as_ref() == Some(name), 1));
         Ok(Share::Topics.check(TOPICS_MAX, Usage::of(created), n_new)?)
     }

@@ -119,3 +119,25 @@ fn schemas_end_with_the_permission_to_register_them() {
     assert!(run(&mut state, "noise", schema("noise", 0, "a", 1)).is_err(), "it was on its way");
     assert_eq!(owners(&state), ["quiet-0"]);
 }
+
+#[test]
+fn the_topics_under_a_prefix_have_one_share_of_the_disk() {
+    let mut state = with_credentials();
+    let create = |state: &mut StateMachine, credential, number: u32| {
+        let name = TopicName::new(format!("a.{credential}.{number}")).unwrap();
+        run(state, credential, Command::CreateTopic { name })?;
+        state.topics.assign_offsets(state.topics.last_id(), (1, 10 << 20), state.ts_ms);
+        Ok(())
+    };
+    (0..5).for_each(|number| create(&mut state, "noise", number).unwrap());
+    create(&mut state, "quiet", 0).unwrap();
+    let shares = state.due_disk_shares(40 << 20).unwrap();
+    let owners = shares.used_up.iter().map(|&it| state.share_owner(it).unwrap().as_str());
+    assert_eq!(owners.collect::<Vec<_>>(), ["noise"; 5]);
+    command(&mut state, Command::SetDiskShares(shares)).unwrap();
+    assert_eq!(
+        create(&mut state, "noise", 5),
+        Err(Refused::DiskShareUsedUp { share_bytes: 40 << 20 })
+    );
+    create(&mut state, "quiet", 1).unwrap();
+}

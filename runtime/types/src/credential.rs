@@ -70,6 +70,11 @@ impl Permissions {
         self.publish.iter().any(|pattern| pattern.matches(topic))
     }
 
+    /// Whether only a prefix lets it publish to the topic. Then no operator has chosen that topic.
+    pub fn may_publish_by_prefix(&self, topic: &TopicName) -> bool {
+        self.may_publish(topic) && self.publish.iter().all(|pattern| pattern.0 != topic.as_str())
+    }
+
     /// Whether it names the group, or the broadcast service to which the group belongs.
     pub fn may_join(&self, group: &GroupName) -> bool {
         self.topics_of(group).is_some()

@@ -3,6 +3,7 @@
 //! The command of each problem only shows data. The commands that delete data are in its text, as dry runs.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use tidings_api::ProblemInfo;
 use tidings_config::quantity::show_rounded_size;
@@ -118,14 +119,25 @@ pub(crate) fn disk_full(node: &str, log: &LogReport, largest: &[Holding]) -> Opt
     })
 }
 
-/// One problem for each holder that has used up its share. The problem of a full disk replaces them.
+/// One problem for each share that is used up, with its largest holder. The problem of a full disk replaces them.
 pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
     let shares = state.disk_shares();
     let used_up =
         state.disk_usage().filter(|(it, _)| !shares.is_disk_full && shares.used_up.contains(it));
-    used_up
-        .filter_map(|it| Some(used_up_share(&Holding::new(state, it)?, shares.share_bytes)))
-        .collect()
+    let (mut used_up, mut owners): (Vec<_>, _) = (used_up.collect(), BTreeSet::new());
+    used_up.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
+    used_up.retain(|&(holder, _)| state.share_owner(holder).is_none_or(|it| owners.insert(it)));
+    let describe = |(holder, n_bytes)| {
+        let mut problem =
+            used_up_share(&Holding::new(state, (holder, n_bytes))?, shares.share_bytes);
+        if let Some(owner) = state.share_owner(holder) {
+            problem.detail += &format!(
+                " All topics that the credential {owner} has created under its prefix have this share together."
+            );
+        }
+        Some(problem)
+    };
+    used_up.into_iter().filter_map(describe).collect()
 }
 
 fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
