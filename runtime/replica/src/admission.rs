@@ -25,6 +25,8 @@ const ALLOWANCE_FRACTION: usize = 32;
 enum Need {
     /// It adds data that stays.
     Growth,
+    /// It adds a dead letter, which also lets its group go on. The state machine decides whether there is room.
+    DeadLetter,
     /// It lets groups go on, so that retention can delete their events.
     Delivery,
     /// It lets processes start and join their groups.
@@ -38,7 +40,7 @@ pub(crate) fn has_disk_space(proposal: &Proposal, space: DiskSpace, n_left: u64)
     space == DiskSpace::Available
         || match need(proposal) {
             Need::Growth => false,
-            Need::Delivery => space == DiskSpace::PublishPaused,
+            Need::Delivery | Need::DeadLetter => space == DiskSpace::PublishPaused,
             Need::Control => space == DiskSpace::PublishPaused || LAST_LOG_BYTES < n_left,
             Need::Relief => true,
         }
@@ -46,7 +48,8 @@ pub(crate) fn has_disk_space(proposal: &Proposal, space: DiskSpace, n_left: u64)
 
 /// Whether the proposal is a command that adds rows or events.
 pub(crate) fn is_growing_command(proposal: &Proposal) -> bool {
-    proposal.kind == SectionKind::Command && need(proposal) == Need::Growth
+    proposal.kind == SectionKind::Command
+        && matches!(need(proposal), Need::Growth | Need::DeadLetter)
 }
 
 fn need(proposal: &Proposal) -> Need {
@@ -69,11 +72,10 @@ fn need(proposal: &Proposal) -> Need {
 
 fn need_of(command: &Command) -> Need {
     match command {
-        Command::Schedule { .. }
-        | Command::AddDeadLetter { .. }
-        | Command::AddDeadLetterEmitting { .. }
-        | Command::EditDeadLetter { .. }
-        | Command::Redrive { .. } => Need::Growth,
+        Command::AddDeadLetter { .. } | Command::AddDeadLetterEmitting { .. } => Need::DeadLetter,
+        Command::Schedule { .. } | Command::EditDeadLetter { .. } | Command::Redrive { .. } => {
+            Need::Growth
+        }
         Command::RemoveScheduled { released, .. } if !released.is_empty() => Need::Delivery,
         Command::FireTimers { .. } => Need::Delivery,
         Command::Checkpoint

@@ -42,6 +42,10 @@ use crate::recent_ids::{Run, runs};
 use crate::schedule::is_readable;
 use crate::state::StateMachine;
 
+/// The dead letters that a group may have on a full disk. One bad event would otherwise hold back the retention that
+/// frees the disk.
+const FULL_DISK_DEAD_LETTER_BYTES: u64 = 256 * 1_024;
+
 impl StateMachine {
     /// Applies a committed entry and appends its effects. An entry without data, which a new leader
     /// proposes at the start of its term, only changes [`StateMachine::applied`].
@@ -365,6 +369,7 @@ fn apply_dead_letter(
     let epoch = (!is_forced).then_some(epoch);
     // A redriven event still holds its space.
     let has_room = disk_shares.may_grow(Holder::DeadLetters(group))
+        || found.dead_letters.held_bytes() < FULL_DISK_DEAD_LETTER_BYTES
         || found.dead_letters.is_redriven(topic, offset);
     let room = has_room.then_some(()).ok_or(OutcomeRefused::DeadLettersFull);
     match room.and_then(|()| found.add_dead_letter(dead_letter, epoch, topics, quota)) {

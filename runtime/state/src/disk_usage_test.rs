@@ -43,11 +43,14 @@ fn only_the_largest_topic_is_refused_until_there_is_clearly_room() {
 }
 
 #[test]
-fn event_stays_unsettled_while_the_disk_has_no_room_for_its_dead_letter() {
+fn a_full_disk_takes_only_a_few_dead_letters() {
     let (mut state, event) =
-        (with_events(1), records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)));
+        (with_events(10_000), records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)));
     decide(&mut state, 0);
-    assert_eq!(add_dead_letter(&mut state, 0, &event), Err(OutcomeRefused::DeadLettersFull));
+    let refused =
+        (0..10_000).find(|&offset| add_dead_letter(&mut state, offset, &event).is_err()).unwrap();
+    assert!(100 < refused, "{refused}");
+    assert_eq!(add_dead_letter(&mut state, refused, &event), Err(OutcomeRefused::DeadLettersFull));
     decide(&mut state, 1);
-    add_dead_letter(&mut state, 0, &event).unwrap();
+    add_dead_letter(&mut state, refused, &event).unwrap();
 }
