@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use tidings_admin::handler_journal::{HandlerStep, JournalEntry, JournalLine, now_us, parse};
 use tidings_types::name::service_of;
+use tidings_types::timer::EXPIRY_TYPE;
 use tidings_verify::history::{HandlerOutcome, HistoryEvent, Key};
 use tidings_verify::program::{GroupSummary, ProgramSummary};
 use tokio::sync::watch;
@@ -150,6 +151,8 @@ impl Journal {
             self.lock(|inner| match parse(&line) {
                 Some(JournalLine::Entry(entry)) => inner.record(node, process, &entry),
                 Some(JournalLine::Replay { group }) => inner.service(&group).replays = true,
+                // The author has not written this handler.
+                Some(JournalLine::Handler { kind, .. }) if kind == EXPIRY_TYPE => {}
                 Some(JournalLine::Handler { group, topic, kind }) => {
                     inner.node(node).groups.insert(group.clone());
                     let (service, handler) = (inner.service(&group), (topic, kind));

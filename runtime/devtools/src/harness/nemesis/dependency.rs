@@ -1,5 +1,6 @@
 //! Lets the database of a test service fail for one process or for all, and waits until the service works again.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tidings::api::GroupInfo;
@@ -45,15 +46,14 @@ impl Nemesis {
         self.record_fault(None, OUTAGE.to_owned());
         self.fail_database(|_| Health::Down, lasts).await?;
         let (ended, n_before) = (Instant::now(), self.n_succeeded());
+        // On a busy machine, a single response seldom has news of all processes.
+        let mut complete = BTreeSet::new();
         while ended.elapsed() < RESUME_TIMEOUT {
             self.idle_until(Instant::now() + POLL_INTERVAL).await?;
             let Some(group) = self.dependent_group().await else { continue };
-            let complete = group
-                .workers_by_node
-                .iter()
-                .filter(|it| it.state == "running" && it.running == it.workers);
-            if hosts.len() <= complete.count() && (group.lag == 0 || n_before < self.n_succeeded())
-            {
+            let running = group.workers_by_node.into_iter().filter(|it| it.state == "running");
+            complete.extend(running.filter(|it| it.running == it.workers).map(|it| it.node));
+            if hosts.len() <= complete.len() && (group.lag == 0 || n_before < self.n_succeeded()) {
                 return Ok(format!(
                     "the database is down for {lasts:.1?}; all workers are back {:.1?} later",
                     ended.elapsed()
