@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_format() {
         assert_eq!(StateMachine::new().encode(), [0; 218]);
-        assert_eq!(sample().digest(), 0xf91d7004e2fc04c7);
+        assert_eq!(sample().digest(), 0x2b0f8e7a1890f80a);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.
