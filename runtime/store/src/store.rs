@@ -21,6 +21,8 @@ use crate::write_batch::WriteBatch;
 const COMPACTION_BYTES_MIN: u64 = if cfg!(test) { 64 << 10 } else { 1 << 20 };
 /// The disk space that one transaction may take, however little is free.
 const STEP_BYTES_MIN: u64 = 1 << 20;
+/// New rows leave these bytes of the disk to deletions and to the next start.
+const LAST_FREE_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 3 << 20 };
 
 /// The tables of one replica. Clones share them.
 #[derive(Clone)]
@@ -126,13 +128,19 @@ impl Store {
     /// # Errors
     /// No write is lost, and the call can be repeated, except after [`StoreError::SyncFailed`].
     pub fn flush(&self) -> Result<(), StoreError> {
-        let frozen = self.write_frozen()?;
+        let written = self.write_frozen();
         // The reserve for these rows ends with their buffer.
         self.0.reader.measure_space();
-        self.layers().frozen = None;
+        if written.is_ok() {
+            self.layers().frozen = None;
+        }
         // Their memory is freed after the lock is released.
-        drop(frozen);
-        if self.needs_compaction() { self.compact() } else { Ok(()) }
+        let written = written.map(drop);
+        // If only the deletions were written, this makes room for the other rows.
+        if matches!(written, Ok(()) | Err(StoreError::Io { .. })) && self.needs_compaction() {
+            self.compact()?;
+        }
+        written
     }
 
     /// A transaction copies each page that it changes. So if space is short, there are several transactions, of
@@ -145,11 +153,16 @@ impl Store {
         };
         let Some(Buffer { batch, last: Some(last) }) = frozen.as_deref() else { return Ok(frozen) };
         let after = Coverage { complete: last.0, newest: before.newest.max(*last) };
-        let step_bytes = STEP_BYTES_MIN.max(self.0.reader.disk().free_bytes()? / 4);
-        if batch.disk_bytes_max() <= step_bytes {
+        let free_bytes = self.0.reader.disk().free_bytes()?;
+        let step_bytes = STEP_BYTES_MIN.max(free_bytes / 4);
+        if batch.disk_bytes_max() <= step_bytes && LAST_FREE_BYTES <= free_bytes {
             self.commit(&files, batch, after)?;
         } else {
-            for part in batch.split(step_bytes) {
+            for part in batch.split(step_bytes).into_iter().filter(|it| 0 < it.n_bytes()) {
+                let has_new_rows = part.rows().values().any(Option::is_some);
+                if has_new_rows && self.0.reader.disk().free_bytes()? < LAST_FREE_BYTES {
+                    return Err(StoreError::Io { why: "the disk is full".to_owned() });
+                }
                 self.commit(&files, &part, Coverage { complete: before.complete, ..after })?;
             }
             self.commit(&files, &WriteBatch::default(), after)?;

@@ -415,6 +415,16 @@ fn deletion_after_a_failed_flush_gives_the_space_back() {
     assert!(!subject.store.needs_compaction());
 }
 
+#[test]
+fn new_rows_leave_the_last_bytes_to_deletions_which_make_room_for_them() {
+    let mut subject = with_deleted_rows();
+    subject.apply(vec![put(20, "small")]);
+    subject.disk.set_free_bytes(31 << 10);
+    assert_eq!(subject.flush(), Err(StoreError::Io { why: "the disk is full".to_owned() }));
+    subject.flush().unwrap();
+    subject.check_all();
+}
+
 /// The power fails during a compaction, or during a flush in several transactions.
 #[test]
 fn crash_on_a_low_disk_loses_no_row() {
