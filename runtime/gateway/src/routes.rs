@@ -25,6 +25,7 @@ fn table() -> Vec<Route> {
     general_routes().into_iter().chain(state_routes()).chain(schema_routes()).collect()
 }
 
+#[expect(clippy::too_many_lines, reason = "one row for each route")]
 fn general_routes() -> Vec<Route> {
     use AnsweredBy::{AnyNode, Leader, NodeOfLease, UpToDateNode};
     vec![

@@ -259,13 +259,7 @@ fn create_group(
     if start == GroupStart::Beginning {
         check_history(state, known, &topics)?;
     }
-    // Nothing would delete the group of a closed instance.
-    if let Some(GroupOwner::Process(owner)) = name.owner()
-        && owner.is_instance()
-        && state.instance(owner).is_none()
-    {
-        return Err(Refused::InstanceClosed);
-    }
+    check_owner(state, &name)?;
     let types = types_after(state, known, types)?;
     let group = known.unwrap_or_else(|| {
         let group = GroupId::new(state.last_group.get() + 1);
@@ -319,6 +313,17 @@ fn create_group(
     }
     effects.append(&mut missed);
     Ok(group)
+}
+
+/// Nothing would delete the group of a closed instance.
+fn check_owner(state: &StateMachine, name: &GroupName) -> Result<(), Refused> {
+    if let Some(GroupOwner::Process(owner)) = name.owner()
+        && owner.is_instance()
+        && state.instance(owner).is_none()
+    {
+        return Err(Refused::InstanceClosed);
+    }
+    Ok(())
 }
 
 /// Checks that no limit forbids the group and its topics.
