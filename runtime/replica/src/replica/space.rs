@@ -34,6 +34,10 @@ impl Replica {
         if !self.is_leader {
             return Err(ProposeRefused::NotLeader);
         }
+        // A node that has just become ready must not refuse events until its next tick.
+        if self.majority.is_full() {
+            self.majority = self.consensus.majority_health();
+        }
         let (space, n_left) =
             (self.reader.space().max(self.majority.space), self.reader.prepared_bytes());
         if !has_disk_space(&proposal, space, n_left) {
