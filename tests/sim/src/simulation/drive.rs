@@ -48,6 +48,7 @@ impl Simulation {
                 running.process.step(now, input, &mut out);
                 self.execute_outputs(at, out);
             }
+            self.invalidate_without_room(at);
             let has_delivered = self.deliver(at);
             self.update_lease(at);
             if !has_delivered && is_done {

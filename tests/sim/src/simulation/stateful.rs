@@ -164,6 +164,18 @@ impl Simulation {
         }
     }
 
+    /// While the disks are full, a leader drops the outcomes that make a row larger.
+    pub(crate) fn invalidate_without_room(&mut self, at: usize) {
+        let may_be_full = self.plan.is_stateful && 0 < self.stats.disk_errors;
+        let Some(running) = self.running_mut(at).filter(|_| may_be_full) else { return };
+        let leads = running.store.as_ref().is_some_and(|store| store.leads);
+        if leads
+            && running.process.replica().is_some_and(|it| it.state_room_bytes(STATEFUL_GROUP) == 0)
+        {
+            self.invalidate(None);
+        }
+    }
+
     /// A new leader must read the events whose outcomes it validates, and its pool may be too small for that.
     pub(crate) fn invalidate_beyond_pool(&mut self) {
         if self.plan.workload.tracked_events / 4 <= self.stateful.model.n_unsettled() {
