@@ -136,6 +136,11 @@ impl RunningSlot {
         self.file.clear(&mut extent, note.len());
     }
 
+    /// None of the events in the slot can crash the process any more.
+    pub(crate) fn clear(&self) {
+        self.file.clear(&mut self.extent.lock().unwrap_or_else(PoisonError::into_inner), 0);
+    }
+
     /// Clears the slot when the returned value is dropped: the handler has returned, has panicked
     /// or was cancelled, so none of its events has crashed the process.
     pub(crate) const fn clear_on_drop(&self) -> ClearOnDrop<'_> {
@@ -148,8 +153,7 @@ pub(crate) struct ClearOnDrop<'a>(&'a RunningSlot);
 
 impl Drop for ClearOnDrop<'_> {
     fn drop(&mut self) {
-        let mut extent = self.0.extent.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.file.clear(&mut extent, 0);
+        self.0.clear();
     }
 }
 

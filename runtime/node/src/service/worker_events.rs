@@ -58,6 +58,11 @@ impl WorkerParts {
 
     fn finish(&self, batches: &mut WorkerBatches, mut result: DeliveryResult, now: Duration) {
         if let Some(running) = batches.running() {
+            // A possible poison event is alone in its batch. Its report starts the next such event, which may crash
+            // the process before this thread runs again.
+            if 0 < running.delivery.n_crashes {
+                self.slot.clear();
+            }
             self.decode_failures.record(&running.delivery.event, &result, &*self.clock);
             result = self.recorded_result(&running.delivery, result);
         }

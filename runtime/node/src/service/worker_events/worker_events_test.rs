@@ -11,6 +11,7 @@ use tidings_types::offset::{GroupEpoch, Offset};
 
 use super::*;
 use crate::handle::NodeHandle;
+use crate::running_file::RunningFile;
 use crate::service::BoxFuture;
 use crate::testkit::{TestCore, TestOptions};
 
@@ -117,4 +118,23 @@ async fn each_notification_runs_one_batch() {
     assert_eq!(events.next(), None);
     events.begin_batch();
     assert_eq!(events.next().map(|next| next.offset), Some(Offset::new(2)));
+}
+
+/// The next possible poison event can crash the process as soon as this one is reported.
+#[tokio::test(start_paused = true)]
+async fn a_possible_poison_event_that_is_reported_is_not_blamed_for_the_next_crash() {
+    let node = TestCore::start(TestOptions::default()).await.unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let open = || RunningFile::open(folder.path()).unwrap();
+    let file = Arc::new(open().0);
+    file.reset();
+    let mut events = worker_events(&node, None);
+    events.parts.slot = Arc::new(file.slot(GroupId::new(1)));
+    events.parts.lease.set_end(Duration::MAX);
+    let suspect = Delivery { n_crashes: 1, ..delivery(1) };
+    events.parts.inbox.with_batches(|batches| batches.deliver(BatchId::new(1), vec![suspect]));
+    assert!(events.next().is_some());
+    assert_eq!(open().1.len(), 1);
+    assert_eq!(events.finish(DeliveryResult::Done), None);
+    assert_eq!(open().1, []);
 }
