@@ -55,6 +55,10 @@ use tidings_node::headers;
 #[derive(Debug)]
 pub struct Batch<E> {
     pub(crate) items: Vec<Item<E>>,
+    #[cfg_attr(
+        not(feature = "projection"),
+        expect(dead_code, reason = "only projections read it")
+    )]
     pub(crate) context: Arc<ServiceContext>,
 }
 
