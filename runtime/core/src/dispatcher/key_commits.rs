@@ -49,6 +49,9 @@ const SECTIONS_IN_FLIGHT_MAX: usize = 3;
 const LOST_PAUSE_MAX_MS: u64 = 160;
 /// Bytes of the transactions in one section.
 const TRANSACTIONS_BYTES_MAX: usize = SECTION_BYTES_MAX - KEY_TRANSACTIONS_HEADER_BYTES;
+/// Only a single transaction makes a section larger. The log is one queue, so every publisher waits for the
+/// sections that a group has in flight.
+const SECTION_BYTES_TARGET: usize = 96 << 10;
 
 /// The outcomes and the edits of one group that are not committed.
 #[derive(Debug, Default)]
@@ -291,11 +294,10 @@ struct OpenSection {
 impl OpenSection {
     /// Edits share no section with outcomes, because a full disk still takes removals.
     fn has_room_for(&self, transaction: &KeyTransaction) -> bool {
-        self.n_bytes + transaction.encoded_bytes() <= TRANSACTIONS_BYTES_MAX
-            && self
-                .transactions
-                .first()
-                .is_none_or(|it| it.events.is_empty() == transaction.events.is_empty())
+        self.transactions.first().is_none_or(|first| {
+            self.n_bytes + transaction.encoded_bytes() <= SECTION_BYTES_TARGET
+                && first.events.is_empty() == transaction.events.is_empty()
+        })
     }
 
     fn add(&mut self, key: (u64, Proposed), transaction: KeyTransaction) {
