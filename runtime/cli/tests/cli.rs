@@ -370,3 +370,18 @@ fn schema_check_finds_another_version_key_or_topic() {
         tidings(&["schema", "put", "parcels", "booked.v1", &misspelled, "--server", &node.url]);
     assert!(stderr(&output).contains("its x-topic is \"parcel\""), "{}", stderr(&output));
 }
+
+#[test]
+fn a_file_waits_for_the_publish_rate_of_its_credential() {
+    let dir = tempfile::tempdir().expect("a temporary directory can be created");
+    let node = Node::serve(&dir.path().join("data"), Stdio::null());
+    let [token, file] = ["token", "events"].map(|it| dir.path().join(it).display().to_string());
+    let secret =
+        node.ask(&["credential", "create", "c", "--publish", "t", "--publish-rate", "800"]);
+    std::fs::write(&token, secret).expect("the folder is ours");
+    std::fs::write(&file, "{\"type\":\"a.v1\",\"data\":1}\n".repeat(2_001))
+        .expect("the folder is ours");
+    let printed =
+        node.ask(&["--token-file", &token, "publish", "t", "--file", &file, "-o", "json"]);
+    assert!(printed.contains(r#""events":2001"#), "{printed}");
+}

@@ -80,7 +80,8 @@ impl CliError {
             Self::Usage { help, .. } => help,
             // "Nothing was stored" is true of the failed request, not of the whole file.
             Self::Partly { is_any_stored: true, cause, .. }
-                if matches!(**cause, Self::Client(ClientError::Refused(_)) | Self::File { .. })
+                if (matches!(&**cause, Self::Client(ClientError::Refused(it)) if it.retry != "same")
+                    || matches!(**cause, Self::File { .. }))
                     && self.exit() != 4 =>
             {
                 "fix the file, then publish only the lines that were not stored"

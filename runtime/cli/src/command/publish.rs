@@ -9,8 +9,9 @@ mod chunks;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_client::{ClientError, JSON, NDJSON, NodeClient, Problem, segment};
@@ -203,8 +204,7 @@ async fn publish_file(
         let chunk = chunks.next().map_err(|cause| partly(last_line_stored, &[], cause))?;
         let Some(Chunk { body, lines }) = chunk else { break };
         let n_bytes = body.len();
-        let published: BatchPublished = client
-            .post(&path, NDJSON, body)
+        let published = publish_patiently(client, &path, body.into())
             .await
             .map_err(|cause| partly(last_line_stored, &lines, cause.into()))?;
         last_line_stored = lines.last().copied().unwrap_or(last_line_stored);
@@ -235,6 +235,25 @@ async fn publish_file(
         context.output.next(&[&format!("tidings tail {} --from {from}", done.topic)]);
     }
     Ok(())
+}
+
+/// Waits while the node is busy, or the credential has used up its rate. A refused request has stored nothing.
+async fn publish_patiently(
+    client: &NodeClient,
+    path: &str,
+    body: Bytes,
+) -> Result<BatchPublished, ClientError> {
+    const PAUSE: Duration = Duration::from_millis(200);
+    const WAIT_MAX: Duration = Duration::from_secs(120);
+    let began = Instant::now();
+    loop {
+        match client.post(path, NDJSON, body.clone()).await {
+            Err(ClientError::Refused(it)) if it.status == 429 && began.elapsed() < WAIT_MAX => {
+                tokio::time::sleep(PAUSE).await;
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Describes which part of a file is stored after a request with these `lines` failed; `lines` is
