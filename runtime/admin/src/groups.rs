@@ -410,7 +410,9 @@ impl Admin {
         // Whole seconds, so that the text does not change with each request.
         let from =
             time_text(since_ms.checked_add(millis(self.idle_group_retention))? / 1_000 * 1_000);
-        Some(format!("no node runs it; from {from} on, retention can delete its events"))
+        Some(format!(
+            "no node runs it; from {from} on, retention can delete its events, unless the group is paused"
+        ))
     }
 }
 

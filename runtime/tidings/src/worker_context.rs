@@ -179,7 +179,7 @@ impl WorkerContext {
             Some((_, topic)) => DeliveryResult::DeadLetter {
                 reason: DeadReason::WrongTopic,
                 message: format!(
-                    "{event_type} was published to {topic}, but its handler takes it only from {declared}"
+                    "publish it to {declared}: the handler of {event_type} does not take it from {topic}"
                 ),
             },
             None => DeliveryResult::Retry {

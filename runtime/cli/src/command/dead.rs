@@ -100,8 +100,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let path = path_of(&group, &event);
             let dead_letter: DeadLetterInfo = server.get(&path).await?;
             output.one(&dead_letter, show)?;
-            let event_ref = place_of(&dead_letter);
-            output.next(&[&format!("tidings dead redrive {} {event_ref}", dead_letter.group)]);
+            output.next(&[&remedy(&dead_letter)]);
         }
         Command::Edit { group, event, payload, base64 } => {
             let body = edit_body(&payload, base64)?;
@@ -157,12 +156,18 @@ fn list(output: &Output, page: &DeadLetterList) -> Result<(), CliError> {
     }
     if let Some(dead_letter) = dead_letters.first() {
         let (group, event_ref) = (&dead_letter.group, place_of(dead_letter));
-        output.next(&[
-            &format!("tidings dead show {group} {event_ref}"),
-            &format!("tidings dead redrive {group} {event_ref}"),
-        ]);
+        output.next(&[&format!("tidings dead show {group} {event_ref}"), &remedy(dead_letter)]);
     }
     Ok(())
+}
+
+/// The command that helps. An event in a wrong topic would become a dead letter again with each redrive.
+fn remedy(dead_letter: &DeadLetterInfo) -> String {
+    let (group, event_ref) = (&dead_letter.group, place_of(dead_letter));
+    match dead_letter.reason.as_str() {
+        "wrong_topic" => format!("tidings dead discard {group} {event_ref} --dry-run"),
+        _ => format!("tidings dead redrive {group} {event_ref}"),
+    }
 }
 
 fn place_of(dead_letter: &DeadLetterInfo) -> EventRef {

@@ -58,7 +58,7 @@ async fn an_old_version_takes_its_type_from_no_new_topic() {
     let message = &cluster.node(1).dead_letters().await[0].message;
     assert_eq!(
         message,
-        "job.due.v1 was published to audits, but its handler takes it only from jobs"
+        "publish it to jobs: the handler of job.due.v1 does not take it from audits"
     );
 }
 
